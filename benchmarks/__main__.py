@@ -8,14 +8,14 @@ import sys
 from pathlib import Path
 
 BENCHMARKS = {
-    "store": "all_figures churn compression compression_hits hit_ratio invalidations memory plot policies"
-    " sorted_sets speed stalls",
+    "store": "all_figures churn compression compression_hits hit_ratio invalidations memory miss_causes plot"
+    " policies sorted_sets speed stalls",
     "client": "adapters builds forwarding frameworks go hot_key near_cache operations peers reconnects"
     " redis_protocol stubs tail typescript unary",
     "cluster": "abuse blocking_pops failover follow follow_race full_pods goodput handoff job_queues"
     " leaderboard leaderboard_faults membership proxies regions sql strict telemetry transports workers",
     "persistence": "formats imports snapshots",
-    "demos": "django_stampede feed feed_cluster flush fresh fresh_race restart savings stampede",
+    "demos": "django_stampede feed feed_cluster flush fresh fresh_race restart savings staleness stampede",
 }
 """By folder. The other modules in these folders, and those in `harness`, are their parts."""
 MODULES = {

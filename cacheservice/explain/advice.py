@@ -67,7 +67,10 @@ def _on_ttl(figures: NamespaceFigures, parts: Sequence[StorePart], knows_values:
     which = " of values that had not changed" if knows_values else ""
     memory = f" and {factor:g} times the memory" if factor > 1 else ""
     before, after = figures.hits / figures.reads, (figures.hits + saved) / figures.reads
-    text = f"{subject} are expiries{which}; with ten times the time to live{memory}, {_rise(before, after)}."
+    rise = _rise(
+        "its", before, after, "at least " if figures.causes["evicted"] >= MIN_GAIN * figures.reads else ""
+    )
+    text = f"{subject} are expiries{which}; with ten times the time to live{memory}, {rise}."
     yield Advice("ttl", figures.name, text, after, saved, factor)
 
 
@@ -83,18 +86,19 @@ def _on_memory(
     most = evicted + unknown if any(part.evictions for part in parts) else 0
     saved, before = min(max(0, saved), most), 1 - misses / reads
     whose = "" if is_whole else f" for {_quoted(name)}" if name else " for the namespaces without a share"
+    which = "the overall" if is_whole else "its" if name else "their"
     is_rough = sum(each.sampled_keys for _, each in doubled) < MIN_SAMPLED_KEYS
     if is_rough and most >= MIN_GAIN * reads:
         after = before + most / reads
-        text = f"With more memory{whose}, {_rise(before, after, 'at most ')}."
+        text = f"With more memory{whose}, {_rise(which, before, after, 'at most ')}."
         yield Advice("memory", name, text, after, most / 2, math.inf)
     elif saved >= MIN_GAIN * reads:
         after = before + saved / reads
         yield Advice(
-            "memory", name, f"With twice the memory{whose}, {_rise(before, after)}.", after, saved, 2
+            "memory", name, f"With twice the memory{whose}, {_rise(which, before, after)}.", after, saved, 2
         )
     else:
-        text = f"More memory{whose} would not help: with twice as much, the hit ratio would stay at"
+        text = f"More memory{whose} would not help: with twice as much, {which} hit ratio would stay at"
         yield Advice("memory", name, f"{text} {100 * before:.0f} %.", before, 0, 2)
 
 
@@ -103,7 +107,9 @@ def _on_size(figures: NamespaceFigures) -> Iterator[Advice]:
     if saved >= MIN_GAIN * figures.reads:
         before, after = figures.hits / figures.reads, (figures.hits + saved) / figures.reads
         text = f"{_share_of_misses(figures, saved)} are values that are too large; if they could be stored"
-        yield Advice("too_large", figures.name, f"{text}, {_rise(before, after, 'at most ')}.", after, saved)
+        yield Advice(
+            "too_large", figures.name, f"{text}, {_rise('its', before, after, 'at most ')}.", after, saved
+        )
 
 
 def _on_new_keys(figures: NamespaceFigures) -> Iterator[Advice]:
@@ -114,7 +120,7 @@ def _on_new_keys(figures: NamespaceFigures) -> Iterator[Advice]:
             f"{_share_of_misses(figures, new)} are keys that were not seen before; no memory or time to live"
         )
         yield Advice(
-            "not_seen", figures.name, f"{text} would lift the hit ratio above {100 * best:.0f} %.", best, 1
+            "not_seen", figures.name, f"{text} would lift its hit ratio above {100 * best:.0f} %.", best, 1
         )
 
 
@@ -127,6 +133,8 @@ def _quoted(name: str) -> str:
     return "the other namespaces" if name == "*" else format_key(name)
 
 
-def _rise(before: float, after: float, bound: str = "") -> str:
+def _rise(subject: str, before: float, after: float, bound: str = "") -> str:
     digits = 0 if after - before >= 0.02 and after < 0.99 else 1
-    return f"the hit ratio would rise from {100 * before:.{digits}f} to {bound}{100 * after:.{digits}f} %"
+    return (
+        f"{subject} hit ratio would rise from {100 * before:.{digits}f} to {bound}{100 * after:.{digits}f} %"
+    )

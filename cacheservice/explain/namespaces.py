@@ -68,10 +68,10 @@ class NamespaceFigures:
         current, stale, unstable, unconfirmed = (self.verified[verdict] for verdict in _VERDICTS)
         parts = []
         if total := current + stale:
-            digits = max(0, len(str(total // stale)) - 1) if stale else 0  # So that it never reads 100.
+            digits = max(1, len(str(total // stale)) - 2) if stale else 0  # So that it never reads 100.
             parts.append(f"{100 * current / total:.{digits}f} % of {total:,} verified hits were current")
         if unstable:
-            parts.append(f"{unstable:,} left out, as their values differ at each load")
+            parts.append(f"{unstable:,} left out, as their values changed between two loads")
         if unconfirmed:
             parts.append(f"{unconfirmed:,} differed, but were not read again")
         return "; ".join(parts)

@@ -89,14 +89,14 @@ class Segment:
     def remove(self, slot: int, key: str) -> int:
         """Removes the slot's entry, whose key is `key`, and returns its cost."""
         self.policy.remove(slot)
-        return self._release(slot, key)
+        return self._release(slot, key, self.table.packed(slot))
 
-    def evict(self) -> tuple[str, int]:
-        """Removes the least valuable entry, and returns its key and cost. There must be one."""
+    def evict(self) -> tuple[str, bytes, int]:
+        """Removes the least valuable entry, and returns it with its key and cost. There must be one."""
         slot = self.policy.victim()
-        key = self.table.key(slot)
+        key, packed = self.table.key(slot), self.table.packed(slot)
         self.policy.evict(slot, hash(key))
-        return key, self._release(slot, key)
+        return key, packed, self._release(slot, key, packed)
 
     def slots_with(self, prefix: str) -> list[int]:
         """Returns the slots of the keys that begin with `prefix`."""
@@ -151,10 +151,9 @@ class Segment:
         self.expiry = source.expiry.copy(slots)
         self.tags = source.tags.copy(renumbering)
 
-    def _release(self, slot: int, key: str) -> int:
+    def _release(self, slot: int, key: str, packed: bytes) -> int:
         """Removes an entry from the table and the indexes, after the policy has dropped it. Returns its
         cost."""
-        packed = self.table.packed(slot)
         self.expiry.remove(slot)
         self._unindex(slot, packed)
         self.table.remove(slot)

@@ -317,9 +317,6 @@ class Store:
     def evict(self, key: str) -> None:
         """Like `drop`, but counted as an eviction. Calls `on_evict` even if there is no entry."""
         self.stats.evictions += self.drop(key)
-        self._report_eviction(key)
-
-    def _report_eviction(self, key: str) -> None:
         self.observer.evicted(key)
         if self.on_evict is not None:
             self.on_evict(key)
@@ -543,8 +540,13 @@ class Store:
         while over > 0 and left and self._count:
             fuller = self._fuller(segment)
             for _ in range(min(left, MAX_EVICTIONS_PER_SEGMENT, fuller.count)):
-                key, freed = fuller.evict()
-                self._report_eviction(key)
+                key, packed, freed = fuller.evict()
+                if packed < self._dead:  # `maintain` had not come to it yet.
+                    self.observer.expired(key, packed)
+                else:
+                    self.observer.evicted(key)
+                if self.on_evict is not None:
+                    self.on_evict(key)
                 self.bytes -= freed
                 self._count -= 1
                 self.stats.evictions += 1

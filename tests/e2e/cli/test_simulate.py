@@ -47,6 +47,23 @@ def test_counts_as_a_plain_cache_does(log: Path) -> None:
     assert figures["policy"] == "lru"
 
 
+def test_a_monitor_log_may_have_the_lines_of_its_recorder(tmp_path: Path) -> None:
+    line = "{}.000000 [0 10.0.0.7:50462] {}\n".format
+    commands = [
+        line(100, '"SET" "user:1" "Ada" "EX" "5"'),
+        line(101, '"GET" "user:1"'),
+        line(110, '"GET" "user:1"'),
+    ]
+    path = tmp_path / "monitor.log"
+    path.write_text(
+        "nohup: ignoring input\n"
+        "Warning: Using a password with '-a' or '-u' option on the command line interface may not be safe.\n"
+        f"OK\n{''.join(commands)}Error: Server closed the connection\n"
+    )
+    figures = simulate("--trace", str(path), "--max-memory", "1MiB")
+    assert (figures["hits"], figures["miss_causes"]) == (1, {"user": {"expired": 1}})
+
+
 def test_ignored_commands_are_counted(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     commands = ["GET a", "EXPIRE a 1", "expire b 1", "PING", "FLUSHALL", "SET a v NX", "GET a", "RENAME a b"]
     lines = [

@@ -57,6 +57,8 @@ TABLE: list[tuple[str, dict[str, Any], set[str]]] = [
     ("CacheService/Scan", {}, OPERATORS),
     ("CacheService/Export", {"prefix": "product:"}, KNOWN),
     ("CacheService/Export", {}, OPERATORS),
+    ("CacheService/Explain", {"key": "product:1"}, KNOWN),
+    ("CacheService/Explain", {"key": "user:1"}, OPERATORS),
     ("CollectionService/SortedSetAdd", {"key": "cart:z", "members": [{"member": "a"}]}, SHOP),
     ("CollectionService/SortedSetIncrement", {"key": "cart:z", "member": "a", "delta": 1}, SHOP),
     ("CollectionService/SortedSetRemove", {"key": "cart:z", "members": {"names": ["a"]}}, SHOP),

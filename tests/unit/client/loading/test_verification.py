@@ -1,0 +1,77 @@
+"""What only Python's client does when it verifies hits. clients/conformance has what all three do."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import pickle
+from typing import Any
+
+import pytest
+
+from cacheservice import SyncClient
+from cacheservice.client import PickleCodec
+from cacheservice.client.loading.verification import compare
+from cacheservice.client.values.values import Values
+from cacheservice.testing import wait_until
+from tests.unit.client.conftest import Connect, Start
+
+
+@pytest.fixture
+async def address(start: Start) -> str:
+    return await start(verify=1, verify_grace_seconds=0.1, verify_loads_per_second=100_000)
+
+
+class WithoutEquality:
+    def __init__(self, text: str) -> None:
+        self.text = text
+
+
+@pytest.mark.parametrize("value", [{"a": 1}, float("nan"), WithoutEquality("a")])
+def test_another_encoding_of_a_value_is_no_difference(value: object) -> None:
+    values = Values[Any](PickleCodec(), None)
+    assert not compare(values, "k", pickle.dumps(value, 2), pickle.dumps(value, 5)).differs
+    assert compare(values, "k", pickle.dumps(value), pickle.dumps(WithoutEquality("b"))).differs
+
+
+async def test_a_batch_loads_missing_and_verified_keys_together(address: str, connect: Connect) -> None:
+    client, calls = await connect(address), []
+    await client.set("cached", b"old")
+
+    async def load(keys: list[str]) -> dict[str, bytes]:
+        calls.append(sorted(keys))
+        return dict.fromkeys(keys, b"new")
+
+    assert await client.get_or_load_many(["cached", "missing"], load) == {"cached": b"old", "missing": b"new"}
+    assert calls == [["cached", "missing"]]
+    assert await client.get_many(["cached", "missing"]) == {"cached": b"old", "missing": b"new"}
+
+
+async def test_a_cached_function_in_a_thread(address: str, caplog: pytest.LogCaptureFixture) -> None:
+    rows: dict[int, Any] = {1: "Ada"}
+    tokens = itertools.count()
+
+    def work() -> None:
+        with SyncClient(address, timeout=10) as client:
+
+            @client.cached(key="user:{number}", ttl=3_600)
+            def name(number: int) -> str:
+                found: str = rows[number]
+                return found
+
+            @client.cached(key="token", ttl=3_600)
+            def token() -> int:
+                return next(tokens)
+
+            assert (name(1), token()) == ("Ada", 0)
+            rows[1] = object()  # It cannot be encoded.
+            assert name(1) == "Ada"
+            rows[1] = "Grace"
+            wait_until(lambda: token() == 0 and name(1) == "Grace", "the stale entry is found")
+            assert token() == 0 < next(tokens) - 1
+
+    await asyncio.to_thread(work)
+    assert [each.name for each in caplog.records if "'user:1' is stale" in each.message] == [
+        "cacheservice.node.verification.verifier",
+        "cacheservice.client.loading.read_through",
+    ]
