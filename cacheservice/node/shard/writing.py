@@ -22,6 +22,7 @@ from cacheservice.node.operations import (
     DeleteOutcome,
     DeleteResult,
     Get,
+    GetOutcome,
     Increment,
     IncrementResult,
     KeyWrite,
@@ -52,7 +53,7 @@ from cacheservice.node.shard.completions import as_retried, pack_result, unpack_
 from cacheservice.node.shard.leases import version_in
 from cacheservice.node.shard.observer import Deleter
 from cacheservice.node.shard.response_size import check_recorded
-from cacheservice.node.shard.shard import Shard, is_present
+from cacheservice.node.shard.shard import Shard, is_present, outcome_of
 from cacheservice.node.shard.stats.traffic import WRITE
 from cacheservice.store import (
     Entry,
@@ -253,6 +254,8 @@ def _delete(shard: Shard, operation: Delete, now: int) -> tuple[DeleteResult, Ch
     packed = shard.store.peek(operation.key, now)
     stored = version_of(packed) if packed is not None else 0
     outcome = DeleteOutcome.DELETED if packed and is_present(packed, now) else DeleteOutcome.NOT_FOUND
+    if stored == operation.if_version and outcome_of(packed, now) is GetOutcome.ABSENT:
+        outcome = DeleteOutcome.DELETED  # The caller has named this negative entry, which may be stale.
     if operation.if_version and outcome is DeleteOutcome.NOT_FOUND:
         return DeleteResult(outcome, 0), None
     if operation.if_version and stored != operation.if_version:

@@ -122,6 +122,16 @@ def test_a_condition_that_fails_gives_replicas_nothing(at: Fixture) -> None:
     assert writing.apply(at.shard, Touch("a", 5))[1] is None
 
 
+def test_a_negative_entry_is_deleted_by_its_version(at: Fixture) -> None:
+    stored = at.do(Set("a", b"", ttl_ms=1_000, absent=True))
+    assert isinstance(stored, SetResult)
+    assert at.do(Delete("a", if_version=stored.version + 1)) == DeleteResult(DeleteOutcome.NOT_FOUND, 0)
+    deleted = at.do(Delete("a", if_version=stored.version))
+    assert isinstance(deleted, DeleteResult)
+    assert deleted.outcome is DeleteOutcome.DELETED
+    assert at.shard.store.peek("a", at.clock.now_ms()) is None
+
+
 def test_delete(at: Fixture) -> None:
     stored = at.set("a")
     conflict = at.do(Delete("a", if_version=stored.version + 1))
