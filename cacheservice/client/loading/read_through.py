@@ -541,7 +541,7 @@ class ReadThrough:
             _abandon(loads)
             if sys.version_info >= (3, 13):
                 raise asyncio.CancelledError
-            return {load.key: values.get(load.key) for load in loads}
+            return {load.key: values.get(load.key) for load in loads if not load.verify}
         return await self.complete(loads, values, options)
 
     async def _refresh(self, loads: Sequence[Load], loader: ManyLoader, options: CachingOptions) -> None:
