@@ -30,6 +30,8 @@ settings:
   # redis_load_wait_seconds: 0.5
   # The longest lag of your database replicas, here or for a namespace (docs/guides/replica-lag.md).
   # settle_seconds: 5
+  # The share of hits that are compared with the database, here or for a namespace (docs/guides/hit-ratio-and-staleness.md).
+  # verify: 0.001
   # The gRPC server: builtin or grpcio (docs/design/transports.md).
   # transport: builtin
 

@@ -28,6 +28,7 @@ NODE_READY = "cacheservice_node_ready"
 UPTIME = "process_uptime_seconds"
 JUST_STARTED = "10+60x60"
 ERRORS = 'cacheservice_log_messages_total{cacheservice_log_level="error"}'
+STALE = 'cacheservice_verified_hits_total{cacheservice_verdict="stale"}'
 EXPIRY = 'cacheservice_certificate_expiry_time_seconds{cacheservice_file="tls_ca"}'
 SNAPSHOT = "cacheservice_snapshot_time_seconds"
 SCHEDULED = {"cacheservice_snapshot_interval_seconds": "300x60"}
@@ -161,6 +162,11 @@ SCENARIOS = {
     "a week of validity": Scenario({EXPIRY: f"{7 * DAY}x60"}, "CertificateExpiresSoon"),
     "an expired CA": Scenario({EXPIRY: "1x60"}, "CertificateExpiresSoon CertificateExpires"),
     "a first refusal": Scenario({"cacheservice_redis_refused_total": "_x30 1x29"}, "RedisCommandsRefused"),
+    "a stale entry": Scenario({STALE: "0x29 1x30"}, "StaleHits"),
+    "a series begins with a stale entry": Scenario({STALE: "_x30 1x29"}, "StaleHits"),
+    "no verified hit is stale": Scenario(
+        {STALE: "_x9 0x50", STALE.replace("stale", "unstable"): "0+9x60", UPTIME: JUST_STARTED}
+    ),
     "an error": Scenario({ERRORS: "0x29 1x30"}, "LogsErrors"),
     "an error at the start": Scenario({ERRORS: "1x60", UPTIME: JUST_STARTED}, "LogsErrors"),
     "an error long ago": Scenario({ERRORS: "1x60", UPTIME: f"{DAY}+60x60"}),
@@ -190,11 +196,14 @@ def check_alerts(folder: Path, groups: list[Object], series: list[Object], fired
         alerts += [
             {"labels": f'{{alertname="Cacheservice{name}", {label}}}', "value": 1} for name in names.split()
         ]
-    expected = {
-        "expr": f"group by (alertname, namespace) ({firing})",
-        "eval_time": "59m",
-        "exp_samples": alerts,
-    }
+    check_query(folder, groups, series, f"group by (alertname, namespace) ({firing})", alerts)
+
+
+def check_query(
+    folder: Path, groups: list[Object], series: list[Object], query: str, result: list[Object]
+) -> None:
+    """Checks the result of a query at the end of the hour."""
+    expected = {"expr": query, "eval_time": "59m", "exp_samples": result}
     test = {"interval": "1m", "input_series": series, "promql_expr_test": [expected]}
     (folder / "rules.yaml").write_text(json.dumps({"groups": groups}))
     (folder / "test.yaml").write_text(json.dumps({"rule_files": ["rules.yaml"], "tests": [test]}))
@@ -205,6 +214,20 @@ def test_exactly_the_expected_alerts_fire(tmp_path: Path) -> None:
     """Each scenario is a cluster, and one Prometheus watches them all."""
     series = [each for name, scenario in SCENARIOS.items() for each in samples(name, scenario.series)]
     check_alerts(tmp_path, GROUPS, series, {name: each.fired for name, each in SCENARIOS.items()})
+
+
+def test_a_stale_entry_is_an_alert_for_a_quarter_of_an_hour(tmp_path: Path) -> None:
+    """In each cluster, it is first scraped in minute 30."""
+    clusters = {
+        "counted": {STALE: "0x29 1x30"},
+        "new": {STALE: "_x30 1x29"},
+        "restarted": {STALE: "1x29 1x30", UPTIME: f"{DAY}+60x29 10+60x30"},
+    }
+    series = [each for name, values in clusters.items() for each in samples(name, values)]
+    firing = 'ALERTS{alertname="CacheserviceStaleHits"}'
+    query = f"group by (job) (count_over_time({firing}[29m30s]) >= 14 <= 16)"
+    jobs = [{"labels": f'{{job="{name}/blue-cacheservice"}}', "value": 1} for name in clusters]
+    check_query(tmp_path, GROUPS, series, query, jobs)
 
 
 def test_it_is_an_alert_if_no_node_was_ever_scraped(tmp_path: Path) -> None:

@@ -131,3 +131,11 @@ def test_each_release_has_a_dashboard_of_its_own(tool: Tool) -> None:
         assert dashboard["templating"]["list"][1]["current"]["value"] == f"{namespace}/cacheservice"
         names |= {file, dashboard["uid"], dashboard["title"]}
     assert len(names) == 6
+
+
+def test_hits_can_be_verified_in_all_namespaces_or_in_one(tool: Tool) -> None:
+    own = {"verify": 0.00001, "verify_grace_seconds": 30, "verify_loads_per_second": 0.5}
+    flags = ("--set-json", f"settings.namespaces.user={json.dumps(own)}", "--set", "settings.verify=0.001")
+    made = settings(charted(tool, *flags))
+    assert made.namespace("other").verify == 0.001
+    assert made.namespace("user").model_dump(include=set(own)) == own

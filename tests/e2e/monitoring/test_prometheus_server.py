@@ -136,13 +136,13 @@ def nodes(tmp_path_factory: pytest.TempPathFactory, authority: Authority) -> Ite
 
 
 def region(name: str, peer: str, address: str, tls: Tls) -> dict[str, str]:
-    """The variables of a node that copies its products to another region."""
+    """The variables of a node that verifies its products, and copies them to another region."""
     link = {"address": address, "tls_ca": tls.ca, "tls_cert": tls.cert, "tls_key": tls.key}
     journal = {"journal": "second"} if "SCREENSHOT" in os.environ else {}
     return {
         "CACHESERVICE_REGION": name,
         "CACHESERVICE_REGIONS": json.dumps({peer: link}, default=str),
-        "CACHESERVICE_NAMESPACES": json.dumps({"product": {"regions": "copy", **journal}}),
+        "CACHESERVICE_NAMESPACES": json.dumps({"product": {"regions": "copy", "verify": 0.5, **journal}}),
     }
 
 

@@ -183,6 +183,21 @@ groups:
           description: The database behind the cache fails or is slow. Callers get stale values where that is allowed.
           runbook_url: docs/operations/runbook.md#loads-fail
 
+      # `increase` misses what a series begins with, and what a restarted process counted before its first scrape.
+      - alert: CacheserviceStaleHits
+        expr: >
+          group by (job, cacheservice_namespace) (
+          increase(cacheservice_verified_hits_total{job=~".*cacheservice.*", cacheservice_verdict="stale"}[15m]) > 0
+          or (cacheservice_verified_hits_total{job=~".*cacheservice.*", cacheservice_verdict="stale"} > 0
+          unless last_over_time(cacheservice_verified_hits_total{job=~".*cacheservice.*", cacheservice_verdict="stale"}[1h] offset 15m))
+          or (cacheservice_verified_hits_total{job=~".*cacheservice.*", cacheservice_verdict="stale"} > 0
+          and on (job, instance) process_uptime_seconds{job=~".*cacheservice.*"} < 900))
+        labels: {severity: warning}
+        annotations:
+          summary: 'Stale entries were served in the namespace {{ or $labels.cacheservice_namespace "(none)" }}'
+          description: They differed from the database, and nothing invalidated them in time. The nodes' logs have their keys.
+          runbook_url: docs/operations/runbook.md#hits-are-stale
+
       - alert: CacheserviceJournalFails
         expr: cacheservice_journal_failing{job=~".*cacheservice.*"} == 1
         for: 1m
