@@ -23,7 +23,9 @@ def demo(
     forget: Annotated[
         bool,
         typer.Option(
-            "--forget", help="Forget to invalidate the rows that change, so that entries get stale."
+            "--forget",
+            help="Forget to invalidate the rows that change. The nodes find the stale entries if the "
+            "namespace demo has the setting verify, as with `cacheservice cluster`.",
         ),
     ] = False,
 ) -> None:

@@ -233,7 +233,9 @@ def _print_explanations(found: Sequence[StatsResponse]) -> None:
     for title, rows in (("misses by cause", causes[:_NAMESPACES_SHOWN]), ("staleness", verified)):
         if rows:
             print()
-            print_table(("namespace", title), rows)
+            table = build_table(("namespace", title), rows)
+            table.columns[-1].no_wrap = False  # A terminal would cut off the sentence, and the namespace.
+            console_for_tables().print(table)
     if advice := advise(found):
         print("", *(each.text for each in advice), sep="\n")
 

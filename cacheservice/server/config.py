@@ -298,7 +298,8 @@ class Settings(InheritedSettings, BaseSettings):
     """HOST:PORT of an additional HTTP port, without TLS, for the status page, /metrics for Prometheus,
     /healthz and /readyz. By default there is none."""
     http_keys: Literal["hidden", "shown"] = "hidden"
-    """Whether the status page lists hot and big keys. Anyone who can reach http_listen can then read them."""
+    """Whether the status page lists hot and big keys, and explains any key. Anyone who can reach http_listen
+    can then see keys and tags, but no values."""
     redis_listen: Address | None = None
     """HOST:PORT of an additional port that speaks the Redis protocol, with the same TLS and access file as
     listen. By default there is none."""

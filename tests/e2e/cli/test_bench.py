@@ -10,7 +10,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -304,3 +304,19 @@ def test_the_demo_counts_its_queries_and_the_node_counts_the_time_saved(node: No
         assert 0 < len(cache.get_many([entry.key for entry in cache.scan("demo:")])) <= int(queries)
     [usage] = [each for each in node.stats().namespaces if each.namespace == "demo"]
     assert usage.saved_seconds > 0.09
+
+
+def test_a_node_that_verifies_hits_finds_what_the_demo_forgets(tmp_path: Path) -> None:
+    node = NodeProcess(
+        tmp_path, "n1", "--verify", "1", "--verify-grace-seconds", "0.1", "--verify-loads-per-second", "1000"
+    )
+    with ExitStack() as stack:
+        stack.callback(node.kill)
+        node.wait_ready()
+        command = [sys.executable, "-m", "cacheservice", "demo", "--forget", "--target", node.address]
+        demo = stack.enter_context(subprocess.Popen(command, start_new_session=True))
+        stack.callback(os.killpg, demo.pid, signal.SIGKILL)
+        wait_until(lambda: any(each.verified.stale for each in node.stats().namespaces), "a stale hit")
+        printed = CliRunner().invoke(app, ["stats", "--target", node.address]).stdout
+    assert re.search(r"^demo +\d+ % not seen before", printed, re.MULTILINE)
+    assert re.search(r"^demo +[\d.]+ % of [\d,]+ verified hits were current", printed, re.MULTILINE)

@@ -26,6 +26,7 @@ from tests.e2e.monitoring.conftest import WAIT_MS
 from tests.e2e.processes import wait_settled
 from tests.unit.server.serving import address_of, settled, started
 from tests.unit.server.telemetry.fetching import fetch
+from tests.unit.server.telemetry.stale import VERIFIED, find_stale
 
 RED = "rgb(180, 35, 24)"
 HOSTILE = "<img src=x onerror=document.title='hurt'>"
@@ -122,6 +123,52 @@ async def test_refused_redis_commands_are_summed_over_the_nodes(
     assert "redis_scripts = true" in advice
 
 
+async def test_misses_are_shown_by_cause_with_advice(stack: AsyncExitStack, browser_page: Page) -> None:
+    node = await started(stack, http_listen="127.0.0.1:0")
+    async with Client(address_of(node), timeout=20) as cache:
+        await cache.set_many({f"user:{number}": b"v" for number in range(3)})
+        await cache.invalidate_prefix("user:")
+        await cache.get_many([f"user:{number}" for number in range(4)])
+        await cache.get_many([f"{HOSTILE}:{number}" for number in range(150)])
+    await browser_page.clock.install(time=0)
+    await browser_page.clock.pause_at(86_400)  # So the figures stay those since the start.
+    await browser_page.goto(f"http://127.0.0.1:{node.http_port}/")
+    await expect(browser_page.locator("#misses td:first-child")).to_have_text([HOSTILE, "user"])
+    causes = ["100 % not seen before", "75 % invalidated by prefix, 25 % not seen before"]
+    await expect(browser_page.locator("#misses td:last-child")).to_have_text(causes)
+    await expect(browser_page.locator("#advice li").first).to_contain_text(f"of the misses of {HOSTILE!r}")
+
+
+async def test_a_stale_entry_marks_its_namespace(stack: AsyncExitStack, browser_page: Page) -> None:
+    node = await started(stack, http_listen="127.0.0.1:0", namespaces=VERIFIED)
+    await find_stale(node, "price:1")
+    await browser_page.goto(f"http://127.0.0.1:{node.http_port}/")
+    banner = browser_page.get_by_role("status")
+    await expect(banner).to_contain_text("Stale entries in the namespace price.")
+    await expect(banner).to_have_class("warning")
+    await expect(browser_page.locator("#verified tr.warning td")).to_contain_text(
+        ["price", "ago", "verified hits were current"]
+    )
+    assert "price:1" not in json.dumps(await report_of(node))
+
+
+async def test_a_key_is_explained_also_on_a_phone(stack: AsyncExitStack, browser_page: Page) -> None:
+    first, _ = await cluster(stack, http_keys="shown")
+    await browser_page.set_viewport_size({"width": 360, "height": 700})
+    await browser_page.goto(f"http://127.0.0.1:{first.http_port}/")
+    field, answer = browser_page.get_by_label("Explain a key"), browser_page.locator("#answer dd")
+    for key, lines in (
+        (f"{HOSTILE}:1", ["cached value", "5,000 bytes", HOSTILE]),
+        ("w" * 200 + ":1", ["missing"]),
+        ("w" * 5_000, ["key must be 1 to"]),
+    ):
+        await field.fill(key)
+        await expect(answer).to_have_count(0)
+        await field.press("Enter")
+        await expect(answer).to_contain_text(lines)
+        assert await browser_page.evaluate("document.documentElement.scrollWidth") == 360
+
+
 async def test_the_figures_are_those_since_the_start_and_then_of_the_last_minute(
     stack: AsyncExitStack, browser_page: Page
 ) -> None:
@@ -206,7 +253,8 @@ async def test_a_phone_shows_all_of_it_without_scrolling_sideways(
     await browser_page.goto(f"http://127.0.0.1:{first.http_port}/")
     await expect(browser_page.locator("#nodes tbody tr")).to_have_count(2)
     await expect(browser_page.locator("#hidden-keys")).to_be_visible()
-    await expect(browser_page.locator("#hot-keys")).to_be_hidden()
+    for section in ("#hot-keys", "#why", "#staleness"):
+        await expect(browser_page.locator(section)).to_be_hidden()
     assert await browser_page.evaluate("document.documentElement.scrollWidth") == 360
     text = await browser_page.locator("main").inner_text()
     assert set(re.findall(r"\d(\s)(?:%|(?:bytes|.iB|ms|s|min)\b)", text)) == {"\N{NO-BREAK SPACE}"}

@@ -25,13 +25,17 @@ async def _large(_: str) -> Response:
     return Response(LARGE)
 
 
+async def _echo(query: str) -> Response:
+    return Response(query.encode())
+
+
 async def _broken(_: str) -> Response:
     raise ValueError("a secret")
 
 
 @pytest.fixture
 async def server() -> AsyncIterator[HttpServer]:
-    server = HttpServer({"/small": _small, "/large": _large, "/broken": _broken})
+    server = HttpServer({"/small": _small, "/large": _large, "/echo": _echo, "/broken": _broken})
     yield server
     await server.close()
 
@@ -57,8 +61,13 @@ async def test_pages_are_found_by_their_path(port: int) -> None:
     assert (await fetch(port, "/large")).text == LARGE.decode()
     assert await fetch(port, "/small", "HEAD") == (200, "text/plain; charset=utf-8", "")
     missing = await fetch(port, "/other")
-    assert (missing.status, missing.text) == (404, "available paths: /small, /large, /broken\n")
+    assert (missing.status, missing.text) == (404, "available paths: /small, /large, /echo, /broken\n")
     assert (await fetch(port, "/small", "DELETE")).status == 405
+
+
+@pytest.mark.parametrize(("path", "query"), [("/echo", ""), ("/echo?key=a%20b?c", "key=a%20b?c")])
+async def test_a_page_gets_the_query_as_it_was_sent(port: int, path: str, query: str) -> None:
+    assert (await fetch(port, path)).text == query
 
 
 async def test_a_defect_is_logged_and_not_told(port: int, caplog: pytest.LogCaptureFixture) -> None:

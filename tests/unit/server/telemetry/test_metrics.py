@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import re
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlencode
 
 import grpc
 import pytest
@@ -21,6 +23,7 @@ from cacheservice.v1.admin_pb2_grpc import AdminServiceStub
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from tests.unit.server.serving import address_of, settled, started
 from tests.unit.server.telemetry.fetching import Samples, fetch, samples_of
+from tests.unit.server.telemetry.stale import VERIFIED, find_stale
 
 pytestmark = pytest.mark.usefixtures("transport")
 
@@ -36,8 +39,8 @@ async def node(stack: AsyncExitStack, **settings: Any) -> NodeServer:
 
 async def used(stack: AsyncExitStack) -> list[NodeServer]:
     """Two nodes, through the first of which everything was done once."""
-    first = await node(stack, node_id="n1")
-    second = await node(stack, node_id="n2", seeds=(address_of(first),))
+    first = await node(stack, node_id="n1", namespaces=VERIFIED)
+    second = await node(stack, node_id="n2", seeds=(address_of(first),), namespaces=VERIFIED)
     await settled(first, second)
     async with Redis(
         host="127.0.0.1", port=first.redis_port, socket_timeout=60, socket_connect_timeout=60
@@ -64,6 +67,7 @@ async def test_all_that_is_done_is_told_once_and_without_keys(stack: AsyncExitSt
 
     assert total("cacheservice_reads_total", namespace="user", outcome="hit") == 50
     assert total("cacheservice_reads_total", namespace="user", outcome="miss") == 10
+    assert total("cacheservice_misses_total", namespace="user") == 10
     assert total("cacheservice_writes_total", namespace="user", operation="set") == 50
     assert total("cacheservice_writes_total", namespace="user", operation="delete") == 1
     assert total("cacheservice_load_time_saved_seconds_total", namespace="slow") == 4 * LOAD_SECONDS
@@ -98,6 +102,55 @@ async def test_the_document_lists_them_all(stack: AsyncExitStack) -> None:
     # Nor TLS.
     del written["cacheservice_reload_failing"], written["cacheservice_certificate_expiry_time_seconds"]
     assert written == served
+
+
+async def test_misses_are_counted_by_cause(stack: AsyncExitStack) -> None:
+    server = await node(stack)
+    async with Client(address_of(server), timeout=20) as cache:
+        await cache.set("user:deleted", b"v")
+        await cache.set("user:tagged", b"v", tags=["team"])
+        await cache.delete("user:deleted")
+        await cache.invalidate_tag("team")
+        await cache.get_many(["user:deleted", "user:tagged", "user:new", "page:new"])
+    samples = await samples_of(server.http_port)
+    assert samples.of("cacheservice_misses_total") == 4
+    for cause in ("deleted", "invalidated_tag", "not_seen"):
+        assert samples.of("cacheservice_misses_total", namespace="user", cause=cause) == 1
+
+
+async def test_stale_hits_are_counted_from_zero(stack: AsyncExitStack) -> None:
+    """Prometheus does not count a series' first value as an increase."""
+    server = await node(stack, namespaces=VERIFIED)
+    labels = frozenset({"cacheservice_namespace": "price", "cacheservice_verdict": "stale"}.items())
+    assert (await samples_of(server.http_port))["cacheservice_verified_hits_total", labels] == 0
+    await find_stale(server, "price:1")
+    assert (await samples_of(server.http_port))["cacheservice_verified_hits_total", labels] > 0
+
+
+async def test_no_key_is_explained_unless_keys_are_shown(stack: AsyncExitStack) -> None:
+    server = await node(stack)
+    answer = await fetch(server.http_port, "/why?key=user:1")
+    assert (answer.status, answer.text) == (
+        403,
+        'keys are hidden on this port, unless http_keys is "shown"\n',
+    )
+
+
+async def test_any_node_explains_a_key_without_its_value(stack: AsyncExitStack) -> None:
+    first = await node(stack, node_id="n1", http_keys="shown")
+    second = await node(stack, node_id="n2", seeds=(address_of(first),), http_keys="shown")
+    await settled(first, second)
+    key = "user:a+b &c=é?"
+    async with Client(address_of(first), timeout=20) as cache:
+        await cache.set(key, b"secret", tags=["team"])
+    for server in (first, second):
+        answer = await fetch(server.http_port, f"/why?{urlencode({'key': key})}")
+        assert (answer.status, answer.content_type) == (200, "application/json")
+        expected = {"state": "cached value", "size": "6 bytes", "tags": "'team'"}
+        assert json.loads(answer.text).items() >= expected.items()
+        assert "secret" not in answer.text
+    for query in ("", "?key=", f"?key={'k' * 5_000}"):
+        assert (await fetch(first.http_port, f"/why{query}")).status == 400
 
 
 async def test_a_scrape_does_not_count_the_entries_each_time(
