@@ -12,7 +12,7 @@ import pytest
 from cacheservice import Client
 from cacheservice.testing import LocalCluster
 from cacheservice.v1 import cache_pb2 as pb
-from clients.conformance.adapter import WAIT_SECONDS, Adapter, CallError
+from clients.conformance.adapter import WAIT_SECONDS, Adapter, CallError, polling
 from clients.conformance.stored import HOUR_MS, ask_for_lease, take_lease, until_stored
 
 pytestmark = [pytest.mark.e2e, pytest.mark.asyncio(loop_scope="module")]
@@ -215,3 +215,22 @@ async def test_a_value_that_the_cache_does_not_take_is_returned(adapter: Adapter
             call = client("get_or_load", key=key)
             await client.finish_load(value=value)
             assert await call == value
+
+
+async def test_a_value_too_large_for_a_message_is_the_cause_of_later_misses(
+    adapter: Adapter, key: str
+) -> None:
+    """The node never reads that message, so only the client can tell it."""
+    value = random.Random(0).randbytes(200_000).hex()
+    async with (
+        LocalCluster(max_value_bytes=1_024, max_message_bytes=131_072, lease_seconds=3_600) as node,
+        Client(node.addresses, timeout=WAIT_SECONDS) as raw,
+        adapter.opened(*node.addresses) as client,
+    ):
+        call = client("get_or_load", key=key)
+        await client.finish_load(value=value)
+        assert await call == value
+        async for _ in polling():
+            explained = await raw.nodes.at(node.addresses[0]).cache.Explain(pb.ExplainRequest(key=key))
+            if explained.miss.cause == "too_large":
+                break

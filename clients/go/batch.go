@@ -296,7 +296,7 @@ func (b *batch) request(expires time.Time, clock clock) *pb.ExchangeRequest {
 	case getColumns, leasedGetColumns:
 		columns := &pb.GetColumns{Keys: b.keys, ValuesOnly: true}
 		if b.kind == leasedGetColumns {
-			columns.Lease = &pb.LeaseOptions{ShortFirst: true}
+			columns.Lease = &pb.LeaseOptions{ShortFirst: true, Verifies: true}
 		}
 		request.Batch = &pb.ExchangeRequest_Get{Get: columns}
 		return request

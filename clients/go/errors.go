@@ -114,6 +114,13 @@ func isTransient(err error) bool {
 	return errors.Is(err, ErrUnavailable) || errors.Is(err, context.DeadlineExceeded) || errors.Is(err, errOtherCluster)
 }
 
+// isTooLarge reports whether a write was refused for its size. gRPC gives no reason when it refuses a message.
+func isTooLarge(err error) bool {
+	e, ok := errors.AsType[*Error](err)
+	return ok && (e.Metadata["field"] == "value" ||
+		e.Code == codes.ResourceExhausted && slices.Contains([]string{"", "RESOURCE_EXHAUSTED", "ENTRY_TOO_LARGE"}, e.Reason))
+}
+
 // isResend reports whether a node refused an attempt only because it was sent before the ring changed.
 func isResend(err error) (resend bool) {
 	if e, ok := err.(*Error); ok {

@@ -50,6 +50,8 @@ type outcome struct {
 	uncached    bool      // Loaded during an outage. Callers that cannot reach the cache either ignore the cutoff.
 	isAbandoned bool      // The leader has left, so another caller must lead.
 	isOwn       bool      // It is from this caller's loader, so the cutoff does not apply.
+
+	refutesEntry bool // It is from a verification that has shown the cached entry to be stale.
 }
 
 // isCurrentFor reports whether a caller that began at this time may use another's outcome.

@@ -48,6 +48,9 @@ type recentlyChanged struct{}
 // One caller refreshes a value that is [Stale] or about to expire, and the others get the cached one. So does that
 // caller if its loader fails or its deadline passes. No loader outlives its call, except with [InBackground].
 //
+// In a namespace with the setting verify, the loader also runs for a share of the hits, under the same rule. The caller
+// gets the cached value whatever happens, unless it proves stale. It is then logged and deleted.
+//
 // If the cluster fails, or does not respond within half of the caller's time, each process loads for itself, and stores
 // nothing.
 //
@@ -67,7 +70,7 @@ func (c Cache[T]) GetOrLoad(ctx context.Context, key string, loader Loader[T], o
 	case ctx.Value(loading{flights, key}) != nil:
 		return value, kind(codes.FailedPrecondition, "RECURSIVE_LOAD", "a loader reads the key that it is loading")
 	}
-	job := load{flights, strings.Clone(key), o, c.client.cluster.patience(ctx), c.encoding(loader)}
+	job := load{flights, strings.Clone(key), o, c.client.cluster.patience(ctx), c.encoding(loader), c, nil}
 	for range 2 {
 		data, err := job.get(ctx)
 		if err != nil {
@@ -132,6 +135,9 @@ type load struct {
 	options  *options
 	patience time.Duration
 	loader   Loader[[]byte]
+	values   comparer
+
+	verification *pb.Verification // Under a lease for that, the loader fills it in.
 }
 
 // reading is the response to a read that asks for the lease.
@@ -158,6 +164,9 @@ func (l load) get(ctx context.Context) ([]byte, error) {
 			return nil, err
 		case err != nil:
 			result = l.joinOr(ctx, waiting, l.withoutCache)
+		case found.lease.GetVerify():
+			result = l.verify(ctx, found.lease, outcomeOf(found.outcome, found.data, began))
+			return result.data, result.err
 		case found.outcome != pb.GetOutcome_GET_OUTCOME_MISS:
 			result = l.refresh(ctx, found.lease, outcomeOf(found.outcome, found.data, began))
 			return result.data, result.err
@@ -253,16 +262,23 @@ func (l load) refresh(ctx context.Context, lease *pb.LeaseAt, cached outcome) ou
 		if result.isOwn && (result.err == nil || errors.Is(result.err, ErrNotFound)) {
 			return outcome{data: bytes.Clone(result.data), err: result.err}
 		}
-	case l.refreshes.tryAcquire(): // No caller waits for these, so a slow origin would otherwise get ever more loads.
-		f := l.replace(l.key)
-		go func(ctx context.Context) {
-			defer l.refreshes.release()
-			l.runLoader(ctx, lease, f)
-		}(detached(ctx))
 	default:
-		go l.cluster.release(l.cluster.life, l.key, lease.Token, "")
+		l.loadInBackground(ctx, lease, func() *flight { return l.replace(l.key) })
 	}
 	return cached
+}
+
+// loadInBackground leads the flight that start returns, or releases the lease if there are too many such loads.
+func (l load) loadInBackground(ctx context.Context, lease *pb.LeaseAt, start func() *flight) {
+	if !l.refreshes.tryAcquire() { // No caller waits for these, so a slow origin would otherwise get ever more loads.
+		go l.cluster.release(l.cluster.life, l.key, lease.Token, "")
+		return
+	}
+	f := start()
+	go func(ctx context.Context) {
+		defer l.refreshes.release()
+		l.runLoader(ctx, lease, f)
+	}(detached(ctx))
 }
 
 // waitForOthers waits until the key has a value, its load has failed, or this process gets the lease.
@@ -406,13 +422,15 @@ func (l load) supervise(loaderContext, ctx context.Context, lease *pb.LeaseAt, f
 	}
 }
 
-// end stores the loader's result, or reports its failure.
+// end stores the loader's result, or reports its failure or its verification.
 func (l load) end(ctx context.Context, lease *pb.LeaseAt, result outcome) outcome {
 	if lease == nil {
 		return result
 	}
 	loaded, request := time.Now(), l.options.request(l.key, result.data)
 	switch err := result.err; {
+	case lease.Verify && (err == nil || errors.Is(err, ErrNotFound)):
+		return l.report(ctx, lease, result)
 	case errors.Is(err, ErrNotFound):
 		request = &pb.SetRequest{Key: l.key, Absent: true, TtlSeconds: seconds(l.options.absentTTL), Tags: l.options.tags}
 	case err != nil:
@@ -428,7 +446,7 @@ func (l load) end(ctx context.Context, lease *pb.LeaseAt, result outcome) outcom
 	if failure != nil {
 		l.cluster.log.WarnContext(ctx, "cacheservice: could not store a loaded value", "error", failure)
 		if !isTransient(failure) {
-			l.cluster.release(ctx, l.key, lease.Token, "")
+			l.cluster.sendRelease(ctx, &pb.ReleaseLeaseRequest{Key: l.key, LeaseToken: lease.Token, TooLarge: isTooLarge(failure)})
 		}
 	}
 	if set := response.GetSet(); set.GetOutcome() == pb.SetOutcome_SET_OUTCOME_STORED ||

@@ -73,9 +73,13 @@ func (c *cluster) delete(ctx context.Context, key string, version *uint64) (bool
 
 // release ends a lease, and returns an entry to use instead, or nil. If that fails, the lease expires.
 func (c *cluster) release(ctx context.Context, key string, token []byte, failure string) *pb.GetResponse {
-	request := &pb.ReleaseLeaseRequest{Key: key, LeaseToken: token, Error: failure}
-	result, _ := c.run(ctx, &call{key: key, operation: &pb.KeyOperation{Operation: &pb.KeyOperation_Release{Release: request}}})
-	return result.GetRelease().GetFallback()
+	return c.sendRelease(ctx, &pb.ReleaseLeaseRequest{Key: key, LeaseToken: token, Error: failure}).GetFallback()
+}
+
+// sendRelease returns nil if the call fails.
+func (c *cluster) sendRelease(ctx context.Context, request *pb.ReleaseLeaseRequest) *pb.ReleaseLeaseResponse {
+	result, _ := c.run(ctx, &call{key: request.Key, operation: &pb.KeyOperation{Operation: &pb.KeyOperation_Release{Release: request}}})
+	return result.GetRelease()
 }
 
 func hasValue(outcome pb.GetOutcome) bool {

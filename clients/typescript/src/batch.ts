@@ -67,7 +67,7 @@ export class Batch {
     for (const { traceparent } of calls) if (traceparent && traces.size < MAX_TRACES) traces.add(traceparent);
     const request = pb.ExchangeRequest.create({ batchId, timeoutMs, traceparents: [...traces] });
     if (kind === "get" || kind === "lease") {
-      const lease = kind === "lease" ? pb.LeaseOptions.create({ shortFirst: true }) : undefined;
+      const lease = kind === "lease" ? pb.LeaseOptions.create({ shortFirst: true, verifies: true }) : undefined;
       request.get = { keys, lease, valuesOnly: true, readPreference: pb.ReadPreference.UNSPECIFIED };
       return request;
     }

@@ -27,6 +27,8 @@ export interface Lease {
   token: Buffer;
   leaseMs: number;
   recentlyChanged: boolean;
+  /** Whether the loaded value is to be compared with the cached one, and not stored. */
+  verify?: boolean;
 }
 
 /** Starts one attempt of a unary rpc. `deadline` is by `Date.now()`. */

@@ -110,6 +110,7 @@ export class Cache<T = unknown> {
    * Returns the cached value, or loads and caches it; undefined if the origin has none. Of all callers in all
    * processes, one runs its loader and the others wait; if its signal aborts, one of them loads instead. One caller
    * refreshes a stale value, and the others get it meanwhile. While no node responds, each process loads for itself.
+   * In a namespace with the setting `verify`, the loader also runs for a share of the hits, to find stale values.
    *
    * Rejects with the loader's error, or with a LoadFailedError if the loader ran in another process.
    */

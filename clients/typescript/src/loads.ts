@@ -16,8 +16,9 @@ import {
 } from "./errors.js";
 import * as pb from "./generated/cacheservice/v1/cache.js";
 import type { Router } from "./router.js";
-import { isOutage } from "./status.js";
+import { isOutage, isTooLarge } from "./status.js";
 import type { Values } from "./values.js";
+import { verify } from "./verify.js";
 
 /** Further keys are polled in batches. Thousands of unary calls would time out, which looks like an outage. */
 const MAX_LONG_POLLS = 64;
@@ -64,6 +65,8 @@ export interface Job<T> {
   background: boolean;
   /** The loader's result, from before it is stored. */
   loaded?: { data?: Buffer };
+  /** The cached entry, if the load only verifies it. No other caller shares such a load. */
+  verified?: { data?: Buffer };
 }
 
 /** A result that several callers share. */
@@ -108,6 +111,7 @@ export class Loads {
       const lease = read && claim(read);
       const value = values.tryDecode(read?.data);
       if (read?.found && (value !== undefined || !read.data)) {
+        if (lease?.verify) job.verified = read;
         return lease ? this.#refresh(job, lease, value) : value;
       }
       if (lease || (!read && !this.#latest.has(key))) return this.#lead(job, lease);
@@ -219,9 +223,9 @@ export class Loads {
     }
   }
 
-  /** Returns a new value if this caller can load one in time, and otherwise the cached one. */
+  /** Refreshes or verifies the cached value. Returns it, unless this caller gets a better one in time. */
   async #refresh<T>(job: Job<T>, lease: Lease, cached: T | undefined): Promise<T | undefined> {
-    const report = (cause: unknown) => this.#report("a refresh failed", cause);
+    const report = (cause: unknown) => this.#report(`a ${job.verified ? "verification" : "refresh"} failed`, cause);
     if (job.background) {
       if (this.#running.size < MAX_LOADS_FOR_REFRESH) this.#start(job, lease).catch(report);
       else this.router.onUnwantedLease(job.key, lease.token);
@@ -230,8 +234,9 @@ export class Loads {
     try {
       return await this.#lead(job, lease);
     } catch (cause) {
-      if (!hasTimedOut(job)) job.scope.signal?.throwIfAborted();
-      report(cause);
+      const { signal } = job.scope;
+      if (!signal?.aborted || hasTimedOut(job)) report(cause);
+      else if (!job.verified) throw signal.reason;
       return cached;
     }
   }
@@ -253,7 +258,7 @@ export class Loads {
       if (this.#latest.get(key) === load) this.#latest.delete(key);
     });
     this.#running.add(load);
-    this.#latest.set(key, load);
+    if (!job.verified) this.#latest.set(key, load);
     return load;
   }
 
@@ -280,6 +285,9 @@ export class Loads {
       data = await this.#callLoader(job, { recentlyChanged: lease?.recentlyChanged ?? false });
     } catch (error) {
       return this.#release(job, lease, error);
+    }
+    if (lease && job.verified) {
+      return { found: true, data: await verify(this.router, job, lease, data, this.onError), asOf: began };
     }
     job.loaded = { data };
     return { found: true, data, asOf: lease ? await this.#fill(job, lease, data, began) : began };
@@ -327,14 +335,14 @@ export class Loads {
       return result.set!.reason === pb.NotStoredReason.LEASE_UNKNOWN ? began : now;
     } catch (cause) {
       this.#report("a loaded value was not cached", cause);
-      this.router.onUnwantedLease(key, lease.token);
+      this.router.onUnwantedLease(key, lease.token, isTooLarge(cause));
       return began;
     }
   }
 
   /** Ends a failed load. Returns a stale entry if the node offers one, and otherwise throws the loader's error. */
   async #release(
-    { key, scope, values, background }: Job<unknown>,
+    { key, scope, values, background, verified }: Job<unknown>,
     lease: Lease | undefined,
     error: unknown,
   ): Promise<Shared> {
@@ -343,9 +351,9 @@ export class Loads {
     const isDiscarded = scope.signal?.aborted && !background;
     if (lease && (isDiscarded || this.closed.aborted)) this.router.onUnwantedLease(key, lease.token);
     else if (lease) {
-      const release = { key, leaseToken: lease.token, error: describe(error) };
+      const release = pb.ReleaseLeaseRequest.create({ key, leaseToken: lease.token, error: describe(error) });
       const result = await this.router.operation(key, { release }, Effect.None).catch(() => undefined);
-      const fallback = result?.release?.fallback;
+      const fallback = verified ? undefined : result?.release?.fallback;
       const read = fallback && leasedRead(fallback.outcome, fallback.value);
       if (read?.found && (!read.data || values.tryDecode(read.data) !== undefined)) {
         this.#report("serving a stale value, because its loader failed", error);

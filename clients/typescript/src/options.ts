@@ -16,7 +16,7 @@ export interface ClientOptions {
   /** The memory for calls in progress, by default 256 MiB. Further calls fail with the reason OVERLOADED. */
   maxPendingBytes?: number;
   /**
-   * Gets the errors that reach no caller: a load without the cache, a failed refresh, a replaced value.
+   * Gets the errors that reach no caller: a load without the cache, a failed refresh, a replaced or stale value.
    * By default, one error of each reason per minute becomes a process warning.
    */
   onError?: (error: CacheError) => void;

@@ -13,8 +13,9 @@ export async function prepareHash(): Promise<boolean> {
   return (hasher ??= await createXXHash3().catch(() => undefined)) !== undefined;
 }
 
-function hash(text: string): bigint {
-  return BigInt(`0x${hasher!.init().update(text).digest()}`);
+/** XXH3-64. Needs `prepareHash`. */
+export function hash(data: string | Buffer): bigint {
+  return BigInt(`0x${hasher!.init().update(data).digest()}`);
 }
 
 /** Returns the key's position on the ring: the hash of its first non-empty {tag}, or else of the whole key. */

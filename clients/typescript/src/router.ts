@@ -7,7 +7,7 @@ import { Call, Effect, type Invoke, type Request, type Scope } from "./call.js";
 import { Cluster, type ClusterSettings } from "./cluster.js";
 import type { Connection, Listener } from "./connection.js";
 import * as errors from "./errors.js";
-import type * as pb from "./generated/cacheservice/v1/cache.js";
+import * as pb from "./generated/cacheservice/v1/cache.js";
 import { Repeat, Repeats } from "./repeats.js";
 import { INCONCLUSIVE, isOutage, RETRYABLE } from "./status.js";
 
@@ -135,9 +135,9 @@ export class Router implements Listener {
     this.#route(call, performance.now());
   }
 
-  onUnwantedLease(key: string, leaseToken: Buffer): void {
-    // If this fails, the lease expires.
-    this.operation(key, { release: { key, leaseToken, error: "" } }, Effect.None).catch(() => {});
+  onUnwantedLease(key: string, leaseToken: Buffer, tooLarge = false): void {
+    const release = pb.ReleaseLeaseRequest.create({ key, leaseToken, tooLarge });
+    this.operation(key, { release }, Effect.None).catch(() => {}); // If this fails, the lease expires.
   }
 
   #route(call: Call, now: number): void {

@@ -36,6 +36,12 @@ export function isOutage(error: unknown): error is errors.CacheError {
   );
 }
 
+/** Whether a write was refused for its size. gRPC gives no more specific reason when it refuses a message. */
+export function isTooLarge(error: unknown): boolean {
+  if (!(error instanceof errors.CacheError)) return false;
+  return error.metadata.field === "value" || ["RESOURCE_EXHAUSTED", "ENTRY_TOO_LARGE"].includes(error.reason);
+}
+
 export function fromStatus({ code, message, details }: Status): errors.CacheError {
   const info = details.find((detail) => detail.typeUrl.endsWith("/google.rpc.ErrorInfo"))?.value;
   const reason = field(info, 1).join("");

@@ -8,6 +8,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"maps"
 	"reflect"
 	"slices"
 	"strconv"
@@ -50,15 +51,43 @@ func Unmarshal[T any](data []byte) (value T, err error) {
 		return value, err
 	}
 	var exact T
-	decoder := json.NewDecoder(bytes.NewReader(data))
-	decoder.UseNumber()
-	if err := decoder.Decode(&exact); err != nil {
+	if err := decodeNumbers(data, &exact); err != nil {
 		return value, err
 	}
 	if err := check(reflect.ValueOf(&exact).Elem(), false); errors.Is(err, errRounded) {
 		return value, err
 	}
 	return value, nil
+}
+
+// Equal reports whether two texts are the same JSON value, whatever their spaces, escapes and order of keys.
+func Equal(a, b []byte) bool {
+	var one, other any
+	return decodeNumbers(a, &one) == nil && decodeNumbers(b, &other) == nil && equal(one, other)
+}
+
+func equal(one, other any) bool {
+	switch one := one.(type) {
+	case map[string]any:
+		other, ok := other.(map[string]any)
+		return ok && maps.EqualFunc(one, other, equal)
+	case []any:
+		other, ok := other.([]any)
+		return ok && slices.EqualFunc(one, other, equal)
+	case json.Number:
+		other, _ := other.(json.Number)
+		x, xErr := one.Float64()
+		y, yErr := other.Float64()
+		return one == other || x == y && errors.Join(xErr, yErr, checkInteger(string(one)), checkInteger(string(other))) == nil
+	}
+	return one == other
+}
+
+// decodeNumbers is like json.Unmarshal, but a number in an any keeps its digits.
+func decodeNumbers(data []byte, pointer any) error {
+	decoder := json.NewDecoder(bytes.NewReader(data))
+	decoder.UseNumber()
+	return decoder.Decode(pointer)
 }
 
 func isNullable(t reflect.Type) bool {
