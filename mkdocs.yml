@@ -61,6 +61,7 @@ nav:
           - Caching functions: guides/caching-functions.md
           - Typed values: guides/typed-values.md
           - guides/testing.md
+          - guides/hit-ratio-and-staleness.md
           - Command line: guides/command-line.md
           - guides/redis-protocol.md
           - guides/replacing-redis.md

@@ -3,7 +3,7 @@
     python -m benchmarks leaderboard [--players 10000000] [--other OTHER_BUILD]
 
 One redis-py thread calls one node. With the folder build/compiled of another checkout, a last table compares
-both builds at 30,000 members. Ten million players take some minutes to load, and 3 GB of memory.
+both builds at 30,000 members. Ten million players take over ten minutes to load, and 3 GB of memory.
 """
 
 from __future__ import annotations
