@@ -105,7 +105,7 @@ def replay(keys: Sequence[str]) -> tuple[Counter[str], Counter[str]]:
                     causes.invalidated(each, [tombstone])
     counts = causes.by_namespace[""]
     counted = Counter({cause.name.lower(): counts.by_cause[cause] for cause in MissCause})
-    return counted + Counter(unknown=counts.waiting), model.misses
+    return counted + Counter(unknown=counts.unattributed), model.misses
 
 
 def main() -> None:

@@ -145,7 +145,7 @@ def simulate(
         fail(f"{trace} holds no requests to count")
     stats = outcome.stats()
     namespaces = [each for each in merge_namespaces(stats.namespaces) if each.misses]
-    advice = [each.text for each in advise([stats], knows_values=False)]
+    advice = advise([stats], knows_values=False)
     if json:
         print_json(
             {
@@ -156,7 +156,7 @@ def simulate(
                 "evictions": store.stats.evictions,
                 "expirations": store.stats.expirations,
                 "miss_causes": {each.name: dict(each.causes.most_common()) for each in namespaces},
-                "advice": advice,
+                "advice": [each._asdict() for each in advice],
                 "ignored": dict(ignored.most_common()),
             }
         )
@@ -168,8 +168,8 @@ def simulate(
         for each in namespaces[:_SHOWN_NAMESPACES]:
             whose = f" of {printable(each.name)}" if each.name else ""
             print(f"{pluralize(each.misses, 'miss', 'misses')}{whose}: {each.describe_misses()}")
-        for text in advice:
-            print(text)
+        for sentence in advice:
+            print(sentence.text)
 
 
 def _parse_memory(text: str) -> int:

@@ -10,7 +10,7 @@ from cacheservice.keys import namespace_of
 from cacheservice.node.misses.causes import MissCauses
 from cacheservice.node.operations import GetOutcome
 from cacheservice.node.shard.observer import Deleter
-from cacheservice.node.shard.stats.traffic import TrafficCounters, counters_of
+from cacheservice.node.shard.stats.traffic import TrafficCounters, counted_name
 from cacheservice.server.codecs.stats import fill_misses, store_part
 from cacheservice.store import Entry, Store, pack
 from cacheservice.tools.traces.request import Request
@@ -86,10 +86,10 @@ class Simulation:
 
     def _get(self, key: str) -> bool:
         is_hit = self._store.get(key, self._now) is not None
-        traffic = counters_of(self._traffic, namespace_of(key), TrafficCounters)
-        traffic.count(1, GetOutcome.HIT if is_hit else GetOutcome.MISS, 0)
+        name = counted_name(self._traffic, namespace_of(key))
+        self._traffic[name].count(1, GetOutcome.HIT if is_hit else GetOutcome.MISS, 0)
         if not is_hit:
-            self._causes.missed(key, 1, self._now)
+            self._causes.missed(name, key, 1, self._now)
         return is_hit
 
     def _set(self, key: str, packed: bytes) -> None:

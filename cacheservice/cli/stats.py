@@ -151,7 +151,7 @@ def _print_stats(target: str, status: ClusterStatus, json: bool) -> None:
             {
                 "nodes": nodes,
                 "hit_ratio": hit_ratio,
-                "advice": [each.text for each in advise(found)],
+                "advice": [each._asdict() for each in advise(found)],
                 "big_keys": big_keys,
                 **({"colocated": [each._asdict() for each in colocated]} if colocated else {}),
                 "silent": failures,

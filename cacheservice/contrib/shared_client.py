@@ -6,12 +6,13 @@ import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from cacheservice import Client, SyncClient
 from cacheservice.client.commands import Commands
 from cacheservice.client.loading.circuit_breaker import CacheBreaker
-from cacheservice.client.loading.load import CachingOptions, Load, running_loads
+from cacheservice.client.loading.load import CachingOptions, Load, enclosing_loads, running_loads
 from cacheservice.client.loading.read_through import LoadPlan
 from cacheservice.client.sync.client import SyncClientHost
 from cacheservice.client.values.arguments import Duration
@@ -121,11 +122,11 @@ class SharedClient:
         """Returns the value, which one caller in all processes loads (`SyncClient.get_or_load`).
 
         Returns None if the cache fails, or if the process that loads it does: the caller must then compute
-        the value itself.
+        the value itself. `loader` must not return an empty value.
         """
         began = time.monotonic()
         try:
-            return self.client.get_or_load(key, loader, ttl=ttl)
+            return self.client.get_or_load(key, partial(_unless_verifying, loader), ttl=ttl, cache_if=bool)
         except CacheServiceError as error:
             self._not_loaded(error, began)
             return None
@@ -206,6 +207,11 @@ async def set_or_delete(cache: Commands[bytes], values: Mapping[str, bytes], ttl
         refused = [key for key, error in errors.items() if isinstance(error, REFUSED)]
         await cache.delete_many(refused, return_errors=True)
         raise next(iter(errors.values()))
+
+
+def _unless_verifying(loader: Callable[[str], bytes], key: str) -> bytes:
+    """Returns an empty value, which is not cached or compared, for a verification; see `claimed_load`."""
+    return b"" if enclosing_loads()[-1].verify else loader(key)
 
 
 def claimed_load(plan: LoadPlan) -> Load | None:

@@ -31,8 +31,8 @@ class Advice(NamedTuple):
     hit_ratio: float
     """The hit ratio to expect after the change, 0 to 1."""
     misses_saved: float = 0
-    memory_factor: float = 1
-    """How much memory that hit ratio needs, relative to the present."""
+    memory_factor: float | None = 1
+    """How much memory that hit ratio needs, relative to the present; None if that is not known."""
 
 
 def advise(nodes: Sequence[StatsResponse], *, knows_values: bool = True) -> list[Advice]:
@@ -91,7 +91,7 @@ def _on_memory(
     if is_rough and most >= MIN_GAIN * reads:
         after = before + most / reads
         text = f"With more memory{whose}, {_rise(which, before, after, 'at most ')}."
-        yield Advice("memory", name, text, after, most / 2, math.inf)
+        yield Advice("memory", name, text, after, most / 2, None)
     elif saved >= MIN_GAIN * reads:
         after = before + saved / reads
         yield Advice(

@@ -73,7 +73,7 @@ class NamespaceFigures:
         if unstable:
             parts.append(f"{unstable:,} left out, as their values changed between two loads")
         if unconfirmed:
-            parts.append(f"{unconfirmed:,} differed, but were not read again")
+            parts.append(f"{unconfirmed:,} differed, but got no second load")
         return "; ".join(parts)
 
 

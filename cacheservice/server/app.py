@@ -231,7 +231,8 @@ class NodeServer:
         self._status = NodeStatus(settings, self._node, self._gossip, clock, self._starting)
         self._databases = DatabaseSizes(self._node, self._gossip, self._channels)
         self._explainer = Explainer(self._node, self._gossip, self._channels, settings)
-        self._bounds.on_too_large = self._explainer.too_large
+        if not self._access.is_limited:  # Sizes are checked before rights.
+            self._bounds.on_too_large = self._explainer.too_large
         self._node.misses.is_follower = self._access.is_follower
         self._server.hold(START_SECONDS)
         await self._server.start(self._methods())

@@ -871,7 +871,7 @@ class VerifiedHits(_message.Message):
     stale: _builtins.int
     """They differed, and still did after that time."""
     unstable: _builtins.int
-    """Two loads gave two other values, so nothing can be said."""
+    """Two loads differed from the entry and from each other, so nothing can be said."""
     unconfirmed: _builtins.int
     """They differed, but the entry went, or was not read again, before a second load."""
     stale_seconds_ago: _builtins.float

@@ -88,7 +88,7 @@ class GetOrLease(Operation):
 
     def flat_result(self, response: FlatResponse) -> Any:
         is_servable = response.outcome != _MISS
-        return new_tuple(LeasedRead, (_value_in(response), is_servable, b"", None, None, 0, False))
+        return new_tuple(LeasedRead, (_value_in(response), is_servable, b"", None, None, 0, False, False))
 
     def batch(self, future: Future[Any], deadlines: Deadlines, release_lease: ReleaseLease) -> Batch:
         return LeasedReadBatch([self.key], LeasedSharedRows([[future]], release_lease), deadlines)

@@ -1,19 +1,24 @@
-"""Records why each entry goes, and counts misses by that cause."""
+"""Records why each entry goes, and counts misses by that cause.
+
+A miss of a key whose removal is in the table, or cannot have been forgotten, is counted exactly. Any other
+stays unattributed until a key of the table's sample misses whose removal is as old, or which has none. That
+miss is a fair draw from the same kind, so all that were waiting get its cause.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
 from cacheservice.clock import Clock
-from cacheservice.keys import FOLLOWER_NAMESPACE, namespace_of
+from cacheservice.keys import FOLLOWER_NAMESPACE
 from cacheservice.limits import TTL_FACTOR
 from cacheservice.node.misses.gaps import Gaps
 from cacheservice.node.misses.removals import MAX_EXTRA, SLOT_BYTES, MissCause, Removal, Removals
 from cacheservice.node.shard.observer import Deleter, ShardObserver
-from cacheservice.node.shard.stats.traffic import CALLER, MAX_NAME_LENGTH, counters_of
+from cacheservice.node.shard.stats.traffic import CALLER, MAX_NAME_LENGTH
 from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone, plain_kind
 from cacheservice.store import (
     PartitionedStore,
@@ -35,8 +40,8 @@ MAX_PATTERN_LENGTH: Final = 128
 COMPARED_BYTES: Final = 1 << 16
 """Two values count as equal if they have the same length, and begin with so many equal bytes."""
 
-# `Removal.detail` of an expiry; any removal may have _HAS_STOOD_IN.
-_HAS_STOOD_IN: Final = 1
+# The bits of `Removal.detail`. The first marks a removal that has been a draw; the others are for expiries.
+_WAS_DRAWN: Final = 1
 _IS_COMPARED: Final = 2
 _IS_UNCHANGED: Final = 4
 _DIGEST_SHIFT: Final = 3
@@ -69,8 +74,8 @@ class MissCounts:
 
     def __init__(self) -> None:
         self.by_cause = [0] * len(MissCause)
-        self.waiting = 0
-        """Misses whose removal may be forgotten. They get the cause of the next such miss in the sample."""
+        self.unattributed = 0
+        """Misses whose removal may be forgotten, and that wait for the next draw."""
         self.avoidable = 0
         """Expiries that TTL_FACTOR times the time to live would have made hits."""
         self.compared = 0
@@ -89,13 +94,13 @@ class Explanation(NamedTuple):
 
 
 class MissCauses(ShardObserver):
-    """Counts misses by namespace and cause. The namespaces in `names` are always counted separately."""
+    """Counts misses by namespace and cause."""
 
-    def __init__(self, store: Store | PartitionedStore, clock: Clock, names: Iterable[str] = ()) -> None:
+    def __init__(self, store: Store | PartitionedStore, clock: Clock) -> None:
         slots = store.max_bytes // MEMORY_SHARE // SLOT_BYTES
         self.removals = Removals(min(max(slots, MIN_REMOVALS), MAX_REMOVALS))
         self.gaps = Gaps()
-        self.by_namespace = {name: MissCounts() for name in names}
+        self.by_namespace: dict[str, MissCounts] = {}
         self.is_follower: Callable[[str], bool] = lambda caller: caller == FOLLOWER_NAMESPACE
         """Whether a caller's name is that of `cacheservice follow`."""
         self._store = store
@@ -116,7 +121,7 @@ class MissCauses(ShardObserver):
         self.removals.put(key, MissCause.TOO_LARGE, self._now())
 
     def expired(self, key: str, packed: bytes) -> None:
-        """Also follows the entry that a longer time to live would have kept: `extra` is how much longer."""
+        """`Removal.extra` is how much later the key would have expired with TTL_FACTOR times its time to live."""
         at, created = max(1, expires_at(packed)), created_at(packed)
         before = self.removals.get(key)
         if before is not None and before.cause == _EXPIRED and before.at == at:
@@ -127,19 +132,18 @@ class MissCauses(ShardObserver):
         start = value_start(packed)
         digest: int = xxh3_64_intdigest(packed[start : start + COMPARED_BYTES], len(packed) - start)
         digest &= _DIGEST_MASK
-        detail, outlasts = digest << _DIGEST_SHIFT, created + TTL_FACTOR * (at - created)
+        detail, longer_end = digest << _DIGEST_SHIFT, created + TTL_FACTOR * (at - created)
         if before is not None and before.cause == _EXPIRED:
             detail |= _IS_COMPARED | (_IS_UNCHANGED if before.detail >> _DIGEST_SHIFT == digest else 0)
             if created < before.at + before.extra:  # That entry would have been there, and not loaded again.
-                outlasts = before.at + before.extra
-        self.removals.put(key, _EXPIRED, at, detail, min(max(0, outlasts - at), MAX_EXTRA))
+                longer_end = before.at + before.extra
+        self.removals.put(key, _EXPIRED, at, detail, min(max(0, longer_end - at), MAX_EXTRA))
 
     def deleted(self, key: str, by: Deleter, had_entry: bool) -> None:
         if not had_entry:
             if (before := self.removals.get(key)) is not None and before.cause == _EXPIRED:
-                self.removals.put(
-                    key, _EXPIRED, before.at, before.detail
-                )  # No longer life would have helped.
+                # With a longer time to live, the entry would have gone now.
+                self.removals.put(key, _EXPIRED, before.at, before.detail)
         elif by is Deleter.CLIENT:
             self._removed_by_caller(key, _DELETED, "")
         else:
@@ -165,7 +169,7 @@ class MissCauses(ShardObserver):
         if not number:
             number = self._last_note = self._notes[note] = self._last_note % MAX_EXTRA + 1
             if len(self._notes) > MAX_NOTES:
-                del self._notes[next(iter(self._notes))]
+                del self._notes[_oldest_note(self._notes)]
         is_follower = caller and self.is_follower(caller)
         self.removals.put(key, _BY_FOLLOWER if is_follower else cause, self._now(), 0, number)
 
@@ -174,18 +178,18 @@ class MissCauses(ShardObserver):
 
     # Misses.
 
-    def missed(self, key: str, weight: int, now: int) -> None:
-        counts = counters_of(self.by_namespace, namespace_of(key), MissCounts)
+    def missed(self, name: str, key: str, weight: int, now: int) -> None:
+        counts = self.by_namespace.get(name) or self.by_namespace.setdefault(name, MissCounts())
         found, forgotten_until = self._find(key, now), self.removals.forgotten_until(key)
         if found is None:
             # If nothing gets stored, further misses of this key must not outweigh the others that wait.
             self.removals.put(key, _UNKNOWN, max(1, now))
-            counts.waiting += weight
+            counts.unattributed += weight
             return
-        is_old = forgotten_until > 0 and found.at <= forgotten_until and not found.detail & _HAS_STOOD_IN
+        is_old = forgotten_until > 0 and found.at <= forgotten_until and not found.detail & _WAS_DRAWN
         if is_old and found.cause != MissCause.LOST and self.removals.is_sampled(key):
-            self.removals.put(key, found.cause, found.at or now, found.detail | _HAS_STOOD_IN, found.extra)
-            weight, counts.waiting = weight + counts.waiting, 0
+            self.removals.put(key, found.cause, found.at or now, found.detail | _WAS_DRAWN, found.extra)
+            weight, counts.unattributed = weight + counts.unattributed, 0
         counts.by_cause[found.cause] += weight
         if found.cause == _EXPIRED:
             counts.avoidable += weight if now < found.at + found.extra else 0
@@ -214,3 +218,11 @@ class MissCauses(ShardObserver):
         if found is None and (self.removals.is_sampled(key) or not self.removals.forgotten_until(key)):
             return Removal(_UNKNOWN if self.gaps.has_taken_over(now) else _NOT_SEEN, 0, 0, 0)
         return found
+
+
+def _oldest_note(notes: dict[tuple[str, str], int]) -> tuple[str, str]:
+    """Prefers one with a pattern: callers are few and stay, while patterns come and go."""
+    for note in notes:
+        if note[0]:
+            return note
+    return next(iter(notes))

@@ -58,7 +58,6 @@ class Removals:
     def __init__(self, slots: int) -> None:
         self._buckets: i64 = max(1, slots // _WAYS)
         size = self._buckets * _WAYS
-        self.size_bytes: int = size * SLOT_BYTES
         self._prints = vec[i32]([0] * size)
         """Part of the key's hash; 0 for a free slot. Buckets fill from their beginning."""
         self._rows = vec[i64]([0] * size)

@@ -395,7 +395,7 @@ class LoadLimit:
         """Admits a load and returns 0, or returns the milliseconds until one is admitted, at most 1,000."""
         scheduled = self._last + self._pause_ms
         if now < scheduled - SLACK_MS:
-            self._delayed_at = now
+            self._delayed_at = float(now)
             return math.ceil(min(scheduled - SLACK_MS - now, _SECOND_MS))
         self._last = max(scheduled, now)
         return 0

@@ -35,8 +35,8 @@ class ShardObserver(StoreObserver):
     def refused(self, key: str) -> None:
         """Gets the key of a value that was too large to be stored."""
 
-    def missed(self, key: str, weight: int, now: int) -> None:
-        """Gets a sampled miss that stands for `weight` misses."""
+    def missed(self, name: str, key: str, weight: int, now: int) -> None:
+        """Gets a sampled miss that stands for `weight` misses. `name` is `Traffic.name_of(key)`."""
 
 
 class HitVerifier:
@@ -48,6 +48,10 @@ class HitVerifier:
     def lease_for(self, key: str, packed: bytes, short_first: bool, now: int) -> Lease | None:  # noqa: ARG002
         """Gets a hit on a fresh entry, by a caller that can verify it. Returns a lease if it is to."""
         return None
+
+    def has_granted(self, key: str, token: bytes) -> bool:  # noqa: ARG002
+        """Whether the token is that of such a lease."""
+        return False
 
     def report(self, key: str, token: bytes, found: Verification, now: int) -> bool:  # noqa: ARG002
         """Gets the result of a load under such a lease. Returns whether the key's entry is stale."""

@@ -228,7 +228,9 @@ def release(shard: Shard, operation: Release) -> ReleaseResult:
     retry_ms = shard.namespaces.of(key).retry_ms
     if operation.too_large:
         shard.observer.refused(key)
-    released = shard.leases.release(key, operation.lease_token, operation.error, retry_ms)
+    # A failed verification must not keep a load from being tried that is needed.
+    error = "" if shard.verifier.has_granted(key, operation.lease_token) else operation.error
+    released = shard.leases.release(key, operation.lease_token, error, retry_ms)
     packed = shard.store.peek(key, now)
     if operation.verification is not None:
         if shard.verifier.report(key, operation.lease_token, operation.verification, now) and packed:

@@ -12,23 +12,22 @@ from enum import IntEnum
 from typing import Final
 
 from cacheservice.errors import format_key
-from cacheservice.keys import namespace_of
 from cacheservice.node.budgets import BudgetedTable, text_bytes
 from cacheservice.node.operations import Lease, Verification
 from cacheservice.node.shard.leases import LoadLimits
 from cacheservice.node.shard.namespaces import NamespacePolicy
 from cacheservice.node.shard.observer import HitVerifier
 from cacheservice.node.shard.shard import Shard
-from cacheservice.node.shard.stats.traffic import counters_of
 from cacheservice.ring import Ring
-from cacheservice.store import created_at, expires_at, is_provisional, version_of
+from cacheservice.store import created_at, is_provisional, source_version_of, tags_of
 
 _log = logging.getLogger(__name__)
 
 MAX_CHECK_BYTES: Final = 1 << 20
 """Memory for the verifications in progress. Beyond it, the oldest end unconfirmed."""
 CHECK_BYTES: Final = 500
-"""Approximate size of one, without its key."""
+"""Approximate size of one, without its key and tags."""
+TAG_BYTES: Final = 60
 PATIENCE_MS: Final = 3_600_000
 """How long a verification waits for the hit that brings its second load."""
 REVIEW_MS: Final = 1_000
@@ -53,20 +52,29 @@ class VerifiedHits:
         """When the last stale entry was found, by Clock.now_ms."""
 
 
+class _Stage(IntEnum):
+    FIRST_LOAD = 0
+    GRACE = 1
+    """The first load has found a difference, but an invalidation may be on its way."""
+    SECOND_LOAD = 2
+    """None has come. The next hit runs the loader again."""
+
+
 class _Check:
-    """The verification of one version of a key."""
+    """The verification of one value of a key."""
 
     def __init__(self, packed: bytes) -> None:
-        self.version = version_of(packed)
-        self.expires = expires_at(packed)
+        self.created = created_at(packed)
+        """Identifies the value. Its version also changes when it only gets a new time to live."""
+        self.source_version = source_version_of(packed)
+        self.tags = tags_of(packed)
         self.hits = 1
-        """The sampled hits on this version. All get one verdict, or hot keys would count too little."""
+        """The sampled hits on this value. All get one verdict, or hot keys would count too little."""
+        self.stage = _Stage.FIRST_LOAD
         self.token = b""
-        self.due = 0
-        """When the second load may begin; 0 until the first has found a difference."""
+        self.grace_ends = 0
         self.digest = 0
-        self.has_outlasted = False
-        """Whether the version was still there when the second load was due."""
+        """Of the value that the first load has found."""
 
 
 class Verifier(HitVerifier):
@@ -100,42 +108,44 @@ class Verifier(HitVerifier):
             check = None
         is_sampled = shard.random.random() < share
         if check is not None:
-            if is_sampled and _admits(self._first_loads, key, now):
+            if is_sampled and self._admits(self._first_loads, key, now):
                 check.hits += 1
-            return self._lease(key, check, short_first, now) if check.has_outlasted else None
+            is_due = check.stage is _Stage.SECOND_LOAD
+            return self._lease(key, check, self._second_loads, short_first, now) if is_due else None
         # These entries are known to be old, and are about to go.
         if not is_sampled or is_provisional(packed) or shard.range_tombstones.moment_of(key, packed):
             return None
         check = _Check(packed)
-        lease = self._lease(key, check, short_first, now)
+        lease = self._lease(key, check, self._first_loads, short_first, now)
         if lease is not None:
-            self._checks.put(key, check, key, CHECK_BYTES + text_bytes(key))
+            size = CHECK_BYTES + text_bytes(key) + sum([TAG_BYTES + text_bytes(tag) for tag in check.tags])
+            self._checks.put(key, check, key, size)
             while self._checks.is_overdrawn():
                 self._give_up(self._checks.victim(), now)
         return lease
 
-    def report(self, key: str, token: bytes, found: Verification, now: int) -> bool:
+    def has_granted(self, key: str, token: bytes) -> bool:
         check = self._checks.rows.get(key)
-        if check is None or check.token != token:
+        return check is not None and token != b"" and check.token == token
+
+    def report(self, key: str, token: bytes, found: Verification, now: int) -> bool:
+        if not self.has_granted(key, token):
             return False
+        check, packed = self._checks.rows[key], self._shard.store.peek(key, now)
         check.token = b""
         if not found.differs:
             self._conclude(key, Verdict.CURRENT, now)
-            return False
-        is_first = not check.due
-        if is_first:
-            check.due, check.digest = now + self._shard.namespaces.of(key).verify_grace_ms, found.digest
-        packed = self._shard.store.peek(key, now)
-        if not self._review(key, check, packed, now) or is_first or packed is None:
-            return False
-        if found.digest != check.digest:
-            self._conclude(key, Verdict.UNSTABLE, now)
-            return False
-        self._conclude(key, Verdict.STALE, now)
-        _log.warning(
-            "%s is stale; it was written %.1f s ago", format_key(key), (now - created_at(packed)) / 1e3
-        )
-        return True
+        elif check.stage is _Stage.FIRST_LOAD:
+            check.stage, check.digest = _Stage.GRACE, found.digest
+            check.grace_ends = now + self._shard.namespaces.of(key).verify_grace_ms
+        elif self._review(key, check, packed, now):
+            is_stale = found.digest == check.digest
+            self._conclude(key, Verdict.STALE if is_stale else Verdict.UNSTABLE, now)
+            if is_stale:
+                age = (now - check.created) / 1_000
+                _log.warning("%s is stale; it was written %.1f s ago", format_key(key), age)
+            return is_stale
+        return False
 
     def maintain(self, now: int) -> None:
         if now >= self._reviews_at and self._checks.rows:
@@ -143,46 +153,58 @@ class Verifier(HitVerifier):
             for key, check in list(self._checks.rows.items()):
                 self._review(key, check, self._shard.store.peek(key, now), now)
 
-    def _lease(self, key: str, check: _Check, short_first: bool, now: int) -> Lease | None:
-        """Grants the key's lease, unless the load would exceed its rate, or take the place of another."""
+    def _admits(self, limits: LoadLimits, key: str, now: int) -> bool:
+        """Counts a load towards `limits`, unless it would exceed them, or take the place of a needed one."""
+        needed, own = self._shard.load_limits.of(key), limits.of(key)
+        return (needed is None or needed.is_idle(now)) and (own is None or not own.wait_ms(now))
+
+    def _lease(
+        self, key: str, check: _Check, limits: LoadLimits, short_first: bool, now: int
+    ) -> Lease | None:
         shard = self._shard
-        needed = shard.load_limits.of(key)
-        if shard.leases.is_loading(key) or (needed is not None and not needed.is_idle(now)):
-            return None
-        if not _admits(self._second_loads if check.due else self._first_loads, key, now):
+        if shard.leases.is_loading(key) or not self._admits(limits, key, now):
             return None
         lease_ms = shard.namespaces.of(key).lease_ms
-        lease = shard.leases.take(key, shard.next_version, lease_ms, needed, short_first)
+        lease = shard.leases.take(key, shard.next_version, lease_ms, shard.load_limits.of(key), short_first)
         if not isinstance(lease, Lease):
             return None
         check.token = lease.token
         return Lease(lease.token, lease.lease_ms, verify=True)
 
     def _review(self, key: str, check: _Check, packed: bytes | None, now: int) -> bool:
-        """Ends the verification if its entry is gone, or its load is. Returns whether it goes on."""
-        if not check.due:
-            if self._shard.leases.is_loading(key) and self._shard.leases.is_held_with(key, check.token):
+        """Ends the verification if its value is gone, or its first load is. Returns whether it goes on."""
+        shard = self._shard
+        if check.stage is _Stage.FIRST_LOAD:
+            if shard.leases.is_loading(key) and shard.leases.is_held_with(key, check.token):
                 return True
-        elif packed is not None and version_of(packed) == check.version:
+        elif packed is not None and created_at(packed) == check.created:
             # A gradual flush is an invalidation that may take its time.
-            is_flushed = self._shard.range_tombstones.moment_of(key, packed) is not None
-            check.has_outlasted = now >= check.due and not is_flushed
-            if now < check.due + PATIENCE_MS:
+            is_over = now >= check.grace_ends and not shard.range_tombstones.moment_of(key, packed)
+            check.stage = _Stage.SECOND_LOAD if is_over else _Stage.GRACE
+            if now < check.grace_ends + PATIENCE_MS:
                 return True
-        elif not (check.has_outlasted or 0 < check.expires <= now):
-            self._conclude(key, Verdict.CURRENT, now)  # The invalidation has come in time.
+        elif check.stage is _Stage.GRACE and (packed is not None or self._was_invalidated(key, check)):
+            self._conclude(key, Verdict.CURRENT, now)
             return False
         self._give_up(key, now)
         return False
 
+    def _was_invalidated(self, key: str, check: _Check) -> bool:
+        """Whether the missing entry was deleted or invalidated, and did not just expire or get evicted."""
+        shard = self._shard
+        return (
+            shard.tombstones.has(key) or shard.range_tombstones.above(key, check.tags) >= check.source_version
+        )
+
     def _give_up(self, key: str, now: int) -> None:
-        if self._checks.rows[key].due:
-            self._conclude(key, Verdict.UNCONFIRMED, now)
-        else:
+        if self._checks.rows[key].stage is _Stage.FIRST_LOAD:
             self._checks.remove(key)
+        else:
+            self._conclude(key, Verdict.UNCONFIRMED, now)
 
     def _conclude(self, key: str, verdict: Verdict, now: int) -> None:
-        counts = counters_of(self.by_namespace, namespace_of(key), VerifiedHits)
+        name = self._shard.recent_traffic.name_of(key)
+        counts = self.by_namespace.get(name) or self.by_namespace.setdefault(name, VerifiedHits())
         counts.by_verdict[verdict] += self._checks.rows[key].hits
         if verdict is Verdict.STALE:
             counts.stale_at = now
@@ -191,8 +213,3 @@ class Verifier(HitVerifier):
 
 def _half_rate(policy: NamespacePolicy) -> float:
     return policy.verify_loads_per_second / 2 if policy.verify else 0
-
-
-def _admits(limits: LoadLimits, key: str, now: int) -> bool:
-    limit = limits.of(key)
-    return limit is None or not limit.wait_ms(now)

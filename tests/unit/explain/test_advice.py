@@ -47,7 +47,7 @@ def test_a_longer_time_to_live_says_what_memory_it_needs(evicts: bool) -> None:
     advice = replay(reads(5_000, ttl=0.5), memory)[1]["ttl"]
     assert f"and {advice.memory_factor:g} times the memory" in advice.text
     assert ("at least" in advice.text) == evicts
-    after = replay(reads(5_000, ttl=5), memory * advice.memory_factor)[0]
+    after = replay(reads(5_000, ttl=5), memory * (advice.memory_factor or 0))[0]
     assert advice.hit_ratio <= after + 0.015
     assert evicts or advice.hit_ratio >= after - 0.015
 
@@ -63,10 +63,14 @@ def test_more_memory() -> None:
     assert advice["memory"].hit_ratio > before + 0.05
 
 
-def test_more_memory_would_not_help() -> None:
-    before, advice = replay(reads(1_000, ttl=0.5))
+def test_more_memory_would_not_help_a_full_cache() -> None:
+    def popular_and_new() -> Iterator[Request]:
+        for step, request in enumerate(reads(100)):
+            yield request if step % 3 else request._replace(key=f"product:new{step}")
+
+    before, advice = replay(popular_and_new())
     assert advice["memory"].text.startswith("More memory would not help")
-    assert replay(reads(1_000, ttl=0.5), 2 * MEMORY)[0] == before
+    assert replay(popular_and_new(), 2 * MEMORY)[0] == pytest.approx(before, abs=0.005)
 
 
 def test_a_cache_of_few_entries_gets_only_a_bound() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from collections import Counter
 from random import Random
 
@@ -117,7 +118,7 @@ def test_other_causes_on_one_node() -> None:
 
 
 def test_shares_are_right_when_most_removals_are_forgotten() -> None:
-    """The sample depends on Python's hashes. Its standard error is about one point."""
+    """The sample depends on Python's hashes. With so small a table, its standard error is about one point."""
     node, random = Observed(), Random(1)
     node.causes.removals = Removals(8_192)
     fates: dict[str, str] = {}
@@ -142,7 +143,14 @@ def test_shares_are_right_when_most_removals_are_forgotten() -> None:
 
 @pytest.mark.parametrize("max_bytes", [64 << 20, 256 << 20, 1 << 30])
 def test_the_table_takes_under_one_percent(max_bytes: int) -> None:
-    assert MissCauses(Store(max_bytes), Fixture().clock).removals.size_bytes < max_bytes / 100
+    store, clock = Store(max_bytes), Fixture().clock
+    tracemalloc.start()
+    try:
+        causes = MissCauses(store, clock)
+        assert max_bytes / 500 < tracemalloc.get_traced_memory()[0] < max_bytes / 100
+        del causes
+    finally:
+        tracemalloc.stop()
 
 
 @pytest.mark.parametrize(

@@ -18,6 +18,7 @@ from cacheservice.node.operations import (
     Release,
     ReleaseResult,
     Set,
+    Touch,
     Verification,
 )
 from cacheservice.node.shard import reading
@@ -120,6 +121,29 @@ def test_a_deletion_ends_the_verification(suspect: Service, after_ms: int, verdi
     suspect.do(Delete("a"))
     suspect.wait(1_000)
     assert suspect.verdicts() == {verdict: 1}
+
+
+def test_a_new_time_to_live_is_no_invalidation(suspect: Service) -> None:
+    suspect.wait(GRACE_MS // 2)
+    suspect.do(Touch("a", 60_000))
+    suspect.wait(GRACE_MS)
+    assert suspect.get_or_load(2) == 2
+
+
+def test_an_eviction_is_no_invalidation(suspect: Service) -> None:
+    suspect.shard.part("a").evict("a")
+    suspect.wait(1_000)
+    assert suspect.verdicts() == {"UNCONFIRMED": 1}
+
+
+def test_a_failed_verification_delays_no_needed_load() -> None:
+    service = Service()
+    service.set(ttl_ms=1)
+    lease = reading.get(service.shard, Get("a", lease=TO_LOAD | VERIFIES)).lease
+    assert lease is not None
+    service.release(lease.token, "timeout")
+    service.wait(1)
+    assert service.token()
 
 
 def test_a_write_during_the_second_load_is_not_deleted(suspect: Service) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextvars import ContextVar
 from random import Random
-from typing import Final, TypeVar
+from typing import Final
 
 from cacheservice.keys import namespace_of
 from cacheservice.node.operations import GetOutcome
@@ -30,7 +30,6 @@ MAX_BUFFERED_KEYS: Final = 50
 FLUSH_SOON_SAMPLES: Final = 40
 """Number of buffered samples at which they are to be counted as soon as no caller waits for that."""
 
-Counters = TypeVar("Counters")
 Sample = tuple[int, Sequence[str], Sequence[int], Sequence[int], str]
 """A buffered sample: its weight; the keys; for each key the GetOutcome, WRITE or DELETE; for each key the
 milliseconds of loading saved; and the caller."""
@@ -106,11 +105,15 @@ class Traffic(Sampler):
         self._buffered_keys += len(keys)
         for row, kind in enumerate(kinds):
             if kind == _MISS:
-                self.observer.missed(keys[row], self.weight, now)
+                self.observer.missed(self.name_of(keys[row]), keys[row], self.weight, now)
         if self._buffered_keys >= MAX_BUFFERED_KEYS:
             self.flush(now)
         elif len(self._buffer) == FLUSH_SOON_SAMPLES and self.flush_soon is not None:
             self.flush_soon()
+
+    def name_of(self, key: str) -> str:
+        """Returns the name under which the key is counted: its namespace, or OTHERS."""
+        return counted_name(self._by_name, namespace_of(key))
 
     def changed(self, keys: Sequence[str], kind: int, now: int) -> None:
         """Samples and records writes or deletions of the keys. `kind` is WRITE or DELETE."""
@@ -126,19 +129,20 @@ class Traffic(Sampler):
             self._hot.count(keys, weight, now)
             read = [key for key, kind in zip(keys, kinds, strict=True) if kind not in (WRITE, DELETE)]
             self._hourly.count(read, weight, now)
-            own = counters_of(self.by_caller, caller, TrafficCounters)
+            own = self.by_caller[counted_name(self.by_caller, caller)]
             for key, kind, saved in zip(keys, kinds, saved_ms, strict=True):
-                counters_of(self._by_name, namespace_of(key), TrafficCounters).count(weight, kind, saved)
+                self._by_name[self.name_of(key)].count(weight, kind, saved)
                 own.count(weight, kind, saved)
         self._buffer.clear()
         self._buffered_keys = 0
         return self._by_name
 
 
-def counters_of(by_name: dict[str, Counters], name: str, new: Callable[[], Counters]) -> Counters:
-    """Returns the counters for `name`, or the shared OTHERS counters if it cannot have its own."""
-    found = by_name.get(name)
-    if found is None:
-        has_room = len(by_name) < MAX_NAMESPACES and len(name) <= MAX_NAME_LENGTH
-        found = by_name.setdefault(name if has_room else OTHERS, new())
-    return found
+def counted_name(by_name: dict[str, TrafficCounters], name: str) -> str:
+    """Returns `name`, or OTHERS if it cannot have counters of its own. `by_name` then has the counters."""
+    if name not in by_name:
+        if len(by_name) >= MAX_NAMESPACES or len(name) > MAX_NAME_LENGTH:
+            name = OTHERS
+        if name not in by_name:
+            by_name[name] = TrafficCounters()
+    return name

@@ -13,6 +13,7 @@ from cacheservice import SyncClient
 from cacheservice.client import PickleCodec
 from cacheservice.client.loading.verification import compare
 from cacheservice.client.values.values import Values
+from cacheservice.contrib.django import CacheServiceCache
 from cacheservice.testing import wait_until
 from tests.unit.client.conftest import Connect, Start
 
@@ -75,3 +76,19 @@ async def test_a_cached_function_in_a_thread(address: str, caplog: pytest.LogCap
         "cacheservice.node.verification.verifier",
         "cacheservice.client.loading.read_through",
     ]
+
+
+async def test_django_keeps_what_was_counted_since_a_default(address: str) -> None:
+    defaults = []
+
+    def default() -> int:
+        defaults.append(0)
+        return 0
+
+    cache = CacheServiceCache(address, {"OPTIONS": {"timeout": 10}})
+    assert await asyncio.to_thread(cache.get_or_set, "visits", default) == 0
+    await cache.aincr("visits")
+    for _ in range(10):
+        assert await asyncio.to_thread(cache.get_or_set, "visits", default) == 1
+        assert await cache.aget_or_set("visits", default) == 1
+    assert defaults == [0]
