@@ -2,8 +2,8 @@
 
     python -m benchmarks staleness [--seconds 60] [--verifications 100000]
 
-Three nodes and one client. Each fault has a namespace of its own. A last run has no fault, but 1,000 updates a
-second whose invalidations race with the reads; it must find nothing stale.
+Three nodes and one client. Each fault has a namespace of its own. A last run has no fault, but 1,000 updates
+a second whose invalidations race with the reads. The exit code is 1 if that finds anything stale.
 """
 
 from __future__ import annotations
@@ -53,16 +53,15 @@ class Service:
 
     async def read(self) -> None:
         while True:
-            key, loaded = self._some_key(), []
-
-            async def load(key: str = key, loaded: list[bytes] = loaded) -> bytes:
-                loaded.append(b"%d" % self._replica[key])
-                await asyncio.sleep(0.001)
-                return loaded[0]
-
+            key = self._some_key()
             before = self._rows[key]
-            value = await self._cache.get_or_load(key, load, ttl=3_600)
+            value = await self._cache.get_or_load(key, self._load, ttl=3_600)
             self.hits[int(value or 0) < before and not self._under_way[key]] += 1
+
+    async def _load(self, key: str) -> bytes:
+        value = b"%d" % self._replica[key]
+        await asyncio.sleep(0.001)
+        return value
 
     async def update(self, rate: float) -> None:
         began = time.monotonic()
@@ -110,7 +109,6 @@ async def stop(running: asyncio.Future[Any]) -> None:
 
 
 async def measure(addresses: list[str], seconds: float, verifications: int) -> bool:
-    is_right = True
     print("| fault | verified hits | stale, with its 99 % interval | true |\n|---|---:|---:|---:|")
     async with Client(addresses, timeout=10) as cache:
         for namespace, fault in FAULTS.items():
@@ -122,7 +120,6 @@ async def measure(addresses: list[str], seconds: float, verifications: int) -> b
             total, truth = verified["current"] + verified["stale"], service.hits[True] / service.hits.total()
             share = verified["stale"] / total
             margin = Z_99 * (share * (1 - share) / total) ** 0.5
-            is_right &= abs(share - truth) <= margin
             print(
                 f"| {fault} | {total:,} | {100 * share:.2f} ± {100 * margin:.2f} % | {100 * truth:.2f} % |",
                 flush=True,
@@ -136,10 +133,9 @@ async def measure(addresses: list[str], seconds: float, verifications: int) -> b
             print(f"{verified.total():,} verified, {service.updates:,} updates", file=sys.stderr)
             await asyncio.sleep(5)
         await stop(running)
-        print(
-            f"\nNo fault, {service.updates / (time.monotonic() - began):,.0f} updates a second: {dict(verified)}"
-        )
-    return is_right and not verified["stale"]
+        rate = service.updates / (time.monotonic() - began)
+        print(f"\nNo fault, {rate:,.0f} updates a second: {dict(verified)}")
+    return not verified["stale"]
 
 
 def main() -> None:

@@ -1,8 +1,8 @@
 """The shares of the causes of misses as a node counts them, beside those of an exact model.
 
-`python -m benchmarks miss_causes [--limit REQUESTS]` replays the recorded logs (see workloads.py) with room for a
-twentieth of their keys. It adds times to live, deletions and invalidations by tag. Three requests come in each
-millisecond, so that the node samples its misses; and its table of removals has the least size.
+`python -m benchmarks miss_causes [--limit REQUESTS]` replays the recorded logs (see workloads.py) with room
+for a twentieth of their keys. It adds times to live, deletions and invalidations by tag. Three requests come
+in each millisecond, so that the node samples its misses; and its table of removals has the least size.
 """
 
 from __future__ import annotations
@@ -112,9 +112,8 @@ def main() -> None:
     parser = ArgumentParser(description=__doc__)
     parser.add_argument("--limit", type=int, default=1_250_000, help="requests of each log")
     limit, worst = parser.parse_args().limit, 0.0
-    print(
-        f"Percent of the misses: counted (exact)\n\n| log | {' | '.join(CAUSES)} |\n|---|{'---:|' * len(CAUSES)}"
-    )
+    print("Percent of the misses: counted (exact)\n")
+    print(f"| log | {' | '.join(CAUSES)} |\n|---|{'---:|' * len(CAUSES)}")
     for name in TRACES:
         sides = replay(load(name, limit).keys)
         shares = [[100 * side[cause] / side.total() for side in sides] for cause in CAUSES]

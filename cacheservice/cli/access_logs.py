@@ -138,7 +138,7 @@ def simulate(
     ignored: Counter[str] = Counter()
     outcome = Simulation(store, value_size)
     try:
-        outcome.run(read_trace(trace, limit, trace_format, ignored))
+        outcome.run(read_trace(trace, limit, trace_format, ignored, follows_ttls=True))
     except ValueError as error:
         fail(str(error))
     if not outcome.requests:

@@ -12,7 +12,7 @@ from cacheservice.node.operations import GetOutcome
 from cacheservice.node.shard.observer import Deleter
 from cacheservice.node.shard.stats.traffic import TrafficCounters, counted_name
 from cacheservice.server.codecs.stats import fill_misses, store_part
-from cacheservice.store import Entry, Store, pack
+from cacheservice.store import Entry, Packed, Store, expires_at, pack, value_of
 from cacheservice.tools.traces.request import Request
 from cacheservice.v1.admin_pb2 import StatsResponse
 
@@ -64,11 +64,16 @@ class Simulation:
             if (now := self._now) >= maintenance_at:
                 maintenance_at = now + MAINTENANCE_MS
                 self._maintain()
+            expires = now + max(1, round(ttl * 1_000)) if ttl else 0
+            current = self._store.peek(key, now) if op in ("change", "expire") else None
             if op == "delete":
                 self._causes.deleted(key, Deleter.CLIENT, self._store.delete(key))
+            elif op == "expire":
+                if current is not None:
+                    self._set(key, pack(Entry(value_of(Packed(current)), version, now, expires)))
             elif op != "get" or not self._get(key):
                 value = bytes(self._value_size if size is None else size)
-                self._set(key, pack(Entry(value, version, now, now + round(ttl * 1_000) if ttl else 0)))
+                self._set(key, pack(Entry(value, version, now, expires_at(current) if current else expires)))
 
     def stats(self) -> StatsResponse:
         """Returns the part of a node's statistics from which advice is made."""

@@ -116,6 +116,11 @@ class LoadPlan:
     called: float | None = None
     """When the call began, in monotonic seconds. It may share any load that began later."""
 
+    def batches(self) -> tuple[list[Load], list[Load]]:
+        """Returns the loads for each call of the loader. Verifications come last, to fail alone."""
+        needed = [load for load in self.refreshes if not load.verify]
+        return self.due + needed, [load for load in self.refreshes if load.verify]
+
     def result(self) -> dict[str, Any]:
         """Returns the values. Raises the first error if there was any."""
         if self.errors:
@@ -171,7 +176,7 @@ class ReadThrough:
         """Returns the values of the distinct keys, None where there is none. Raises the first error.
 
         Calls `loader` once with all keys that are to be loaded here, and waits up to `wait` seconds for those
-        that others are loading. Calls it again only for keys that the others failed to load.
+        that others are loading. Calls it again only for keys that the others failed to load, or to verify.
         """
         return await self._get(await self.begin(keys), partial(self._call_loader, loader), options, wait)
 
@@ -209,9 +214,9 @@ class ReadThrough:
     ) -> dict[str, Any]:
         if plan.refreshes and options.background and len(self._tasks.refreshing) < MAX_REFRESHES:
             self._spawn(self._tasks.refreshing, self._refresh(plan.refreshes, loader, options))
-        else:
-            plan.due += plan.refreshes
-        await self._load(plan, plan.due, loader, options)
+            plan.refreshes = []
+        for loads in plan.batches():
+            await self._load(plan, loads, loader, options)
         now = asyncio.get_running_loop().time
         until = now() + (wait or 0)
         while plan.awaited:
@@ -499,9 +504,10 @@ class ReadThrough:
             else:
                 plan.found |= await self._run_loader(loads, loader, options)
         except asyncio.CancelledError:
-            if is_cancelled() or not self._tasks.is_closed:
+            if is_cancelled() or not (self._tasks.is_closed or loads[0].verify):
                 raise  # Perhaps the loader has waited for something else that was cancelled.
-            plan.errors.append(Unavailable("the client was closed"))
+            if not loads[0].verify:
+                plan.errors.append(Unavailable("the client was closed"))
         except Exception as error:
             if all(load.current is not None and load.key in plan.found for load in loads):
                 _log.warning("could not refresh %s: %r", _format_keys(loads), error)

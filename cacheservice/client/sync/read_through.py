@@ -79,7 +79,8 @@ def get(
     owned = OwnedLoads()
     try:
         plan = begin(owned)
-        _load(run, plan, [*plan.due, *plan.refreshes], loader, options)
+        for loads in plan.batches():
+            _load(run, plan, loads, loader, options)
         if plan.awaited:
             until = math.inf if wait is None else time.monotonic() + wait
 
@@ -120,5 +121,5 @@ def _load(
         try:
             plan.found |= run(lambda steps: steps.complete(loads, values, options))
         except Exception:
-            if not all(load.verify for load in loads):  # A verification must not make a hit fail.
+            if not loads[0].verify:  # A verification must not make a hit fail.
                 raise

@@ -23,6 +23,7 @@ from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone, plain_
 from cacheservice.store import (
     PartitionedStore,
     Store,
+    contents_bytes,
     created_at,
     expires_at,
     is_absent,
@@ -37,8 +38,8 @@ MAX_REMOVALS: Final = 1 << 20
 MAX_NOTES: Final = 256
 """Number of distinct callers and patterns of the latest deletions and invalidations that are kept."""
 MAX_PATTERN_LENGTH: Final = 128
-COMPARED_BYTES: Final = 1 << 16
-"""Two values count as equal if they have the same length, and begin with so many equal bytes."""
+MAX_COMPARED_BYTES: Final = 1 << 20
+"""Larger values count as changed, because hashing them would stall the removal of expired entries."""
 
 # The bits of `Removal.detail`. The first marks a removal that has been a draw; the others are for expiries.
 _WAS_DRAWN: Final = 1
@@ -121,7 +122,7 @@ class MissCauses(ShardObserver):
         self.removals.put(key, MissCause.TOO_LARGE, self._now())
 
     def expired(self, key: str, packed: bytes) -> None:
-        """`Removal.extra` is how much later the key would have expired with TTL_FACTOR times its time to live."""
+        """`Removal.extra` is how much later it would have expired with TTL_FACTOR times the time to live."""
         at, created = max(1, expires_at(packed)), created_at(packed)
         before = self.removals.get(key)
         if before is not None and before.cause == _EXPIRED and before.at == at:
@@ -129,12 +130,12 @@ class MissCauses(ShardObserver):
         if is_absent(packed) or is_provisional(packed):  # Their time to live is not the application's.
             self.removals.put(key, _EXPIRED, at, _IS_COMPARED)
             return
-        start = value_start(packed)
-        digest: int = xxh3_64_intdigest(packed[start : start + COMPARED_BYTES], len(packed) - start)
-        digest &= _DIGEST_MASK
+        is_comparable = len(packed) <= MAX_COMPARED_BYTES and not contents_bytes(packed)
+        digest: int = xxh3_64_intdigest(packed[value_start(packed) :]) & _DIGEST_MASK if is_comparable else 0
         detail, longer_end = digest << _DIGEST_SHIFT, created + TTL_FACTOR * (at - created)
         if before is not None and before.cause == _EXPIRED:
-            detail |= _IS_COMPARED | (_IS_UNCHANGED if before.detail >> _DIGEST_SHIFT == digest else 0)
+            is_unchanged = digest > 0 and before.detail >> _DIGEST_SHIFT == digest
+            detail |= _IS_COMPARED | (_IS_UNCHANGED if is_unchanged else 0)
             if created < before.at + before.extra:  # That entry would have been there, and not loaded again.
                 longer_end = before.at + before.extra
         self.removals.put(key, _EXPIRED, at, detail, min(max(0, longer_end - at), MAX_EXTRA))

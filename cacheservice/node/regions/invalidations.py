@@ -150,8 +150,7 @@ class RegionInvalidations:
                     record.name
                 )
             elif record.kind == PREFIX and self._shard.namespaces.region_modes(record.name):
-                kind = RangeKind.PREFIX if ":" in record.name else RangeKind.SHARED_PREFIX
-                patterns.setdefault((kind, record.over_ms), []).append(record.name)
+                patterns.setdefault((RangeKind.SHARED_PREFIX, record.over_ms), []).append(record.name)
 
         async def remove(kind: RangeKind, over_ms: int, names: list[str]) -> None:
             try:

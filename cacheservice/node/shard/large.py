@@ -44,6 +44,7 @@ def check_write(shard: Shard, key: str, large: Large, before: Large | None) -> N
     """Raises NamespaceFull or InvalidArgument unless a client may change the contents `before` to `large`."""
     room = shard.part(key).max_bytes - ENTRY_BYTES
     if large.memory > room and (before is None or large.rows.size > before.rows.size):
+        shard.observer.refused(key)
         raise NamespaceFull(
             f"{format_key(key)} would take {large.memory:,} bytes, more than its namespace has on a node "
             f"({room:,}): remove elements, or raise the namespace's share or max_memory",
@@ -55,6 +56,7 @@ def check_write(shard: Shard, key: str, large: Large, before: Large | None) -> N
         for _, _, rows in decode_splices(large.last.splices)[0]:
             for value in decode_rows(rows)[1]:
                 if len(value) > limit + _FIELD_BYTES:
+                    shard.observer.refused(key)
                     bound = f"at most {limit} bytes (max_value_bytes of the nodes)"
                     raise InvalidArgument.of(
                         "element" if large.kind == LIST else "value", bound, str(len(value))

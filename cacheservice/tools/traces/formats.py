@@ -45,7 +45,12 @@ _CHUNK_BYTES = 1 << 16
 
 
 def read_trace(
-    path: Path, limit: int | None = None, name: str | None = None, ignored: Counter[str] | None = None
+    path: Path,
+    limit: int | None = None,
+    name: str | None = None,
+    ignored: Counter[str] | None = None,
+    *,
+    follows_ttls: bool = False,
 ) -> Iterator[Request]:
     """Streams up to `limit` requests from a plain, .gz or .zst access log.
 
@@ -60,7 +65,8 @@ def read_trace(
             if not head:
                 return
             form = detect_format(path, head) if name is None else FORMATS[name]
-            yield from islice(_requests(form.read(content), ignored), limit)
+            found = form.read(content) if follows_ttls else map(_without_ttl_changes, form.read(content))
+            yield from islice(_requests(found, ignored), limit)
     except MalformedRecord as error:
         raise ValueError(f"{path}, {error} is not of the format {form.name}: {form.form}") from None
     except READ_ERRORS as error:
@@ -68,6 +74,12 @@ def read_trace(
     if ignored:
         counts = "; ".join(f"{description}: {count:,}" for description, count in ignored.most_common())
         _log.warning("warning: the result may be off, because these were ignored in %s: %s", path, counts)
+
+
+def _without_ttl_changes(found: Request | Ignored) -> Request | Ignored:
+    if isinstance(found, Ignored) or found.op not in ("change", "expire"):
+        return found
+    return found._replace(op="set") if found.op == "change" else Ignored("EXPIRE")
 
 
 def _requests(found: Iterator[Request | Ignored], ignored: Counter[str]) -> Iterator[Request]:

@@ -144,7 +144,7 @@ def _to_requests(name: str, arguments: Sequence[str], time: float, sizes: _Sizes
         return [Request(key, sizes.of(key), 0.0, "get", time)]
     if name in _CHANGES:
         key = _key(arguments[0])
-        return [Request(key, sizes.of(key), 0.0, "set", time)]
+        return [Request(key, sizes.of(key), 0.0, "change", time)]
     match name:
         case "SET" | "SETNX" | "GETSET":
             written, ttl = _pairs(arguments[:2]), _ttl(arguments[2:], time)
@@ -153,6 +153,12 @@ def _to_requests(name: str, arguments: Sequence[str], time: float, sizes: _Sizes
             ttl = _seconds("EX" if name == "SETEX" else "PX", arguments[1], time)
         case "MSET" | "MSETNX":
             written, ttl = _pairs(arguments), 0.0
+        case "EXPIRE" | "PEXPIRE" | "EXPIREAT" | "PEXPIREAT" if len(arguments) == 2:
+            key, option = _key(arguments[0]), name.replace("PEXPIRE", "PX").replace("EXPIRE", "EX")
+            ttl = 0.0 if re.fullmatch(r"0|-\d+", arguments[1]) else _seconds(option, arguments[1], time)
+            return [
+                Request(key, None, min(max(ttl, 0), MAX_TTL_SECONDS), "expire" if ttl > 0 else "delete", time)
+            ]
         case "MGET" | "PFCOUNT" | "SDIFF" | "SINTER" | "SUNION":
             return [Request(key, sizes.of(key), 0.0, "get", time) for key in map(_key, arguments)]
         case "DEL" | "UNLINK" | "GETDEL":

@@ -13,7 +13,11 @@ _SHOWN_CHARACTERS = 100
 
 
 class Request(NamedTuple):
-    """A request in an access log. All reads are "get", all writes "set", and all removals "delete"."""
+    """A request in an access log. All reads are "get", all writes "set", and all removals "delete".
+
+    With `read_trace(follows_ttls=True)`, there are also "change", a write that keeps the time to live,
+    and "expire", which only sets that.
+    """
 
     key: str
     size: int | None

@@ -64,8 +64,17 @@ def test_a_monitor_log_may_have_the_lines_of_its_recorder(tmp_path: Path) -> Non
     assert (figures["hits"], figures["miss_causes"]) == (1, {"user": {"expired": 1}})
 
 
+def test_a_hash_keeps_the_time_to_live_that_expire_has_set(tmp_path: Path) -> None:
+    commands = {0: "HSET s f v", 1: "EXPIRE s 60", 30: "HSET s f w", 40: "HGETALL s", 70: "HGETALL s"}
+    quoted = {time: '" "'.join(command.split()) for time, command in commands.items()}
+    path = tmp_path / "monitor.log"
+    path.write_text("".join(f'{time}.000000 [0 lua] "{command}"\n' for time, command in quoted.items()))
+    figures = simulate("--trace", str(path), "--max-memory", "1MiB")
+    assert (figures["hits"], figures["miss_causes"], figures["ignored"]) == (1, {"": {"expired": 1}}, {})
+
+
 def test_ignored_commands_are_counted(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    commands = ["GET a", "EXPIRE a 1", "expire b 1", "PING", "FLUSHALL", "SET a v NX", "GET a", "RENAME a b"]
+    commands = ["GET a", "PERSIST a", "persist b", "PING", "FLUSHALL", "SET a v NX", "GET a", "RENAME a b"]
     lines = [
         f'1.000000 [0 lua] "{command}"\n'.replace(command, '" "'.join(command.split()))
         for command in commands
@@ -73,8 +82,8 @@ def test_ignored_commands_are_counted(tmp_path: Path, caplog: pytest.LogCaptureF
     path = tmp_path / "monitor.log"
     path.write_text("".join(lines))
     figures = simulate("--trace", str(path), "--max-entries", "9", "--limit", "3")
-    assert figures["ignored"] == {"EXPIRE": 2, "FLUSHALL": 1, "the condition of SET": 1}
-    assert "EXPIRE: 2; FLUSHALL: 1" in caplog.text
+    assert figures["ignored"] == {"PERSIST": 2, "FLUSHALL": 1, "the condition of SET": 1}
+    assert "PERSIST: 2; FLUSHALL: 1" in caplog.text
 
 
 def test_limit_and_policy(log: Path) -> None:

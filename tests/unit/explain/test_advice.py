@@ -43,7 +43,7 @@ def test_a_longer_time_to_live() -> None:
 
 @pytest.mark.parametrize("evicts", [False, True])
 def test_a_longer_time_to_live_says_what_memory_it_needs(evicts: bool) -> None:
-    memory = MEMORY / 4 if evicts else MEMORY / 2
+    memory = MEMORY / 6 if evicts else MEMORY / 2
     advice = replay(reads(5_000, ttl=0.5), memory)[1]["ttl"]
     assert f"and {advice.memory_factor:g} times the memory" in advice.text
     assert ("at least" in advice.text) == evicts

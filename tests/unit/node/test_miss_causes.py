@@ -77,6 +77,7 @@ def test_an_entry_that_is_evicted_after_its_expiry_has_expired() -> None:
     node = Observed()
     node.set(bytes(600_000), ttl_ms=10)
     node.clock.advance(10)
+    node.shard.store.peek("a", node.clock.now_ms())  # Tells the store the time.
     node.do(Set("b", bytes(600_000)))
     assert node.shard.store.parts[""].stats.evictions == 1
     assert node.causes.explain("a").cause is MissCause.EXPIRED

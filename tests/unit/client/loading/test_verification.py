@@ -24,7 +24,7 @@ async def address(start: Start) -> str:
 
 
 class WithoutEquality:
-    def __init__(self, text: str) -> None:
+    def __init__(self, text: object) -> None:
         self.text = text
 
 
@@ -35,17 +35,38 @@ def test_another_encoding_of_a_value_is_no_difference(value: object) -> None:
     assert compare(values, "k", pickle.dumps(value), pickle.dumps(WithoutEquality("b"))).differs
 
 
-async def test_a_batch_loads_missing_and_verified_keys_together(address: str, connect: Connect) -> None:
+class Model(WithoutEquality):
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Model)
+
+    __hash__ = None  # type: ignore[assignment]
+
+
+@pytest.mark.parametrize(
+    ("cached", "loaded", "differs"),
+    [
+        (Model("a"), Model("b"), True),
+        ([1], [True], True),
+        ({"a": 1, "b": [2.0]}, {"b": [2], "a": 1}, False),
+        (Model({0, 8}), Model({8, 0}), False),
+    ],
+)
+def test_values_are_compared_by_their_state(cached: object, loaded: object, differs: bool) -> None:
+    one, other = pickle.dumps(cached), pickle.dumps(loaded)
+    assert one != other
+    assert compare(Values[Any](PickleCodec(), None), "k", one, other).differs == differs
+
+
+async def test_a_verification_cannot_fail_the_other_keys_of_a_batch(address: str, connect: Connect) -> None:
     client, calls = await connect(address), []
     await client.set("cached", b"old")
 
     async def load(keys: list[str]) -> dict[str, bytes]:
-        calls.append(sorted(keys))
-        return dict.fromkeys(keys, b"new")
+        calls.append(keys)
+        return {key: {"missing": b"new"}[key] for key in keys}
 
     assert await client.get_or_load_many(["cached", "missing"], load) == {"cached": b"old", "missing": b"new"}
-    assert calls == [["cached", "missing"]]
-    assert await client.get_many(["cached", "missing"]) == {"cached": b"old", "missing": b"new"}
+    assert calls == [["missing"], ["cached"]]
 
 
 async def test_a_cached_function_in_a_thread(address: str, caplog: pytest.LogCaptureFixture) -> None:
