@@ -108,6 +108,7 @@ def test_values_are_spelled_as_those_of_postgresql(
         ("binary(2)", "x'0000'", ":hex", "0000"),
         ("varbinary(4)", "x'ff00'", ":hex", "ff00"),
         ("enum('free', 'pro')", "'pro'", "", "pro"),
+        ("enum('free', 'pro') character set utf16", "'pro'", "", "pro"),
         ("varchar(4) character set latin1", "'€'", "", "€"),
         ("char(4) character set utf16", "'é'", "", "é"),
         ("boolean", "true", ":True/False", "True"),
@@ -268,6 +269,22 @@ def test_xa_transactions_count_at_their_commit(database: Mysql, cache: SyncClien
             follower.catch_up()
             assert " ".join(key for key in BOTH.split() if cache.get(key) is None) == expected, name
     assert removed(cache, follower, database, f"{xa('c', 1)} XA COMMIT 'c', 'b' ONE PHASE", BOTH) == "user:1"
+
+
+def test_xa_transactions_with_the_same_characters_are_told_apart(
+    database: Mysql, cache: SyncClient, follow: Follow
+) -> None:
+    follower = follow()
+    with closing(database.connect()) as first, closing(database.connect()) as second:
+        for connection, xid, number in [(first, "'1', '11'", 2), (second, "'11', '1'", 3)]:
+            insert = f"INSERT INTO users (id) VALUES ({number})"
+            for statement in (f"XA START {xid}", insert, f"XA END {xid}", f"XA PREPARE {xid}"):
+                connection.query(statement)
+        cache.set_many({"user:2": b"old", "user:3": b"old"})
+        first.query("XA COMMIT '1', '11'")
+        follower.catch_up()
+        second.query("XA ROLLBACK '11', '1'")
+    assert cache.get_many(["user:2", "user:3"]) == {"user:3": b"old"}
 
 
 def test_a_rolling_update_flushes_nothing(database: Mysql, follow: Follow) -> None:

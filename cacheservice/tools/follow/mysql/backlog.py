@@ -32,7 +32,7 @@ class Commit(Transaction):
         self.start = self.end = start
         self.gtid = gtid
         self.is_standalone = is_standalone
-        self.xid: bytes | None = None
+        self.xid: events.Xid | None = None
         """That of the prepared XA transaction that it commits."""
         self.changes_catalog = False
 
@@ -51,7 +51,7 @@ class Backlog:
         self._received = self._file + offset
         self._has_checksums = False
         self._open: Commit | None = None
-        self._prepared: dict[bytes, Commit] = {}
+        self._prepared: dict[events.Xid, Commit] = {}
         self._table_maps: dict[bytes, tuple[Name, bytes]] = {}
         self._packed: Iterator[bytes] = iter(())
         self._layout = lru_cache(1_024)(lambda table_map: Layout(table_map, is_mariadb=is_mariadb))
@@ -172,7 +172,7 @@ class Backlog:
         if words in ("commit", "rollback"):  # A rollback is logged if MyISAM keeps its changes.
             transaction.is_standalone = True
         elif match := _XA_END.match(words):
-            xid = bytes.fromhex(match[2] + match[3])
+            xid = bytes.fromhex(match[2]), bytes.fromhex(match[3])
             prepared = self._prepared.pop(xid, None)
             if match[1] == "commit" and prepared:
                 transaction.names, transaction.flushes = prepared.names, prepared.flushes
@@ -207,7 +207,7 @@ class Backlog:
                 tables += catalog.cascade(name, None) | catalog.cascade(name, columns)
             transaction.gradual_flushes = dict.fromkeys(tables, "gap") | transaction.gradual_flushes
 
-    def _prepare(self, transaction: Commit, is_commit: bool, xid: bytes) -> None:
+    def _prepare(self, transaction: Commit, is_commit: bool, xid: events.Xid) -> None:
         if is_commit:
             self._commit(transaction)
             return

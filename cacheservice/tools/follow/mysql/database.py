@@ -15,6 +15,7 @@ import pymysql
 from pymysql.constants.COMMAND import COM_BINLOG_DUMP
 from pymysql.err import raise_mysql_exception
 
+from cacheservice.tools.follow.mysql.events import Xid
 from cacheservice.tools.follow.source import CannotFollow
 from cacheservice.tools.follow.urls import parse_options
 
@@ -138,9 +139,10 @@ class Database:
         status = dict(self.query("SHOW STATUS LIKE 'Binlog\\_snapshot\\_%'"))
         return position_of(status["Binlog_snapshot_file"], int(status["Binlog_snapshot_position"]))
 
-    def prepared_xids(self) -> set[bytes]:
+    def prepared_xids(self) -> set[Xid]:
         rows = self.query("XA RECOVER")
-        return {data if isinstance(data, bytes) else data.encode() for *_, data in rows}
+        found = ((size, data if isinstance(data, bytes) else data.encode()) for _, size, _, data in rows)
+        return {(data[:size], data[size:]) for size, data in found}
 
 
 class Stream:

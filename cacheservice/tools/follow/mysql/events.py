@@ -29,6 +29,9 @@ _VECTOR, _BLOB = b"\xf2", b"\xfc"
 _LAST_KNOWN_METADATA: Final = 12
 _ZSTD: Final = 0
 
+Xid = tuple[bytes, bytes]
+"""The global identifier of an XA transaction, and that of its branch."""
+
 
 def table_id(event: bytes) -> bytes:
     return event[HEADER_BYTES : HEADER_BYTES + 6]
@@ -79,10 +82,11 @@ def parse_gtid(event: bytes) -> str:
     return f"{UUID(bytes=bytes(values[6:22]))}:{tag}:{values[23] >> 1}"
 
 
-def parse_xa_prepare(event: bytes) -> tuple[bool, bytes]:
-    """Returns whether it is a commit in one phase, and the transaction's two identifiers in one."""
+def parse_xa_prepare(event: bytes) -> tuple[bool, Xid]:
+    """Returns whether it is a commit in one phase, and the transaction's identifiers."""
     is_commit, _, global_bytes, branch_bytes = unpack_from("<?iII", event, HEADER_BYTES)
-    return is_commit, event[HEADER_BYTES + 13 :][: global_bytes + branch_bytes]
+    data = event[HEADER_BYTES + 13 :][: global_bytes + branch_bytes]
+    return is_commit, (data[:global_bytes], data[global_bytes:])
 
 
 def plain_rows(event: bytes) -> bytes:

@@ -114,6 +114,8 @@ def _text(value: Any, column: Column) -> str:
             return str(UUID(bytes=value.encode(_RAW).ljust(16, b"\0")))
         case "enum" if not value:
             raise ValueError("the library gives a label that is not UTF-8 as an empty one")
+        case "enum":  # The library takes each label for UTF-8.
+            return str(value.encode().decode(column.encoding))
         case "timestamp" | "timestamptz":
             if column.type == "timestamptz" and value <= datetime(1970, 1, 1):  # noqa: DTZ001
                 raise ValueError("the zero timestamp, or one after 2038")

@@ -17,6 +17,8 @@ _TOKEN: Final = re.compile(
     re.DOTALL,
 )
 _SPACE: Final = re.compile(r"\s")
+_ESCAPED_QUOTE: Final = re.compile(r"""\\['"]""")
+"""It ends a text with NO_BACKSLASH_ESCAPES, or as the second byte of a character, so it can hide clauses."""
 _NAME: Final = r"(\S+(?: \. \S+)?)"
 _CREATES_VIEW: Final = re.compile(
     r"create (?:or replace )?(?:algorithm = \w+ )?(?:definer = \S+ (?:@ \S+ )?)?(?:sql security \w+ )?"
@@ -31,7 +33,8 @@ _NOT_TABLES: Final = re.compile(
     r"|(insert into|delete from) (mysql \. rds_\w+|rds_heartbeat2) "  # Amazon RDS writes these as statements.
 )
 _KEEPS_ROWS: Final = re.compile(
-    r"add (index|key|unique|primary|fulltext|spatial|foreign|constraint|check|partition)\b"
+    r"add (index|key|unique|fulltext|spatial|foreign|check|partition)\b"
+    r"|add constraint (?!(\S+ )?primary )"  # Without a strict sql_mode, a primary key replaces NULL.
     r"|(drop|rename) (index|key|check|primary)\b|alter |(enable|disable) keys|force$"
     r"|(algorithm|lock|comment|auto_increment|row_format|stats_\w+)\b|engine (= )?innodb$"
     r"|(coalesce|analyze|optimize|rebuild|check) partition|reorganize partition .* less than"
@@ -82,7 +85,8 @@ def effect_of(words: str, default_schema: str) -> Effect:
         return Effect(CHANGES_ROWS, names(re.findall(rf"(?:^|,| to) {_NAME}", match[1])))
     if match := re.match(rf"alter (?:online )?(ignore )?table {_NAME} (.*)", words):
         others = re.findall(rf"(?:^| )(?:table|rename(?: to| as)?) {_NAME}", match[3])
-        level = CHANGES_ROWS if match[1] else max(map(_level, _clauses(match[3])))
+        is_unclear = match[1] or _ESCAPED_QUOTE.search(words)
+        level = CHANGES_ROWS if is_unclear else max(map(_level, _clauses(match[3])))
         return Effect(level, names([match[2], *others]))
     return UNKNOWN
 
