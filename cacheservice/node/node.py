@@ -357,7 +357,7 @@ class Node:
             lambda key: (is_unbroken and ownership.is_holder(key)) or ownership.has_missed_no_write(key),
         )
         self.exporter.term_began()
-        self.misses.gaps.term_began(before, ownership.configuration, len(self.shard.store) > 0, self.now_ms())
+        self.misses.gaps.term_began(before, ownership.configuration, len(self.shard.store) > 0)
         if self.node_id in before.members and not is_unbroken:
             self.events.missed_writes()
         self.hinted_handoff.term_began()

@@ -415,6 +415,7 @@ class Configuration(_message.Message):
     IS_MOVING_FIELD_NUMBER: _builtins.int
     IS_LAGGING_FIELD_NUMBER: _builtins.int
     LOST_IN_FIELD_NUMBER: _builtins.int
+    LOST_VERSION_FIELD_NUMBER: _builtins.int
     LISTED_SINCE_FIELD_NUMBER: _builtins.int
     UNSENT_TO_FIELD_NUMBER: _builtins.int
     FLUSHES_FIELD_NUMBER: _builtins.int
@@ -431,6 +432,8 @@ class Configuration(_message.Message):
     """True while a node is excluded, or waits for its hints."""
     lost_in: _builtins.int
     """The latest term in which lost entries were given up, or all nodes had restarted."""
+    lost_version: _builtins.int
+    """The first_version of the latest term in which lost entries were given up, for the causes of misses; or 0."""
     listed_since: _builtins.int
     """The first_version of the term since which the members list the default keys that they write; 0 if they do not."""
     completions_lost_ms: _builtins.int
@@ -467,6 +470,7 @@ class Configuration(_message.Message):
         is_moving: _builtins.bool = ...,
         is_lagging: _builtins.bool = ...,
         lost_in: _builtins.int = ...,
+        lost_version: _builtins.int = ...,
         listed_since: _builtins.int = ...,
         unsent_to: _abc.Iterable[_builtins.str] | None = ...,
         flushes: _abc.Iterable[Global___GradualFlush] | None = ...,
@@ -474,7 +478,7 @@ class Configuration(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["completions_lost_ms", b"completions_lost_ms", "first_version", b"first_version", "flushes", b"flushes", "handoff", b"handoff", "is_lagging", b"is_lagging", "is_moving", b"is_moving", "listed_since", b"listed_since", "lost_in", b"lost_in", "placements", b"placements", "records", b"records", "target", b"target", "term", b"term", "unsent_to", b"unsent_to"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["completions_lost_ms", b"completions_lost_ms", "first_version", b"first_version", "flushes", b"flushes", "handoff", b"handoff", "is_lagging", b"is_lagging", "is_moving", b"is_moving", "listed_since", b"listed_since", "lost_in", b"lost_in", "lost_version", b"lost_version", "placements", b"placements", "records", b"records", "target", b"target", "term", b"term", "unsent_to", b"unsent_to"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

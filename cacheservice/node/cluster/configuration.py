@@ -199,6 +199,8 @@ class Configuration:
     """The gradual flushes that are in progress, or have recently ended."""
     lost_in: int = 0
     """The latest term in which lost entries were given up, or all nodes had restarted; 0 if there is none."""
+    lost_version: int = 0
+    """The `first_version` of the latest term in which lost entries were given up, which tells its time."""
     listed_since: int = 0
     """The `first_version` of the term since which the members list the default keys that they write, or 0.
 

@@ -610,7 +610,7 @@ class _Succession:
         if not next_.is_moving or any(each.progress.handed_off != next_.handoff for each in reports):
             return replace(next_, placements=live, is_lagging=False)
         if any(placed.has_lost_keys() for placed in live.values()):
-            next_ = replace(next_, lost_in=self._term)
+            next_ = replace(next_, lost_in=self._term, lost_version=self._first_version)
         live = {
             each: placed if placed.awaited(records) else _placed_by(target, each, placed, records)
             for each, placed in live.items()

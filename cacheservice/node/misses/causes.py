@@ -100,7 +100,7 @@ class MissCauses(ShardObserver):
     def __init__(self, store: Store | PartitionedStore, clock: Clock) -> None:
         slots = store.max_bytes // MEMORY_SHARE // SLOT_BYTES
         self.removals = Removals(min(max(slots, MIN_REMOVALS), MAX_REMOVALS))
-        self.gaps = Gaps()
+        self.gaps = Gaps(clock)
         self.by_namespace: dict[str, MissCounts] = {}
         self.is_follower: Callable[[str], bool] = lambda caller: caller == FOLLOWER_NAMESPACE
         """Whether a caller's name is that of `cacheservice follow`."""

@@ -135,6 +135,7 @@ def _configuration_to_proto(configuration: Configuration) -> pb.Configuration:
         completions_lost_ms=configuration.completions_lost_ms,
         flushes=_flushes_to_proto(configuration.flushes),
         lost_in=configuration.lost_in,
+        lost_version=configuration.lost_version,
         listed_since=configuration.listed_since,
         unsent_to=sorted(configuration.unsent_to),
         first_version=configuration.first_version,
@@ -169,6 +170,7 @@ def _configuration(message: pb.Configuration) -> Configuration:
         completions_lost_ms=message.completions_lost_ms,
         flushes=_flushes(message.flushes),
         lost_in=message.lost_in,
+        lost_version=message.lost_version,
         listed_since=message.listed_since,
         unsent_to=frozenset(message.unsent_to),
     )

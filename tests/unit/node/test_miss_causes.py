@@ -207,3 +207,9 @@ async def test_entries_are_lost_only_with_all_their_holders(cluster: Cluster) ->
     later = cluster.nodes["n3"].now_ms() + GAP_MS
     assert not misses.gaps.lost_at(lost, later)
     assert not misses.gaps.has_taken_over(later)
+    for name in ("n1", "n2"):
+        cluster.add(name)
+    await cluster.settle()
+    restarted = cluster.nodes["n1"].misses
+    assert restarted.explain(lost).cause is MissCause.LOST
+    assert not restarted.gaps.lost_at(kept, cluster.nodes["n1"].now_ms())

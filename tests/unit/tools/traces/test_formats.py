@@ -162,7 +162,7 @@ def test_numbers_that_turn_out_to_be_other_keys_are_no_silent_mistake(tmp_path: 
 @pytest.mark.parametrize(
     ("name", "content", "words"),
     [
-        ("redis", MONITOR + "Error: Server closed the connection\n", "line 5"),
+        ("redis", MONITOR + "neither a command nor a line of redis-cli\n", "line 5"),
         ("redis", '1.5 [0 x] "SET" "a\n', "line 1"),
         ("memcached", WATCH + "ts=1.5 gid=2 type=item_get\n", "line 6"),
         ("twitter", TWITTER + "1,a,2,3,4,fly,0\n", "line 6"),
