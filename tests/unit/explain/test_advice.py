@@ -15,6 +15,8 @@ from cacheservice.store import Store
 from cacheservice.tools.traces.request import Request
 from cacheservice.v1.admin_pb2 import MissCount, NamespaceUsage, VerifiedHits
 
+pytestmark = pytest.mark.slow
+
 REQUESTS = 30_000
 MEMORY = 200_000
 

@@ -118,6 +118,7 @@ def test_other_causes_on_one_node() -> None:
     assert node.counted() == {"DELETED": 1, "NOT_SEEN": 1, "INVALIDATED_REGION": 1, "TOO_LARGE": 1}
 
 
+@pytest.mark.slow
 def test_shares_are_right_when_most_removals_are_forgotten() -> None:
     """The sample depends on Python's hashes. With so small a table, its standard error is about one point."""
     node, random = Observed(), Random(1)

@@ -240,6 +240,7 @@ def serve(fault: str, share: float, update_share: float, steps: int) -> tuple[di
     return service.verdicts(), hits[True] / hits.total()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["no invalidation", "misspelt key", "lagging replica"])
 def test_a_planted_fault_is_found_at_its_rate(fault: str) -> None:
     verdicts, truth = serve(fault, 0.1, 0.004, 30_000)

@@ -21,6 +21,7 @@ TOP_LEVEL: dict[str, Any] = {
     "data_dir": "data",
     "ttl_jitter": 0.5,
     "early_refresh": 2,
+    "verify": 0.5,
     "redis_nx_is_fill": True,
 }
 

@@ -114,6 +114,7 @@ CALLS = [
     Probe("CacheService/InvalidateTag", {"tag": "a:tag"}, WRITE),
     Probe("CacheService/InvalidatePrefix", {"prefix": KEY}, WRITE),
     Probe("CacheService/Scan", {"prefix": "a:", "include_values": True}, READ),
+    Probe("CacheService/Explain", K, READ),
     Probe("CacheService/Export", {"prefix": "a:", "columns": ["key", "value"]}, READ),
     Probe("CollectionService/SortedSetAdd", {**K, "members": [{"member": "yes"}], "rule": 1}, BOTH),
     Probe("CollectionService/SortedSetIncrement", {**K, "member": "yes"}, BOTH),
