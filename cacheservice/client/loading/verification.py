@@ -10,6 +10,8 @@ from xxhash import xxh3_64_intdigest
 from cacheservice.client.values.values import Values
 from cacheservice.v1 import cache_pb2 as pb
 
+MAX_COMPARED_OBJECTS = 50_000
+"""Beyond it, values whose encodings differ count as different. The comparison blocks the event loop."""
 _NUMBERS = (int, float)
 _PICKLE_PROTOCOL = 4
 
@@ -28,25 +30,43 @@ def _are_equal(values: Values[Any], key: str, cached: bytes, loaded: bytes) -> b
     try:
         one, other = values.decode(key, cached), values.decode(key, loaded)
         return values.encode(key, one) == values.encode(key, other) or _have_same_state(one, other)
-    except Exception:  # A value that refers to itself, or that cannot be pickled.
+    except Exception:  # A value that cannot be encoded again, or pickled.
         return False
 
 
-def _have_same_state(one: Any, other: Any) -> bool:
+def _have_same_state(first: object, second: object) -> bool:
     """Compares objects as pickle sees them. Their `==` may not do: that of Django's models compares ids."""
-    if one is other:
-        return True
-    if type(one) in _NUMBERS and type(other) in _NUMBERS:
-        return bool(one == other or (one != one and other != other))  # NaN.
-    if type(one) is not type(other):
-        return False
-    if type(one) in (str, bytes, bool, set, frozenset):
-        return bool(one == other)
-    if type(one) is dict:
-        return one.keys() == other.keys() and all(_have_same_state(one[name], other[name]) for name in one)
-    if type(one) in (list, tuple):
-        return len(one) == len(other) and all(map(_have_same_state, one, other))
-    return _have_same_state(_state(one), _state(other))
+    pairs: list[tuple[Any, Any]] = [(first, second)]
+    seen: set[tuple[int, int]] = set()
+    for one, other in pairs:  # The list grows, and keeps the ids in `seen` from being used again.
+        if one is other or (id(one), id(other)) in seen:
+            continue
+        seen.add((id(one), id(other)))
+        parts = _parts(one, other)
+        if parts is None or len(seen) > MAX_COMPARED_OBJECTS:
+            return False
+        pairs += parts
+    return True
+
+
+def _parts(one: Any, other: Any) -> list[tuple[Any, Any]] | None:
+    """Returns the pairs on which the equality of the two depends; None if they differ in any case."""
+    kind = type(one)
+    if kind in _NUMBERS and type(other) in _NUMBERS:
+        return [] if one == other or (one != one and other != other) else None  # NaN.
+    if kind is not type(other):
+        return None
+    if kind in (str, bytes, bool):
+        return [] if one == other else None
+    if kind in (list, tuple):
+        return list(zip(one, other, strict=True)) if len(one) == len(other) else None
+    if kind not in (dict, set, frozenset):
+        return [(_state(one), _state(other))]
+    if set(one) != set(other):
+        return None
+    twins = {each: each for each in other}
+    values = [(one[each], other[each]) for each in one] if kind is dict else []
+    return [(each, twins[each]) for each in one] + values
 
 
 def _state(value: object) -> list[object]:

@@ -49,8 +49,14 @@ function areEqual(values: Values<unknown>, cached: Buffer, loaded: Buffer): bool
   if (cached.equals(loaded)) return true;
   try {
     const [one, other] = [values.decode(cached), values.decode(loaded)];
-    return isDeepStrictEqual(one, other) || values.encode(one).equals(values.encode(other));
+    // Private fields show only through toJSON.
+    if (isDeepStrictEqual(one, other) && isDeepStrictEqual(asJson(one), asJson(other))) return true;
+    return values.encode(one).equals(values.encode(other));
   } catch {
     return false; // A validator may return what the codec cannot encode.
   }
+}
+
+function asJson(value: unknown): unknown {
+  return JSON.parse(JSON.stringify([value], (_, each: unknown) => (typeof each === "bigint" ? String(each) : each)));
 }

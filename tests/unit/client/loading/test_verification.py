@@ -39,13 +39,23 @@ class Model(WithoutEquality):
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Model)
 
-    __hash__ = None  # type: ignore[assignment]
+    def __hash__(self) -> int:
+        return 0
+
+
+def cycle(**fields: int) -> dict[str, object]:
+    value: dict[str, object] = {**fields}
+    value["itself"] = value
+    return value
 
 
 @pytest.mark.parametrize(
     ("cached", "loaded", "differs"),
     [
         (Model("a"), Model("b"), True),
+        ({Model("a")}, {Model("b")}, True),
+        ({Model("a"): 1}, {Model("b"): 1}, True),
+        (cycle(a=1, b=2), cycle(b=2, a=1), False),
         ([1], [True], True),
         ({"a": 1, "b": [2.0]}, {"b": [2], "a": 1}, False),
         (Model({0, 8}), Model({8, 0}), False),
