@@ -108,7 +108,11 @@ class MissCauses(ShardObserver):
         self._clock = clock
         self._notes: dict[tuple[str, str], int] = {}
         """A number for each pattern and caller, which is their removals' `extra`; the oldest first."""
-        self._last_note = 0
+        self._last_number = 0
+        # Those of the previous removal, which the next one usually shares.
+        self._caller = self._pattern = ""
+        self._note = 0
+        self._is_by_follower = False
 
     # Removals.
 
@@ -142,9 +146,7 @@ class MissCauses(ShardObserver):
 
     def deleted(self, key: str, by: Deleter, had_entry: bool) -> None:
         if not had_entry:
-            if (before := self.removals.get(key)) is not None and before.cause == _EXPIRED:
-                # With a longer time to live, the entry would have gone now.
-                self.removals.put(key, _EXPIRED, before.at, before.detail)
+            self.removals.clear_extra(key, _EXPIRED)  # With a longer time to live, it would have gone now.
         elif by is Deleter.CLIENT:
             self._removed_by_caller(key, _DELETED, "")
         else:
@@ -161,18 +163,23 @@ class MissCauses(ShardObserver):
             is_tag = plain_kind(tombstones[0].kind) is RangeKind.TAG
             pattern = tombstones[0].pattern if len(tombstones) == 1 else ""
             cause = MissCause.INVALIDATED_TAG if is_tag else MissCause.INVALIDATED_PREFIX
-            self._removed_by_caller(key, cause, pattern[:MAX_PATTERN_LENGTH])
+            self._removed_by_caller(key, cause, pattern)
 
     def _removed_by_caller(self, key: str, cause: int, pattern: str) -> None:
         caller: str = CALLER.get()
-        note = (pattern, caller[:MAX_NAME_LENGTH])
-        number = self._notes.get(note, 0)
-        if not number:
-            number = self._last_note = self._notes[note] = self._last_note % MAX_EXTRA + 1
-            if len(self._notes) > MAX_NOTES:
-                del self._notes[_oldest_note(self._notes)]
-        is_follower = caller and self.is_follower(caller)
-        self.removals.put(key, _BY_FOLLOWER if is_follower else cause, self._now(), 0, number)
+        if caller is not self._caller or pattern != self._pattern or not self._note:
+            self._caller, self._pattern = caller, pattern
+            self._note = self._number_of((pattern[:MAX_PATTERN_LENGTH], caller[:MAX_NAME_LENGTH]))
+            self._is_by_follower = self.is_follower(caller)
+        self.removals.put(key, _BY_FOLLOWER if self._is_by_follower else cause, self._now(), 0, self._note)
+
+    def _number_of(self, note: tuple[str, str]) -> int:
+        if note not in self._notes:
+            self._last_number = self._notes[note] = self._last_number % MAX_EXTRA + 1
+        number = self._notes[note]
+        if len(self._notes) > MAX_NOTES:
+            del self._notes[_oldest_note(self._notes)]
+        return number
 
     def _now(self) -> int:
         return max(1, self._clock.now_ms())

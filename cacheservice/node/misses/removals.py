@@ -19,6 +19,7 @@ _WAYS: Final = 16
 _PRINT_MASK: Final = (1 << 30) - 1
 _IN_USE: Final = 1 << 30
 _CAUSE_BITS: Final = 4
+_CAUSE_MASK: Final = (1 << _CAUSE_BITS) - 1
 _TIME_SHIFT: Final = 21
 
 
@@ -81,8 +82,14 @@ class Removals:
         if slot < 0 or not self._prints[slot]:
             return None
         row: int = self._rows[slot]
-        cause, detail = row & (1 << _CAUSE_BITS) - 1, row >> _CAUSE_BITS & MAX_DETAIL
+        cause, detail = row & _CAUSE_MASK, row >> _CAUSE_BITS & MAX_DETAIL
         return Removal(cause, row >> _TIME_SHIFT, detail, self._extras[slot])
+
+    def clear_extra(self, key: str, cause: int) -> None:
+        """Sets `extra` to 0, if the key has a removal with that cause."""
+        slot = self._slot(hash(key))
+        if slot >= 0 and self._rows[slot] & _CAUSE_MASK == cause:
+            self._extras[slot] = 0
 
     def is_sampled(self, key: str) -> bool:
         key_hash: i64 = hash(key)
