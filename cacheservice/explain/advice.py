@@ -67,9 +67,8 @@ def _on_ttl(figures: NamespaceFigures, parts: Sequence[StorePart], knows_values:
     which = " of values that had not changed" if knows_values else ""
     memory = f" and {factor:g} times the memory" if factor > 1 else ""
     before, after = figures.hits / figures.reads, (figures.hits + saved) / figures.reads
-    rise = _rise(
-        "its", before, after, "at least " if figures.causes["evicted"] >= MIN_GAIN * figures.reads else ""
-    )
+    evicts = figures.causes["evicted"] >= MIN_GAIN * figures.reads
+    rise = _rise("its", before, after, "at least " if evicts else "")
     text = f"{subject} are expiries{which}; with ten times the time to live{memory}, {rise}."
     yield Advice("ttl", figures.name, text, after, saved, factor)
 
@@ -94,9 +93,8 @@ def _on_memory(
         yield Advice("memory", name, text, after, most / 2, None)
     elif saved >= MIN_GAIN * reads:
         after = before + saved / reads
-        yield Advice(
-            "memory", name, f"With twice the memory{whose}, {_rise(which, before, after)}.", after, saved, 2
-        )
+        text = f"With twice the memory{whose}, {_rise(which, before, after)}."
+        yield Advice("memory", name, text, after, saved, 2)
     else:
         text = f"More memory{whose} would not help: with twice as much, {which} hit ratio would stay at"
         yield Advice("memory", name, f"{text} {100 * before:.0f} %.", before, 0, 2)
@@ -106,10 +104,9 @@ def _on_size(figures: NamespaceFigures) -> Iterator[Advice]:
     saved = figures.causes["too_large"]
     if saved >= MIN_GAIN * figures.reads:
         before, after = figures.hits / figures.reads, (figures.hits + saved) / figures.reads
-        text = f"{_share_of_misses(figures, saved)} are values that are too large; if they could be stored"
-        yield Advice(
-            "too_large", figures.name, f"{text}, {_rise('its', before, after, 'at most ')}.", after, saved
-        )
+        subject, rise = _share_of_misses(figures, saved), _rise("its", before, after, "at most ")
+        text = f"{subject} are values that are too large; if they could be stored, {rise}."
+        yield Advice("too_large", figures.name, text, after, saved)
 
 
 def _on_new_keys(figures: NamespaceFigures) -> Iterator[Advice]:
@@ -118,10 +115,9 @@ def _on_new_keys(figures: NamespaceFigures) -> Iterator[Advice]:
         best = 1 - new / figures.reads
         text = (
             f"{_share_of_misses(figures, new)} are keys that were not seen before; no memory or time to live"
+            f" would lift its hit ratio above {100 * best:.0f} %."
         )
-        yield Advice(
-            "not_seen", figures.name, f"{text} would lift its hit ratio above {100 * best:.0f} %.", best, 1
-        )
+        yield Advice("not_seen", figures.name, text, best, misses_saved=1)  # Ahead of "would not help".
 
 
 def _share_of_misses(figures: NamespaceFigures, misses: float) -> str:

@@ -117,17 +117,17 @@ class MissCauses(ShardObserver):
     # Removals.
 
     def evicted(self, key: str) -> None:
-        self.removals.put(key, _EVICTED, self._now())
+        self.removals.put(key, _EVICTED, self._clock.now_ms())
 
     def dropped(self, key: str) -> None:
-        self.removals.put(key, _UNKNOWN, self._now())
+        self.removals.put(key, _UNKNOWN, self._clock.now_ms())
 
     def refused(self, key: str) -> None:
-        self.removals.put(key, MissCause.TOO_LARGE, self._now())
+        self.removals.put(key, MissCause.TOO_LARGE, self._clock.now_ms())
 
     def expired(self, key: str, packed: bytes) -> None:
         """`Removal.extra` is how much later it would have expired with TTL_FACTOR times the time to live."""
-        at, created = max(1, expires_at(packed)), created_at(packed)
+        at, created = expires_at(packed), created_at(packed)
         before = self.removals.get(key)
         if before is not None and before.cause == _EXPIRED and before.at == at:
             return  # It was kept after its expiry, and a read has already missed it.
@@ -150,15 +150,14 @@ class MissCauses(ShardObserver):
         elif by is Deleter.CLIENT:
             self._removed_by_caller(key, _DELETED, "")
         else:
-            self.removals.put(
-                key, MissCause.INVALIDATED_REGION if by is Deleter.REGION else _DELETED, self._now()
-            )
+            cause = MissCause.INVALIDATED_REGION if by is Deleter.REGION else MissCause.DELETED
+            self.removals.put(key, cause, self._clock.now_ms())
 
     def invalidated(self, key: str, tombstones: Sequence[RangeTombstone]) -> None:
         if not tombstones:
             self.dropped(key)
         elif tombstones[0].kind in _FROM_REGIONS:
-            self.removals.put(key, MissCause.INVALIDATED_REGION, self._now())
+            self.removals.put(key, MissCause.INVALIDATED_REGION, self._clock.now_ms())
         else:
             is_tag = plain_kind(tombstones[0].kind) is RangeKind.TAG
             pattern = tombstones[0].pattern if len(tombstones) == 1 else ""
@@ -171,7 +170,8 @@ class MissCauses(ShardObserver):
             self._caller, self._pattern = caller, pattern
             self._note = self._number_of((pattern[:MAX_PATTERN_LENGTH], caller[:MAX_NAME_LENGTH]))
             self._is_by_follower = self.is_follower(caller)
-        self.removals.put(key, _BY_FOLLOWER if self._is_by_follower else cause, self._now(), 0, self._note)
+        cause = _BY_FOLLOWER if self._is_by_follower else cause
+        self.removals.put(key, cause, self._clock.now_ms(), 0, self._note)
 
     def _number_of(self, note: tuple[str, str]) -> int:
         if note not in self._notes:
@@ -181,9 +181,6 @@ class MissCauses(ShardObserver):
             del self._notes[_oldest_note(self._notes)]
         return number
 
-    def _now(self) -> int:
-        return max(1, self._clock.now_ms())
-
     # Misses.
 
     def missed(self, name: str, key: str, weight: int, now: int) -> None:
@@ -191,7 +188,7 @@ class MissCauses(ShardObserver):
         found, forgotten_until = self._find(key, now), self.removals.forgotten_until(key)
         if found is None:
             # If nothing gets stored, further misses of this key must not outweigh the others that wait.
-            self.removals.put(key, _UNKNOWN, max(1, now))
+            self.removals.put(key, _UNKNOWN, now)
             counts.unattributed += weight
             return
         is_old = forgotten_until > 0 and found.at <= forgotten_until and not found.detail & _WAS_DRAWN

@@ -45,9 +45,8 @@ class Gaps:
         for began, layout in reversed(self._losses):
             if now - began < GAP_MS and not layout.holders(key).last_in_sync:
                 return began
-        if (
-            self._returned is not None
-        ):  # Nodes that restart get their keys back, without having seen the loss.
+        # Nodes that restart get their keys back, without having seen the loss.
+        if self._returned is not None:
             began, layout, since = self._returned
             if now - began < GAP_MS and since.issuperset(layout.holders(key).targets):
                 return began

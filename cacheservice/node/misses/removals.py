@@ -21,6 +21,8 @@ _IN_USE: Final = 1 << 30
 _CAUSE_BITS: Final = 4
 _CAUSE_MASK: Final = (1 << _CAUSE_BITS) - 1
 _TIME_SHIFT: Final = 21
+_LAST_TIME: Final = (1 << 42) - 1
+"""In the year 2109. A clock beyond it must not make removals fail."""
 
 
 class MissCause(IntEnum):
@@ -68,7 +70,8 @@ class Removals:
         self._sample_mask: i64 = 0
 
     def put(self, key: str, cause: int, at: int, detail: int = 0, extra: int = 0) -> None:
-        """Records the key's last removal. `at` must be above 0, and the others within their maximum."""
+        """Records the key's last removal. `detail` and `extra` must be within their maximum."""
+        at = min(max(1, at), _LAST_TIME)
         key_hash: i64 = hash(key)
         slot = self._slot(key_hash)
         if slot < 0:

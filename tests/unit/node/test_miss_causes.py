@@ -53,6 +53,14 @@ def test_the_table_forgets_only_what_it_admits_to(puts: list[tuple[int, int, int
     assert table.get("another") is None
 
 
+@pytest.mark.parametrize("at", [-5, 1 << 50])
+def test_any_clock_can_record_a_removal(at: int) -> None:
+    table = Removals(16)
+    table.put("k", MissCause.EVICTED, at)
+    assert (found := table.get("k")) is not None
+    assert found.cause == MissCause.EVICTED
+
+
 def test_keys_that_never_return_do_not_shrink_the_sample_for_ever() -> None:
     table = Removals(16)
     for number in range(1_000):
