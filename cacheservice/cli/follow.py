@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import logging
 import os
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, contextmanager
 from pathlib import Path
 from threading import Event
 from typing import Annotated
@@ -88,10 +89,9 @@ def follow(
 
     After a time in which no follower was running, all mapped entries are invalidated. Run two to avoid that.
     """
-    os.environ["OTEL_SERVICE_NAME"] = FOLLOWER_NAMESPACE  # By this name, nodes know its invalidations.
     source, status = _source(url, max_lag, publication, max_wal), Status()
     config = Config(_read_mapping(mapping, source.default_schema), max_lag)
-    with closing(Invalidator(open_client(split_targets(target)), status)) as cache:
+    with _as_follower(), closing(Invalidator(open_client(split_targets(target)), status)) as cache:
         follower = Follower(source, config, cache, status)
         if check:
             try:
@@ -110,6 +110,20 @@ def follow(
     if count := sum(not each.is_note for each in problems):
         fail(f"found {pluralize(count, 'problem')}; further steps may follow, so check again")
     print(f"ready to follow {pluralize(len(config.tables), 'table')}")
+
+
+@contextmanager
+def _as_follower() -> Iterator[None]:
+    """Gives clients the name by which nodes know a follower's invalidations."""
+    variable = "OTEL_SERVICE_NAME"
+    before, os.environ[variable] = os.environ.get(variable), FOLLOWER_NAMESPACE
+    try:
+        yield
+    finally:
+        if before is None:
+            del os.environ[variable]
+        else:
+            os.environ[variable] = before
 
 
 def _sample(target: str, tables: Kinds) -> list[Problem]:

@@ -61,4 +61,4 @@ def _expiry(entry: ExplainedEntry) -> str:
 
 
 def _duration(seconds: float) -> str:
-    return format_duration(round(seconds, 1))
+    return f"{seconds:.1f}s" if seconds < 60 else format_duration(seconds)

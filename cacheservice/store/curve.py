@@ -95,7 +95,7 @@ class HitRatioCurve:
         reads: Callable[[], int],
         rate: float = FIRST_RATE,
     ) -> None:
-        """`rate` is the share of the keys that are sampled at first, at most a half."""
+        """`rate` is the share of the keys that are sampled at first, below 1."""
         self._cost = cost
         self._reads = reads
         self._reads_seen = 0

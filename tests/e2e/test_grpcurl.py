@@ -39,6 +39,7 @@ CACHE_RPCS = {
     "BatchSet": ("", ""),
     "Delete": ("", ""),
     "Exchange": ("stream ", "stream "),
+    "Explain": ("", ""),
     "Export": ("", ""),
     "Get": ("", ""),
     "Increment": ("", ""),

@@ -32,6 +32,7 @@ def test_the_table_has_all_commands() -> None:
     [
         ["get", "missing"],
         ["inspect", "missing"],
+        ["why", "missing"],
         ["delete", "missing"],
         ["touch", "missing", "9"],
         ["set", "missing", "v", "--if-present"],
@@ -60,6 +61,7 @@ def test_a_miss_is_a_result_too(target: tuple[str, str], command: list[str]) -> 
             ["status"],
             ["ping"],
             ["inspect", "k"],
+            ["why", "k"],
             ["members"],
             ["members", "--watch"],
             ["ring"],

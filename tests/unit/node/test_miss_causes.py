@@ -68,10 +68,10 @@ def test_keys_that_never_return_do_not_shrink_the_sample_for_ever() -> None:
     assert all(table.is_sampled(f"k{number}") for number in range(100))
 
 
-@pytest.mark.parametrize("fields", [{}, {"stale_if_error_ms": 60_000}], ids=["removed", "kept"])
-def test_an_expiry_is_known_with_its_time(fields: dict[str, int]) -> None:
+@pytest.mark.parametrize("kept_ms", [0, 60_000], ids=["removed", "kept"])
+def test_an_expiry_is_known_with_its_time(kept_ms: int) -> None:
     node = Observed()
-    node.set(ttl_ms=1_000, **fields)
+    node.set(ttl_ms=1_000, stale_if_error_ms=kept_ms)
     expires = node.clock.now_ms() + 1_000
     node.clock.advance(5_000)
     assert node.misses("a")

@@ -29,11 +29,10 @@ def run(store: Store, requests: list[str]) -> float:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("policy", [pytest.param("lru", marks=pytest.mark.soak), "adaptive"])
-def test_the_estimate_is_what_such_a_store_would_do(policy: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("cacheservice.store.curve.FIRST_RATE", 1 / 32)
+def test_the_estimate_is_what_such_a_store_would_do(policy: str) -> None:
     requests = zipf_requests(150_000, keys=60_000, seed=1)
     max_bytes = 3_000_000
-    store = Store(max_bytes, policy)
+    store = Store(max_bytes, policy, curve_rate=1 / 32)
     hit_ratio = run(store, requests)
     for factor in FACTORS:
         true = run(Store(int(max_bytes * factor), policy), requests)
@@ -62,9 +61,8 @@ def test_the_sample_stays_small_however_large_the_store() -> None:
 
 
 @pytest.mark.parametrize("gone", ["deleted", "expired", "invalidated"])
-def test_what_is_gone_is_gone_from_the_sample(gone: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("cacheservice.store.curve.FIRST_RATE", 1 / 4)
-    store = Store(1 << 30)
+def test_what_is_gone_is_gone_from_the_sample(gone: str) -> None:
+    store = Store(1 << 30, curve_rate=1 / 4)
     keys = [f"key{number}" for number in range(2_000)]
     for key in keys:
         store.set(key, pack(Entry(b"", 1, 0, expires=1_000, tags=("t",))))

@@ -35,6 +35,7 @@ from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.sweeps import Sweeps
 from cacheservice.persistence.snapshot import capture
 from cacheservice.store import Entry, Packed, Store, is_compressed, value_of
+from cacheservice.store.curve import FIRST_RATE
 from tests.unit.store.books import check_books
 
 SAMPLE_BYTES = 1_500
@@ -54,9 +55,10 @@ class Fixture:
         namespaces: Namespaces = COMPRESSED,
         run_training: TrainingRunner = train_inline,
         max_bytes: int = 1 << 24,
+        curve_rate: float = FIRST_RATE,
     ) -> None:
         self.clock = ManualClock()
-        self.store = Store(max_bytes)
+        self.store = Store(max_bytes, curve_rate=curve_rate)
         self.compression = Compression(self.store, namespaces, run_training, SAMPLE_BYTES, backoff=2)
         self.shard = Shard("n1", self.store, self.clock, namespaces, Random(1), compression=self.compression)
 
@@ -163,12 +165,11 @@ def test_similar_values_take_less_memory_and_others_as_much(at: Fixture) -> None
 
 
 @pytest.mark.slow
-def test_the_estimate_for_more_memory_counts_values_as_they_are_held(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_estimate_for_more_memory_counts_values_as_they_are_held() -> None:
     """Twice the memory would hold all of these values, but only if they are compressed."""
-    monkeypatch.setattr("cacheservice.store.curve.FIRST_RATE", 0.999)
     estimates = []
     for namespaces in (COMPRESSED, Namespaces()):
-        at = Fixture(namespaces, max_bytes=32_000)
+        at = Fixture(namespaces, max_bytes=32_000, curve_rate=0.999)
         at.write("a", range(100))  # To learn from.
         for number in range(100):
             writing.apply(at.shard, Delete(f"a:{number}"))
