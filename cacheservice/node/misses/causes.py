@@ -185,7 +185,8 @@ class MissCauses(ShardObserver):
 
     def missed(self, name: str, key: str, weight: int, now: int) -> None:
         counts = self.by_namespace.get(name) or self.by_namespace.setdefault(name, MissCounts())
-        found, forgotten_until = self._find(key, now), self.removals.forgotten_until(key)
+        found = self._find(key, self._store.peek(key, now), now)
+        forgotten_until = self.removals.forgotten_until(key)
         if found is None:
             # If nothing gets stored, further misses of this key must not outweigh the others that wait.
             self.removals.put(key, _UNKNOWN, now)
@@ -203,16 +204,17 @@ class MissCauses(ShardObserver):
 
     def explain(self, key: str) -> Explanation:
         """Returns why a read of the key misses."""
-        found = self._find(key, self._clock.now_ms())
+        # At the time 0, the store also returns an expired entry that it has not removed yet.
+        found = self._find(key, self._store.peek(key, 0), self._clock.now_ms())
         if found is None or found.cause in (_UNKNOWN, _NOT_SEEN):
             return Explanation(MissCause.UNKNOWN if found is None else MissCause(found.cause))
         notes = [note for note, number in self._notes.items() if number == found.extra]
         pattern, caller = notes[0] if notes and found.cause in _NOTED else ("", "")
         return Explanation(MissCause(found.cause), found.at, pattern, caller)
 
-    def _find(self, key: str, now: int) -> Removal | None:
+    def _find(self, key: str, packed: bytes | None, now: int) -> Removal | None:
         """Returns the key's last removal, or what takes its place. None if one may be forgotten."""
-        if (packed := self._store.peek(key, now)) is not None:
+        if packed is not None:
             if not 0 < expires_at(packed) <= now:
                 return Removal(_UNKNOWN, now, 0, 0)  # A negative entry, which is a miss to Redis's clients.
             self.expired(key, packed)

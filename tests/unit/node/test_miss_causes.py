@@ -74,6 +74,7 @@ def test_an_expiry_is_known_with_its_time(kept_ms: int) -> None:
     node.set(ttl_ms=1_000, stale_if_error_ms=kept_ms)
     expires = node.clock.now_ms() + 1_000
     node.clock.advance(5_000)
+    assert node.causes.explain("a")[:2] == (MissCause.EXPIRED, expires)
     assert node.misses("a")
     assert node.misses("a")
     assert node.counted() == {"EXPIRED": 2}
