@@ -50,8 +50,8 @@ class Explainer:
         primary = node.ownership.holders(key).primary
         if this_node_only or primary == node.node_id:
             return self._explain_here(key)
-        member = next((each for each in self._gossip.members if each.node_id == primary), None)
-        if member is None or not member.is_reachable:
+        member = self._gossip.reachable_member(primary)
+        if member is None:
             raise node.ownership.no_primary(key)
         cache = stub(self._channels.at(member.address), pb.DESCRIPTOR, "CacheService")
         try:

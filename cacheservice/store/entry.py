@@ -333,12 +333,8 @@ def is_fresh_for_loads(packed: bytes, now: int, loads: float) -> bool:
 
 def ttl_of(packed: bytes, now: int) -> int:
     """Remaining time to live in ms; 0 if the entry never expires, and if it is stale."""
-    if _never_dies(packed):
-        return 0
-    dies = dead_at(packed)
-    if packed[FLAGS] & _HAS_OPTIONS:
-        dies -= _kept_ms(packed)
-    return dies - now if dies > now else 0
+    expires = expires_at(packed)
+    return expires - now if expires and expires > now else 0
 
 
 def expires_at(packed: bytes) -> int:

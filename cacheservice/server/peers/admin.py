@@ -34,8 +34,8 @@ async def relay(
     field = request.WhichOneof("request")
     if field is None:
         raise InvalidArgument.of("request", f"one of {', '.join(_METHODS)}", "none")
-    member = next((each for each in gossip.members if each.node_id == request.node_id), None)
-    if member is None or not member.is_reachable:
+    member = gossip.reachable_member(request.node_id)
+    if member is None:
         raise Unavailable(f"node_id {format_key(request.node_id)} is not a reachable member of the cluster")
     rpc = getattr(admin_of(channels, member), _METHODS[field])
     try:

@@ -193,6 +193,10 @@ class Gossip:
             return ""
         return response.sender.node_id if response.cluster_id == self._cluster_id else ""
 
+    def reachable_member(self, node_id: str) -> Member | None:
+        """Returns the member with this id; None if there is none, or it cannot be called."""
+        return next((each for each in self.members if each.node_id == node_id and each.is_reachable), None)
+
     def reason(self, node_id: str) -> str:
         """Returns the reason for the member's last state change; empty if unknown."""
         return self._reasons.get(node_id, "")
