@@ -80,6 +80,7 @@ from cacheservice.rpc.channel import CallFailed
 from cacheservice.telemetry.otel import Telemetry, sdk, traceparent_of_call
 from cacheservice.util.address import split_list
 from cacheservice.util.certificates import Certificates, Tls
+from cacheservice.util.futures import running_loop
 from cacheservice.v1 import cache_pb2 as pb
 
 if TYPE_CHECKING:
@@ -257,7 +258,7 @@ class Client(Commands[Value]):
         """
         if self._loop is not None and self._loop.is_closed():
             return  # The connections were closed with their loop.
-        self._bind_loop(asyncio.get_running_loop())
+        self._bind_loop(running_loop())
         await self._pops.close()
         await self.collection_read_through.close()
         await self.read_through.close()
@@ -353,6 +354,7 @@ class Client(Commands[Value]):
 
             return Session(self.table, tables)
 
+        running_loop()
         with self._telemetry.span("sql"):
             return await (await asyncio.to_thread(open_session)).run_and_close(query, parameters)
 
@@ -704,7 +706,7 @@ class Client(Commands[Value]):
 
         Not a property: `inspect` and `unittest.mock` read all properties of a client, even without a loop.
         """
-        if (loop := asyncio.get_running_loop()) is not self._loop:
+        if (loop := running_loop()) is not self._loop:
             self._bind_loop(loop)
         if self._is_closed:
             raise Unavailable("the client is closed")
@@ -729,7 +731,7 @@ class Client(Commands[Value]):
 
     def _loading(self) -> ReadThrough:
         """Binds the client to the running event loop, and returns its ReadThrough for plain values."""
-        if (loop := asyncio.get_running_loop()) is not self._loop:
+        if (loop := running_loop()) is not self._loop:
             self._bind_loop(loop)
         return self._read_through.with_values(self._values)
 
@@ -757,7 +759,7 @@ class Client(Commands[Value]):
         return True
 
     def _rebind(self) -> bool:
-        return self._bind_loop(asyncio.get_running_loop())
+        return self._bind_loop(running_loop())
 
     def _inspect(self, look: Callable[[Router], T]) -> T | None:
         self._rebind()
@@ -787,7 +789,7 @@ class Client(Commands[Value]):
         self, rpc: Callable[[NodeStubs, float], Awaitable[Any]], node: NodeStubs, timeout: float
     ) -> Any:
         """The attempt outlives a cancelled caller, so that later calls wait only for its response."""
-        loop = asyncio.get_running_loop()
+        loop = running_loop()
         expires_at = loop.time() + timeout
 
         async def send() -> Any:

@@ -64,6 +64,7 @@ from cacheservice.client.values.results import (
 from cacheservice.client.values.values import Values
 from cacheservice.errors import CacheServiceError, DeadlineExceeded, InvalidArgument, Overloaded, Unavailable
 from cacheservice.rpc.channel import CallFailed
+from cacheservice.util.interruptions import raise_if_interrupted
 from cacheservice.v1 import admin_pb2, cluster_pb2, topics_pb2
 from cacheservice.v1 import cache_pb2 as pb
 
@@ -384,6 +385,7 @@ class Commands(ABC, Generic[Value]):
                     except InvalidArgument as error:
                         errors[key] = error
                     except TypeError as error:
+                        raise_if_interrupted(error)
                         errors[key] = InvalidArgument(str(error), field="value", bound="bytes")
             else:
                 keys = checked_keys(values)

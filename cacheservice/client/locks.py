@@ -35,6 +35,7 @@ from cacheservice.errors import (
     format_key,
 )
 from cacheservice.rpc.channel import real_time
+from cacheservice.util.futures import running_loop
 from cacheservice.v1 import cache_pb2 as pb
 
 _log = logging.getLogger(__name__)
@@ -257,6 +258,7 @@ class Lock(BaseLock):
 
     async def acquire(self) -> bool:
         """Acquires the lock. Returns False if another caller still holds it after `wait` seconds."""
+        running_loop()
         claim = self._new_claim()
         try:
             while pause := await claim.attempt(self._cache):  # noqa: ASYNC110

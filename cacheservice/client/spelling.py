@@ -20,6 +20,7 @@ from typing import Any, Final
 from uuid import UUID
 
 from cacheservice.limits import MAX_TAG_BYTES
+from cacheservice.util.interruptions import raise_if_interrupted
 
 MAX_SPELLED_BYTES: Final = 1024
 """Maximum size of a shortened key. With another size, a program would not invalidate an older one's keys."""
@@ -109,7 +110,8 @@ def spell_tag(template: str, values: Mapping[str, Any]) -> list[str]:
     tag = _TAGS.vformat(template, (), values)
     try:
         written = template.format_map(values)
-    except (TypeError, ValueError):
+    except (TypeError, ValueError) as error:
+        raise_if_interrupted(error)
         return [tag]
     return [tag] if written == tag else [tag, written]
 

@@ -22,6 +22,7 @@ from cacheservice.errors import (
     format_key,
 )
 from cacheservice.rpc.channel import CallFailed
+from cacheservice.util.futures import running_loop
 from cacheservice.v1 import topics_pb2 as pb
 from cacheservice.wire.status import from_call
 
@@ -136,7 +137,7 @@ class Subscription(Generic[Value]):
         await self._subscribe_at_any(self._cache.node_addresses())
 
     async def _subscribe_at_any(self, addresses: list[str]) -> None:
-        loop = asyncio.get_running_loop()
+        loop = running_loop()
         deadline = loop.time() + self._cache.timeout
         # A random node spreads the subscribers: the topic's primary sends each message once per node.
         random.shuffle(addresses)

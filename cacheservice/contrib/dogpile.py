@@ -25,6 +25,7 @@ from cacheservice.client.loading.load import Load
 from cacheservice.client.spelling import shorten
 from cacheservice.contrib.shared_client import SharedClient, claimed_load, set_or_delete
 from cacheservice.errors import CacheServiceError
+from cacheservice.util.interruptions import raise_if_interrupted
 
 _log = logging.getLogger(__name__)
 
@@ -39,6 +40,7 @@ def unpickled(data: bytes) -> Any:
     try:
         return pickle.loads(data)
     except Exception as error:
+        raise_if_interrupted(error)
         _log.warning("treating an undecodable value as a miss: %r", error)
         raise CantDeserializeException from error
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import TypeVar
 
+from cacheservice.util.interruptions import raise_if_interrupted
+
 _Result = TypeVar("_Result")
 
 UPKEEP = "cacheservice upkeep"
@@ -33,3 +35,15 @@ def shield_quietly(inner: asyncio.Future[_Result]) -> asyncio.Future[_Result]:
 
     inner.add_done_callback(pass_on)
     return outer
+
+
+def running_loop() -> asyncio.AbstractEventLoop:
+    """Returns asyncio's running event loop. Under any other, raises a RuntimeError that says what to do."""
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError as error:
+        raise_if_interrupted(error)
+        raise RuntimeError(
+            "the async calls of cacheservice need an asyncio event loop; Trio and Curio are not supported:"
+            " run the application on asyncio, or make blocking calls (SyncClient) in a worker thread"
+        ) from None

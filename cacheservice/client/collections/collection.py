@@ -26,6 +26,7 @@ from cacheservice.client.values.codecs import Value
 from cacheservice.client.values.keys import checked_key
 from cacheservice.errors import InvalidArgument, UndecodableValue, format_key
 from cacheservice.limits import MAX_BATCH
+from cacheservice.util.interruptions import raise_if_interrupted
 from cacheservice.v1 import cache_pb2
 from cacheservice.v1 import collections_pb2 as pb
 from cacheservice.v1.cache_pb2 import KeyOperation
@@ -91,6 +92,7 @@ class Members(Generic[Member]):
         try:
             return list(map(kind, texts))
         except Exception as error:
+            raise_if_interrupted(error)
             # The error names the invalid member.
             wrong = f"a member of {format_key(self._key)} is not {kind.__name__}: {error}"
             raise UndecodableValue(wrong, key=self._key) from error

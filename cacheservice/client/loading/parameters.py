@@ -6,7 +6,6 @@ import inspect
 import re
 import sys
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass
 from datetime import date, datetime, time
 from decimal import Decimal
@@ -18,6 +17,7 @@ from typing import Any, Final, Literal, NewType, Union, get_args, get_origin, ge
 from uuid import UUID
 
 from cacheservice.client.spelling import SCALARS, spell
+from cacheservice.util.interruptions import raise_if_interrupted
 
 _STANDARD_NAMES: Final = {kind.__name__: kind for kind in (UUID, Decimal, date, datetime, time)}
 """Types that are known even if the application imports them only for type checkers."""
@@ -87,7 +87,8 @@ def _declared(annotation: Any, names: dict[str, Any]) -> Declared:
             return _scalar(get_type_hints(holder, names, known)["value"])
         except (NameError, AttributeError):
             continue
-        except Exception:  # An annotation is any expression.
+        except Exception as error:  # An annotation is any expression.
+            raise_if_interrupted(error)
             return None
     return Unresolved(text)
 
@@ -124,11 +125,13 @@ def converted(value: Any, declared: type, name: str) -> Any:
     """
     if value is None or _fits(value, declared):
         return value
-    with suppress(TypeError, ValueError, ArithmeticError):
+    try:
         if not issubclass(declared, Enum):
             return _counterpart(value, declared)
         if not isinstance(value, Enum):
             return declared(converted(value, _value_type(declared) or object, name))
+    except (TypeError, ValueError, ArithmeticError) as error:
+        raise_if_interrupted(error)
     raise TypeError(
         f"{{{name}}} is declared as {declared.__name__}, but is a {type(value).__name__} that cannot be"
         " converted exactly: convert it yourself, or change the annotation"
@@ -145,10 +148,12 @@ def _counterpart(value: Any, declared: Any) -> Any:
     if isinstance(value, bytes) or not isinstance(value, (*SCALARS, Enum)):
         raise TypeError
     text = spell(value)
-    with suppress(ValueError, ArithmeticError):
+    try:
         parsed = text == "True" if declared is bool else getattr(declared, "fromisoformat", declared)(text)
         if spell(parsed) == text or (isinstance(value, str) and isinstance(parsed, _WITH_NOTATIONS)):
             return parsed
+    except (ValueError, ArithmeticError) as error:
+        raise_if_interrupted(error)
     if isinstance(value, Number) and issubclass(declared, Number) and (number := declared(value)) == value:
         return number
     raise ValueError

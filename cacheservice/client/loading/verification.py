@@ -8,6 +8,7 @@ from typing import Any
 from xxhash import xxh3_64_intdigest
 
 from cacheservice.client.values.values import Values
+from cacheservice.util.interruptions import raise_if_interrupted
 from cacheservice.v1 import cache_pb2 as pb
 
 MAX_COMPARED_OBJECTS = 50_000
@@ -30,7 +31,8 @@ def _are_equal(values: Values[Any], key: str, cached: bytes, loaded: bytes) -> b
     try:
         one, other = values.decode(key, cached), values.decode(key, loaded)
         return values.encode(key, one) == values.encode(key, other) or _have_same_state(one, other)
-    except Exception:  # A value that cannot be encoded again, or pickled.
+    except Exception as error:  # A value that cannot be encoded again, or pickled.
+        raise_if_interrupted(error)
         return False
 
 

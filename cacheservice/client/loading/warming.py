@@ -10,6 +10,7 @@ from cacheservice.client.pacer import Pacer
 from cacheservice.client.values.arguments import check_iterable
 from cacheservice.client.values.results import Warmed
 from cacheservice.errors import CacheServiceError, InvalidArgument
+from cacheservice.util.interruptions import raise_if_interrupted
 
 LOOKUP_BATCH_KEYS = 100
 """Number of keys that are looked up together, to find the missing ones."""
@@ -69,6 +70,7 @@ class Warming:
         self._report_progress()
 
     def fail(self, key: str, error: Exception) -> None:
+        raise_if_interrupted(error)
         self._failed += 1
         if len(self._errors) < MAX_ERRORS:
             self._errors[key] = error

@@ -19,6 +19,7 @@ from cacheservice.client.values.results import SetResult
 from cacheservice.client.values.values import Values
 from cacheservice.errors import CacheServiceError, DeadlineExceeded, OutcomeUnknown, Unavailable
 from cacheservice.util.error_copies import copy_error
+from cacheservice.util.futures import running_loop
 
 _log = logging.getLogger(__name__)
 
@@ -206,6 +207,7 @@ class WriteBehind:
 
     @asynccontextmanager
     async def _time_limit(self) -> AsyncIterator[asyncio.Timeout]:
+        running_loop()
         try:
             async with asyncio.timeout(self._wait) as limit:
                 yield limit

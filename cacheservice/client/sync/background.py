@@ -24,7 +24,7 @@ from cacheservice.client.invalidations import FailedInvalidations
 from cacheservice.client.sync import forking
 from cacheservice.client.sync.event_loop import new_event_loop
 from cacheservice.rpc.channel import KEEPALIVE_SECONDS, real_time
-from cacheservice.util.futures import UPKEEP
+from cacheservice.util.futures import UPKEEP, running_loop
 from cacheservice.util.greenlets import (
     Gate,
     GreenletGate,
@@ -135,7 +135,7 @@ class AwaitedCall(ThreadCall[T]):
         self, start: Callable[[Client[Any]], Coroutine[Any, Any, T]], *, is_wait: bool = False
     ) -> None:
         super().__init__(start, is_wait=is_wait)
-        self._loop = asyncio.get_running_loop()
+        self._loop = running_loop()
         self._ended = self._loop.create_future()
 
     async def wait(self) -> T:

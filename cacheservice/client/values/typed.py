@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import copyreg
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import fields, is_dataclass
+from dataclasses import MISSING, fields, is_dataclass
 from datetime import date, datetime
 from decimal import Decimal
 from functools import lru_cache
@@ -23,6 +24,7 @@ from cacheservice.client.values.codecs import (
     ProtobufCodec,
     is_message_class,
 )
+from cacheservice.util.interruptions import raise_if_interrupted
 
 if TYPE_CHECKING:
     from pydantic import TypeAdapter
@@ -33,6 +35,9 @@ MAX_CACHED_CODECS = 1_000
 
 _JSON_SCALARS = (str, int, float, bool, NoneType)
 _SCALARS = frozenset({*_JSON_SCALARS, bytes, date, datetime, Decimal, UUID})
+
+# cloudpickle would copy this sentinel along with a dataclass, which Pydantic then refuses.
+copyreg.pickle(type(MISSING), lambda _: "MISSING")
 
 
 class PydanticCodec(Generic[Decoded]):
@@ -223,7 +228,8 @@ def allows_none(declared: Any, codec: Codec[Any] | None) -> bool:
         return True
     try:
         return _adapter(declared).validate_python((None,))[0] is None
-    except Exception:  # The application's validators may raise anything for None.
+    except Exception as error:  # The application's validators may raise anything for None.
+        raise_if_interrupted(error)
         return False
 
 

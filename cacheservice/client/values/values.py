@@ -12,6 +12,7 @@ from typing import Any, Final, Generic, TypeVar, cast
 from cacheservice.client.values.arguments import checked_uint64
 from cacheservice.client.values.codecs import Codec, Value
 from cacheservice.errors import InvalidArgument, UndecodableValue, format_key
+from cacheservice.util.interruptions import raise_if_interrupted
 
 COMPRESSED = b"\xc1CSz"
 """Marker of a compressed value. A zlib stream (RFC 1950) follows."""
@@ -113,6 +114,7 @@ class Values(Generic[Value]):
             if self.codec is not None:
                 value = self.codec.decode(value)
         except Exception as error:
+            raise_if_interrupted(error)
             by = "decompression" if self.codec is None else type(self.codec).__name__
             raise UndecodableValue(
                 f"the value of {format_key(key)} cannot be decoded by {by}: {_describe_error(error)}", key=key
@@ -164,6 +166,7 @@ class Values(Generic[Value]):
         try:
             data = codec.encode(value)
         except Exception as error:
+            raise_if_interrupted(error)
             got = f"{type(value).__name__} for {format_key(key)}: {_describe_error(error)}"
             raise InvalidArgument.of("value", f"a value that {name} can encode", got) from error
         if not isinstance(data, bytes):

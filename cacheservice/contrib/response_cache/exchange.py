@@ -37,6 +37,7 @@ from cacheservice.contrib.response_cache.stored_response import (
     private_reason,
     values_of,
 )
+from cacheservice.util.interruptions import raise_if_interrupted
 
 _log = logging.getLogger(__name__)
 
@@ -205,6 +206,7 @@ class Exchange:
         try:
             options = policy.options_for(self.scope, arguments, requests[0].path)
         except (LookupError, AttributeError, TypeError, ValueError) as error:
+            raise_if_interrupted(error)
             warn_once(
                 f"responses of {endpoint} are not cached, because its parameters do not fit the tags"
                 f" {list(policy.options.tags)} ({type(error).__name__})"

@@ -16,6 +16,7 @@ from starlette.routing import Router
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from cacheservice.contrib.response_cache.exchange import Exchange, warn_once
+from cacheservice.util.interruptions import raise_if_interrupted
 
 _SCOPE_KEY: Final = "cacheservice.exchange"
 
@@ -112,6 +113,7 @@ class RouterHook:
         try:
             await self.app(scope, receive_on, send_on)
         except Exception as error:
+            raise_if_interrupted(error)
             if exchange.router is not self._router or not await exchange.replace_error(error, send):
                 raise
         finally:

@@ -9,6 +9,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
 
+from cacheservice.util.interruptions import raise_if_interrupted
+
 Headers = Sequence[tuple[bytes, bytes]]
 
 _NOT_STORED = frozenset((b"no-store", b"no-cache", b"private"))
@@ -85,7 +87,8 @@ class StoredResponse:
                 head["state"],
                 head["created"],
             )
-        except (ValueError, LookupError, TypeError, AttributeError):
+        except (ValueError, LookupError, TypeError, AttributeError) as error:
+            raise_if_interrupted(error)
             return None
 
     def with_headers(self, headers: Headers) -> StoredResponse:

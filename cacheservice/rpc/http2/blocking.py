@@ -1,7 +1,7 @@
 """gRPC calls on non-blocking sockets, for threads that wait in poll(2) instead of an event loop.
 
-A signal handler may raise any exception at any point, so this module catches only errors with an errno. After
-another exception, the connection must be closed.
+A signal handler may raise any exception at any point. This module lets it through, and the connection must
+then be closed.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ from cacheservice.rpc.http2.protocol import NO_LINGER, PING
 from cacheservice.rpc.http2.receiver import End
 from cacheservice.util.address import endpoint
 from cacheservice.util.greenlets import new_poll
+from cacheservice.util.interruptions import raise_if_interrupted
 from cacheservice.util.threads import try_start_thread
 
 READ_BYTES: Final = 64 * 1024
@@ -103,6 +104,7 @@ class PolledConnection:
         except _WOULD_BLOCK:
             return
         except OSError as error:
+            raise_if_interrupted(error)
             if error.errno is None:
                 raise
             raise ConnectionError(describe_error(error)) from error
@@ -167,6 +169,7 @@ class PolledConnection:
             try:
                 self._open_socket(family, address)
             except OSError as error:
+                raise_if_interrupted(error)
                 if error.errno is None:
                     raise
                 self._error = error
@@ -244,6 +247,7 @@ class PolledConnection:
         try:
             sent = self._socket.send(data)
         except OSError as error:
+            raise_if_interrupted(error)
             if error.errno is None:
                 raise
         if sent < len(data):

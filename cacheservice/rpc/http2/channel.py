@@ -16,7 +16,7 @@ from cacheservice.rpc.http2.memory_budget import MemoryBudget
 from cacheservice.rpc.http2.protocol import PING_TIMEOUT_SECONDS, Http2Protocol
 from cacheservice.util.address import endpoint
 from cacheservice.util.error_copies import copy_error
-from cacheservice.util.futures import UPKEEP
+from cacheservice.util.futures import UPKEEP, running_loop
 
 
 class Connector:
@@ -257,7 +257,7 @@ class Channel:
     @staticmethod
     def time() -> float:
         """Returns the time, in seconds, of the clock by which calls expire."""
-        return asyncio.get_running_loop().time()
+        return running_loop().time()
 
     async def connect(self, timeout: float | None = None) -> Http2Protocol:
         """Returns the connection for a new call.
