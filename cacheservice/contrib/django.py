@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import logging
 import pickle
-from collections.abc import Coroutine, Iterable, Mapping, Sequence
-from inspect import isawaitable
-from typing import Any, Final, Protocol
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from typing import Any, Final, Protocol, TypeVar
 
+from asgiref.sync import sync_to_async
 from django.core.cache.backends.base import (
     DEFAULT_TIMEOUT,
     MEMCACHE_MAX_KEY_LENGTH,
@@ -22,6 +22,10 @@ from cacheservice.client.values.arguments import checked_seconds
 from cacheservice.contrib.shared_client import REFUSED, SharedClient, Work, set_or_delete
 from cacheservice.errors import CounterOverflow, FailedPrecondition, InvalidArgument, NotACounter, format_key
 from cacheservice.limits import MAX_TTL_SECONDS
+from cacheservice.util.futures import running_loop
+from cacheservice.util.interruptions import raise_if_interrupted
+
+T = TypeVar("T")
 
 _log = logging.getLogger(__name__)
 
@@ -95,16 +99,14 @@ class CacheServiceCache(BaseCache):
         return self._read(self._shared.get(stored), default)
 
     async def aget(self, key: Any, default: Any | None = None, version: int | None = None) -> Any:
-        stored = self._cache_key(key, version)
-        return self._read(await self._shared.acall(lambda cache: cache.get(stored), None), default)
+        return await _in_thread(self.get, key, default, version)
 
     def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
         names = {self._cache_key(key, version): key for key in keys}
         return self._read_many(names, self._shared.get_many(list(names)))
 
     async def aget_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
-        names = {self._cache_key(key, version): key for key in keys}
-        return self._read_many(names, await self._shared.acall(lambda cache: cache.get_many(list(names)), {}))
+        return await _in_thread(self.get_many, keys, version)
 
     def set(
         self, key: Any, value: Any, timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None
@@ -116,8 +118,7 @@ class CacheServiceCache(BaseCache):
     async def aset(
         self, key: Any, value: Any, timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None
     ) -> None:
-        work = _set(self._cache_key(key, version), self._serialize(value), self._ttl(timeout))
-        await self._shared.acall(work, None)
+        await _in_thread(self.set, key, value, timeout, version)
 
     def add(
         self, key: Any, value: Any, timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None
@@ -128,8 +129,7 @@ class CacheServiceCache(BaseCache):
     async def aadd(
         self, key: Any, value: Any, timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None
     ) -> bool:
-        work = _add(self._cache_key(key, version), self._serialize(value), self._ttl(timeout))
-        return await self._shared.acall(work, False)
+        return await _in_thread(self.add, key, value, timeout, version)
 
     def set_many(
         self, data: Mapping[Any, Any], timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None
@@ -142,8 +142,7 @@ class CacheServiceCache(BaseCache):
         self, data: Mapping[Any, Any], timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None
     ) -> list[Any]:
         """Writes the values. Returns [] on success, and all keys if any write has failed."""
-        values = {self._cache_key(key, version): self._serialize(value) for key, value in data.items()}
-        return [] if await self._shared.acall(_set_many(values, self._ttl(timeout)), False) else list(data)
+        return await _in_thread(self.set_many, data, timeout, version)
 
     def touch(self, key: Any, timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         return self._shared.call(_touch(self._cache_key(key, version), self._ttl(timeout)), False)
@@ -151,23 +150,21 @@ class CacheServiceCache(BaseCache):
     async def atouch(
         self, key: Any, timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None
     ) -> bool:
-        return await self._shared.acall(_touch(self._cache_key(key, version), self._ttl(timeout)), False)
+        return await _in_thread(self.touch, key, timeout, version)
 
     def delete(self, key: Any, version: int | None = None) -> bool:
         stored = self._cache_key(key, version)
         return self._shared.call(lambda cache: cache.delete(stored), False)
 
     async def adelete(self, key: Any, version: int | None = None) -> bool:
-        stored = self._cache_key(key, version)
-        return await self._shared.acall(lambda cache: cache.delete(stored), False)
+        return await _in_thread(self.delete, key, version)
 
     def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
         names = [self._cache_key(key, version) for key in keys]
         self._shared.call(lambda cache: cache.delete_many(names), 0)
 
     async def adelete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
-        names = [self._cache_key(key, version) for key in keys]
-        await self._shared.acall(lambda cache: cache.delete_many(names), 0)
+        await _in_thread(self.delete_many, keys, version)
 
     def incr(self, key: Any, delta: int = 1, version: int | None = None) -> int:
         """Adds `delta` atomically. Raises ValueError if the key is missing or the cache is unreachable."""
@@ -175,9 +172,7 @@ class CacheServiceCache(BaseCache):
 
     async def aincr(self, key: Any, delta: int = 1, version: int | None = None) -> int:
         """Adds `delta` atomically. Raises ValueError if the key is missing or the cache is unreachable."""
-        return _require_found(
-            key, await self._shared.acall(_incr(self._cache_key(key, version), delta), None)
-        )
+        return await _in_thread(self.incr, key, delta, version)
 
     def incr_version(self, key: Any, delta: int = 1, version: int | None = None) -> int:
         """Moves the value to another version, with its remaining time to live. Returns that version.
@@ -191,9 +186,7 @@ class CacheServiceCache(BaseCache):
 
     async def aincr_version(self, key: Any, delta: int = 1, version: int | None = None) -> int:
         """Moves the value to another version, like `incr_version`. Returns that version."""
-        target = (self.version if version is None else version) + delta
-        work = _move(self._cache_key(key, version), self._cache_key(key, target))
-        return _require_found(key, target if await self._shared.acall(work, False) else None)
+        return await _in_thread(self.incr_version, key, delta, version)
 
     def clear(self) -> None:
         """Removes everything with this cache's KEY_PREFIX, in all versions, and nothing else."""
@@ -201,7 +194,7 @@ class CacheServiceCache(BaseCache):
 
     async def aclear(self) -> None:
         """Removes all entries with this cache's KEY_PREFIX, in all versions."""
-        await self._shared.acall(_clear(self._prefix), None)
+        await _in_thread(self.clear)
 
     def get_or_set(
         self,
@@ -236,23 +229,21 @@ class CacheServiceCache(BaseCache):
         version: int | None = None,
     ) -> Any | None:
         """Returns the value. On a miss, one caller in all processes calls `default`, which may be async."""
-        stored, ttl = self._cache_key(key, version), self._ttl(timeout)
+        stored, ttl = await _in_thread(self._cache_key, key, version), self._ttl(timeout)
         made: list[Any] = []
 
         async def load(_: str) -> bytes:
-            value = default() if callable(default) else default
-            made.append(await value if isawaitable(value) else value)
-            return self._serialize(made[-1])
+            value: Any = default() if callable(default) else default
+            # Not `isawaitable`, which would evaluate a lazy object in the event loop.
+            made.append(await value if issubclass(type(value), Awaitable) else value)
+            return await _in_thread(self._serialize, made[-1])
 
-        def get(cache: Commands[bytes]) -> Coroutine[Any, Any, bytes | None]:
-            return cache.get(stored)
-
-        data = await (self._shared.aload(stored, load, ttl) if ttl else self._shared.acall(get, None))
+        data = await (self._shared.aload(stored, load, ttl) if ttl else _in_thread(self._shared.get, stored))
         if not made:
-            if (value := self._read(data, _MISSING)) is not _MISSING:
+            if (value := await _in_thread(self._read, data, _MISSING)) is not _MISSING:
                 return value
-            await self._shared.acall(_add_or_replace(stored, data, await load(stored), ttl), False)
-        return self._read(await self._shared.acall(get, None), made[-1])
+            await _in_thread(self._shared.call, _add_or_replace(stored, data, await load(stored), ttl), False)
+        return await _in_thread(lambda: self._read(self._shared.get(stored), made[-1]))
 
     def validate_key(self, key: Any) -> None:
         """Warns about keys that memcached would reject. Skips Django's slow check for plainly valid keys."""
@@ -289,12 +280,19 @@ class CacheServiceCache(BaseCache):
             is_marked = data.startswith(_NO_COUNTER) and _is_integer(data.lstrip(_NO_COUNTER))
             return self._serializer.loads(data[len(_NO_COUNTER) :] if is_marked else data)
         except Exception as error:
+            raise_if_interrupted(error)
             _log.warning("treating an undecodable value as a miss: %r", error)
             return default
 
     def _read_many(self, names: Mapping[str, Any], found: Mapping[str, bytes]) -> dict[Any, Any]:
         values = {names[stored]: self._read(data, _MISSING) for stored, data in found.items()}
         return {key: value for key, value in values.items() if value is not _MISSING}
+
+
+async def _in_thread(function: Callable[..., T], *arguments: Any) -> T:
+    """Makes a call in the request's thread, as Django's backends do: keys and pickles may run queries."""
+    running_loop()
+    return await sync_to_async(function)(*arguments)
 
 
 def _is_integer(data: bytes) -> bool:

@@ -14,6 +14,9 @@ import pytest
 
 pytest.importorskip("django")
 
+from django.utils.asyncio import async_unsafe
+from django.utils.functional import SimpleLazyObject
+
 from cacheservice import SyncClient
 from cacheservice.contrib.django import CacheServiceCache
 from cacheservice.errors import RecursiveLoad, Unavailable
@@ -422,3 +425,28 @@ print("done")
 def test_process_models(node: str, script: str) -> None:
     done = run(script, node)
     assert (done.stdout, done.returncode) == ("done\n", 0), done.stderr
+
+
+@async_unsafe
+def query(*_: object) -> str:
+    return "rows"
+
+
+class Rows:
+    """Needs the database to be pickled, like a QuerySet, and to be unpickled."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return query, (query(),)
+
+
+async def test_keys_and_values_of_async_methods_may_run_queries(node: str) -> None:
+    options = {"KEY_FUNCTION": lambda key, *_: f"{query()}:{key}", "OPTIONS": {"timeout": 10}}
+    cache = CacheServiceCache(node, options)
+    await cache.aset("a", Rows())
+    assert await cache.aadd("b", Rows())
+    assert await cache.aset_many({"c": Rows()}) == []
+    for _ in range(2):
+        assert await cache.aget_or_set("d", Rows) == "rows"
+        assert await cache.aget_or_set("e", SimpleLazyObject(query)) == "rows"
+    assert await cache.aget("a") == "rows"
+    assert await cache.aget_many(iter("abcde")) == dict.fromkeys("abcde", "rows")
