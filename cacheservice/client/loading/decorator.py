@@ -89,9 +89,9 @@ def cached(
     """
     _check(function)
     keys = CallKeys(function, key, tags, ignore)
-    call = _through_cache(function, keys, read, remove, ())
+    call = _through_cache(function, keys, read, remove)
     if _is_in_class(function):
-        return cast("Cached[Arguments, T, Removed]", CachedMethod(call, function, keys, read, remove))
+        return cast("Cached[Arguments, T, Removed]", CachedMethod.of(call))
     return cast("Cached[Arguments, T, Removed]", call)
 
 
@@ -105,34 +105,56 @@ def result_view(
 
     The return type may be defined after the function, so only the getter raises TypeError for a bad one.
     """
-
-    @functools.cache
-    def get() -> T:
-        return view(_result_values(function, values) if codec is None else values.with_codec(codec))
-
+    getter = _ResultView(function, values, codec, view)
     with suppress(TypeError):
-        get()
-    return get
+        getter()
+    return getter
 
 
-def _result_values(function: Callable[..., Any], values: Values[Any]) -> Values[Any]:
-    if not follows_annotations(values.codec):
-        return values
-    try:
-        declared = _return_type(function)
-    except (NameError, AttributeError) as error:
-        if has_type(values.codec):
+@dataclass
+class _ResultView(Generic[T]):
+    function: Callable[..., Any]
+    values: Values[Any]
+    codec: Codec[Any] | None
+    new_view: Callable[[Values[Any]], T]
+    view: T | None = None
+
+    def __call__(self) -> T:
+        if self.view is None:
+            self.view = self.new_view(self._result_values())
+        return self.view
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Includes the return type, because cloudpickle leaves out the globals that only annotations name."""
+        with suppress(TypeError):
+            self()
+        return vars(self) | {"view": None}
+
+    @functools.cached_property
+    def _declared(self) -> Any:
+        return _return_type(self.function)
+
+    def _result_values(self) -> Values[Any]:
+        values = self.values
+        if self.codec is not None:
+            return values.with_codec(self.codec)
+        if not follows_annotations(values.codec):
             return values
-        name = getattr(function, "__qualname__", function)
-        raise TypeError(
-            f"the return type of {name} is unknown at run time ({error}):"
-            " import it at the top of the module, use @cache.typed(TYPE).cached(...), or pass codec="
-        ) from error
-    codec = codec_for_result(declared, values.codec)
-    allows_absence = allows_none(declared, codec)
-    if codec is values.codec and allows_absence:
-        return values
-    return values.with_codec(codec, allows_absence=allows_absence)
+        try:
+            declared = self._declared
+        except (NameError, AttributeError) as error:
+            if has_type(values.codec):
+                return values
+            name = getattr(self.function, "__qualname__", self.function)
+            raise TypeError(
+                f"the return type of {name} is unknown at run time ({error}):"
+                " import it at the top of the module, use @cache.typed(TYPE).cached(...), or pass codec="
+            ) from error
+        codec = codec_for_result(declared, values.codec)
+        allows_absence = allows_none(declared, codec)
+        if codec is values.codec and allows_absence:
+            return values
+        return values.with_codec(codec, allows_absence=allows_absence)
 
 
 def _return_type(function: Callable[..., Any]) -> Any:
@@ -152,39 +174,50 @@ class CachedMethod:
     function.
     """
 
-    def __init__(
-        self,
-        call: Callable[..., Any],
-        function: Callable[..., Any],
-        keys: CallKeys,
-        read: Read,
-        remove: Callable[[str], Any],
-    ) -> None:
-        functools.update_wrapper(self, call)
-        self.__code__ = call.__code__
-        self.__defaults__ = None
-        self.__kwdefaults__ = None
-        self._call = call
-        self._function = function
-        self._parts = keys, read, remove
-        if next(iter(signature_of(function).parameters), "") == "cls":
-            # From Python 3.13 on, a class method does not pass its class to `key` and `invalidate`.
-            bound = _through_cache(function, *self._parts, (_UnknownClass(),))
-            vars(self).update({name: getattr(bound, name) for name in ("key", "invalidate")})
+    def __init__(self, anchor: Any, before: tuple[Any, ...]) -> None:
+        """`anchor.call` is the caching function. `key` and `invalidate` insert the arguments `before`."""
+        functools.update_wrapper(self, anchor.call)
+        self.__wrapped__ = anchor.call.__wrapped__
+        self._anchor, self._before = anchor, before
+        vars(self).update(key=self._bound("key"), invalidate=self._bound("invalidate"))
 
-    def __call__(self, *arguments: Any, **keywords: Any) -> Any:
-        return self._call(*arguments, **keywords)
+    @classmethod
+    def of(cls, call: Any) -> CachedMethod:
+        def anchor() -> None:
+            """Is pickled like the plain method, by name or by value. Only functions get that choice."""
 
-    def __get__(self, instance: Any, owner: Any = None) -> Callable[..., Any]:
+        anchor.__module__, anchor.__qualname__ = call.__module__, f"{call.__qualname__}._anchor"
+        vars(anchor)["call"], vars(call)["_anchor"] = call, anchor
+        # From Python 3.13 on, a class method does not pass its class to `key` and `invalidate`.
+        takes_class = next(iter(signature_of(call).parameters), "") == "cls"
+        return cls(anchor, (_UnknownClass(),) if takes_class else ())
+
+    def __call__(self, /, *arguments: Any, **keywords: Any) -> Any:
+        return self._anchor.call(*arguments, **keywords)
+
+    def __get__(self, instance: Any, owner: Any = None) -> Any:
         if instance is None:
-            return self._call
-        # A real method, so that it can be pickled for another process, for instance.
-        return MethodType(_through_cache(self._function, *self._parts, (instance,)), instance)
+            return self._anchor.call
+        return MethodType(CachedMethod(self._anchor, (instance,)), instance)
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {"_anchor": self._anchor, "_before": self._before}
+
+    def __getattr__(self, name: str) -> Any:
+        if name == "_anchor":  # It is being unpickled.
+            raise AttributeError(name)
+        return self._bound(name) if name in ("key", "invalidate") else getattr(self._anchor.call, name)
+
+    def _bound(self, name: str) -> Callable[..., Any]:
+        return functools.partial(getattr(self._anchor.call, name), *self._before)
 
 
 class _UnknownClass:
     """Replaces `cls` where Python does not pass it. A key that depends on the class fails, instead of
     naming another entry."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _UnknownClass, ()
 
     def __getattr__(self, name: str) -> NoReturn:
         raise TypeError(
@@ -209,17 +242,15 @@ def _check(function: Callable[..., Any]) -> None:
 
 
 def _through_cache(
-    function: Callable[..., Any],
-    keys: CallKeys,
-    read: Read,
-    remove: Callable[[str], Any],
-    before: tuple[Any, ...],
+    function: Callable[..., Any], keys: CallKeys, read: Read, remove: Callable[[str], Any]
 ) -> Callable[..., Any]:
-    """Wraps the function. `key` and `invalidate` of the wrapper insert the arguments `before`."""
+    """Wraps the function, and gives the wrapper `key` and `invalidate`."""
 
     def begin(arguments: Sequence[Any], keywords: Mapping[str, Any]) -> Any:
         call = keys.call(arguments, keywords)
-        return read(call.key, keys.tags(call), functools.partial(function, *call.arguments, **call.keywords))
+        # dill cannot pickle a closure that has a recursive function in a cell.
+        load = functools.partial(keys.function, *call.arguments, **call.keywords)
+        return read(call.key, keys.tags(call), load)
 
     def call_sync(*arguments: Any, **keywords: Any) -> Any:
         try:
@@ -236,7 +267,7 @@ def _through_cache(
             raise error from error.__cause__
 
     def key(*arguments: Any, **keywords: Any) -> str:
-        return keys.key((*before, *arguments), keywords)
+        return keys.key(arguments, keywords)
 
     def invalidate(*arguments: Any, **keywords: Any) -> Any:
         return remove(key(*arguments, **keywords))
@@ -295,7 +326,7 @@ class CallKeys:
 
         Raises ValueError if the template leaves out another one, or if a name is not a parameter.
         """
-        self._function = function
+        self.function = function
         self._name = getattr(function, "__qualname__", repr(function))
         self._signature = signature_of(function)
         self._names = tuple(self._signature.parameters)
@@ -317,6 +348,10 @@ class CallKeys:
             raise ValueError("ignore applies to key templates only: a key function receives all arguments")
         else:
             self._key = _with_defaults_of(self._signature, key)
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Includes the declared types, so that a process that lacks their names builds the same keys."""
+        return vars(self) | {"_declared": self._declared}
 
     def key(self, arguments: Sequence[Any], keywords: Mapping[str, Any]) -> str:
         return self.call(arguments, keywords).key
@@ -349,7 +384,7 @@ class CallKeys:
         """Evaluated at the first call, because a type may be defined after the function."""
         parameters = self._signature.parameters
         return {
-            name: parameter_type(self._function, parameters[name])
+            name: parameter_type(self.function, parameters[name])
             for name in parameters
             if name in self._fields
         }
