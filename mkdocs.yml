@@ -134,6 +134,7 @@ nav:
   - Design:
       - repository/ARCHITECTURE.md
       - Replication: design/replication.md
+      - design/loading.md
       - Regions: design/regions.md
       - Membership: design/membership.md
       - Storage engine: design/storage.md

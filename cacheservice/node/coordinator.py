@@ -106,7 +106,8 @@ class Coordinator:
             for row, operation in enumerate(operations)
             if isinstance(operation, ReadCollection) and operation.join is not None
         ]
-        join = partial(self._join, joins, self._router.new_budget(timeout_ms, MAX_HOPS))
+        in_loader = any(isinstance(each, ReadCollection) and each.in_loader for each in operations)
+        join = partial(self._join, joins, in_loader, self._router.new_budget(timeout_ms, MAX_HOPS))
         return self.spawn(chain(results, join)) if isinstance(results, Deferred) else join(results)
 
     def route(
@@ -153,10 +154,7 @@ class Coordinator:
                 lease=lease,
                 keep_compressed=keep_compressed,
             )
-        found = reading.get_value(self._shard, key, lease, keep_compressed)
-        if isinstance(found, Reads) and found.leases:
-            return self._primary.commit_leases(keys, lease, found, timeout_ms)
-        return found
+        return reading.get_value(self._shard, key, lease, keep_compressed)
 
     def get_many(
         self,
@@ -168,30 +166,32 @@ class Coordinator:
         lease: int = 0,
         wait_ms: int = 0,
         keep_compressed: bool = False,
+        in_loader: bool = False,
     ) -> MaybeDeferred[Reads]:
         """Reads the keys like `Get` operations, but returns columns instead of an object per key.
 
         `values_only` omits versions and times to live. `nearest` lets a replica respond. With `lease`, a miss
         asks for the lease, and waits up to `wait_ms` while another caller holds it. With `keep_compressed`,
-        values that are read on this node are not decompressed.
+        values that are read on this node are not decompressed. `in_loader` is that of `Get`.
         """
         self._ownership.has_clients = True
-        if not (lease and (wait_ms or self._ownership.refusal())):
+        may_flush = in_loader and len(self._shard.range_tombstones.ramps) > 0
+        if not (may_flush or (lease and (wait_ms or self._ownership.refusal()))):
             reads = self._primary.get_many(
                 keys, values_only=values_only, lease=lease, keep_compressed=keep_compressed
             )
             if reads is not None:
-                return self._primary.commit_leases(keys, lease, reads, timeout_ms) if reads.leases else reads
-        if not (nearest or lease):
+                return reads
+        if not (nearest or lease or in_loader):
             return self._read_from_primaries(keys, timeout_ms, values_only)
-        if not lease and self._router.can_read_locally(keys):
+        if not (lease or in_loader) and self._router.can_read_locally(keys):
             reads = reading.get_many(
                 self._shard, keys, values_only=values_only, keep_compressed=keep_compressed
             )
             if not values_only:
                 reads.from_replica = self._ownership.from_replica(self._router.node_id, keys)
             return reads
-        operations = [Get(key, nearest=nearest, lease=lease) for key in keys]
+        operations = [Get(key, nearest=nearest, lease=lease, in_loader=in_loader) for key in keys]
         return self.spawn(
             self._forwarder.get_each(operations, timeout_ms, values_only=values_only, wait_ms=wait_ms)
         )
@@ -327,7 +327,11 @@ class Coordinator:
         attempt.results.add_done_callback(lambda _: retry.cancel())
 
     def _join(
-        self, joins: Sequence[tuple[int, ValueJoin]], budget: RequestBudget, results: list[Result]
+        self,
+        joins: Sequence[tuple[int, ValueJoin]],
+        in_loader: bool,
+        budget: RequestBudget,
+        results: list[Result],
     ) -> MaybeDeferred[list[Result]]:
         """Reads the keys that the results at the given positions name, and adds their values."""
         keys: list[str] = []
@@ -338,7 +342,9 @@ class Coordinator:
                 wanted = join.keys(result.response)
                 keys += wanted
                 targets.append((join, result, len(wanted)))
-        reads = self.get_many(keys, max(1, budget.deadline - budget.clock.now_ms()), values_only=True)
+        reads = self.get_many(
+            keys, max(1, budget.deadline - budget.clock.now_ms()), values_only=True, in_loader=in_loader
+        )
         return then(reads, partial(_add_values, results, targets))
 
 

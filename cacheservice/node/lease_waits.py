@@ -7,7 +7,8 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from cacheservice.clock import Clock
 from cacheservice.node.deferred import MaybeDeferred
-from cacheservice.node.operations import Get, GetResult, Operation, Result
+from cacheservice.node.operations import AwaitedLoad, Get, GetResult, Operation, Result
+from cacheservice.node.shard.leases import BLANK_TICKET
 from cacheservice.node.shard.response_size import fit_results
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tasks import resolve
@@ -25,9 +26,11 @@ LONGEST_SLEEP_MS = 1_000
 MARGIN_MS = 50
 """Part of a caller's time that is reserved for sending the response."""
 
+_WITHOUT_LEASE = (AwaitedLoad.NOT_CACHEABLE, AwaitedLoad.FAILED)
+
 
 class _Poll:
-    """The polling of one key, shared by all callers on this node that wait for it."""
+    """The polling of one key, shared by all callers on this node that have the same ticket."""
 
     __slots__ = ("done", "latest", "reads")
 
@@ -58,7 +61,7 @@ class LeaseWaits:
         self._shard = shard
         self._clock = clock
         self._budget = shard.budgets.add("lease waiters", max_lease_waiters * WAITER_BYTES)
-        self._polls: dict[str, _Poll] = {}
+        self._polls: dict[tuple[str, int, bool], _Poll] = {}
         self._polls_started = 0
 
     async def wait_for_loads(
@@ -71,7 +74,13 @@ class LeaseWaits:
                 isinstance(read, Get) and read.lease and isinstance(result, GetResult) and result.is_awaited
             ):
                 return result
-            return await self.wait(read, wait_ms, deadline - self._clock.now_ms()) or result
+            ticket = result.ticket if read.ticket else BLANK_TICKET
+            poll = Get(read.key, lease=read.lease, ticket=ticket, in_loader=read.in_loader)
+            last = await self.wait(poll, wait_ms, deadline - self._clock.now_ms()) or result
+            if isinstance(last, GetResult) and _goes_on(poll, last):
+                result.load_failure = last.load_failure  # `last` may have the ticket of an earlier caller.
+                return result
+            return last
 
         deadline = self._clock.now_ms() + timeout_ms
         results = await resolve(pending)
@@ -100,7 +109,7 @@ class LeaseWaits:
     async def _wait(self, read: Get, deadline: int) -> Result | None:
         latest = None
         while (left_ms := deadline - self._clock.now_ms()) > 0:
-            poll = self._polls.get(read.key)
+            poll = self._polls.get(_name_of(read))
             if poll is None:
                 return await self._poll(read, deadline)
             earlier_reads = poll.reads  # These may return a value that was removed before this caller came.
@@ -109,21 +118,24 @@ class LeaseWaits:
                     result = await asyncio.shield(poll.done)
             except TimeoutError:
                 return poll.latest
+            if isinstance(result, GetResult) and result.awaited_load in _WITHOUT_LEASE:
+                # Each caller that will load counts towards the load limit.
+                return await self._execute(read, max(1, deadline - self._clock.now_ms()) + MARGIN_MS)
             if result is not None and poll.reads > earlier_reads:
                 return result
             latest = poll.latest
         return latest
 
     async def _poll(self, read: Get, deadline: int) -> Result | None:
-        poll = self._polls[read.key] = _Poll()
+        poll = self._polls[_name_of(read)] = _Poll()
         shared = None
         try:
             result = await self._until_loaded(read, deadline, poll)
-            if not (isinstance(result, GetResult) and (result.lease or result.is_awaited)):
+            if not (_goes_on(read, result) or (isinstance(result, GetResult) and result.lease)):
                 shared = result
             return result
         finally:
-            del self._polls[read.key]
+            del self._polls[_name_of(read)]
             poll.done.set_result(shared)
 
     async def _until_loaded(self, read: Get, deadline: int, poll: _Poll) -> Result | None:
@@ -131,19 +143,19 @@ class LeaseWaits:
         self._polls_started += 1
         pause_ms = FIRST_POLL_MS * BACKOFF_FACTOR ** (self._polls_started * GOLDEN_RATIO % 1)
         while (left_ms := deadline - self._clock.now_ms()) > 0:
-            if not await self._lease_ended(read.key, min(left_ms, LONGEST_SLEEP_MS)):
+            if not await self._lease_ended(read, min(left_ms, LONGEST_SLEEP_MS)):
                 await asyncio.sleep(min(pause_ms, left_ms) / 1_000)
                 pause_ms = min(pause_ms * BACKOFF_FACTOR, MAX_POLL_MS)
             poll.reads += 1
-            result = await self._execute(Get(read.key, lease=read.lease), max(1, left_ms) + MARGIN_MS)
-            if not (isinstance(result, GetResult) and result.is_awaited):
+            result = await self._execute(read, max(1, left_ms) + MARGIN_MS)
+            if not _goes_on(read, result):
                 return result
             poll.latest = result
         return poll.latest
 
-    async def _lease_ended(self, key: str, timeout_ms: int) -> bool:
+    async def _lease_ended(self, read: Get, timeout_ms: int) -> bool:
         """Waits up to `timeout_ms` until a lease known here ends or expires; False if there is none."""
-        end = self._shard.leases.end_of(key)
+        end = self._shard.leases.next_change(read.key, read.ticket)
         if end is None:
             return False
         ended, left_ms = end
@@ -153,3 +165,14 @@ class LeaseWaits:
         except TimeoutError:
             return True
         return True
+
+
+def _name_of(read: Get) -> tuple[str, int, bool]:
+    return read.key, read.ticket, read.in_loader
+
+
+def _goes_on(read: Get, result: Result | None) -> bool:
+    """Whether a wait goes on after this result. A new primary's ticket ends it, to reach the caller."""
+    return (
+        isinstance(result, GetResult) and result.is_awaited and read.ticket in (BLANK_TICKET, result.ticket)
+    )

@@ -352,15 +352,11 @@ class Node:
         self.shard.settling.term_began(
             ownership.holder_test(), has_gap=before.may_be_split or not is_unbroken
         )
-        self.shard.leases.term_began(
-            ownership.first_version,
-            lambda key: (is_unbroken and ownership.is_holder(key)) or ownership.has_missed_no_write(key),
-        )
+        self.shard.leases.keep_only(lambda key: is_unbroken and ownership.is_primary(key))
         self.exporter.term_began()
         self.misses.gaps.term_began(before, ownership.configuration, len(self.shard.store) > 0)
         if self.node_id in before.members and not is_unbroken:
             self.events.missed_writes()
-        self.hinted_handoff.term_began()
         lost_ms = ownership.configuration.completions_lost_ms if ownership.joined else 0
         self.shard.completions.term_began(ownership.first_version, lost_ms, self.now_ms())
         self.invalidations.term_began(before)

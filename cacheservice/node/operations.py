@@ -20,36 +20,36 @@ from cacheservice.store import CompressedEntry, Entry, Packed, contents_bytes, p
 from cacheservice.store.record import Record
 
 
-@dataclass(frozen=True, slots=True)
-class Lease:
+class Lease(Record):
     """Permission to load a value. It becomes void when the key is written, removed or invalidated.
 
     The token contains the version that the loaded value will get. That value may be as old as the lease, so
     it loses against everything that happened later, wherever and whenever the two meet.
     """
 
-    token: bytes
-    lease_ms: int
-    recently_changed: bool = False
-    """Whether the key is in a settle window; see shard/settling.py."""
-    verify: bool = False
-    """Whether the loaded value is to be compared with the stored one, and not to replace it."""
+    def __init__(
+        self, token: bytes, lease_ms: int, recently_changed: bool = False, verify: bool = False
+    ) -> None:
+        self.token = token
+        self.lease_ms = lease_ms
+        self.recently_changed = recently_changed
+        """Whether the key is in a settle window; see shard/settling.py."""
+        self.verify = verify
+        """Whether the loaded value is to be compared with the stored one, and not to replace it."""
 
 
-@dataclass(frozen=True, slots=True)
-class LeaseState:
-    """A key's lease as its primary sends it to the replicas."""
+class AwaitedLoad(IntEnum):
+    """How a load has ended that a caller has waited for, and that left no entry; see cache.proto."""
 
-    version: int
-    """The primary's logical clock when it sent this state. Of two states of a lease, the higher counts."""
-    tokens: tuple[bytes, ...] = ()
-    """The holder's token, then the expired ones that may still store a value. Empty if there is no lease."""
-    left_ms: int = 0
+    VALUE = 1
+    COLLECTION = 2
+    NOT_CACHEABLE = 3
+    FAILED = 4
 
 
 @dataclass(frozen=True, slots=True)
 class LoadFailure:
-    """The value must not be loaded yet, because the last load failed."""
+    """The value must not be loaded yet, because the last loads failed."""
 
     error: str
     retry_after_ms: int
@@ -92,18 +92,32 @@ SHORT_FIRST: Final = 4
 """Flag for either kind: the caller renews, so the lease may be short until then."""
 VERIFIES: Final = 8
 """Flag for TO_LOAD: the caller accepts a lease with `verify` on a hit."""
+EXCLUSIVE: Final = 16
+"""Flag for either kind: the lease serves as a mutex, so a slow holder gets no rival."""
 
 
 class Get(Record):
     """A read of one key."""
 
-    def __init__(self, key: str, known_version: int = 0, nearest: bool = False, lease: int = 0) -> None:
+    def __init__(
+        self,
+        key: str,
+        known_version: int = 0,
+        nearest: bool = False,
+        lease: int = 0,
+        ticket: int = 0,
+        in_loader: bool = False,
+    ) -> None:
         self.key = key
         self.known_version = known_version
-        self.nearest = nearest
+        self.nearest = nearest and not in_loader
         """Whether a nearby replica may serve the read, although it may lack the latest write."""
         self.lease = lease
         """Whether the caller wants the lease if the value is missing: a lease kind with its flags, or 0."""
+        self.ticket = ticket
+        """The `GetResult.ticket` of the caller's previous read, if this one continues a wait."""
+        self.in_loader = in_loader
+        """Whether the caller builds another cached value from this one; see `Shard.flush_early`."""
 
 
 class Write(Record):
@@ -225,6 +239,10 @@ class Release:
     verification: Verification | None = None
     too_large: bool = False
     """Whether the value was refused for its size. The token may be empty then."""
+    not_cacheable: str = ""
+    """Any other reason for which a loaded value is not stored."""
+    tags: tuple[str, ...] = ()
+    """With `error`, the tags that the value would have had."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -268,6 +286,8 @@ class ReadCollection(Record):
         """Values that the coordinator adds to the response."""
         self.for_copy = for_copy
         """Whether the caller wants to keep the response in its near cache."""
+        self.in_loader = False
+        """As in `Get`."""
 
 
 class WriteCollection(Write):
@@ -310,6 +330,8 @@ class WriteCollection(Write):
         """An id that the application has chosen. It is stored in the collection, and so survives restarts."""
         self.lease_token = lease_token
         """If set, the contents were loaded with this lease, and replace the stored collection."""
+        self.loaded = b""
+        """With `lease_token`, the serialised operation, for waiting callers if it leaves no entry."""
         self.if_present = if_present
         """Whether the collection must exist."""
 
@@ -379,6 +401,8 @@ class GetResult(Record):
         load_failure: LoadFailure | None = None,
         hot_ms: int = 0,
         held_bytes: int = 0,
+        ticket: int = 0,
+        awaited_load: AwaitedLoad | None = None,
     ) -> None:
         self.outcome = outcome
         self.value = value
@@ -395,12 +419,15 @@ class GetResult(Record):
         """Time for which the caller should spread its reads over all owners; 0 if the key is not hot."""
         self.held_bytes = held_bytes
         """Size of the value in the store if it is compressed there; else 0."""
+        self.ticket = ticket
+        """On a miss that asked for the lease: marks the loads that began before it."""
+        self.awaited_load = awaited_load
 
     @property
     def is_awaited(self) -> bool:
         """Whether a caller that requested the lease can wait: for another's load, or for the rate limit."""
         failure = self.load_failure
-        is_free = failure is None or failure.may_wait
+        is_free = self.awaited_load is None and (failure is None or failure.may_wait)
         return self.outcome is GetOutcome.MISS and self.lease is None and is_free
 
 
@@ -560,7 +587,6 @@ class Change:
         "group",
         "key",
         "kind",
-        "lease",
         "outbox_record",
         "patch",
         "replaces",
@@ -576,7 +602,6 @@ class Change:
         delta: Change | None = None,
         kind: int = WRITE,
         completions: bytes = b"",
-        lease: LeaseState | None = None,
         group: GroupMark | None = None,
         outbox_record: OutboxRecord | None = None,
         replaces: bool = False,
@@ -585,8 +610,6 @@ class Change:
         """Set if other regions have yet to learn of the change."""
         self.group = group
         """Set if the key has an unconfirmed transaction; see unconfirmed.py."""
-        self.lease = lease
-        """The key's load lease on the primary. None ends any lease granted before this change's version."""
         self.completions = completions
         """Encoded results of the key's recent writes, which make retries safe; see completions.py."""
         self.kind = kind
@@ -619,7 +642,6 @@ class Change:
             None,
             self.kind,
             self.completions,
-            self.lease,
             group,
             self.outbox_record,
             self.replaces,
@@ -632,7 +654,6 @@ class Change:
             self.version,
             packed,
             completions=self.completions,
-            lease=self.lease,
             group=self.group,
             outbox_record=self.outbox_record,
             replaces=self.replaces,

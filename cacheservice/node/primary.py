@@ -37,14 +37,11 @@ from cacheservice.node.operations import (
     GetResult,
     Operation,
     ReadCollection,
-    Release,
-    Renew,
     Result,
     Set,
     SetResult,
     Transaction,
     Write,
-    WriteCollection,
     bytes_in,
     is_read_modify_write,
     keys_of,
@@ -91,7 +88,6 @@ class Primary:
 
         The caller must have checked `Ownership.may_serve`. Strict reads, and read-modify-writes that change
         nothing, commit the key's present state: the replicas confirm that this node is still its primary.
-        That state includes the key's lease, so operations on leases commit it too.
 
         If a transaction is Postponed, so are the later ones.
         """
@@ -226,7 +222,7 @@ class Primary:
         if not changes:
             return results
         takeover = self._takeover(
-            budget, partial(self._to_repeat, budget, operations, results, positions, unchanged, began)
+            budget, partial(self._to_repeat, budget, operations, positions, unchanged, began)
         )
         acks = self.commit(budget, changes, takeover)
         return then(acks, partial(self._complete, operations, results, positions, unchanged, takeover))
@@ -295,43 +291,6 @@ class Primary:
             reading.get_value(self._shard, key, 0, False) if self._ownership.may_read_locally([key]) else None
         )
 
-    def commit_leases(
-        self, keys: list[str], lease: int, reads: Reads, timeout_ms: int
-    ) -> MaybeDeferred[Reads]:
-        """Commits the leases that `get_many` has just granted, and withdraws those for which that fails."""
-        if not self._ownership.needs_replication:
-            return reads
-        changes = [merging.confirmation(self._shard, keys[row]) for row in reads.leases]
-        budget = RequestBudget(self._clock, self._clock.now_ms() + timeout_ms, MAX_HOPS)
-        takeover = self._takeover(budget, partial(_leases_to_repeat, keys, lease, reads))
-        acks = self.commit(budget, changes, takeover)
-        return then(acks, partial(self._complete_leases, keys, reads, takeover))
-
-    def _complete_leases(self, keys: list[str], reads: Reads, takeover: Takeover | None, acks: Acks) -> Reads:
-        for row, ack in zip(list(reads.leases), acks, strict=True):
-            if not isinstance(ack, int):
-                self._shard.leases.release(keys[row], reads.leases.pop(row).token, "", 0)
-                if reads.outcomes[row] == GetOutcome.MISS:
-                    reads.outcomes[row], reads.errors[row] = 0, ack
-        if takeover is not None and (again := takeover.results):
-            for row in again:
-                del reads.errors[row]
-            reads.put(list(again), Reads.of(list(again.values()), values_only=reads.versions is None))
-            saved = self._shard.compression.max_bytes_saved * len(reads.compressed or ())
-            reads.fit(self._shard.max_response_bytes - saved)
-        return reads
-
-    def _withdraw_lease(self, key: str, read: GetResult, error: CacheServiceError) -> Result:
-        """Returns the result of a read whose commit failed. A default read can still serve its value."""
-        if read.lease is not None:
-            self._shard.leases.release(key, read.lease.token, "", 0)
-            read.lease = None
-        return read if self._stands_unconfirmed(key, read) else error
-
-    def _stands_unconfirmed(self, key: str, result: Result) -> bool:
-        is_found = isinstance(result, GetResult) and result.outcome is not GetOutcome.MISS
-        return is_found and not self._ownership.is_strict(key)
-
     def set_many(
         self,
         rows: Sequence[Row],
@@ -368,12 +327,8 @@ class Primary:
     def _needs_confirmation(self, operation: Operation, result: Result) -> bool:
         if self._ownership.is_strict(operation.key):
             return not isinstance(result, (Unavailable, Postponed, AnswerTooLarge))
-        if isinstance(result, GetResult):
-            return result.lease is not None and self._ownership.needs_replication
         if isinstance(result, CacheServiceError):
             return is_definite_failure(result) and is_read_modify_write(operation)
-        if isinstance(operation, (Renew, Release, Set, WriteCollection)) and operation.lease_token:
-            return self._ownership.needs_replication
         return is_read_modify_write(operation)
 
     def _confirmations(self, operation: Operation, result: Result) -> list[Change]:
@@ -391,7 +346,6 @@ class Primary:
         self,
         budget: RequestBudget,
         operations: Sequence[Operation],
-        results: list[Result],
         positions: list[int],
         unchanged: set[int],
         began: int,
@@ -402,8 +356,6 @@ class Primary:
         for row in unconfirmed:
             position = positions[row]
             operation = operations[position]
-            if self._stands_unconfirmed(operation.key, results[position]):
-                continue
             is_harmless = position in unchanged or writing.is_repeatable(self._shard, operation)
             if is_harmless or date_retry(budget, operation, began):
                 again[position] = operation
@@ -424,7 +376,9 @@ class Primary:
             if isinstance(ack, int):
                 results[position] = _acknowledged(operation, results[position], ack)
             elif isinstance(read := results[position], GetResult):
-                results[position] = self._withdraw_lease(operation.key, read, ack)
+                if read.lease is not None:  # Of a strict key.
+                    self._shard.leases.release(operation.key, read.lease.token)
+                results[position] = ack
             elif position in unchanged or writing.is_repeatable(self._shard, operation):
                 results[position] = ack
             else:
@@ -469,7 +423,9 @@ class Primary:
             return writing.apply(self._shard, operation)[0]
         if not isinstance(operation, Get):
             raise refusal
-        found = reading.get(self._shard, Get(operation.key, operation.known_version))
+        found = reading.get(
+            self._shard, Get(operation.key, operation.known_version, in_loader=operation.in_loader)
+        )
         if operation.lease and found.outcome is GetOutcome.MISS:
             raise refusal
         return found
@@ -480,14 +436,6 @@ def _outcome_unknown(ack: CacheServiceError) -> OutcomeUnknown:
     if isinstance(ack, NotReady):
         error.metadata[RETRY_KEY] = "true"
     return error
-
-
-def _leases_to_repeat(
-    keys: list[str], lease: int, reads: Reads, unconfirmed: list[int]
-) -> dict[int, Operation]:
-    leased = list(reads.leases)
-    missed = [leased[row] for row in unconfirmed if reads.outcomes[leased[row]] == GetOutcome.MISS]
-    return {position: Get(keys[position], lease=lease) for position in missed}
 
 
 def _rows_to_repeat(

@@ -149,10 +149,13 @@ class InheritedSettings(BaseModel):
     """How early before its expiry a value is refreshed, relative to the time that loading it takes (beta in
     XFetch); 0 disables this."""
     lease_seconds: Annotated[float, Field(ge=0.1, le=3600, allow_inf_nan=False)] = 10
-    """How long a caller may take to load a value before another one may load it. Our clients get a first
-    lease of one second, and renew it by this time while they load."""
+    """How long a load may take before one more caller may load the same key. A third follows after twice
+    that time, and so on."""
     retry_seconds: Annotated[float, Field(ge=0, le=3600, allow_inf_nan=False)] = 10
-    """How long loads of a key are paused after two failures in a row."""
+    """How long loads of a key are paused after two slow failures in a row."""
+    slow_failure_seconds: Annotated[float, Field(ge=0, le=3600, allow_inf_nan=False)] = 0.5
+    """How long a load must have taken for its failure to count as slow. Keep it below the timeout of your
+    queries, and above the time in which a loader finds that a row does not exist."""
     max_loads_per_second: Annotated[float, Field(ge=0, le=1_000_000, allow_inf_nan=False)] = 0
     """Maximum number of loads that may start per second, in the whole cluster. Further loads wait; 0 for no
     limit. Each namespace with settings of its own counts separately, and all others count together."""

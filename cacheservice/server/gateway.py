@@ -265,6 +265,7 @@ class Gateway:
         lease: int = 0,
         wait_ms: int = 0,
         keep_compressed: bool = False,
+        in_loader: bool = False,
     ) -> MaybeDeferred[Reads]:
         """Reads the keys as columns, faster than `execute`. `Coordinator.get_many` describes the options."""
         timeout = self._admit(caller, timeout_ms)
@@ -281,6 +282,7 @@ class Gateway:
                 lease=lease,
                 wait_ms=wait_ms,
                 keep_compressed=keep_compressed,
+                in_loader=in_loader,
             ),
         )
         return then(reads, partial(_with_denied, denied)) if denied else reads

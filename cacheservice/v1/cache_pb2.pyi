@@ -62,6 +62,46 @@ else:
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
+class _AwaitedLoad:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _AwaitedLoadEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_AwaitedLoad.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    AWAITED_LOAD_UNSPECIFIED: _AwaitedLoad.ValueType  # 0
+    """No such load has ended."""
+    AWAITED_LOAD_VALUE: _AwaitedLoad.ValueType  # 1
+    """The response is a HIT with the loaded value, or ABSENT. Use it for this call, and keep no copy: the key may have
+    been invalidated since.
+    """
+    AWAITED_LOAD_COLLECTION: _AwaitedLoad.ValueType  # 2
+    """A MISS, whose `value` is the serialised KeyOperation that would have stored the loaded collection. A caller that
+    wants no collection proceeds as for NOT_CACHEABLE.
+    """
+    AWAITED_LOAD_NOT_CACHEABLE: _AwaitedLoad.ValueType  # 3
+    """A MISS: the value could not be passed on. Load it without a lease, once for the callers in this process."""
+    AWAITED_LOAD_FAILED: _AwaitedLoad.ValueType  # 4
+    """A MISS: the load failed quickly. Run this caller's own loader, without a lease."""
+
+class AwaitedLoad(_AwaitedLoad, metaclass=_AwaitedLoadEnumTypeWrapper):
+    """How a load has ended that began after the caller got its ticket, and left no entry."""
+
+AWAITED_LOAD_UNSPECIFIED: AwaitedLoad.ValueType  # 0
+"""No such load has ended."""
+AWAITED_LOAD_VALUE: AwaitedLoad.ValueType  # 1
+"""The response is a HIT with the loaded value, or ABSENT. Use it for this call, and keep no copy: the key may have
+been invalidated since.
+"""
+AWAITED_LOAD_COLLECTION: AwaitedLoad.ValueType  # 2
+"""A MISS, whose `value` is the serialised KeyOperation that would have stored the loaded collection. A caller that
+wants no collection proceeds as for NOT_CACHEABLE.
+"""
+AWAITED_LOAD_NOT_CACHEABLE: AwaitedLoad.ValueType  # 3
+"""A MISS: the value could not be passed on. Load it without a lease, once for the callers in this process."""
+AWAITED_LOAD_FAILED: AwaitedLoad.ValueType  # 4
+"""A MISS: the load failed quickly. Run this caller's own loader, without a lease."""
+Global___AwaitedLoad: _TypeAlias = AwaitedLoad  # noqa: Y015
+
 class _ReadPreference:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -167,7 +207,7 @@ class _NotStoredReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_NotSt
     Also if the lease was given within settle_seconds after a change, and that time has ended.
     """
     NOT_STORED_REASON_LEASE_UNKNOWN: _NotStoredReason.ValueType  # 3
-    """The node has not given this token for this key, or it has expired since."""
+    """The node has not given this token for this key, or has forgotten it, as after a change of the primary."""
     NOT_STORED_REASON_NO_TTL: _NotStoredReason.ValueType  # 4
     """An absent entry without a time to live."""
     NOT_STORED_REASON_STAGED: _NotStoredReason.ValueType  # 40
@@ -187,7 +227,7 @@ NOT_STORED_REASON_LEASE_VOID: NotStoredReason.ValueType  # 2
 Also if the lease was given within settle_seconds after a change, and that time has ended.
 """
 NOT_STORED_REASON_LEASE_UNKNOWN: NotStoredReason.ValueType  # 3
-"""The node has not given this token for this key, or it has expired since."""
+"""The node has not given this token for this key, or has forgotten it, as after a change of the primary."""
 NOT_STORED_REASON_NO_TTL: NotStoredReason.ValueType  # 4
 """An absent entry without a time to live."""
 NOT_STORED_REASON_STAGED: NotStoredReason.ValueType  # 40
@@ -287,7 +327,9 @@ class _FlatKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_FlatKind.Val
     FLAT_KIND_GET_NEAREST: _FlatKind.ValueType  # 2
     """As GET, with READ_PREFERENCE_NEAREST."""
     FLAT_KIND_GET_OR_LEASE: _FlatKind.ValueType  # 3
-    """As GET, and asks for the lease with `short_first` and `verifies`."""
+    """As GET, and asks for the lease with `short_first` and `verifies`. If `first` is 1, a MISS with a lease is flat
+    too: `value` is the token, `version` the ticket, `first` lease_ms, and `second` 1 for recently_changed.
+    """
     FLAT_KIND_SET: _FlatKind.ValueType  # 4
     """Writes `value` with `ttl_ms`; `first` is stale_ms -> `outcome` is a SetOutcome, `version`, `first` is replicas."""
     FLAT_KIND_SET_IF_ABSENT: _FlatKind.ValueType  # 5
@@ -333,7 +375,9 @@ compressed value or a lease, gets GetResultColumns instead.
 FLAT_KIND_GET_NEAREST: FlatKind.ValueType  # 2
 """As GET, with READ_PREFERENCE_NEAREST."""
 FLAT_KIND_GET_OR_LEASE: FlatKind.ValueType  # 3
-"""As GET, and asks for the lease with `short_first` and `verifies`."""
+"""As GET, and asks for the lease with `short_first` and `verifies`. If `first` is 1, a MISS with a lease is flat
+too: `value` is the token, `version` the ticket, `first` lease_ms, and `second` 1 for recently_changed.
+"""
 FLAT_KIND_SET: FlatKind.ValueType  # 4
 """Writes `value` with `ttl_ms`; `first` is stale_ms -> `outcome` is a SetOutcome, `version`, `first` is replicas."""
 FLAT_KIND_SET_IF_ABSENT: FlatKind.ValueType  # 5
@@ -369,8 +413,9 @@ Global___FlatKind: _TypeAlias = FlatKind  # noqa: Y015
 @_typing.final
 class LeaseOptions(_message.Message):
     """Requests the lease of a key, the right to load its value from the origin (Nishtala et al., "Scaling Memcache at
-    Facebook", NSDI 2013). One caller at a time holds it; the others wait for its Set, or use the stale value. The
-    key's primary serves such reads, regardless of read_preference.
+    Facebook", NSDI 2013). One caller holds it; the others wait for its Set, or use the stale value. A second caller
+    gets a lease if the key is deleted meanwhile, or if the load outlasts lease_ms. Only the key's primary knows its
+    leases, and serves such reads regardless of read_preference.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -379,13 +424,14 @@ class LeaseOptions(_message.Message):
     SPARES_ORIGIN_FIELD_NUMBER: _builtins.int
     SHORT_FIRST_FIELD_NUMBER: _builtins.int
     VERIFIES_FIELD_NUMBER: _builtins.int
+    EXCLUSIVE_FIELD_NUMBER: _builtins.int
     wait_ms: _builtins.int
     """How long to wait for another caller's load, 0 to 60,000 milliseconds. The call's deadline must allow for it. A
     node with too many waiting callers responds at once.
     """
     spares_origin: _builtins.bool
     """True: the value will not be loaded from its origin but comes from elsewhere, as in an import. The
-    namespace's max_loads_per_second does not apply then.
+    namespace's max_loads_per_second does not apply then, and the lease is `exclusive`.
     """
     short_first: _builtins.bool
     """True: the lease lasts at most 1,000 milliseconds until its first renewal, so that others do not wait long if the
@@ -396,6 +442,8 @@ class LeaseOptions(_message.Message):
     """True: the caller verifies hits. In a namespace with the setting verify, a HIT or ABSENT may then come with a lease
     and `verify`.
     """
+    exclusive: _builtins.bool
+    """True: the lease serves as a mutex. However long it is renewed, no other caller gets one."""
     def __init__(
         self,
         *,
@@ -403,10 +451,11 @@ class LeaseOptions(_message.Message):
         spares_origin: _builtins.bool = ...,
         short_first: _builtins.bool = ...,
         verifies: _builtins.bool = ...,
+        exclusive: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["short_first", b"short_first", "spares_origin", b"spares_origin", "verifies", b"verifies", "wait_ms", b"wait_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["exclusive", b"exclusive", "short_first", b"short_first", "spares_origin", b"spares_origin", "verifies", b"verifies", "wait_ms", b"wait_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -414,7 +463,7 @@ Global___LeaseOptions: _TypeAlias = LeaseOptions  # noqa: Y015
 
 @_typing.final
 class LoadFailure(_message.Message):
-    """Why no lease is granted yet: the key's last load failed, or the namespace's load rate is exceeded."""
+    """Why no lease is granted yet: the key's last loads failed, or the namespace's load rate is exceeded."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -454,6 +503,8 @@ class GetRequest(_message.Message):
     LEASE_FIELD_NUMBER: _builtins.int
     KNOWN_VERSION_FIELD_NUMBER: _builtins.int
     READ_PREFERENCE_FIELD_NUMBER: _builtins.int
+    TICKET_FIELD_NUMBER: _builtins.int
+    IN_LOADER_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key, 1 to 3,072 bytes."""
     known_version: _builtins.int
@@ -463,6 +514,14 @@ class GetRequest(_message.Message):
     read_preference: Global___ReadPreference.ValueType
     """Which node serves the read; OWNER by default. With NEAREST, a replica whose version is below known_version
     defers to the primary.
+    """
+    ticket: _builtins.int
+    """With `lease`: the ticket of the previous response, if this read continues a wait. The response may then have
+    awaited_load. Such a read is not counted as a hit or miss.
+    """
+    in_loader: _builtins.bool
+    """True: a loader makes this read, to build another cached value. An entry that a gradual flush will remove is then
+    removed at once, and the primary serves the read.
     """
     @_builtins.property
     def lease(self) -> Global___LeaseOptions:
@@ -477,10 +536,12 @@ class GetRequest(_message.Message):
         lease: Global___LeaseOptions | None = ...,
         known_version: _builtins.int | None = ...,
         read_preference: Global___ReadPreference.ValueType = ...,
+        ticket: _builtins.int = ...,
+        in_loader: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_known_version", b"_known_version", "_lease", b"_lease", "known_version", b"known_version", "lease", b"lease"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_known_version", b"_known_version", "_lease", b"_lease", "key", b"key", "known_version", b"known_version", "lease", b"lease", "read_preference", b"read_preference"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_known_version", b"_known_version", "_lease", b"_lease", "in_loader", b"in_loader", "key", b"key", "known_version", b"known_version", "lease", b"lease", "read_preference", b"read_preference", "ticket", b"ticket"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__known_version: _TypeAlias = _typing.Literal["known_version"]  # noqa: Y015
     _WhichOneofArgType__known_version: _TypeAlias = _typing.Literal["_known_version", b"_known_version"]  # noqa: Y015
@@ -508,6 +569,8 @@ class GetResponse(_message.Message):
     LEASE_MS_FIELD_NUMBER: _builtins.int
     RECENTLY_CHANGED_FIELD_NUMBER: _builtins.int
     VERIFY_FIELD_NUMBER: _builtins.int
+    TICKET_FIELD_NUMBER: _builtins.int
+    AWAITED_LOAD_FIELD_NUMBER: _builtins.int
     LOAD_FAILURE_FIELD_NUMBER: _builtins.int
     HOT_MS_FIELD_NUMBER: _builtins.int
     SERVED_BY_FIELD_NUMBER: _builtins.int
@@ -531,9 +594,9 @@ class GetResponse(_message.Message):
     another caller holds it, unless load_failure is set.
     """
     lease_ms: _builtins.int
-    """With a lease_token: milliseconds until another caller may be given the lease, unless RenewLeases is called;
-    but see LeaseOptions.short_first. A Set that comes later still stores, if nobody wrote, removed or invalidated
-    the key meanwhile.
+    """With a lease_token: milliseconds until the lease expires, unless RenewLeases is called; but see
+    LeaseOptions.short_first. A Set that comes later still stores, if nobody wrote, removed or invalidated the key
+    meanwhile, and its primary is the same.
     """
     recently_changed: _builtins.bool
     """With a lease_token: the key may have been deleted or invalidated within its namespace's settle_seconds, so a
@@ -543,6 +606,12 @@ class GetResponse(_message.Message):
     """With a lease_token: load the value, but do not Set it. Compare it with this one, and call ReleaseLease with
     `verification`. Use this response's value, unless ReleaseLease says that it is stale.
     """
+    ticket: _builtins.int
+    """On a MISS that requested the lease: marks which loads began before this call. Send it with the next
+    read of the same call, and never with another call. Callers with equal tickets may share their reads.
+    """
+    awaited_load: Global___AwaitedLoad.ValueType
+    """Only for reads with a ticket."""
     hot_ms: _builtins.int
     """Not 0: the key is hot. For this many milliseconds, the caller should spread its reads over all owners, or use a
     near cache.
@@ -563,9 +632,8 @@ class GetResponse(_message.Message):
     """The called node's ring epoch. In a batch, only the enclosing response has it."""
     @_builtins.property
     def load_failure(self) -> Global___LoadFailure:
-        """Only for reads that requested the lease. Set during the retry delay after a failed load, and for callers that
-        waited for that load. Also set when max_loads_per_second delays the load; on a MISS, the caller then waits as
-        for another caller's load.
+        """Only for reads that requested the lease. Set while the key's loads are paused; see ReleaseLeaseRequest.error. Also
+        set when max_loads_per_second delays the load; on a MISS, the caller then waits as for another caller's load.
         """
 
     def __init__(
@@ -580,6 +648,8 @@ class GetResponse(_message.Message):
         lease_ms: _builtins.int = ...,
         recently_changed: _builtins.bool = ...,
         verify: _builtins.bool = ...,
+        ticket: _builtins.int = ...,
+        awaited_load: Global___AwaitedLoad.ValueType = ...,
         load_failure: Global___LoadFailure | None = ...,
         hot_ms: _builtins.int = ...,
         served_by: _builtins.str = ...,
@@ -590,7 +660,7 @@ class GetResponse(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["load_failure", b"load_failure"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_seconds", b"age_seconds", "from_replica", b"from_replica", "held_bytes", b"held_bytes", "hops", b"hops", "hot_ms", b"hot_ms", "lease_ms", b"lease_ms", "lease_token", b"lease_token", "load_failure", b"load_failure", "outcome", b"outcome", "recently_changed", b"recently_changed", "ring_epoch", b"ring_epoch", "served_by", b"served_by", "ttl_seconds", b"ttl_seconds", "value", b"value", "verify", b"verify", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_seconds", b"age_seconds", "awaited_load", b"awaited_load", "from_replica", b"from_replica", "held_bytes", b"held_bytes", "hops", b"hops", "hot_ms", b"hot_ms", "lease_ms", b"lease_ms", "lease_token", b"lease_token", "load_failure", b"load_failure", "outcome", b"outcome", "recently_changed", b"recently_changed", "ring_epoch", b"ring_epoch", "served_by", b"served_by", "ticket", b"ticket", "ttl_seconds", b"ttl_seconds", "value", b"value", "verify", b"verify", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -804,22 +874,28 @@ class ReleaseLeaseRequest(_message.Message):
     ERROR_FIELD_NUMBER: _builtins.int
     VERIFICATION_FIELD_NUMBER: _builtins.int
     TOO_LARGE_FIELD_NUMBER: _builtins.int
+    NOT_CACHEABLE_FIELD_NUMBER: _builtins.int
+    TAGS_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key, 1 to 3,072 bytes."""
     lease_token: _builtins.bytes
     """The lease's token."""
     error: _builtins.str
-    """Not empty: the load failed with this error, 1 to 1,024 bytes, which waiting callers receive. After two failures
-    in a row, no lease is granted for the namespace's retry_seconds. Empty: the load was abandoned, and the next
-    caller gets the lease.
+    """Not empty: the load failed with this error, 1 to 1,024 bytes. After two failures in a row that each took the
+    namespace's slow_failure_seconds, callers get this error instead of a lease, for retry_seconds or until the key is
+    invalidated. Without error, too_large and not_cacheable, the load was abandoned, and the next caller gets the lease.
     """
     too_large: _builtins.bool
-    """True: the value could not be stored, because it is too large. Only for the causes of misses; lease_token may be
-    empty then.
-    """
+    """True: the value could not be stored, because it is too large. lease_token may be empty then."""
+    not_cacheable: _builtins.str
+    """Not empty: the value was loaded, but is not cached for this other reason, 1 to 1,024 bytes, which Explain shows."""
     @_builtins.property
     def verification(self) -> Global___Verification:
         """Under a lease with `verify`: what the load has found."""
+
+    @_builtins.property
+    def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """With `error`: the tags that the value would have had, as in SetRequest. Invalidating one ends the pause."""
 
     def __init__(
         self,
@@ -829,10 +905,12 @@ class ReleaseLeaseRequest(_message.Message):
         error: _builtins.str = ...,
         verification: Global___Verification | None = ...,
         too_large: _builtins.bool = ...,
+        not_cacheable: _builtins.str = ...,
+        tags: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["verification", b"verification"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "key", b"key", "lease_token", b"lease_token", "too_large", b"too_large", "verification", b"verification"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "key", b"key", "lease_token", b"lease_token", "not_cacheable", b"not_cacheable", "tags", b"tags", "too_large", b"too_large", "verification", b"verification"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1307,8 +1385,12 @@ class BatchGetRequest(_message.Message):
     KEYS_FIELD_NUMBER: _builtins.int
     READ_PREFERENCE_FIELD_NUMBER: _builtins.int
     LEASE_FIELD_NUMBER: _builtins.int
+    TICKETS_FIELD_NUMBER: _builtins.int
+    IN_LOADER_FIELD_NUMBER: _builtins.int
     read_preference: Global___ReadPreference.ValueType
     """Which nodes serve the reads; OWNER by default."""
+    in_loader: _builtins.bool
+    """As in GetRequest."""
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """1 to 10,000 keys; duplicates are allowed."""
@@ -1317,16 +1399,22 @@ class BatchGetRequest(_message.Message):
     def lease(self) -> Global___LeaseOptions:
         """As in GetRequest, for all keys; the response waits for the last of them."""
 
+    @_builtins.property
+    def tickets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """As `ticket` in GetRequest: none, or one for each key."""
+
     def __init__(
         self,
         *,
         keys: _abc.Iterable[_builtins.str] | None = ...,
         read_preference: Global___ReadPreference.ValueType = ...,
         lease: Global___LeaseOptions | None = ...,
+        tickets: _abc.Iterable[_builtins.int] | None = ...,
+        in_loader: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_lease", b"_lease", "lease", b"lease"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lease", b"_lease", "keys", b"keys", "lease", b"lease", "read_preference", b"read_preference"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lease", b"_lease", "in_loader", b"in_loader", "keys", b"keys", "lease", b"lease", "read_preference", b"read_preference", "tickets", b"tickets"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__lease: _TypeAlias = _typing.Literal["lease"]  # noqa: Y015
     _WhichOneofArgType__lease: _TypeAlias = _typing.Literal["_lease", b"_lease"]  # noqa: Y015
@@ -1572,10 +1660,13 @@ class GetColumns(_message.Message):
     VALUES_ONLY_FIELD_NUMBER: _builtins.int
     READ_PREFERENCE_FIELD_NUMBER: _builtins.int
     LEASE_FIELD_NUMBER: _builtins.int
+    IN_LOADER_FIELD_NUMBER: _builtins.int
     values_only: _builtins.bool
     """True: omit versions, ttl_ms and from_replica from the response."""
     read_preference: Global___ReadPreference.ValueType
     """Which nodes serve the reads; OWNER by default."""
+    in_loader: _builtins.bool
+    """As in GetRequest."""
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """1 to 10,000 keys."""
@@ -1591,10 +1682,11 @@ class GetColumns(_message.Message):
         values_only: _builtins.bool = ...,
         read_preference: Global___ReadPreference.ValueType = ...,
         lease: Global___LeaseOptions | None = ...,
+        in_loader: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_lease", b"_lease", "lease", b"lease"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lease", b"_lease", "keys", b"keys", "lease", b"lease", "read_preference", b"read_preference", "values_only", b"values_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_lease", b"_lease", "in_loader", b"in_loader", "keys", b"keys", "lease", b"lease", "read_preference", b"read_preference", "values_only", b"values_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__lease: _TypeAlias = _typing.Literal["lease"]  # noqa: Y015
     _WhichOneofArgType__lease: _TypeAlias = _typing.Literal["_lease", b"_lease"]  # noqa: Y015
@@ -2109,6 +2201,7 @@ class GetResultColumns(_message.Message):
     HOT_FIELD_NUMBER: _builtins.int
     HOT_MS_FIELD_NUMBER: _builtins.int
     COMPRESSED_FIELD_NUMBER: _builtins.int
+    TICKETS_FIELD_NUMBER: _builtins.int
     hot_ms: _builtins.int
     """As hot_ms of GetResponse, of those keys."""
     @_builtins.property
@@ -2147,6 +2240,10 @@ class GetResultColumns(_message.Message):
     def compressed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Positions from 0 of the values that are compressed; see Dictionary. Empty unless the caller has asked for it."""
 
+    @_builtins.property
+    def tickets(self) -> _containers.RepeatedCompositeFieldContainer[Global___TicketAt]:
+        """As `ticket` of GetResponse."""
+
     def __init__(
         self,
         *,
@@ -2160,10 +2257,11 @@ class GetResultColumns(_message.Message):
         hot: _abc.Iterable[_builtins.int] | None = ...,
         hot_ms: _builtins.int = ...,
         compressed: _abc.Iterable[_builtins.int] | None = ...,
+        tickets: _abc.Iterable[Global___TicketAt] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["compressed", b"compressed", "from_replica", b"from_replica", "hot", b"hot", "hot_ms", b"hot_ms", "leases", b"leases", "load_failures", b"load_failures", "outcomes", b"outcomes", "ttl_ms", b"ttl_ms", "values", b"values", "versions", b"versions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compressed", b"compressed", "from_replica", b"from_replica", "hot", b"hot", "hot_ms", b"hot_ms", "leases", b"leases", "load_failures", b"load_failures", "outcomes", b"outcomes", "tickets", b"tickets", "ttl_ms", b"ttl_ms", "values", b"values", "versions", b"versions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2253,6 +2351,32 @@ class LeaseAt(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___LeaseAt: _TypeAlias = LeaseAt  # noqa: Y015
+
+@_typing.final
+class TicketAt(_message.Message):
+    """The ticket of one key of a batch."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INDEX_FIELD_NUMBER: _builtins.int
+    TICKET_FIELD_NUMBER: _builtins.int
+    index: _builtins.int
+    """The key's position in the batch, from 0."""
+    ticket: _builtins.int
+    """As in GetResponse."""
+    def __init__(
+        self,
+        *,
+        index: _builtins.int = ...,
+        ticket: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "ticket", b"ticket"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TicketAt: _TypeAlias = TicketAt  # noqa: Y015
 
 @_typing.final
 class LoadFailureAt(_message.Message):

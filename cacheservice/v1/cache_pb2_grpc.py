@@ -224,8 +224,8 @@ class CacheServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def RenewLeases(self, request, context):
-        """Extends up to 10,000 leases by their lease_ms from now. Call it every lease_ms / 3 during a load, so that no
-        other caller gets the lease. Idempotent.
+        """Extends up to 10,000 leases by their lease_ms from now. Call it every lease_ms / 3 during a load, or the node
+        takes the loader for dead. Idempotent.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -117,8 +117,8 @@ class CacheServiceStub:
     ReleaseLease: _grpc.UnaryUnaryMultiCallable[_cache_pb2.ReleaseLeaseRequest, _cache_pb2.ReleaseLeaseResponse]
     """Releases a key's lease, because its value could not be loaded or is no longer needed. Idempotent."""
     RenewLeases: _grpc.UnaryUnaryMultiCallable[_cache_pb2.RenewLeasesRequest, _cache_pb2.RenewLeasesResponse]
-    """Extends up to 10,000 leases by their lease_ms from now. Call it every lease_ms / 3 during a load, so that no
-    other caller gets the lease. Idempotent.
+    """Extends up to 10,000 leases by their lease_ms from now. Call it every lease_ms / 3 during a load, or the node
+    takes the loader for dead. Idempotent.
     """
     Watch: _grpc.UnaryStreamMultiCallable[_cache_pb2.WatchRequest, _cache_pb2.WatchResponse]
     """Streams invalidations of keys with the given prefixes, for near caches: every change on a primary or replica,
@@ -203,8 +203,8 @@ class CacheServiceAsyncStub(CacheServiceStub):
     ReleaseLease: _aio.UnaryUnaryMultiCallable[_cache_pb2.ReleaseLeaseRequest, _cache_pb2.ReleaseLeaseResponse]  # type: ignore[assignment]
     """Releases a key's lease, because its value could not be loaded or is no longer needed. Idempotent."""
     RenewLeases: _aio.UnaryUnaryMultiCallable[_cache_pb2.RenewLeasesRequest, _cache_pb2.RenewLeasesResponse]  # type: ignore[assignment]
-    """Extends up to 10,000 leases by their lease_ms from now. Call it every lease_ms / 3 during a load, so that no
-    other caller gets the lease. Idempotent.
+    """Extends up to 10,000 leases by their lease_ms from now. Call it every lease_ms / 3 during a load, or the node
+    takes the loader for dead. Idempotent.
     """
     Watch: _aio.UnaryStreamMultiCallable[_cache_pb2.WatchRequest, _cache_pb2.WatchResponse]  # type: ignore[assignment]
     """Streams invalidations of keys with the given prefixes, for near caches: every change on a primary or replica,
@@ -358,8 +358,8 @@ class CacheServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cache_pb2.RenewLeasesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cache_pb2.RenewLeasesResponse, _abc.Awaitable[_cache_pb2.RenewLeasesResponse]]:
-        """Extends up to 10,000 leases by their lease_ms from now. Call it every lease_ms / 3 during a load, so that no
-        other caller gets the lease. Idempotent.
+        """Extends up to 10,000 leases by their lease_ms from now. Call it every lease_ms / 3 during a load, or the node
+        takes the loader for dead. Idempotent.
         """
 
     @_abc_1.abstractmethod

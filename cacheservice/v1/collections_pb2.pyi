@@ -648,6 +648,7 @@ class SortedSetRangeRequest(_message.Message):
     WITHOUT_SCORES_FIELD_NUMBER: _builtins.int
     UNLIMITED_FIELD_NUMBER: _builtins.int
     FOR_COPY_FIELD_NUMBER: _builtins.int
+    IN_LOADER_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key, 1 to 3,072 bytes."""
     after: _builtins.str
@@ -669,6 +670,8 @@ class SortedSetRangeRequest(_message.Message):
     """True: a whole read instead of a page. A `limit` of 0 then means none, and excludes values_under."""
     for_copy: _builtins.bool
     """True: return copy_terms, so that a near cache can keep the response."""
+    in_loader: _builtins.bool
+    """As in GetRequest."""
     @_builtins.property
     def ranks(self) -> Global___RankRange:
         """Members by rank."""
@@ -691,10 +694,11 @@ class SortedSetRangeRequest(_message.Message):
         without_scores: _builtins.bool = ...,
         unlimited: _builtins.bool = ...,
         for_copy: _builtins.bool = ...,
+        in_loader: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_values_under", b"_values_under", "after", b"after", "ranks", b"ranks", "scores", b"scores", "values_under", b"values_under", "which", b"which"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_values_under", b"_values_under", "after", b"after", "for_copy", b"for_copy", "highest_first", b"highest_first", "key", b"key", "limit", b"limit", "offset", b"offset", "ranks", b"ranks", "scores", b"scores", "unlimited", b"unlimited", "values_under", b"values_under", "which", b"which", "without_scores", b"without_scores"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_values_under", b"_values_under", "after", b"after", "for_copy", b"for_copy", "highest_first", b"highest_first", "in_loader", b"in_loader", "key", b"key", "limit", b"limit", "offset", b"offset", "ranks", b"ranks", "scores", b"scores", "unlimited", b"unlimited", "values_under", b"values_under", "which", b"which", "without_scores", b"without_scores"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__values_under: _TypeAlias = _typing.Literal["values_under"]  # noqa: Y015
     _WhichOneofArgType__values_under: _TypeAlias = _typing.Literal["_values_under", b"_values_under"]  # noqa: Y015
@@ -818,10 +822,13 @@ class SortedSetScoresRequest(_message.Message):
     KEY_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
     FOR_COPY_FIELD_NUMBER: _builtins.int
+    IN_LOADER_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key, 1 to 3,072 bytes."""
     for_copy: _builtins.bool
     """True: return copy_terms, so that a near cache can keep the response."""
+    in_loader: _builtins.bool
+    """As in GetRequest."""
     @_builtins.property
     def members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """At most 10,000 members."""
@@ -832,10 +839,11 @@ class SortedSetScoresRequest(_message.Message):
         key: _builtins.str = ...,
         members: _abc.Iterable[_builtins.str] | None = ...,
         for_copy: _builtins.bool = ...,
+        in_loader: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["for_copy", b"for_copy", "key", b"key", "members", b"members"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["for_copy", b"for_copy", "in_loader", b"in_loader", "key", b"key", "members", b"members"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1026,6 +1034,7 @@ class HashGetRequest(_message.Message):
     AFTER_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
     FOR_COPY_FIELD_NUMBER: _builtins.int
+    IN_LOADER_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key, 1 to 3,072 bytes."""
     after: _builtins.str
@@ -1036,6 +1045,8 @@ class HashGetRequest(_message.Message):
     """Not 0: a page of at most this many fields, up to 10,000. With `after`, 0 means 10,000. Excludes `names`."""
     for_copy: _builtins.bool
     """True: return copy_terms, so that a near cache can keep the response."""
+    in_loader: _builtins.bool
+    """As in GetRequest."""
     @_builtins.property
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Their names, at most 10,000; none means all fields, or a page of them."""
@@ -1048,10 +1059,11 @@ class HashGetRequest(_message.Message):
         after: _builtins.str = ...,
         limit: _builtins.int = ...,
         for_copy: _builtins.bool = ...,
+        in_loader: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "for_copy", b"for_copy", "key", b"key", "limit", b"limit", "names", b"names"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "for_copy", b"for_copy", "in_loader", b"in_loader", "key", b"key", "limit", b"limit", "names", b"names"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1444,6 +1456,7 @@ class ListRangeRequest(_message.Message):
     COUNT_FIELD_NUMBER: _builtins.int
     UNLIMITED_FIELD_NUMBER: _builtins.int
     FOR_COPY_FIELD_NUMBER: _builtins.int
+    IN_LOADER_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key, 1 to 3,072 bytes."""
     first: _builtins.int
@@ -1454,6 +1467,8 @@ class ListRangeRequest(_message.Message):
     """True: a whole read instead of a page. A `count` of 0 then means all elements from `first` on."""
     for_copy: _builtins.bool
     """True: return copy_terms, so that a near cache can keep the response."""
+    in_loader: _builtins.bool
+    """As in GetRequest."""
     def __init__(
         self,
         *,
@@ -1462,10 +1477,11 @@ class ListRangeRequest(_message.Message):
         count: _builtins.int = ...,
         unlimited: _builtins.bool = ...,
         for_copy: _builtins.bool = ...,
+        in_loader: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "first", b"first", "for_copy", b"for_copy", "key", b"key", "unlimited", b"unlimited"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "first", b"first", "for_copy", b"for_copy", "in_loader", b"in_loader", "key", b"key", "unlimited", b"unlimited"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1658,10 +1674,13 @@ class SetContainsRequest(_message.Message):
     KEY_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
     FOR_COPY_FIELD_NUMBER: _builtins.int
+    IN_LOADER_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key, 1 to 3,072 bytes."""
     for_copy: _builtins.bool
     """True: return copy_terms, so that a near cache can keep the response."""
+    in_loader: _builtins.bool
+    """As in GetRequest."""
     @_builtins.property
     def members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """At most 10,000 members."""
@@ -1672,10 +1691,11 @@ class SetContainsRequest(_message.Message):
         key: _builtins.str = ...,
         members: _abc.Iterable[_builtins.str] | None = ...,
         for_copy: _builtins.bool = ...,
+        in_loader: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["for_copy", b"for_copy", "key", b"key", "members", b"members"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["for_copy", b"for_copy", "in_loader", b"in_loader", "key", b"key", "members", b"members"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1734,6 +1754,7 @@ class SetMembersRequest(_message.Message):
     LIMIT_FIELD_NUMBER: _builtins.int
     AT_RANDOM_FIELD_NUMBER: _builtins.int
     FOR_COPY_FIELD_NUMBER: _builtins.int
+    IN_LOADER_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key, 1 to 3,072 bytes."""
     after: _builtins.str
@@ -1744,6 +1765,8 @@ class SetMembersRequest(_message.Message):
     """True: a whole read of members that are chosen at random, none twice. `after` must be empty."""
     for_copy: _builtins.bool
     """True: return copy_terms, so that a near cache can keep the response."""
+    in_loader: _builtins.bool
+    """As in GetRequest."""
     def __init__(
         self,
         *,
@@ -1752,10 +1775,11 @@ class SetMembersRequest(_message.Message):
         limit: _builtins.int = ...,
         at_random: _builtins.bool = ...,
         for_copy: _builtins.bool = ...,
+        in_loader: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "at_random", b"at_random", "for_copy", b"for_copy", "key", b"key", "limit", b"limit"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "at_random", b"at_random", "for_copy", b"for_copy", "in_loader", b"in_loader", "key", b"key", "limit", b"limit"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1819,10 +1843,13 @@ class SetCombineRequest(_message.Message):
     KEYS_FIELD_NUMBER: _builtins.int
     COMBINATION_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
+    IN_LOADER_FIELD_NUMBER: _builtins.int
     combination: Global___SetCombination.ValueType
     """Union or intersection."""
     limit: _builtins.int
     """Maximum number of members, up to 10,000; 0 means 10,000."""
+    in_loader: _builtins.bool
+    """As in GetRequest."""
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """1 to 100 keys with the same hash tag, so that one node has them all. Their namespaces must have the same
@@ -1835,10 +1862,11 @@ class SetCombineRequest(_message.Message):
         keys: _abc.Iterable[_builtins.str] | None = ...,
         combination: Global___SetCombination.ValueType = ...,
         limit: _builtins.int = ...,
+        in_loader: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["combination", b"combination", "keys", b"keys", "limit", b"limit"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["combination", b"combination", "in_loader", b"in_loader", "keys", b"keys", "limit", b"limit"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

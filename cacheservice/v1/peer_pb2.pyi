@@ -1343,7 +1343,6 @@ class Copies(_message.Message):
     OTHERS_FIELD_NUMBER: _builtins.int
     OTHER_POSITIONS_FIELD_NUMBER: _builtins.int
     COMPLETIONS_FIELD_NUMBER: _builtins.int
-    LEASES_FIELD_NUMBER: _builtins.int
     GROUPS_FIELD_NUMBER: _builtins.int
     OUTBOX_RECORDS_FIELD_NUMBER: _builtins.int
     REPLACING_FIELD_NUMBER: _builtins.int
@@ -1382,10 +1381,6 @@ class Copies(_message.Message):
         """
 
     @_builtins.property
-    def leases(self) -> _containers.RepeatedCompositeFieldContainer[Global___LeaseCopy]:
-        """The load leases of some of the keys. Any other entry ends a lease that was granted before its version."""
-
-    @_builtins.property
     def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___CopyGroup]:
         """The entries that must be stored all or none, in ascending order."""
 
@@ -1408,14 +1403,13 @@ class Copies(_message.Message):
         others: _abc.Iterable[Global___ReplicaEntry] | None = ...,
         other_positions: _abc.Iterable[_builtins.int] | None = ...,
         completions: _abc.Iterable[_builtins.bytes] | None = ...,
-        leases: _abc.Iterable[Global___LeaseCopy] | None = ...,
         groups: _abc.Iterable[Global___CopyGroup] | None = ...,
         outbox_records: Global___OutboxRecords | None = ...,
         replacing: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["outbox_records", b"outbox_records"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "completions", b"completions", "groups", b"groups", "keys", b"keys", "leases", b"leases", "other_positions", b"other_positions", "others", b"others", "outbox_records", b"outbox_records", "replacing", b"replacing", "ttl_ms", b"ttl_ms", "values", b"values", "versions", b"versions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "completions", b"completions", "groups", b"groups", "keys", b"keys", "other_positions", b"other_positions", "others", b"others", "outbox_records", b"outbox_records", "replacing", b"replacing", "ttl_ms", b"ttl_ms", "values", b"values", "versions", b"versions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1454,42 +1448,6 @@ class CopyGroup(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CopyGroup: _TypeAlias = CopyGroup  # noqa: Y015
-
-@_typing.final
-class LeaseCopy(_message.Message):
-    """The state of a key's load lease on its primary."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    POSITION_FIELD_NUMBER: _builtins.int
-    VERSION_FIELD_NUMBER: _builtins.int
-    TOKENS_FIELD_NUMBER: _builtins.int
-    LEFT_MS_FIELD_NUMBER: _builtins.int
-    position: _builtins.int
-    """The position of the key's entry in the whole batch, from 0."""
-    version: _builtins.int
-    """A version from the time of sending, which orders the states of a key."""
-    left_ms: _builtins.int
-    """Milliseconds until the lease expires, counted from receipt."""
-    @_builtins.property
-    def tokens(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """The holder's token, then at most 4 expired ones that may still store a value. Empty if there is no lease."""
-
-    def __init__(
-        self,
-        *,
-        position: _builtins.int = ...,
-        version: _builtins.int = ...,
-        tokens: _abc.Iterable[_builtins.bytes] | None = ...,
-        left_ms: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["left_ms", b"left_ms", "position", b"position", "tokens", b"tokens", "version", b"version"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___LeaseCopy: _TypeAlias = LeaseCopy  # noqa: Y015
 
 @_typing.final
 class ReplicateRequest(_message.Message):

@@ -71,8 +71,8 @@ class CacheServicer:
         lease, wait_ms = decode.wanted_lease(request), decode.lease_wait_ms(request)
         results = await self._execute_batch(
             "keys",
-            request.keys,
-            lambda key: Get(decode.key_(key), nearest=nearest, lease=lease),
+            decode.keys_with_tickets(request),
+            lambda row: Get(decode.key_(row[0]), 0, nearest, lease, row[1], request.in_loader),
             context,
             wait_ms,
         )

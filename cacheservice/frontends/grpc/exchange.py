@@ -200,6 +200,12 @@ class Exchange:
             if len(reads) < MAX_FLAT_BYTES:
                 return self._serialize_flat(request, FlatResponse(_HIT, reads))
             reads = Reads([_HIT], [reads])
+        if request.first == 1 and reads.leases and reads.tickets:
+            lease = reads.leases[0]
+            miss = FlatResponse(
+                reads.outcomes[0], lease.token, reads.tickets[0], lease.lease_ms, int(lease.recently_changed)
+            )
+            return self._serialize_flat(request, miss)
         if reads.compressed or not reads.has_values_only() or len(reads.values[0]) >= MAX_FLAT_BYTES:
             return self._encode_reads(request.batch_id, session, {}, reads)
         return self._serialize_flat(request, FlatResponse(reads.outcomes[0], reads.values[0]))
@@ -236,6 +242,7 @@ class Exchange:
             lease=lease,
             wait_ms=lease_wait_ms(get) if lease else 0,
             keep_compressed=session.dictionaries is not None,
+            in_loader=get.in_loader,
         )
         if isinstance(reads, Deferred):
             return self._pending(

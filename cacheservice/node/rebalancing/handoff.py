@@ -192,7 +192,7 @@ class Handoff:
         while self._passes_done < len(_PASSES):
             await self._send_all(current.term, _PASSES[self._passes_done])
             self._passes_done, self._position = self._passes_done + 1, 0
-        await self._send_completions_and_leases(current.term)
+        await self._send_completions(current.term)
         await self._sync_disk()
         self._check(current.term)
         self.completed = current.handoff
@@ -238,9 +238,9 @@ class Handoff:
                 self._position = position
         self._check(term)
 
-    async def _send_completions_and_leases(self, term: int) -> None:
-        """Sends completion records and leases to the new owners, also for keys that have no entry."""
-        keys = [*self._shard.completions.histories, *self._shard.leases.leased_keys()]
+    async def _send_completions(self, term: int) -> None:
+        """Sends completion records to the new owners, also for keys that have no entry."""
+        keys = list(self._shard.completions.histories)
         for start in range(0, len(keys), KEYS_PER_STEP):
             by_node: dict[str, list[str]] = {}
             for key in keys[start : start + KEYS_PER_STEP]:

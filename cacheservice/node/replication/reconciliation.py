@@ -340,7 +340,7 @@ class Reconciliation:
         shard = self._shard
         shard.block_restore(key)
         if shard.leases.is_held(key):  # Its holder may have read the origin before that write.
-            shard.leases.end_with(key, shard.next_version())
+            shard.leases.deleted(key, shard.next_version())
         return merging.state_of(shard, key)  # A replica may have an entry that was evicted here.
 
     def _replace(self, key: str, entry: Entry | None, is_fork: bool) -> Change:

@@ -54,15 +54,6 @@ class HintedHandoff:
             if term == ownership.term:  # In a later term, this node may have written the keys itself.
                 self._hints.remove(keys)
 
-    def term_began(self) -> None:
-        """Adds hints for the leases of keys with a returning owner, which has forgotten its copies."""
-        ownership = self._ownership
-        if ownership.configuration.is_lagging and ownership.configuration.is_whole:
-            for key in self._shard.leases.leased_keys():
-                holders = ownership.holders(key)
-                if holders.primary == self._node_id and len(holders.in_sync) < len(holders.owners):
-                    self._hints.add(key)
-
     def take_over(self, keys: Iterable[str]) -> None:
         """Adds hints from another node. Raises NotReady if this node may have reported that it has none."""
         if not self._ownership.is_serving():

@@ -168,8 +168,6 @@ class Replicator:
             # Only the operation tells whether a write must be listed as an edit, so it is executed again.
             is_unlisted = not write.is_listed and self.forked.lists(change.key)
             if is_unbroken and self._ownership.is_primary(change.key) and not is_unlisted:
-                if change.lease is not None:
-                    self._shard.leases.may_exist = True  # On a replica, which must be told of its end.
                 # The key may have been written again since, and that state includes this write.
                 changes[row] = merging.confirmation(self._shard, change.key)
                 changes[row].carry(change.outbox_record)

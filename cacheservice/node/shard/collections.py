@@ -22,6 +22,7 @@ from cacheservice.node.collections.forms import fitted
 from cacheservice.node.collections.large import Large, large_in
 from cacheservice.node.collections.stored import StoredCollection, pack_collection, start_of, unpack_head
 from cacheservice.node.operations import (
+    AwaitedLoad,
     Change,
     CollectionOutcome,
     CollectionRead,
@@ -128,8 +129,11 @@ def _rejection(
     if version_differs or (operation.if_present and not stored.version):
         return CollectionOutcome.CONFLICT
     token = operation.lease_token
-    if token and shard.check_lease(operation.key, token, operation.tags):
-        shard.leases.refuse(operation.key, token)
+    if not token:
+        return None
+    shard.leases.share(operation.key, token, AwaitedLoad.COLLECTION, operation.loaded)
+    if reason := shard.check_lease(operation.key, token, operation.tags):
+        shard.refuse_load(operation.key, token, reason)
         return CollectionOutcome.LEASE_VOID
     return None
 

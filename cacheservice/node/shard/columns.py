@@ -45,6 +45,7 @@ class Reads(Record):
         hot: tuple[int, ...] = (),
         hot_ms: int = 0,
         compressed: dict[int, Dictionary] | None = None,
+        tickets: dict[int, int] | None = None,
     ) -> None:
         self.outcomes = outcomes
         """GetOutcome of each key."""
@@ -58,6 +59,7 @@ class Reads(Record):
         self.leases: dict[int, Lease] = {} if leases is None else leases
         """Leases granted with the reads, by position from 0."""
         self.load_failures: dict[int, LoadFailure] = {} if load_failures is None else load_failures
+        self.tickets: dict[int, int] = {} if tickets is None else tickets
         self.hot = hot
         """Positions of the hot keys, from 0."""
         self.hot_ms = hot_ms
@@ -73,7 +75,7 @@ class Reads(Record):
 
     def has_values_only(self) -> bool:
         """Whether all columns other than outcomes and values are empty."""
-        if self.versions or self.ttl_ms or self.from_replica:
+        if self.versions or self.ttl_ms or self.from_replica or len(self.tickets):
             return False
         return not (len(self.errors) or len(self.leases) or len(self.load_failures) or len(self.hot))
 
@@ -91,6 +93,7 @@ class Reads(Record):
         self.errors.update((rows[row], error) for row, error in part.errors.items())
         self.leases.update((rows[row], lease) for row, lease in part.leases.items())
         self.load_failures.update((rows[row], failure) for row, failure in part.load_failures.items())
+        self.tickets.update((rows[row], ticket) for row, ticket in part.tickets.items())
         self.hot += tuple(rows[row] for row in part.hot)
         self.hot_ms = max(self.hot_ms, part.hot_ms)
 
@@ -109,6 +112,7 @@ class Reads(Record):
             {row: read.load_failure for row, read in enumerate(found) if read and read.load_failure},
             tuple(row for row, read in enumerate(found) if read and read.hot_ms),
             max((read.hot_ms for read in found if read), default=0),
+            tickets={row: read.ticket for row, read in enumerate(found) if read and read.ticket},
         )
 
     def leave_out(self, rows: Iterable[int]) -> None:
@@ -146,6 +150,7 @@ class Reads(Record):
             tuple(positions[row] for row in self.hot),
             self.hot_ms,
             self.compressed and {positions[row]: each for row, each in self.compressed.items()},
+            {positions[row]: ticket for row, ticket in self.tickets.items()},
         )
 
 

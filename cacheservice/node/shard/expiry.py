@@ -78,8 +78,8 @@ def limit_to_window(shard: Shard, key: str, entry: Entry, token: bytes = b"") ->
 
 def implicit_load_ms(shard: Shard, key: str) -> int:
     """Returns the time since the key's lease was granted, in a namespace with `load_wait_ms`; else 0."""
-    policy = shard.namespaces.of(key)
-    return shard.leases.age_ms(key, policy.lease_ms) if policy.load_wait_ms else 0
+    began = shard.leases.running_since(key) if shard.namespaces.of(key).load_wait_ms else []
+    return max(1, shard.clock.now_ms() - began[-1]) if began else 0
 
 
 def check_exact_ttl(shard: Shard, key: str, ttl_ms: int, field: str, relation: str) -> None:

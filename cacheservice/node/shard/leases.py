@@ -1,9 +1,13 @@
-"""Leases: only one caller at a time may load a missing or stale value from its origin.
+"""Leases decide who loads a missing or stale value from its origin, and what the waiting callers get.
 
 Nishtala et al., "Scaling Memcache at Facebook" (NSDI 2013), with the early refresh of Vattani, Chierichetti
-and Lowenstein, "Optimal Probabilistic Cache Stampede Prevention" (VLDB 2015).
+and Lowenstein, "Optimal Probabilistic Cache Stampede Prevention" (VLDB 2015). Only a key's primary knows its
+leases. docs/design/loading.md gives the reasons for the rules:
 
-The primary grants a lease, and replicates it with the state of its key, so that it survives a failover.
+1. A load decides for the callers that were waiting when it began. Loads are numbered, and a caller's ticket
+   is the number of the key's latest load when it came. So these are the callers with a lower ticket.
+2. Only two slow failures in a row pause a key, and an invalidation ends the pause.
+3. When a load is overdue, one more may begin. The first value wins.
 """
 
 from __future__ import annotations
@@ -16,44 +20,59 @@ from random import Random
 from typing import Final
 
 from cacheservice.clock import Clock
-from cacheservice.keys import namespace_of
 from cacheservice.limits import SHORT_LEASE_MS
 from cacheservice.node.budgets import BudgetedTable, Budgets, text_bytes
-from cacheservice.node.operations import Lease, LeaseState, LoadFailure
-from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
-from cacheservice.node.shard.settling import LONG_AGO
-from cacheservice.ring import Ring, colocated_in
+from cacheservice.node.operations import (
+    EXCLUSIVE,
+    SHORT_FIRST,
+    AwaitedLoad,
+    GetOutcome,
+    GetResult,
+    Lease,
+    LoadFailure,
+    Value,
+)
+from cacheservice.node.shard.load_limits import LoadLimit
+from cacheservice.node.shard.namespaces import NamespacePolicy
+from cacheservice.node.shard.tombstones import RangeTombstones
 
-MAX_LEASE_BYTES = 32 << 20
+MAX_LEASE_BYTES = 24 << 20
 """Maximum size of all leases. Beyond it, the oldest of the largest account are dropped, and their tokens no
 longer store anything."""
 MAX_FAILURE_BYTES = 4 << 20
-"""Memory limit in bytes for each of the tables of failed loads, rate-limited loads and ended leases."""
+"""Memory limit in bytes for each of the tables of unstored and of rate-limited loads."""
+MAX_SHARED_BYTES = 12 << 20
+"""Memory limit for the values that are kept for waiting callers. Without its value, a caller loads itself."""
 LEASE_BYTES = 540
-"""Approximate size of a lease, a failed load or a delayed load, without key and error."""
-TOKEN_BYTES = 120
-"""Approximate size of an expired token."""
+"""Approximate size of a row in any of these tables, without its texts, value and loads."""
+LOAD_BYTES = 300
+TAG_BYTES = 80
 TOO_MANY_LOADS = "too many other values are being loaded (max_loads_per_second)"
 FIRST_PAUSE_MS = 250
-"""Time after a first failed load during which the value is not loaded again.
-
-It is long enough for all waiting callers to learn of the failure.
-"""
+"""Time after a first failed load in which callers get the old value, if there is one, instead of a lease."""
 EARLIEST_LOADS = 37
 """Multiple of the load time that limits how early a value is refreshed, for a beta of 1.
 
 random() is at most 1 - 2**-53, so the logarithm of the remainder is at least -36.7.
 """
 
-MAX_EARLIER_TOKENS = 4
-"""Maximum number of expired tokens per key that may still store a value; the latest ones count."""
+MAX_VOID_LOADS: Final = 2
+"""Number of running loads of a key from which a deletion lets no further one begin."""
+MAX_EXTRA_LOADS: Final = 2
+"""Number of loads that a node allows beside overdue ones. Those that are overdue in turn do not count."""
+MAX_TOKENS: Final = 5
+"""Maximum number of tokens per key that may still store a value."""
+SHARED_MS: Final = 2_000
+"""How long a loaded value is kept for waiting callers, which ask at least once a second."""
 LATE_MS = 600_000
-"""How long the token of an expired lease may still store a value, if nobody requests the lease again."""
+"""How long an expired lease may still store a value, and an unstored load is remembered."""
 EXPIRATIONS_PER_STEP = 500
-"""Maximum number of leases that one call of `maintain` drops."""
+"""Maximum number of rows that one call of `maintain` drops."""
+BLANK_TICKET: Final = 1
+"""Marks a read as the continuation of a wait, for a caller that knows nothing of tickets."""
 
-_TOKEN_VERSION_BYTES = 8
-_TOKEN_RANDOM_BITS = 64
+_TOKEN_VERSION_BYTES: Final = 8
+_TOKEN_RANDOM_BITS: Final = 64
 
 
 @dataclass(slots=True)
@@ -69,283 +88,464 @@ class LeaseStats:
     """Loads that failed, or did not finish before the lease expired."""
     delayed: int = 0
     """Loads that had to wait because too many others had begun."""
+    extra: int = 0
+    """Leases granted because another load of the key was overdue."""
+    not_cacheable: int = 0
+    """Loaded values that were too large, or that their client did not store."""
 
 
-@dataclass(slots=True)
-class _ActiveLease:
-    token: bytes
-    until: int
-    began: tuple[int, ...]
-    """For `token` and each of `earlier`, a time before its holder began to load."""
-    earlier: tuple[bytes, ...] = ()
-    """Expired tokens of the same key, the latest first.
+class _Load:
+    """One lease. Its load counts as running until `expires_at`."""
 
-    The key has not been written, removed or invalidated since, or this lease would have ended. So the values
-    that their holders load are just as good, and waiting callers get one sooner.
-    """
-    ended: asyncio.Event | None = None
-    """Set when the lease ends. Created for the first waiter, because it is larger than the other fields."""
-    copied_at: int = 0
-    """On a replica, the `LeaseState.version` of this copy."""
-
-    @property
-    def since(self) -> int:
-        """The version at which the oldest valid lease token was granted. The key is unchanged since."""
-        return version_in(self.earlier[-1] if self.earlier else self.token)
-
-    def began_with(self, token: bytes, default: int) -> int:
-        tokens = [self.token, *self.earlier]
-        return self.began[tokens.index(token)] if token in tokens else default
+    def __init__(self, token: bytes, number: int, began: int, expires_at: int, overdue_at: int) -> None:
+        self.token = token
+        self.number = number
+        self.began = began
+        self.expires_at = expires_at
+        self.overdue_at = overdue_at
+        self.is_exclusive = False
+        self.follows_another = False
+        """Whether callers may have been waiting when it began, for another load that left no entry."""
+        self.is_void = False
+        """Whether the key was deleted since. An invalidated tag or prefix shows only when the load ends."""
 
 
-@dataclass(slots=True)
-class _FailedLoad:
-    error: str
-    times: int
-    """Number of consecutive failures."""
-    retry_at: int
+class _KeyLoads:
+    """The loads of one key that have not ended, the oldest first."""
+
+    def __init__(self) -> None:
+        self.loads: list[_Load] = []
+        self.changed: asyncio.Event | None = None
+        """Wakes the waiting callers. Created for the first, because it is larger than the other fields."""
+
+    def running(self, now: int) -> list[_Load]:
+        return [load for load in self.loads if now < load.expires_at]
+
+    def wake(self) -> None:
+        if self.changed is not None:
+            self.changed.set()
+            self.changed = None
+
+
+class UnstoredLoads:
+    """What became of a key's loads since its last write. None of them has stored a value."""
+
+    def __init__(self) -> None:
+        self.reason = ""
+        """The latest load's error, or why its value was not stored."""
+        self.ended_at = 0
+        self.failures = 0
+        """Number of failures in a row, up to the latest load."""
+        self.slow_failures = 0
+        self.paused_until = 0
+        self.version = 0
+        """That of the failed load's lease. A later invalidation of the key or its `tags` ends the pause."""
+        self.tags: tuple[str, ...] = ()
+        self.number = 0
+        """That of the latest load that has decided for waiting callers."""
+        self.decision: AwaitedLoad | LoadFailure = AwaitedLoad.FAILED
+        """What callers with a lower ticket get, unless there is a `_SharedValue` for them."""
+
+
+class _SharedValue:
+    """A loaded value for the callers with a ticket below `number`; None if the origin has none."""
+
+    def __init__(self, number: int, kind: AwaitedLoad, value: bytes | None, ended_at: int) -> None:
+        self.number = number
+        self.kind = kind
+        self.value = value
+        self.ended_at = ended_at
+
+    def result(self) -> GetResult:
+        if self.value is None:
+            return GetResult(GetOutcome.ABSENT, awaited_load=self.kind)
+        outcome = GetOutcome.HIT if self.kind is AwaitedLoad.VALUE else GetOutcome.MISS
+        return GetResult(outcome, self.value, awaited_load=self.kind)
 
 
 class Leases:
-    """The leases for the keys that this node owns. Times are those of Clock.now_ms."""
+    """The leases for the keys whose primary is this node. Times are those of Clock.now_ms."""
 
-    def __init__(self, clock: Clock, random: Random, budgets: Budgets | None = None) -> None:
+    def __init__(
+        self,
+        clock: Clock,
+        random: Random,
+        next_version: Callable[[], int],
+        range_tombstones: RangeTombstones,
+        budgets: Budgets,
+    ) -> None:
+        """`next_version` returns a version above all that were ever written here."""
         self.stats = LeaseStats()
         self.may_exist = False
-        """False if there are no leases or failed loads, so that writes can skip `settle`."""
+        """False if no key has a lease or an unstored load, so that writes need not be reported."""
         self._clock = clock
         self._random = random
-        budgets = budgets or Budgets()
-        self._table: BudgetedTable[str, _ActiveLease] = BudgetedTable(budgets, "leases", MAX_LEASE_BYTES)
+        self._next_version = next_version
+        self._range_tombstones = range_tombstones
+        self._table: BudgetedTable[str, _KeyLoads] = BudgetedTable(budgets, "leases", MAX_LEASE_BYTES)
         self._held = self._table.rows
-        """Leases by key, in the order in which they were last granted or renewed."""
-        self._failed: BudgetedTable[str, _FailedLoad] = BudgetedTable(
-            budgets, "failed loads", MAX_FAILURE_BYTES
+        """In the order in which the keys' leases were last granted or renewed."""
+        self._unstored: BudgetedTable[str, UnstoredLoads] = BudgetedTable(
+            budgets, "unstored loads", MAX_FAILURE_BYTES
+        )
+        self._shared: BudgetedTable[str, _SharedValue] = BudgetedTable(
+            budgets, "loaded values", MAX_SHARED_BYTES
         )
         self._delayed: BudgetedTable[str, None] = BudgetedTable(budgets, "delayed loads", MAX_FAILURE_BYTES)
         """Keys whose load is delayed by the rate limit, so that each is counted once."""
-        self._ended: BudgetedTable[str, int] = BudgetedTable(budgets, "ended leases", MAX_FAILURE_BYTES)
-        """On a replica, the version of each key's last ended lease, which a late renewal must not revive."""
-        self._witnessed_above = 0
-        """A lease above this version reaches this node before its holder learns of it."""
+        self._extra: list[_Load] = []
+        self._first_number: int = BLANK_TICKET + 1 + random.getrandbits(61)
+        """Random, so that the ticket of another node, or from before a restart, is not taken for ours."""
+        self._last_number = self._first_number
 
-    @property
-    def held(self) -> int:
-        """Number of leases, including expired ones whose tokens may still store a value."""
-        return len(self._held)
+    # Granting
 
     def take(
         self,
         key: str,
-        next_version: Callable[[], int],
+        wanted: int,
         lease_ms: int,
         limit: LoadLimit | None = None,
-        short_first: bool = False,
+        has_entry: bool = False,
+        has_waited: bool = False,
     ) -> Lease | LoadFailure | None:
-        """Grants the lease; returns None if another caller has it.
+        """Grants a lease, with the flags of `Get.lease`; returns None if the caller has to wait for a load.
 
-        Returns a LoadFailure if nobody may load the value yet, for example because of `limit`. `next_version`
-        returns a version above all that were ever written here.
-
-        With `short_first`, the lease is short until it is renewed, unless the previous one has just expired.
-        A loader that keeps its process from renewing thus causes one more load, and not one each second.
+        Returns a LoadFailure if the key is paused, or `limit` admits no load yet. `has_entry` says whether
+        the caller can use an old value then, and `has_waited` whether its read continues a wait.
         """
         now = self._clock.now_ms()
-        held = self._held.get(key)
-        if held is not None and now < held.until:
+        if pause := self.pause_of(key, has_entry):
+            return pause
+        held = self._held.get(key) or _KeyLoads()
+        running = held.running(now)
+        is_extra = len(running) >= MAX_VOID_LOADS or any(not load.is_void for load in running)
+        if is_extra and not self._admits_extra(running, wanted, now):
             return None
-        failed = self._failed.rows.get(key)
-        if failed is not None and now < failed.retry_at:
-            return LoadFailure(failed.error, failed.retry_at - now)
-        if limit is not None and (wait_ms := limit.wait_ms(now)):
-            return self._delay(key, wait_ms)
-        earlier: tuple[bytes, ...] = ()
-        began: tuple[int, ...] = (now,)
-        if held is not None:
-            # The lease has expired, so the next caller does not wait for its dead or slow holder.
-            earlier = (held.token, *held.earlier)[:MAX_EARLIER_TOKENS]
-            began = (now, *held.began[:MAX_EARLIER_TOKENS])
-            self._end(key)
-            self.stats.failed += 1
-        random = self._random.getrandbits(_TOKEN_RANDOM_BITS)
-        token = next_version().to_bytes(_TOKEN_VERSION_BYTES) + random.to_bytes(_TOKEN_RANDOM_BITS // 8)
-        is_short = short_first and (held is None or held.until + lease_ms < now)
-        first_ms = min(lease_ms, SHORT_LEASE_MS) if is_short else lease_ms
-        self._put(key, _ActiveLease(token, now + first_ms, began, earlier))
-        self._delayed.remove(key)
-        self.stats.granted += 1
-        return Lease(token, lease_ms)
-
-    def is_held(self, key: str) -> bool:
-        """Whether any token may still store a value, even one that has expired."""
-        return key in self._held
-
-    def is_loading(self, key: str) -> bool:
-        """Whether a caller holds the key's lease, and it has not expired."""
-        held = self._held.get(key)
-        return held is not None and self._clock.now_ms() < held.until
-
-    def age_ms(self, key: str, lease_ms: int) -> int:
-        """Returns the time since the key's lease of `lease_ms` was granted or renewed; 0 if none is valid."""
-        held, now = self._held.get(key), self._clock.now_ms()
-        if held is None or held.until <= now:
-            return 0
-        return max(1, now - max(held.until - lease_ms, held.began[0]))  # The lease may be a short one.
-
-    def began(self, key: str, token: bytes, default: int) -> int:
-        """Returns a time before the token's load began; without a token, before any load of the key did."""
-        held = self._held.get(key)
-        if held is None:
-            return default
-        return held.began_with(token, default) if token else min(held.began)
-
-    def is_held_with(self, key: str, token: bytes) -> bool:
-        """Whether a value loaded with this token may be stored: the key was not written or removed since."""
-        held = self._held.get(key)
-        return held is not None and (held.token == token or token in held.earlier)
-
-    def renew(self, key: str, token: bytes, lease_ms: int) -> bool:
-        """Extends the lease to `lease_ms` from now; returns False if the token does not hold it."""
-        held = self._held.get(key)
-        if held is None or held.token != token:
-            return False
-        held.until = self._clock.now_ms() + lease_ms
+        if delay := self._delay(key, limit, now):
+            return delay
+        expired_at = held.loads[-1].expires_at if held.loads and not running else None
+        # A loader that keeps its process from renewing causes one more load, and not one each second.
+        is_short = wanted & SHORT_FIRST and (expired_at is None or expired_at + lease_ms < now)
+        expires_at = now + (min(lease_ms, SHORT_LEASE_MS) if is_short else lease_ms)
+        self._last_number += 1
+        load = _Load(self._new_token(), self._last_number, now, expires_at, now + (lease_ms << len(running)))
+        load.is_exclusive = wanted & EXCLUSIVE > 0
+        load.follows_another = has_waited or bool(held.loads) or key in self._unstored.rows
+        if len(held.loads) == MAX_TOKENS:
+            held.loads.remove(min(held.loads, key=_expiry))
+        held.loads.append(load)
         self._put(key, held)
-        return True
+        if is_extra:
+            self._extra.append(load)
+            self.stats.extra += 1
+        if expired_at is not None:
+            self.stats.failed += 1
+        self.stats.granted += 1
+        return Lease(load.token, lease_ms)
 
-    def maintain(self) -> bool:
-        """Drops some leases that expired LATE_MS ago or earlier; returns whether there may be more.
+    def _new_token(self) -> bytes:
+        random = self._random.getrandbits(_TOKEN_RANDOM_BITS)
+        return self._next_version().to_bytes(_TOKEN_VERSION_BYTES) + random.to_bytes(_TOKEN_RANDOM_BITS // 8)
 
-        Leases are checked in the order of granting, so a long lease can delay the removal of later ones.
-        """
-        cutoff = self._clock.now_ms() - LATE_MS
-        for _ in range(EXPIRATIONS_PER_STEP):
-            if not self._held:
-                return False
-            key = next(iter(self._held))
-            if self._held[key].until > cutoff:
-                return False
-            self._end(key)
-        return True
-
-    def end_with(self, key: str, version: int) -> None:
-        """Ends the lease and forgets failures, because the key was written or removed.
-
-        Waiting callers read it again. A `version` from before the lease is only a copy of the stale entry.
-        """
-        held = self._held.get(key)
-        if held is not None:
-            if version < held.since:
-                return
-            self._end(key)
-        self._failed.remove(key)
-        self.may_exist = bool(self._held or self._failed.rows)
-
-    def leased_keys(self) -> list[str]:
-        return list(self._held)
-
-    def state_of(self, key: str, version: int) -> LeaseState:
-        """Returns the key's lease, or its absence, for the replicas. `version` must be a new one."""
-        held = self._held.get(key)
-        if held is None:
-            return LeaseState(version)
-        return LeaseState(version, (held.token, *held.earlier), max(0, held.until - self._clock.now_ms()))
-
-    def follow(self, key: str, state: LeaseState | None, version: int) -> None:
-        """Copies a key's load lease from its primary. `version` is the key's version after the change."""
-        held = self._held.get(key)
-        if state is not None and state.tokens:
-            token, until = state.tokens[0], self._clock.now_ms() + state.left_ms
-            began = tuple([self.began(key, each, self._first_seen(each)) for each in state.tokens])
-            copy = _ActiveLease(token, until, began, state.tokens[1:], None, state.version)
-            is_newer = held is None or held.copied_at < state.version
-            if is_newer and copy.since > max(version, self._ended.rows.get(key, 0)):
-                if held is not None and held.ended is not None:
-                    held.ended.set()  # The lease may now end sooner than its waiters expect.
-                self._put(key, copy)
-        elif held is not None and (version if state is None else state.version) >= held.since:
-            self._end(key)
-            self._ended.put(key, version_in(held.token), key, LEASE_BYTES + text_bytes(key))
-            self._ended.trim()
-
-    def _first_seen(self, token: bytes) -> int:
-        return self._clock.now_ms() if version_in(token) > self._witnessed_above else LONG_AGO
-
-    def term_began(self, first_version: int, is_kept: Callable[[str], bool]) -> None:
-        """Keeps only the leases of the keys whose writes this node has received, and still receives."""
-        self._witnessed_above = max(self._witnessed_above, first_version)
-        for key in list(self._ended.rows):
-            self._ended.remove(key)  # The new primary may not have heard of the end, and its state counts.
-        for key in [key for key in self._held if not is_kept(key)]:
-            self._end(key)
-
-    def release(self, key: str, token: bytes, error: str, retry_ms: int) -> bool:
-        """Ends the lease, because the load failed with `error`, or was given up if `error` is empty.
-
-        Returns False if the token does not hold the lease any more. Earlier tokens may still store a value.
-        """
-        held, now = self._held.get(key), self._clock.now_ms()
-        if held is None or held.token != token:
+    def _admits_extra(self, running: list[_Load], wanted: int, now: int) -> bool:
+        if now < running[-1].overdue_at or wanted & EXCLUSIVE or any(load.is_exclusive for load in running):
             return False
-        if error:
-            self._record_failure(key, error, now, retry_ms)
-        self._end(key)
-        if held.earlier:
-            self._put(key, _ActiveLease(held.earlier[0], now, held.began[1:], held.earlier[1:]))
-        return True
+        self._extra = [load for load in self._extra if now < min(load.expires_at, load.overdue_at)]
+        return len(self._extra) < MAX_EXTRA_LOADS
 
-    def refuse(self, key: str, token: bytes) -> None:
-        """Counts a loaded value that was not stored, and ends the lease if the token holds it."""
-        self.stats.refused += 1
-        self.release(key, token, "", 0)
-
-    def end_of(self, key: str) -> tuple[asyncio.Event, int] | None:
-        """Returns an event that is set when the key's lease ends, and the milliseconds until it expires.
-
-        Returns None if nobody holds it.
-        """
-        held = self._held.get(key)
-        left_ms = held.until - self._clock.now_ms() if held else 0
-        if held is None or left_ms <= 0:
+    def _delay(self, key: str, limit: LoadLimit | None, now: int) -> LoadFailure | None:
+        """Counts a load towards the limit, or returns for how long it has to wait."""
+        if limit is None:
             return None
-        if held.ended is None:
-            held.ended = asyncio.Event()
-        return held.ended, left_ms
-
-    def is_due_early(self, ttl_ms: int, load_ms: int, beta: float) -> bool:
-        """Whether to refresh an entry before it expires in `ttl_ms`, decided at random (XFetch)."""
-        # 1 - random() is in (0, 1], so its logarithm is defined.
-        return -load_ms * beta * math.log(1 - self._random.random()) >= ttl_ms
-
-    def _put(self, key: str, held: _ActiveLease) -> None:
-        self._table.put(key, held, key, LEASE_BYTES + text_bytes(key) + TOKEN_BYTES * len(held.earlier))
-        self.may_exist = True
-        while self._table.is_overdrawn():
-            victim = self._table.victim()
-            self._witnessed_above = max(self._witnessed_above, version_in(self._held[victim].token))
-            self._end(victim)
-
-    def _delay(self, key: str, wait_ms: int) -> LoadFailure:
+        wait_ms = limit.wait_ms(now)
+        if not wait_ms:
+            self._delayed.remove(key)
+            return None
         if key not in self._delayed.rows:
             self.stats.delayed += 1
         self._delayed.put(key, None, key, LEASE_BYTES + text_bytes(key))
         self._delayed.trim()
         return LoadFailure(TOO_MANY_LOADS, wait_ms, may_wait=True)
 
-    def _record_failure(self, key: str, error: str, now: int, retry_ms: int) -> None:
-        before = self._failed.rows.get(key)
-        times = before.times + 1 if before else 1
-        pause_ms = FIRST_PAUSE_MS if times == 1 else retry_ms
-        size = LEASE_BYTES + text_bytes(key) + text_bytes(error)
-        self._failed.put(key, _FailedLoad(error, times, now + pause_ms), key, size)
-        self._failed.trim()
-        self.stats.failed += 1
+    def pause_of(self, key: str, has_entry: bool) -> LoadFailure | None:
+        """Returns the failure for which the key is not loaded now. With an old entry, a quick one counts."""
+        past = self._unstored.rows.get(key)
+        if past is None or not (has_entry or past.slow_failures > 1):
+            return None
+        left_ms, invalidations = past.paused_until - self._clock.now_ms(), self._range_tombstones
+        if left_ms <= 0 or invalidations.above(key, past.tags) >= past.version:
+            return None
+        return (
+            None
+            if invalidations.flushed_by(key, past.tags, past.version)
+            else LoadFailure(past.reason, left_ms)
+        )
 
-    def _end(self, key: str) -> None:
-        ended = self._held[key].ended
-        self._table.remove(key)
-        if ended is not None:
-            ended.set()
+    def renew(self, key: str, token: bytes, lease_ms: int) -> bool:
+        """Extends the lease to `lease_ms` from now. Returns False if it is void, or has been passed on."""
+        load, now = self._find(key, token), self._clock.now_ms()
+        if load is None or (load.expires_at <= now and load is not self._held[key].loads[-1]):
+            return False
+        load.expires_at = now + lease_ms
+        self._put(key, self._held[key])
+        return not load.is_void
+
+    def is_due_early(self, ttl_ms: int, load_ms: int, beta: float) -> bool:
+        """Whether to refresh an entry before it expires in `ttl_ms`, decided at random (XFetch)."""
+        # 1 - random() is in (0, 1], so its logarithm is defined.
+        return -load_ms * beta * math.log(1 - self._random.random()) >= ttl_ms
+
+    # Waiting
+
+    def ticket(self, key: str, previous: int = 0) -> int:
+        """Returns the ticket for a caller: its `previous` one, if that is from this node."""
+        if self._is_ours(previous):
+            return previous
+        held, past, shared = self._held.get(key), self._unstored.rows.get(key), self._shared.rows.get(key)
+        latest = self._first_number if held is None else held.loads[-1].number
+        return max(max(latest, 0 if past is None else past.number), 0 if shared is None else shared.number)
+
+    def _is_ours(self, ticket: int) -> bool:
+        return self._first_number <= ticket <= self._last_number
+
+    def shared_value(self, key: str, ticket: int) -> GetResult | None:
+        """Returns the value of a load that began after the ticket was given, if one is kept."""
+        shared = self._shared.rows.get(key)
+        return (
+            shared.result() if shared is not None and self._first_number <= ticket < shared.number else None
+        )
+
+    def decision(self, key: str, ticket: int, limit: LoadLimit | None) -> GetResult | None:
+        """Returns what a load that has no value to share has decided for the ticket's caller, if any has."""
+        past, now = self._unstored.rows.get(key), self._clock.now_ms()
+        if past is None or not self._first_number <= ticket < past.number:
+            return None
+        decision = past.decision
+        if isinstance(decision, LoadFailure):
+            return GetResult(GetOutcome.MISS, load_failure=decision)
+        if delay := self._delay(key, limit, now):
+            return GetResult(GetOutcome.MISS, load_failure=delay, ticket=ticket)
+        return GetResult(GetOutcome.MISS, awaited_load=decision)
+
+    def next_change(self, key: str, ticket: int) -> tuple[asyncio.Event, int] | None:
+        """Returns an event for the end of a load, and the milliseconds until one expires or is overdue.
+
+        Returns None if no load is running, or one has already decided for the ticket's caller.
+        """
+        held, now = self._held.get(key), self._clock.now_ms()
+        running = [] if held is None else held.running(now)
+        past = self._unstored.rows.get(key)
+        is_decided = past is not None and self._first_number <= ticket < past.number
+        if held is None or not running or is_decided or self.shared_value(key, ticket):
+            return None
+        if held.changed is None:
+            held.changed = asyncio.Event()
+        times = [running[-1].overdue_at, *map(_expiry, running)]
+        return held.changed, min([time for time in times if time > now]) - now
+
+    # Ending
+
+    def share(self, key: str, token: bytes, kind: AwaitedLoad, value: Value | None) -> None:
+        """Keeps a loaded value for the callers that were waiting when its load began.
+
+        Call it before the value is stored or refused: even a stored one may be gone when they ask again.
+        The holder of an exclusive lease, such as an import, has not asked the origin, and decides nothing.
+        """
+        load = self._find(key, token)
+        if load is None or load.is_exclusive or not load.follows_another:
+            return
+        known = self._shared.rows.get(key)
+        size = LEASE_BYTES + text_bytes(key) + (0 if value is None else len(value))
+        if size <= MAX_SHARED_BYTES and (known is None or known.number < load.number):
+            kept = None if value is None else bytes(value)
+            self._shared.put(key, _SharedValue(load.number, kind, kept, self._clock.now_ms()), key, size)
+            self._shared.trim()
+
+    def release(self, key: str, token: bytes) -> bool:
+        """Ends a load that was given up, and decides nothing. Returns False if the token is unknown."""
+        return self._end(key, token) is not None
+
+    def end_unstored(self, key: str, token: bytes, reason: str) -> bool:
+        """Ends a load whose value is not stored. Returns False if the token is unknown."""
+        load = self._end(key, token)
+        if load is not None and not load.is_exclusive:
+            past = self._unstored.rows.get(key) or UnstoredLoads()
+            past.failures = past.slow_failures = past.paused_until = 0
+            self._record(key, past, load, reason, AwaitedLoad.NOT_CACHEABLE)
+        return load is not None
+
+    def fail(
+        self, key: str, token: bytes, error: str, tags: tuple[str, ...], policy: NamespacePolicy
+    ) -> bool:
+        """Ends a load that has failed. Returns False if the token is unknown."""
+        load, now = self._end(key, token), self._clock.now_ms()
+        if load is None:
+            return False
+        past = self._unstored.rows.get(key) or UnstoredLoads()
+        past.failures += 1
+        past.slow_failures = past.slow_failures + 1 if now - load.began >= policy.slow_failure_ms else 0
+        pause_ms = 0 if load.is_void else FIRST_PAUSE_MS if past.failures == 1 else policy.retry_ms
+        past.paused_until, past.version, past.tags = now + pause_ms, version_in(token), tags
+        if past.slow_failures > 1:
+            self._record(key, past, load, error, LoadFailure(error, pause_ms))
+        else:  # After the first slow failure, one waiting caller tries again.
+            self._record(key, past, load, error, None if past.slow_failures else AwaitedLoad.FAILED)
+        self.stats.failed += 1
+        return True
+
+    def _record(
+        self,
+        key: str,
+        past: UnstoredLoads,
+        load: _Load,
+        reason: str,
+        decision: AwaitedLoad | LoadFailure | None,
+    ) -> None:
+        past.reason, past.ended_at = reason, self._clock.now_ms()
+        if decision is not None and load.number > past.number:
+            past.number, past.decision = load.number, decision
+        texts = [
+            key,
+            reason,
+            past.decision.error if isinstance(past.decision, LoadFailure) else "",
+            *past.tags,
+        ]
+        self._unstored.put(
+            key, past, key, LEASE_BYTES + sum([TAG_BYTES + text_bytes(each) for each in texts])
+        )
+        self._unstored.trim()
+
+    def written(self, key: str, version: int) -> None:
+        """Ends the key's loads and forgets their failures, because it has an entry with this version.
+
+        A version from before the leases is only a copy of the stale entry.
+        """
+        if version >= self.oldest_version(key):
+            self._forget(key)
+            self._unstored.remove(key)
+            self.may_exist = bool(self._held or self._unstored.rows)
+
+    def deleted(self, key: str, version: int) -> None:
+        """Voids the key's leases and ends its pause. The loads still count as running."""
+        if version < self.oldest_version(key):
+            return
+        if held := self._held.get(key):
+            for load in held.loads:
+                load.is_void = True
+            held.wake()
+        if past := self._unstored.rows.get(key):
+            past.paused_until = 0
+
+    def keep_only(self, is_kept: Callable[[str], bool]) -> None:
+        """Forgets the loads of all other keys, because another node may have been their primary."""
+        for key in [*self._held, *self._unstored.rows, *self._shared.rows]:
+            if not is_kept(key):
+                self._forget(key)
+                self._unstored.remove(key)
+                self._shared.remove(key)
+
+    def maintain(self) -> bool:
+        """Drops some rows whose time is over; returns whether there may be more.
+
+        Leases are checked in the order of granting, so a long lease can delay the removal of later ones.
+        """
+        now, unstored, shared = self._clock.now_ms(), self._unstored.rows, self._shared.rows
+        for _ in range(EXPIRATIONS_PER_STEP):
+            if shared and shared[key := next(iter(shared))].ended_at + SHARED_MS <= now:
+                self._shared.remove(key)
+            elif self._held and not self._held[key := next(iter(self._held))].running(now - LATE_MS):
+                self._forget(key)
+            elif unstored and _is_over(unstored[key := next(iter(unstored))], now):
+                self._unstored.remove(key)
+            else:
+                return False
+        return True
+
+    # Questions
+
+    @property
+    def held(self) -> int:
+        """Number of keys with a lease, including void and expired ones."""
+        return len(self._held)
+
+    def leased_keys(self) -> list[str]:
+        """Returns the keys for which `is_held` is true."""
+        return [key for key in self._held if self.is_held(key)]
+
+    def is_held(self, key: str) -> bool:
+        """Whether any token may still store a value, even one that has expired."""
+        return self._oldest(key) is not None
+
+    def is_held_with(self, key: str, token: bytes) -> bool:
+        """Whether a value loaded with this token may be stored: the key was not written or removed since."""
+        load = self._find(key, token)
+        return load is not None and not load.is_void
+
+    def oldest_version(self, key: str) -> int:
+        """Returns the lowest version with which a loaded value may still be stored; 0 if none may."""
+        load = self._oldest(key)
+        return 0 if load is None else version_in(load.token)
+
+    def running_since(self, key: str) -> list[int]:
+        """Returns when each of the key's running loads began, the oldest first."""
+        held = self._held.get(key)
+        return [] if held is None else [load.began for load in held.running(self._clock.now_ms())]
+
+    def began(self, key: str, token: bytes, default: int) -> int:
+        """Returns when the token was granted; without a token, the oldest that may store a value."""
+        load = self._find(key, token) if token else self._oldest(key)
+        return default if load is None else load.began
+
+    def unstored(self, key: str) -> UnstoredLoads | None:
+        return self._unstored.rows.get(key)
+
+    # The table
+
+    def _find(self, key: str, token: bytes) -> _Load | None:
+        if held := self._held.get(key):
+            for load in held.loads:
+                if load.token == token:
+                    return load
+        return None
+
+    def _oldest(self, key: str) -> _Load | None:
+        if held := self._held.get(key):
+            for load in held.loads:
+                if not load.is_void:
+                    return load
+        return None
+
+    def _put(self, key: str, held: _KeyLoads) -> None:
+        self._table.put(key, held, key, LEASE_BYTES + text_bytes(key) + LOAD_BYTES * len(held.loads))
+        self.may_exist = True
+        while self._table.is_overdrawn():
+            self._forget(self._table.victim())
+
+    def _end(self, key: str, token: bytes) -> _Load | None:
+        load = self._find(key, token)
+        if load is not None:
+            held = self._held[key]
+            held.loads.remove(load)
+            held.wake()
+            if load in self._extra:
+                self._extra.remove(load)
+            if not held.loads:
+                self._table.remove(key)
+        return load
+
+    def _forget(self, key: str) -> None:
+        if held := self._held.get(key):
+            for load in list(held.loads):
+                self._end(key, load.token)
+
+
+def _expiry(load: _Load) -> int:
+    return load.expires_at
+
+
+def _is_over(past: UnstoredLoads, now: int) -> bool:
+    return max(past.ended_at + LATE_MS, past.paused_until) <= now
 
 
 def version_in(token: bytes) -> int:
@@ -353,80 +553,3 @@ def version_in(token: bytes) -> int:
     if len(token) != _TOKEN_VERSION_BYTES + _TOKEN_RANDOM_BITS // 8:
         return 0
     return int.from_bytes(token[:_TOKEN_VERSION_BYTES])
-
-
-SLACK_MS: Final = 50
-"""Burst tolerance of the load rate limit. Waiting callers poll, so without it the time until the next poll
-would be lost for each load."""
-_SECOND_MS: Final = 1_000
-_LONGEST_POLL_MS: Final = 2_000
-"""Time within which a caller whose load was delayed asks again."""
-_LONG_AGO: Final = -1e18
-
-
-class LoadLimit:
-    """Rate limiter for the loads of a namespace (GCRA, the generic cell rate algorithm of ITU-T I.371).
-
-    The limit holds for every one-second window; the sustained rate is 5 % below it.
-    """
-
-    def __init__(self, rate: float) -> None:
-        """`rate` is the maximum number of loads per second on all nodes together."""
-        self._rate = rate
-        self._pause_ms = 0.0
-        self._last = _LONG_AGO
-        """Scheduled time of the last load in ms, which may have begun up to SLACK_MS earlier."""
-        self._delayed_at = _LONG_AGO
-        self.set_share(1)
-
-    def set_share(self, share: float) -> None:
-        """Sets this node's fraction of the cluster-wide load rate, from 0 to 1."""
-        rate = self._rate * share
-        if rate >= 1:
-            self._pause_ms = (_SECOND_MS + SLACK_MS) / int(rate)
-        else:
-            self._pause_ms = _SECOND_MS / rate if rate else math.inf
-
-    def is_idle(self, now: int) -> bool:
-        """Whether a load would be admitted without slack, and no caller is still waiting for its turn."""
-        return now >= max(self._last + self._pause_ms, self._delayed_at + _LONGEST_POLL_MS)
-
-    def wait_ms(self, now: int) -> int:
-        """Admits a load and returns 0, or returns the milliseconds until one is admitted, at most 1,000."""
-        scheduled = self._last + self._pause_ms
-        if now < scheduled - SLACK_MS:
-            self._delayed_at = float(now)
-            return math.ceil(min(scheduled - SLACK_MS - now, _SECOND_MS))
-        self._last = max(scheduled, now)
-        return 0
-
-
-class LoadLimits:
-    """This node's load rate limiters by namespace. Namespaces without settings share one."""
-
-    def __init__(self, namespaces: Namespaces, rate_of: Callable[[NamespacePolicy], float]) -> None:
-        """`rate_of` returns a namespace's loads per second on all nodes together; 0 for no limit."""
-        self._default = _limit(rate_of(namespaces.default))
-        self._by_name = {name: _limit(rate_of(policy)) for name, policy in namespaces.by_name.items()}
-        self._all = [limit for limit in (self._default, *self._by_name.values()) if limit is not None]
-
-    def ring_changed(self, ring: Ring, node_id: str) -> None:
-        """Scales each rate limit to the share of the hash space that this node is the primary of.
-
-        The primary of a colocated namespace gets its whole rate.
-        """
-        if self._all:
-            share = ring.shares().get(node_id, 0.0)
-            for name, limit in [("", self._default), *self._by_name.items()]:
-                if limit is not None:
-                    has_all = colocated_in(f"{name}:", ring.colocated) and ring.owns(node_id, [f"{name}:"])
-                    limit.set_share(1.0 if has_all else share)
-
-    def of(self, key: str) -> LoadLimit | None:
-        if not self._all:
-            return None
-        return self._by_name.get(namespace_of(key), self._default)
-
-
-def _limit(rate: float) -> LoadLimit | None:
-    return LoadLimit(rate) if rate else None

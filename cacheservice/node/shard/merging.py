@@ -25,7 +25,6 @@ from cacheservice.node.operations import (
 )
 from cacheservice.node.shard import large
 from cacheservice.node.shard.disk.disk import NOT_DURABLE
-from cacheservice.node.shard.leases import version_in
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.observer import Deleter
 from cacheservice.node.shard.shard import Shard
@@ -63,8 +62,8 @@ def merge_many(shard: Shard, changes: Sequence[Change], *, cold: bool = False) -
     for change in changes:
         if change.version > observed and shard.version_clock.observe(change.version):
             observed = change.version
-        if change.lease is not None or shard.leases.may_exist:
-            _merge_lease(shard, change)
+        if shard.leases.may_exist:  # Even a change that cannot be stored outdates a load.
+            shard.leases.deleted(change.key, change.version)
         held = _merge(shard, change, now, has_range_tombstones, cold) if change.version <= observed else 0
         if change.completions or change.key in shard.completions.histories:
             _merge_completions(shard, change, held, now)
@@ -94,14 +93,6 @@ def reject(shard: Shard, key: str, version: int) -> int:
         shard.outdate_on_disk(key)
         shard.completions.lose(key, version, shard.clock.now_ms())
     return NOT_DURABLE if guarantee is Guarantee.DURABLE else 0
-
-
-def _merge_lease(shard: Shard, change: Change) -> None:
-    """Keeps a key's lease in step with the primary's, even if the change cannot be stored."""
-    if change.lease is None:
-        shard.leases.follow(change.key, None, change.version)
-    elif shard.version_clock.observe(change.lease.version):
-        shard.leases.follow(change.key, change.lease, shard.version(change.key))
 
 
 def _merge_completions(shard: Shard, change: Change, held: int, now: int) -> None:
@@ -228,20 +219,19 @@ def removals(shard: Shard) -> list[Change]:
 
 
 def state_of(shard: Shard, key: str) -> Change:
-    """Returns the change that makes a replica equal to this node: entry or absence, and lease."""
-    lease = shard.leases.state_of(key, shard.version_clock.next()) if shard.leases.may_exist else None
+    """Returns the change that makes a replica equal to this node: its entry or absence."""
     change = shard.change(key)
     if change is None or not (change.size or shard.tombstones.has(key)):
         # A loaded value gets the version of its token, and must win even if it overtakes this change.
-        version = version_in(lease.tokens[-1]) - 1 if lease and lease.tokens else shard.version_clock.next()
+        leased = shard.leases.oldest_version(key)
+        version = leased - 1 if leased else shard.version_clock.next()
         change = Change(key, version, None, kind=ABSENCE)
         shard.disk.reported_absent(key)
-    change.lease = lease
     return with_completions(shard, [change])[0]
 
 
 def full_state_of(shard: Shard, key: str) -> Change:
-    """Returns a key's entry or absence, lease and completion records, for a node that missed writes."""
+    """Returns a key's entry or absence and its completion records, for a node that missed writes."""
     change = state_of(shard, key)
     change.completions = shard.completions.copy(key, shard.clock.now_ms())
     return change
@@ -251,9 +241,7 @@ def confirmation(shard: Shard, key: str) -> Change:
     """Returns a change that has replicas confirm the key's state; the value follows if they lack it."""
     change = state_of(shard, key)
     if shard.makes_deltas and change.size:
-        change.delta = Change(
-            key, change.version, None, kind=CHECK, completions=change.completions, lease=change.lease
-        )
+        change.delta = Change(key, change.version, None, kind=CHECK, completions=change.completions)
     return change
 
 

@@ -63,7 +63,9 @@ class NamespacePolicy:
     lease_ms: int = 10_000
     """Time that a caller has to load a value before another one may load it."""
     retry_ms: int = 10_000
-    """Time for which a value is not loaded again after its load has failed twice in a row."""
+    """Time for which a value is not loaded again after its load has failed slowly twice in a row."""
+    slow_failure_ms: int = 500
+    """Duration from which a failed load counts as slow."""
     max_loads_per_second: float = 0
     """Maximum number of values that callers may begin to load in a second, on all nodes together."""
     load_wait_ms: int = 0

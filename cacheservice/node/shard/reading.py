@@ -56,24 +56,23 @@ _HIT: Final = int(GetOutcome.HIT)
 
 
 def get(shard: Shard, operation: Get) -> GetResult:
+    """Reads one entry, and grants its lease if that is wanted and due."""
     now = shard.clock.now_ms()
+    if operation.in_loader:
+        shard.flush_early(operation.key, now)
+    if operation.ticket:
+        return _poll(shard, operation, now)
     packed = shard.store.get(operation.key, now)
     if packed is not None and is_plain(packed):
         result = _result(shard, GetOutcome.HIT, packed, now, operation.known_version)
     else:
-        if packed is not None and is_collection(packed):
-            if error := collections.wrong_kind_error(shard, packed):
-                raise error
-            packed = None
+        packed = _without_collection(shard, packed)
         outcome, packed, granted = _classify(shard, operation.key, packed, now, wanted=operation.lease)
         original = None if packed is None else shard.compression.decompress(packed)
         result = _result(shard, outcome, original, now, operation.known_version)
         if packed is not None and original is not packed:
             result.held_bytes = value_size(packed)
-        if isinstance(granted, LoadFailure):
-            result.load_failure = granted
-        else:
-            result.lease = granted
+        _add_lease(shard, operation, result, granted)
     if operation.lease & VERIFIES and shard.verifier.is_on and result.lease is None:
         result.lease = _lease_to_verify(shard, operation.key, packed, operation.lease, now)
     if shard.recent_traffic.sampled(1, now):
@@ -82,6 +81,49 @@ def get(shard: Shard, operation: Get) -> GetResult:
     if shard.hot.keys and packed is not None and shard.hot.among((operation.key,), now):
         result.hot_ms = HOT_MS
     return result
+
+
+def _poll(shard: Shard, operation: Get, now: int) -> GetResult:
+    """Answers a caller that waits for a load. Its first read has been counted, so this one is not."""
+    key, leases = operation.key, shard.leases
+    packed = _without_collection(shard, shard.store.peek(key, now))
+    outcome = outcome_of(packed, now)
+    if packed is not None and outcome is not GetOutcome.MISS:
+        return _result(shard, outcome, shard.compression.decompress(packed), now)
+    if shared := leases.shared_value(key, operation.ticket):
+        return shared
+    # An entry that is kept for stale_if_error takes the place of any failure.
+    past = leases.unstored(key)
+    is_served_stale = packed is not None and past is not None and past.failures > 0
+    if not is_served_stale and (
+        decision := leases.decision(key, operation.ticket, shard.load_limits.of(key))
+    ):
+        return decision
+    granted = _lease(shard, key, packed, outcome, now, operation.lease, True)
+    if packed is not None and isinstance(granted, LoadFailure):
+        result = _result(shard, GetOutcome.STALE, shard.compression.decompress(packed), now)
+    else:
+        result = _result(shard, outcome, None, now)
+    _add_lease(shard, operation, result, granted)
+    return result
+
+
+def _without_collection(shard: Shard, packed: bytes | None) -> bytes | None:
+    """Returns the entry, or None in place of an emptied collection. Raises WrongKind for any other."""
+    if packed is None or not is_collection(packed):
+        return packed
+    if error := collections.wrong_kind_error(shard, packed):
+        raise error
+    return None
+
+
+def _add_lease(shard: Shard, operation: Get, result: GetResult, granted: Lease | LoadFailure | None) -> None:
+    if isinstance(granted, LoadFailure):
+        result.load_failure = granted
+    else:
+        result.lease = granted
+    if operation.lease and result.outcome is GetOutcome.MISS:
+        result.ticket = shard.leases.ticket(operation.key, operation.ticket)
 
 
 def get_many(
@@ -151,6 +193,8 @@ def _columns(
         reads.outcomes[row], usable, granted = _classify(shard, keys[row], packed, now, wanted=lease)
         if usable is None:
             reads.values[row], found[row] = b"", None
+            if lease:
+                reads.tickets[row] = shard.leases.ticket(keys[row])
         if isinstance(granted, LoadFailure):
             reads.load_failures[row] = granted
         elif granted:
@@ -208,6 +252,12 @@ def sizes(shard: Shard, operations: Sequence[Operation]) -> list[int]:
             if (packed := found[row]) is not None and (contents := large_in(packed)) is not None:
                 sizes[row] = popped_bytes(each, contents.rows)
             sizes[row] = max(sizes[row], shard.completions.size_of(each.key, each.request_id))
+        elif (
+            isinstance(each, Get)
+            and each.ticket
+            and (kept := shard.leases.shared_value(each.key, each.ticket))
+        ):
+            sizes[row] = max(sizes[row], len(kept.value))
     return sizes
 
 
@@ -215,6 +265,9 @@ def read_collection(shard: Shard, operation: ReadCollection, now: int) -> Collec
     if operation.others:
         shard.colocation.check_together(operation.key, operation.others)
         shard.namespaces.check_same_guarantee(operation.key, operation.others)
+    if operation.in_loader:
+        for key in (operation.key, *operation.others):
+            shard.flush_early(key, now)
     result = collections.read(shard, operation, now)
     if shard.recent_traffic.sampled(1, now):
         outcome = GetOutcome.HIT if result.found else GetOutcome.MISS
@@ -225,12 +278,9 @@ def read_collection(shard: Shard, operation: ReadCollection, now: int) -> Collec
 def release(shard: Shard, operation: Release) -> ReleaseResult:
     key = operation.key
     now = shard.clock.now_ms()
-    retry_ms = shard.namespaces.of(key).retry_ms
     if operation.too_large:
         shard.observer.refused(key)
-    # A failed verification must not keep a load from being tried that is needed.
-    error = "" if shard.verifier.has_granted(key, operation.lease_token) else operation.error
-    released = shard.leases.release(key, operation.lease_token, error, retry_ms)
+    released = _end_load(shard, operation)
     packed = shard.store.peek(key, now)
     if operation.verification is not None:
         if shard.verifier.report(key, operation.lease_token, operation.verification, now) and packed:
@@ -244,6 +294,19 @@ def release(shard: Shard, operation: Release) -> ReleaseResult:
     if packed is None or outcome is GetOutcome.MISS:
         return ReleaseResult(released)
     return ReleaseResult(released, _result(shard, outcome, shard.compression.decompress(packed), now))
+
+
+def _end_load(shard: Shard, operation: Release) -> bool:
+    key, token, leases = operation.key, operation.lease_token, shard.leases
+    reason = "the value is too large" if operation.too_large else operation.not_cacheable
+    # A failed verification must not keep a load from being tried that is needed.
+    if shard.verifier.has_granted(key, token) or not (operation.error or reason):
+        return leases.release(key, token)
+    if operation.error:
+        return leases.fail(key, token, operation.error, operation.tags, shard.namespaces.of(key))
+    is_known = leases.end_unstored(key, token, reason)
+    leases.stats.not_cacheable += is_known
+    return is_known
 
 
 def _omit_overflow(shard: Shard, found: list[bytes | None]) -> list[int]:
@@ -274,7 +337,13 @@ def _classify(
 
 
 def _lease(
-    shard: Shard, key: str, packed: bytes | None, outcome: GetOutcome, now: int, wanted: int
+    shard: Shard,
+    key: str,
+    packed: bytes | None,
+    outcome: GetOutcome,
+    now: int,
+    wanted: int,
+    has_waited: bool = False,
 ) -> Lease | LoadFailure | None:
     """Returns the lease, if the value should be loaded and no other caller has it; or the failure that
     prevents loading."""
@@ -288,7 +357,7 @@ def _lease(
     if is_early and is_unsettled:
         return None  # The new entry would not outlive the window.
     limit = shard.load_limits.of(key) if wanted & TO_LOAD else None
-    lease = shard.leases.take(key, shard.version_clock.next, policy.lease_ms, limit, wanted & SHORT_FIRST > 0)
+    lease = shard.leases.take(key, wanted, policy.lease_ms, limit, packed is not None, has_waited)
     if is_unsettled and isinstance(lease, Lease):
         return Lease(lease.token, lease.lease_ms, recently_changed=True)
     if is_early:

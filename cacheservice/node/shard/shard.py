@@ -22,7 +22,8 @@ from cacheservice.node.shard.compression import Compression
 from cacheservice.node.shard.cursors import Cursors
 from cacheservice.node.shard.disk.disk import Disk
 from cacheservice.node.shard.lazy_free import LazyFree
-from cacheservice.node.shard.leases import Leases, LoadLimits, version_in
+from cacheservice.node.shard.leases import Leases, version_in
+from cacheservice.node.shard.load_limits import LoadLimits
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.observer import Deleter, HitVerifier, ShardObserver
 from cacheservice.node.shard.response_size import MAX_RESPONSE_BYTES
@@ -43,11 +44,17 @@ from cacheservice.store import (
     freshness,
     is_absent,
     is_plain,
+    source_version_of,
     tags_of,
     version_of,
     versions_of,
 )
 from cacheservice.store.bounds import MAX_LENT
+
+_NOT_STORED = {
+    NotStored.CONDITION: "the write's condition did not hold",
+    NotStored.NO_TTL: "the origin has no such value, and absent_ttl_seconds is 0",
+}
 
 
 class Shard:
@@ -77,7 +84,8 @@ class Shard:
         self.source_versions = SourceVersions(store, clock, self.range_tombstones, namespaces)
         self.running_sweeps: dict[Task[int], list[RangeTombstone]] = {}
         """The range tombstones whose entries the store may still hold, by the task that removes them."""
-        self.leases = Leases(clock, random, self.budgets)
+        self.version_clock = HybridLogicalClock(clock)
+        self.leases = Leases(clock, random, self.version_clock.next, self.range_tombstones, self.budgets)
         self.tombstones = Tombstones(clock, self.budgets)
         self.absences = Absences(self.budgets)
         self.settling = Settling(clock, namespaces)
@@ -97,7 +105,6 @@ class Shard:
         self.makes_deltas = True
         """Whether changes come with a `Change.delta`, which only replicas need."""
         self.clock = clock
-        self.version_clock = HybridLogicalClock(clock)
         self.term = 0
         self.max_response_bytes = max_response_bytes
         self.max_value_bytes = max_value_bytes
@@ -168,6 +175,25 @@ class Shard:
             if is_ramped:  # No event for the whole pattern follows soon. See `discard` for the version.
                 self.changes.key_changed(key, version_of(packed) + 1)
             if not is_ramped or self.settling.window_end(key, tags_of(packed), now) is not None:
+                self.settling.changed(key)
+
+    def flush_early(self, key: str, now: int) -> None:
+        """Removes an entry that a gradual flush would remove later, because a loader asks for it.
+
+        What the loader builds is newer than the flush, and would keep the old value for its time to live.
+        """
+        ramps = self.range_tombstones.ramps
+        packed = self.store.peek(key, now) if ramps else None
+        if packed is None:
+            return
+        if flush := self.range_tombstones.flushed_by(key, tags_of(packed), source_version_of(packed)):
+            self.store.drop(key)
+            self.part(key).stats.invalidated += 1
+            self.observer.invalidated(
+                key, [ramp.tombstone for ramp in ramps if ramp.tombstone.version == flush]
+            )
+            self.changes.key_changed(key, version_of(packed) + 1)
+            if self.settling.window_end(key, tags_of(packed), now) is not None:
                 self.settling.changed(key)
 
     def _invalidating(self, key: str, packed: bytes) -> list[RangeTombstone]:
@@ -288,6 +314,13 @@ class Shard:
         end = self.settling.window_end(key, tags, self.leases.began(key, token, now))
         return NotStored.LEASE_VOID if end is not None and end <= now else None
 
+    def refuse_load(self, key: str, token: bytes, reason: NotStored) -> None:
+        """Counts a loaded value that was not stored, and ends its lease."""
+        self.leases.stats.refused += 1
+        self.leases.end_unstored(
+            key, token, _NOT_STORED.get(reason, "the key was invalidated during the load")
+        )
+
     def drop(self, key: str, version: int) -> bool:
         """Drops an entry that other nodes own, if it still has that version. Leaves no tombstone."""
         is_dropped = self._stored_version(key) == version and self.store.drop(key)
@@ -340,7 +373,7 @@ class Shard:
         if self.tombstones.is_retaining:
             self.tombstones.written(key, version)
         if self.leases.may_exist:
-            self.leases.end_with(key, version)
+            self.leases.written(key, version)
         self.disk.wrote(key, packed)
         self.changes.key_changed(key, version)
         return packed if stored is packed else compression.attach_dictionary(stored)
@@ -352,7 +385,7 @@ class Shard:
         self.settling.changed(key)
         self.disk.removed(key, version)
         if self.leases.may_exist:
-            self.leases.end_with(key, version)
+            self.leases.deleted(key, version)
         self.changes.key_changed(key, version)
 
     def _stored_version(self, key: str) -> int:

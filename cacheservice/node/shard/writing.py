@@ -17,6 +17,7 @@ from cacheservice.node.collections.large import large_in
 from cacheservice.node.collections.stored import NO_IDS
 from cacheservice.node.counters import added, format_integer
 from cacheservice.node.operations import (
+    AwaitedLoad,
     Change,
     Delete,
     DeleteOutcome,
@@ -190,13 +191,16 @@ def _set(shard: Shard, operation: Set, now: int) -> tuple[SetResult, Change | No
     if upload is not None and uploads.is_stored(shard, packed, upload):
         return SetResult(True, stored), merging.confirmation(shard, key)
     reason = _rejection(shard, operation, stored)
+    if operation.lease_token and not operation.collection and reason is not NotStored.CONDITION:
+        loaded = None if operation.absent else operation.value
+        shard.leases.share(key, operation.lease_token, AwaitedLoad.VALUE, loaded)
     ttl_ms = operation.ttl_ms
     if operation.absent:
         ttl_ms = ttl_ms or shard.namespaces.of(key).absent_ttl_ms
         reason = reason or (None if ttl_ms else NotStored.NO_TTL)
     if reason is not None:
         if operation.lease_token:
-            shard.leases.refuse(key, operation.lease_token)
+            shard.refuse_load(key, operation.lease_token, reason)
         if upload is not None:
             uploads.drop(shard, key, upload)
         return SetResult(False, stored, reason=reason), None

@@ -13,8 +13,8 @@ from typing import Final
 
 from cacheservice.errors import format_key
 from cacheservice.node.budgets import BudgetedTable, text_bytes
-from cacheservice.node.operations import Lease, Verification
-from cacheservice.node.shard.leases import LoadLimits
+from cacheservice.node.operations import SHORT_FIRST, Lease, Verification
+from cacheservice.node.shard.load_limits import LoadLimits
 from cacheservice.node.shard.namespaces import NamespacePolicy
 from cacheservice.node.shard.observer import HitVerifier
 from cacheservice.node.shard.shard import Shard
@@ -162,10 +162,12 @@ class Verifier(HitVerifier):
         self, key: str, check: _Check, limits: LoadLimits, short_first: bool, now: int
     ) -> Lease | None:
         shard = self._shard
-        if shard.leases.is_loading(key) or not self._admits(limits, key, now):
+        if shard.leases.running_since(key) or not self._admits(limits, key, now):
             return None
         lease_ms = shard.namespaces.of(key).lease_ms
-        lease = shard.leases.take(key, shard.next_version, lease_ms, shard.load_limits.of(key), short_first)
+        lease = shard.leases.take(
+            key, SHORT_FIRST if short_first else 0, lease_ms, shard.load_limits.of(key), True
+        )
         if not isinstance(lease, Lease):
             return None
         check.token = lease.token
@@ -175,7 +177,7 @@ class Verifier(HitVerifier):
         """Ends the verification if its value is gone, or its first load is. Returns whether it goes on."""
         shard = self._shard
         if check.stage is _Stage.FIRST_LOAD:
-            if shard.leases.is_loading(key) and shard.leases.is_held_with(key, check.token):
+            if shard.leases.running_since(key) and shard.leases.is_held_with(key, check.token):
                 return True
         elif packed is not None and created_at(packed) == check.created:
             # A gradual flush is an invalidation that may take its time.

@@ -26,6 +26,7 @@ from cacheservice.server.codecs.decode import batch_size, key_, milliseconds, ta
 from cacheservice.server.codecs.pages import ROW_BYTES, size_of
 from cacheservice.store import tags_of
 from cacheservice.v1 import collections_pb2 as pb
+from cacheservice.v1.cache_pb2 import KeyOperation
 from cacheservice.wire.status import to_status
 
 _MISSING: Final = (GetOutcome.MISS, GetOutcome.ABSENT)
@@ -71,7 +72,14 @@ def operation(request: pb.CollectionOperation) -> ReadCollection | WriteCollecti
 
 def decode(request: Any) -> ReadCollection | WriteCollection:
     """Decodes and validates any CollectionService request."""
-    return _DECODERS[type(request)](request)
+    decoded = _DECODERS[type(request)](request)
+    if isinstance(decoded, ReadCollection):
+        decoded.in_loader = request.in_loader
+    elif decoded.lease_token:
+        loaded = KeyOperation()
+        fill_operation(loaded.collection, request)
+        decoded.loaded = loaded.SerializeToString()
+    return decoded
 
 
 def fill_operation(operation: pb.CollectionOperation, request: Any) -> None:

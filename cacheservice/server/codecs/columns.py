@@ -162,6 +162,8 @@ def reads(result: Reads, *, is_whole: bool = True) -> pb.ExchangeResponse:
         )
     for row, failure in result.load_failures.items():
         columns.load_failures.add(index=row, failure=encode.load_failure(failure))
+    for row, ticket in result.tickets.items():
+        columns.tickets.add(index=row, ticket=ticket)
     if result.hot:
         columns.hot.extend(result.hot)
         columns.hot_ms = result.hot_ms

@@ -23,6 +23,7 @@ from cacheservice.node.collections.encoding import HEADER, count_in
 from cacheservice.node.collections.large import check_edited
 from cacheservice.node.collections.stored import MAX_IDS_BYTES
 from cacheservice.node.operations import (
+    EXCLUSIVE,
     SHORT_FIRST,
     TO_COPY,
     TO_LOAD,
@@ -84,7 +85,8 @@ class Bounds:
 def get(request: pb.GetRequest) -> Get:
     key = key_(request.key)
     nearest = is_nearest(request.read_preference)
-    return Get(key, request.known_version, nearest, wanted_lease(request))
+    lease = wanted_lease(request)
+    return Get(key, request.known_version, nearest, lease, request.ticket if lease else 0, request.in_loader)
 
 
 def wanted_lease(request: pb.GetRequest | pb.BatchGetRequest | pb.GetColumns) -> int:
@@ -93,7 +95,19 @@ def wanted_lease(request: pb.GetRequest | pb.BatchGetRequest | pb.GetColumns) ->
         return 0
     options = request.lease
     kind = TO_COPY if options.spares_origin else TO_LOAD | (VERIFIES if options.verifies else 0)
+    if options.exclusive or options.spares_origin:
+        kind |= EXCLUSIVE
     return kind | (SHORT_FIRST if options.short_first else 0)
+
+
+def keys_with_tickets(request: pb.BatchGetRequest) -> list[tuple[str, int]]:
+    """Returns each key with its `Get.ticket`."""
+    batch_size("keys", request.keys)
+    if not (request.tickets and request.HasField("lease")):
+        return [(key, 0) for key in request.keys]
+    if len(request.tickets) != len(request.keys):
+        raise InvalidArgument.of("tickets", "none, or one for each key", str(len(request.tickets)))
+    return list(zip(request.keys, request.tickets, strict=True))
 
 
 def lease_wait_ms(request: pb.GetRequest | pb.BatchGetRequest | pb.GetColumns) -> int:
@@ -219,12 +233,15 @@ def renew(request: pb.HeldLease) -> Renew:
 def release(request: pb.ReleaseLeaseRequest) -> Release:
     key, too_large = key_(request.key), request.too_large
     token = token_(request.lease_token) if too_large else _required_token(request.lease_token)
-    if len(request.error.encode()) > MAX_ERROR_BYTES:
-        bound = f"at most {MAX_ERROR_BYTES} bytes of UTF-8"
-        raise InvalidArgument.of("error", bound, f"{len(request.error.encode())} bytes")
+    for field, text in (("error", request.error), ("not_cacheable", request.not_cacheable)):
+        if len(text.encode()) > MAX_ERROR_BYTES:
+            bound = f"at most {MAX_ERROR_BYTES} bytes of UTF-8"
+            raise InvalidArgument.of(field, bound, f"{len(text.encode())} bytes")
     sent = request.verification
     verification = Verification(sent.differs, sent.digest) if request.HasField("verification") else None
-    return Release(key, token, request.error, verification, too_large)
+    return Release(
+        key, token, request.error, verification, too_large, request.not_cacheable, tags(request.tags)
+    )
 
 
 def delete(request: pb.DeleteRequest) -> Delete:

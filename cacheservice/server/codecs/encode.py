@@ -90,6 +90,10 @@ def fill_get(response: pb.GetResponse, result: GetResult, with_value: bool = Tru
         response.lease_ms = result.lease.lease_ms
         response.recently_changed = result.lease.recently_changed
         response.verify = result.lease.verify
+    if result.ticket:
+        response.ticket = result.ticket
+    if result.awaited_load is not None:
+        response.awaited_load = int(result.awaited_load)  # type: ignore[assignment]
     if result.load_failure is not None:
         response.load_failure.CopyFrom(load_failure(result.load_failure))
 

@@ -9,9 +9,11 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 from cacheservice.errors import InvalidArgument
 from cacheservice.keys import DATABASE_0_TAG
 from cacheservice.node.operations import (
+    EXCLUSIVE,
     SHORT_FIRST,
     TO_COPY,
     VERIFIES,
+    AwaitedLoad,
     Delete,
     DeleteOutcome,
     DeleteResult,
@@ -78,7 +80,10 @@ def fill_operation(message: peer_pb2.Operation, operation: Operation) -> None:
                 get.known_version = operation.known_version
             if operation.nearest:
                 get.read_preference = cache_pb2.READ_PREFERENCE_NEAREST
+            if operation.in_loader:
+                get.in_loader = True
             if operation.lease:
+                get.ticket = operation.ticket
                 get.lease.SetInParent()
                 if operation.lease & TO_COPY:
                     get.lease.spares_origin = True
@@ -86,6 +91,8 @@ def fill_operation(message: peer_pb2.Operation, operation: Operation) -> None:
                     get.lease.short_first = True
                 if operation.lease & VERIFIES:
                     get.lease.verifies = True
+                if operation.lease & EXCLUSIVE:
+                    get.lease.exclusive = True
         case Set():
             request = cache_pb2.SetRequest(
                 key=operation.key,
@@ -127,10 +134,11 @@ def fill_operation(message: peer_pb2.Operation, operation: Operation) -> None:
                     key=key, limit=limit, period_seconds=period_ms / 1_000, burst=burst, cost=cost
                 )
             )
-        case Release(key, lease_token, error, verification, too_large):
+        case Release(key, lease_token, error, verification, too_large, not_cacheable, tags):
             release = message.release
             release.key, release.lease_token, release.error = key, lease_token, error
-            release.too_large = too_large
+            release.too_large, release.not_cacheable = too_large, not_cacheable
+            release.tags.extend(tags)
             if verification is not None:
                 release.verification.SetInParent()
                 release.verification.differs = verification.differs
@@ -234,6 +242,8 @@ def _get_from_proto(get: cache_pb2.GetResponse) -> GetResult:
         None if failure is None else LoadFailure(failure.error, failure.retry_after_ms, failure.may_wait),
         get.hot_ms,
         get.held_bytes,
+        get.ticket,
+        AwaitedLoad(get.awaited_load) if get.awaited_load else None,
     )
 
 

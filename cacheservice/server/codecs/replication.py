@@ -14,9 +14,8 @@ from zstandard import ZstdError
 from cacheservice.errors import InvalidArgument, Unavailable
 from cacheservice.limits import MAX_KEY_BYTES
 from cacheservice.node.collections.edit import Patch
-from cacheservice.node.operations import ABSENCE, CHECK, WRITE, Change, GroupMark, LeaseState
+from cacheservice.node.operations import ABSENCE, CHECK, WRITE, Change, GroupMark
 from cacheservice.node.outbox_records import REMOVAL
-from cacheservice.node.shard.leases import MAX_EARLIER_TOKENS, version_in
 from cacheservice.server.codecs import decode, outbox_records
 from cacheservice.server.codecs.columns import are_between, are_no_longer, are_plain, dictionaries_in, listed
 from cacheservice.store import (
@@ -71,10 +70,6 @@ def fill(message: peer_pb2.Copies, changes: Sequence[Change], now: int) -> None:
                     start=position, version=group.version, confirmed_below=group.confirmed_below
                 )
             message.groups[-1].end = position + 1
-        if (lease := change.lease) is not None:
-            message.leases.add(
-                position=position, version=lease.version, tokens=lease.tokens, left_ms=lease.left_ms
-            )
         packed = entries[position]
         if packed is not None and packed >= fresh and not packed[FLAGS]:
             keys.append(change.key)
@@ -116,11 +111,6 @@ def from_proto(batch: peer_pb2.Copies, now: int, bounds: decode.Bounds) -> list[
         change = changes[row]
         if change is not None:
             change.completions = sent
-    for lease in listed(batch.leases):
-        state = _lease_from_proto(lease, len(changes))
-        change = changes[lease.position]
-        if change is not None:
-            change.lease = state
     if batch.HasField("outbox_records"):
         keys = ["" if change is None else change.key for change in changes]
         for position, carried in enumerate(outbox_records.from_proto(batch.outbox_records, keys, REMOVAL)):
@@ -140,7 +130,7 @@ def from_proto(batch: peer_pb2.Copies, now: int, bounds: decode.Bounds) -> list[
 
 def to_flat(change: Change, now: int) -> FlatPeerRequest | None:
     """Encodes a change that travels alone. Returns None if it has a part that only `fill` can encode."""
-    if change.replaces or change.lease is not None or change.group is not None:
+    if change.replaces or change.group is not None:
         return None
     if change.outbox_record is not None or change.compressed is not None:
         return None
@@ -212,20 +202,6 @@ def rejected(batch: peer_pb2.Copies, changes: Sequence[Change | None]) -> dict[i
         if change is None and 0 < len(key) <= MAX_KEY_BYTES and 0 < version <= decode.MAX_VERSION:
             found[position] = key, version
     return found
-
-
-def _lease_from_proto(lease: peer_pb2.LeaseCopy, size: int) -> LeaseState:
-    for field, value, limit in (
-        ("position", lease.position, size - 1),
-        ("version", lease.version, decode.MAX_VERSION),
-        ("tokens", len(lease.tokens), 1 + MAX_EARLIER_TOKENS),
-        ("left_ms", lease.left_ms, decode.MAX_AGE_MS),
-    ):
-        if value > limit:
-            raise InvalidArgument.of(f"copies.leases.{field}", f"at most {limit}", str(value))
-    if not all(0 < version_in(token) < lease.version for token in lease.tokens):
-        raise InvalidArgument.of("copies.leases.tokens", "granted before the copy's version", "others")
-    return LeaseState(lease.version, tuple(lease.tokens), lease.left_ms)
 
 
 def _entries_from_proto(batch: peer_pb2.Copies, now: int, bounds: decode.Bounds) -> list[Change | None]:
@@ -400,7 +376,6 @@ class ReplicaCompressor:
                     change.version,
                     stored.as_sent(),
                     completions=change.completions,
-                    lease=change.lease,
                     group=change.group,
                     outbox_record=change.outbox_record,
                     replaces=change.replaces,
@@ -491,7 +466,6 @@ class ReplicaDecompressor:
             change.version,
             stored,
             completions=change.completions,
-            lease=change.lease,
             group=change.group,
             outbox_record=change.outbox_record,
             replaces=change.replaces,
