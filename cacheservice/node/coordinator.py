@@ -175,8 +175,8 @@ class Coordinator:
         values that are read on this node are not decompressed. `in_loader` is that of `Get`.
         """
         self._ownership.has_clients = True
-        may_flush = in_loader and len(self._shard.range_tombstones.ramps) > 0
-        if not (may_flush or (lease and (wait_ms or self._ownership.refusal()))):
+        may_sweep = in_loader and bool(self._shard.running_sweeps or self._shard.range_tombstones.ramps)
+        if not (may_sweep or (lease and (wait_ms or self._ownership.refusal()))):
             reads = self._primary.get_many(
                 keys, values_only=values_only, lease=lease, keep_compressed=keep_compressed
             )

@@ -7,8 +7,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from cacheservice.clock import Clock
 from cacheservice.node.deferred import MaybeDeferred
-from cacheservice.node.operations import AwaitedLoad, Get, GetResult, Operation, Result
-from cacheservice.node.shard.leases import BLANK_TICKET
+from cacheservice.node.operations import BLANK_TICKET, AwaitedLoad, Get, GetResult, Operation, Result
 from cacheservice.node.shard.response_size import fit_results
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tasks import resolve
@@ -61,7 +60,7 @@ class LeaseWaits:
         self._shard = shard
         self._clock = clock
         self._budget = shard.budgets.add("lease waiters", max_lease_waiters * WAITER_BYTES)
-        self._polls: dict[tuple[str, int, bool], _Poll] = {}
+        self._polls: dict[tuple[str, int, int, bool], _Poll] = {}
         self._polls_started = 0
 
     async def wait_for_loads(
@@ -74,7 +73,7 @@ class LeaseWaits:
                 isinstance(read, Get) and read.lease and isinstance(result, GetResult) and result.is_awaited
             ):
                 return result
-            ticket = result.ticket if read.ticket else BLANK_TICKET
+            ticket = result.ticket if read.ticket > BLANK_TICKET else BLANK_TICKET
             poll = Get(read.key, lease=read.lease, ticket=ticket, in_loader=read.in_loader)
             last = await self.wait(poll, wait_ms, deadline - self._clock.now_ms()) or result
             if isinstance(last, GetResult) and _goes_on(poll, last):
@@ -167,8 +166,8 @@ class LeaseWaits:
         return True
 
 
-def _name_of(read: Get) -> tuple[str, int, bool]:
-    return read.key, read.ticket, read.in_loader
+def _name_of(read: Get) -> tuple[str, int, int, bool]:
+    return read.key, read.ticket, read.lease, read.in_loader
 
 
 def _goes_on(read: Get, result: Result | None) -> bool:

@@ -352,6 +352,9 @@ class Node:
         self.shard.settling.term_began(
             ownership.holder_test(), has_gap=before.may_be_split or not is_unbroken
         )
+        self.shard.settling.primaries_changed(
+            ownership.holder_test(as_primary=True), has_gap=before.term > 0 and not is_unbroken
+        )
         self.shard.leases.keep_only(lambda key: is_unbroken and ownership.is_primary(key))
         self.exporter.term_began()
         self.misses.gaps.term_began(before, ownership.configuration, len(self.shard.store) > 0)

@@ -94,6 +94,8 @@ VERIFIES: Final = 8
 """Flag for TO_LOAD: the caller accepts a lease with `verify` on a hit."""
 EXCLUSIVE: Final = 16
 """Flag for either kind: the lease serves as a mutex, so a slow holder gets no rival."""
+BLANK_TICKET: Final = 1
+"""Marks a read as the continuation of a wait, for a caller that knows nothing of tickets."""
 
 
 class Get(Record):
@@ -117,7 +119,7 @@ class Get(Record):
         self.ticket = ticket
         """The `GetResult.ticket` of the caller's previous read, if this one continues a wait."""
         self.in_loader = in_loader
-        """Whether the caller builds another cached value from this one; see `Shard.flush_early`."""
+        """Whether the caller builds another cached value from this one; see `Shard.sweep_key`."""
 
 
 class Write(Record):

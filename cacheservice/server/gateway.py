@@ -22,6 +22,7 @@ from cacheservice.node.deferred import Deferred, MaybeDeferred, then
 from cacheservice.node.invalidation.coordination import before_any_effect
 from cacheservice.node.node import Node
 from cacheservice.node.operations import (
+    BLANK_TICKET,
     TO_LOAD,
     Delete,
     DeleteOutcome,
@@ -30,7 +31,6 @@ from cacheservice.node.operations import (
     GetOutcome,
     GetResult,
     Operation,
-    Release,
     RenewResult,
     Result,
     Set,
@@ -66,6 +66,7 @@ from cacheservice.v1.cache_pb2 import (
 from cacheservice.v1.topics_pb2 import SubscribeRequest, SubscribeResponse
 
 __all__ = [
+    "BLANK_TICKET",
     "TO_LOAD",
     "BudgetedTable",
     "Caller",
@@ -85,7 +86,6 @@ __all__ = [
     "Publisher",
     "RangeKind",
     "Reads",
-    "Release",
     "RenewResult",
     "Result",
     "Row",

@@ -131,10 +131,10 @@ def test_keys_fork_only_while_a_minority_serves(scenario: str, seconds: float, a
     assert [time for time, claim in claims.items() if passes(before + claim, scenario)] == allowed_at
 
 
-def test_halves_grant_leases_at_once() -> None:
-    history = [fault(0, 12), *history_of("loading", "query & query")]
-    assert passes(history, "partition-halves")
-    assert not passes(history, "partition")
+@pytest.mark.parametrize("strict", [False, True])
+def test_two_loaders_need_a_fault(strict: bool) -> None:
+    loads = {time: [fault(10, 20), *history_of("loading", "query & query", time)] for time in (2, 12, 23, 40)}
+    assert [time for time, history in loads.items() if passes(history, "kill", strict=strict)] == [12, 23]
 
 
 @pytest.mark.parametrize(("workload", "call"), [("counter", "incr 1"), ("queue", "add 1")])

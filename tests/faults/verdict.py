@@ -18,13 +18,15 @@ from tests.faults.scenarios import MINORITY_CLIENT, Scenario
 
 GRACE_SECONDS = 1.0
 PARTITION_GRACE_SECONDS = 5.0
+FAILBACK_SECONDS = 5.0
+"""Time after a fault in which a node that has returned takes its keys back."""
 READ_LEASE_SECONDS = 1.0
 RECOVERY_SECONDS = 10.0
 
 Period = tuple[float, float]
 
 _LOSSES = {Kind.LOST_INCREMENT, Kind.LOST_ELEMENT}
-_FORKS = {*_LOSSES, Kind.DUPLICATE_ELEMENT, Kind.TWO_WINNERS, Kind.TWO_LOADERS}
+_FORKS = {*_LOSSES, Kind.DUPLICATE_ELEMENT, Kind.TWO_WINNERS}
 
 
 class Verdict:
@@ -50,6 +52,9 @@ class Verdict:
         scenario = self._scenario
         if kind is Kind.MISDELIVERY:
             return scenario.is_partition and _overlaps(self._faulty_periods(), operation, other or operation)
+        if kind is Kind.TWO_LOADERS:  # Only the primary knows a lease, and a fault may change the primary.
+            periods = [(fault.start, fault.end + FAILBACK_SECONDS) for fault in self.faults]
+            return _overlaps(periods, operation, other or operation)
         if self._strict:
             return False
         if kind is Kind.OLD_READ:
@@ -59,8 +64,6 @@ class Verdict:
         may_lose = scenario.is_full or scenario.loses_writes
         if may_lose and (kind in _LOSSES or operation.workload == "if_absent"):
             return True  # An evicted or lost key starts anew.
-        if kind is Kind.TWO_LOADERS and scenario.has_halves:
-            return _overlaps(self._faulty_periods(), operation)  # A lease comes with a read.
         return kind in _FORKS and any(_overlaps(self._split_periods(), op) for op in (operation, other) if op)
 
     def _allows_old_read(self, read: Operation, replacement: Operation | None) -> bool:

@@ -234,7 +234,7 @@ _MESSAGES: tuple[Message, ...] = (
                 operations=pb.KeyOperations(
                     operations=[
                         pb.KeyOperation(increment=pb.IncrementRequest(key="a", delta=2)),
-                        pb.KeyOperation(get=pb.GetRequest(key="a", lease=pb.LeaseOptions())),
+                        pb.KeyOperation(get=pb.GetRequest(key="a", lease=pb.LeaseOptions(), ticket=2)),
                     ]
                 ),
             ),

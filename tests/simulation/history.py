@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from itertools import combinations
 from typing import Any
 
+READ_LEASE_SECONDS = 1.0
 UNKNOWN = "unknown"
 """The result of a call that failed. It may have taken effect, but only before its deadline."""
 
@@ -63,10 +64,28 @@ def check_no_resurrection(
                 raise Violation(f"{key} was resurrected:\n{origin}\n{write}\n{read}")
 
 
-def check_one_loader(key: str, calls: Sequence[Call]) -> None:
-    """Raises Violation if a lease was granted while another had neither expired nor been ended by a write."""
+def check_shared_values(key: str, calls: Sequence[Call]) -> None:
+    """Raises Violation if a waiting caller got the value of a load that began before its call.
+
+    No fault excuses that. A load begins when its caller has received the lease.
+    """
+    leases = {call.argument: call.lease for call in calls if call.lease}
+    for wait in calls:
+        if wait.action == "wait" and wait.result is not None:
+            lease = leases.get(wait.result)
+            if lease is None or lease.ended < wait.began:
+                raise Violation(f"{key} gave a waiting caller an older value:\n{lease}\n{wait}")
+
+
+def check_one_loader(key: str, calls: Sequence[Call], takeovers: Sequence[float] = ()) -> None:
+    """Raises Violation if a lease was granted while another had neither expired nor been ended by a write.
+
+    A new primary knows no leases, and the old one may grant some until its read lease ends.
+    """
     for one, other in combinations([call for call in calls if call.lease_seconds], 2):
         began, ended = min(one.began, other.began), max(one.ended, other.ended)
+        if any(began - READ_LEASE_SECONDS <= time <= ended for time in takeovers):
+            continue
         if ended - began < one.lease_seconds - 0.001 and not any(
             call.action in ("set", "edit") and call.began <= ended and call.ended >= began for call in calls
         ):

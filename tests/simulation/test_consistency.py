@@ -26,6 +26,7 @@ from tests.simulation.history import (
     check_linearizable,
     check_no_resurrection,
     check_one_loader,
+    check_shared_values,
 )
 from tests.simulation.marks import SEEDS, in_simulation
 from tests.simulation.nemesis import Nemesis
@@ -257,8 +258,11 @@ class Story:
     def _check(self, key: str, calls: list[Call]) -> None:
         if key in CACHED:
             check_no_resurrection(key, calls, self._nemesis.excused, self._is_lost)
+            check_shared_values(key, calls)
             if self._kind.is_exact and self._kind.max_nodes > 2:  # Each half loads for itself.
-                check_one_loader(key, calls)
+                check_one_loader(
+                    key, calls, [time for time, is_taken in self.world.takeovers if is_taken(key)]
+                )
         elif self._kind.is_strict:
             check_linearizable(key, calls)
         elif self._kind.is_exact:
@@ -349,11 +353,19 @@ def test_the_checker_finds(calls: list[tuple[str, object, object]]) -> None:
         check_linearizable("key", history)
 
 
-def test_a_second_lease_needs_a_write_in_between() -> None:
+def test_a_second_lease_needs_a_write_or_a_takeover_in_between() -> None:
     grants = [Call("get", None, None, time, time + 0.1, lease_seconds=3) for time in (0, 2)]
     check_one_loader("key", [*grants, Call("set", None, True, 1, 1.1)])
+    check_one_loader("key", grants, [1])
     with pytest.raises(Violation):
-        check_one_loader("key", grants)
+        check_one_loader("key", grants, [-1.1, 2.2])
+
+
+def test_a_shared_value_must_be_loaded_after_its_call_began() -> None:
+    load = Call("set", 7, False, 2, 2.1, lease=Call("get", None, None, 1, 1.1))
+    check_shared_values("key", [load, Call("wait", None, 7, 0.9, 3)])
+    with pytest.raises(Violation):
+        check_shared_values("key", [load, Call("wait", None, 7, 1.2, 3)])
 
 
 def test_a_stale_read_is_excused_only_during_a_fault() -> None:

@@ -143,7 +143,14 @@ class Caller:
 
     async def _read(self, node: SimNode, read: Get) -> list[Result]:
         answers = await node.node.forwarder.execute([read], timeout_ms=TIMEOUT_MS)
-        return await node.node.lease_waits.wait_for_loads([read], answers, WAIT_MS, WAIT_MS + TIMEOUT_MS)
+        for _ in range(2):  # A new primary's ticket ends a wait.
+            [answer] = answers
+            if isinstance(answer, GetResult) and answer.is_awaited and answer.ticket != read.ticket:
+                read = Get(read.key, lease=read.lease, ticket=answer.ticket)
+                answers = await node.node.lease_waits.wait_for_loads(
+                    [read], answers, WAIT_MS, WAIT_MS + TIMEOUT_MS
+                )
+        return answers
 
     async def _load(self, key: str, token: bytes) -> int | None:
         value = self._origin.load(key)
@@ -289,16 +296,16 @@ def test_when_the_owner_dies_during_the_load_there_are_two_at_most(seed: int) ->
 
 
 @pytest.mark.slow
-def test_when_loads_fail_all_who_wait_hear_of_it() -> None:
+def test_when_two_loads_fail_slowly_all_who_wait_hear_of_it() -> None:
     async def work() -> None:
-        world = World(3, 3)
+        world = World(3, 3, namespaces=Namespaces(NamespacePolicy(slow_failure_ms=0)))
         await world.until_whole(30)
         origin = Origin()
         origin.is_down = True
         started = asyncio.get_running_loop().time()
         assert await _rush(world, origin, 300, "user:1") == [None] * 300
-        assert asyncio.get_running_loop().time() - started < 2.5
-        assert origin.loads["user:1"] <= 2
+        assert asyncio.get_running_loop().time() - started < 2 * 2.5
+        assert origin.loads["user:1"] == 2
         origin.is_down = False
         await asyncio.sleep(LEASE_SECONDS)
         assert await _rush(world, origin, 300, "user:1") == [0] * 300

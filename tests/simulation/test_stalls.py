@@ -118,13 +118,12 @@ async def during_takeover(
 
 
 @pytest.mark.parametrize("via", ["n1", "n2"])
-@pytest.mark.parametrize("name", ["set", "set_many", "scattered", "delete", "lease", "leases", "push"])
+@pytest.mark.parametrize("name", ["set", "set_many", "scattered", "delete", "push"])
 def test_a_request_whose_primary_is_replaced_is_routed_again(name: str, via: str) -> None:
     async def story(world: World) -> None:
         key = key_of(world, "n1", "page")
         results = await during_takeover(world, via, key, REQUESTS[name], is_copied=False)
         assert not any(isinstance(each, CacheServiceError) for each in results), results
-        assert all(each.lease for each in results if isinstance(each, GetResult))
         if name in ("set", "set_many", "scattered"):
             [found] = await world.nodes["n3"].serve(Get(key), TIMEOUT_MS)
             assert isinstance(found, GetResult)

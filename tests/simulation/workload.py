@@ -119,6 +119,8 @@ class Workload:
             await self._request(Delete(key), "set")
         elif chance < 0.52:
             await self._invalidate(key[:-1])
+        elif chance < 0.54:
+            await asyncio.gather(*(self._delete_and_load(key, number * 0.04) for number in range(6)))
         elif chance < 0.75:
             await self._load(key)
         else:
@@ -130,8 +132,25 @@ class Workload:
         call, _ = await self._request(Set(key, padded, **options), "set", value)
         return call
 
-    async def _load(self, key: str) -> None:
+    async def _delete_and_load(self, key: str, after_seconds: float) -> None:
+        await asyncio.sleep(after_seconds)
+        await self._request(Delete(key), "set")
+        await self._load(key)
+
+    async def _wait_for_load(self, key: str) -> tuple[Call, object]:
+        """Asks for the lease, and polls with the ticket while others load. Returns the last read."""
+        began = now()
         read, found = await self._request(Get(key, lease=TO_LOAD), "get")
+        for seconds in (0.05, 0.1, 0.5, 1.5):
+            if isinstance(found, GetResult) and found.is_awaited:
+                await asyncio.sleep(seconds)
+                read, found = await self._request(Get(key, lease=TO_LOAD, ticket=found.ticket), "get")
+        if isinstance(found, GetResult) and found.awaited_load:
+            read.action, read.began = "wait", began
+        return read, found
+
+    async def _load(self, key: str) -> None:
+        read, found = await self._wait_for_load(key)
         if not isinstance(found, GetResult) or found.lease is None:
             return
         read.lease_seconds = found.lease.lease_ms / 1_000
@@ -374,13 +393,14 @@ async def serve_columns(node: SimNode, operation: Operation, timeout_ms: int) ->
     """Like `SimNode.serve`, but plain reads and writes take the fast path."""
     coordinator = node.node.coordinator
     match operation:
-        case Get(key=key, lease=lease):
+        case Get(key=key, lease=lease, ticket=0):
             reads = await resolve(coordinator.get_many([key], timeout_ms, lease=bool(lease)))
             if reads.errors:
                 return [reads.errors[0]]
             assert reads.versions is not None
             outcome = GetOutcome(reads.outcomes[0])
-            return [GetResult(outcome, reads.values[0], reads.versions[0], lease=reads.leases.get(0))]
+            granted, ticket = reads.leases.get(0), reads.tickets.get(0, 0)
+            return [GetResult(outcome, reads.values[0], reads.versions[0], lease=granted, ticket=ticket)]
         case Set(key=key, value=value) if operation == Set(key, value):
             writes = await resolve(coordinator.set_many(rows_of([key], [bytes(value)], [], []), timeout_ms))
             return [writes.errors.get(0, SetResult(True, writes.versions[0], writes.replicas[0]))]

@@ -52,7 +52,7 @@ from cacheservice.store.record import fields_of
 from tests.simulation.disks import Disks
 from tests.simulation.network import Lane, Network
 from tests.simulation.transport import DirectTransport, as_sent
-from tests.simulation.virtual_time import PROCESS, LoopClock, Process
+from tests.simulation.virtual_time import PROCESS, LoopClock, Process, now
 
 JOIN_SECONDS = 5.0
 NO_NAMESPACES = Namespaces()
@@ -76,7 +76,15 @@ def copy_of(operation: Operation) -> Operation:
     if not isinstance(operation, Write) or not operation.request_id:
         return operation
     fields = fields_of(operation)
-    later = ("request_id", "retry_window_ms", "timeout_ms", "first_sent_at", "is_pop", "is_increment")
+    later = (
+        "request_id",
+        "retry_window_ms",
+        "timeout_ms",
+        "first_sent_at",
+        "is_pop",
+        "is_increment",
+        "loaded",
+    )
     derived = ("key", "keys", "steps") if "keys" in fields else ()
     attributes = {name: fields.pop(name) for name in (*later, *derived) if name in fields}
     copy = type(operation)(**fields)
@@ -86,11 +94,16 @@ def copy_of(operation: Operation) -> Operation:
 
 
 class TracedNode(Node):
-    """Notes each new term in the world's trace."""
+    """Notes each new term in the world's trace, and the keys that it takes over."""
+
+    _is_primary: Callable[[str], bool] | None = None
 
     def term_began(self, before: Configuration, *, is_unbroken: bool) -> None:
         assert isinstance(self.transport, SimNode)
         self.transport.world.note(f"{self.node_id}: {_outline(self.ownership.configuration)}")
+        was = self._is_primary if is_unbroken else None
+        is_now = self._is_primary = self.ownership.holder_test(as_primary=True)
+        self.transport.world.takeovers.append((now(), lambda key: is_now(key) and not (was and was(key))))
         super().term_began(before, is_unbroken=is_unbroken)
 
 
@@ -446,6 +459,8 @@ class World:
         self.handoff_bytes_per_second = 64 << 20
         self.network = Network(Random(self.rng.random()))
         self.trace: list[str] = []
+        self.takeovers: list[tuple[float, Callable[[str], bool]]] = []
+        """When a node began a term, and whether it became a key's primary with that."""
         self.bugs: list[BaseException] = []
         """Unexpected exceptions that ended tasks of nodes."""
         self.election = asyncio.Event()

@@ -10,7 +10,6 @@ connection, and may include the awaited SET.
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
 from time import monotonic
 from typing import Any
 
@@ -19,12 +18,12 @@ from cacheservice.frontends.resp.connection import Connection, Port
 from cacheservice.frontends.resp.requests import GET, Request
 from cacheservice.resp.protocol import Encoded, Reply, encode
 from cacheservice.server.gateway import (
+    BLANK_TICKET,
     TO_LOAD,
     BudgetedTable,
     Get,
     GetOutcome,
     GetResult,
-    Release,
     Result,
     resolve,
     text_bytes,
@@ -79,12 +78,12 @@ class StampedeGuard:
             connection.budget.free(size)
         for (row, key), result in zip(missed.items(), results, strict=False):
             if isinstance(result, GetResult):
-                replies[row] = encode(await self._value(connection, key, result), connection.version)
+                replies[row] = encode(self._value(connection, key, result), connection.version)
         return Encoded(b"".join(replies))
 
     async def _read(self, connection: Connection, keys: list[str], wait_ms: int) -> list[Result]:
         """Returns no results if the request is refused, so that the keys remain misses."""
-        reads = [Get(key, lease=TO_LOAD) for key in keys]
+        reads = [Get(key, lease=TO_LOAD, ticket=BLANK_TICKET) for key in keys]  # Each has been counted.
         timeout_ms = self._gateway.default_timeout_ms + wait_ms
         try:
             return await resolve(self._gateway.execute(connection.caller, reads, timeout_ms, wait_ms))
@@ -106,20 +105,14 @@ class StampedeGuard:
             self._add_exemption(key, _ANY_CLIENT, PAUSE_SECONDS)
         return read.result()
 
-    async def _value(self, connection: Connection, key: str, result: GetResult) -> bytes | None:
+    def _value(self, connection: Connection, key: str, result: GetResult) -> bytes | None:
         counts = self._port.stats.protected_misses
         if result.lease is not None:
-            if result.outcome is not GetOutcome.HIT:
-                # The loader may look again, as after taking a lock, and must not wait for itself.
-                self._add_exemption(
-                    key, connection.id, self._gateway.load_wait_ms(connection.caller, key) / 1_000
-                )
-                counts["load"] += 1
-                return None
-            with suppress(CacheServiceError):  # An early refresh would need nil for a key that exists.
-                await resolve(
-                    self._gateway.execute(connection.caller, [Release(key, result.lease.token)], None)
-                )
+            # The loader may look again, as after taking a lock, and must not wait for itself.
+            wait_ms = self._gateway.load_wait_ms(connection.caller, key)
+            self._add_exemption(key, connection.id, wait_ms / 1_000)
+            counts["load"] += 1
+            return None
         outcome = {GetOutcome.HIT: "fresh", GetOutcome.STALE: "stale"}.get(result.outcome)
         counts[outcome or "unprotected"] += 1
         return bytes(result.value) if outcome else None

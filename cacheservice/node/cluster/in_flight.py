@@ -3,8 +3,8 @@
 A replica orders changes by version, but only while it holds the later one. If that has expired, was evicted
 or was refused, an overtaken value is stored, and would be served after a failover. So a write that may have
 overtaken a value of its key waits until that value has arrived, and has the replicas confirm the key again.
-A load lease counts as a value. A transaction on several keys waits *before* it is sent, because its primary
-may die before that confirmation, and leave the old value beside the transaction's other writes.
+A transaction on several keys waits *before* it is sent, because its primary may die before that confirmation,
+and leave the old value beside the transaction's other writes.
 
 Requests on one lane (`Transport.lane`) do not overtake each other, so most writes wait for nothing.
 """
@@ -79,7 +79,7 @@ class InFlight:
                         break
                     delivery.overtaken[earlier] = None
         delivery.outstanding += 1
-        if keys := [change.key for change in changes if change.size or change.lease is not None]:
+        if keys := [change.key for change in changes if change.size]:
             delivery.sent.append((node_id, lane, keys))
             by_key = lanes.setdefault(lane, {})
             for key in keys:

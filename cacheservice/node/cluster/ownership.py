@@ -274,17 +274,13 @@ class Ownership:
     def is_primary(self, key: str) -> bool:
         return self.joined > 0 and self.holders(key).primary == self._node_id
 
-    def is_holder(self, key: str) -> bool:
-        """Whether this node receives all writes of the key in this term."""
-        return self.is_primary(key) or self._node_id in self.holders(key).replicas
-
-    def holder_test(self) -> Callable[[str], bool]:
-        """Returns an `is_holder` that keeps answering for this term after it has ended."""
+    def holder_test(self, *, as_primary: bool = False) -> Callable[[str], bool]:
+        """Returns a test of whether this node receives all writes of a key in this term, even after it."""
         layouts = self._layouts
 
         def is_holder(key: str) -> bool:
             holders = layouts[self._namespaces.of(key).guarantee].holders(key)
-            return self._node_id == holders.primary or self._node_id in holders.replicas
+            return self._node_id == holders.primary or (not as_primary and self._node_id in holders.replicas)
 
         return is_holder
 

@@ -131,8 +131,9 @@ def _rejection(
     token = operation.lease_token
     if not token:
         return None
-    shard.leases.share(operation.key, token, AwaitedLoad.COLLECTION, operation.loaded)
-    if reason := shard.check_lease(operation.key, token, operation.tags):
+    reason = shard.check_lease(operation.key, token, operation.tags)
+    shard.leases.share(operation.key, token, AwaitedLoad.COLLECTION, operation.loaded, reason is not None)
+    if reason is not None:
         shard.refuse_load(operation.key, token, reason)
         return CollectionOutcome.LEASE_VOID
     return None

@@ -70,10 +70,12 @@ def expiry_times(
 
 def limit_to_window(shard: Shard, key: str, entry: Entry, token: bytes = b"") -> None:
     """Applies `Settling.limit` to a client's new entry. Even without a lease it may have been loaded."""
-    began = entry.created
+    began, earlier_ms = entry.created, 0
     if token or shard.namespaces.of(key).load_wait_ms:
         began = shard.leases.began(key, token, began)
-    shard.settling.limit(key, entry, began)
+        if not token:
+            earlier_ms = max(0, shard.settling.unknown_load_ms(key) - (entry.created - began))
+    shard.settling.limit(key, entry, began, earlier_ms)
 
 
 def implicit_load_ms(shard: Shard, key: str) -> int:

@@ -23,6 +23,7 @@ from cacheservice.clock import Clock
 from cacheservice.limits import SHORT_LEASE_MS
 from cacheservice.node.budgets import BudgetedTable, Budgets, text_bytes
 from cacheservice.node.operations import (
+    BLANK_TICKET,
     EXCLUSIVE,
     SHORT_FIRST,
     AwaitedLoad,
@@ -46,7 +47,7 @@ MAX_SHARED_BYTES = 12 << 20
 LEASE_BYTES = 540
 """Approximate size of a row in any of these tables, without its texts, value and loads."""
 LOAD_BYTES = 300
-TAG_BYTES = 80
+TEXT_BYTES = 80
 TOO_MANY_LOADS = "too many other values are being loaded (max_loads_per_second)"
 FIRST_PAUSE_MS = 250
 """Time after a first failed load in which callers get the old value, if there is one, instead of a lease."""
@@ -68,8 +69,6 @@ LATE_MS = 600_000
 """How long an expired lease may still store a value, and an unstored load is remembered."""
 EXPIRATIONS_PER_STEP = 500
 """Maximum number of rows that one call of `maintain` drops."""
-BLANK_TICKET: Final = 1
-"""Marks a read as the continuation of a wait, for a caller that knows nothing of tickets."""
 
 _TOKEN_VERSION_BYTES: Final = 8
 _TOKEN_RANDOM_BITS: Final = 64
@@ -104,8 +103,8 @@ class _Load:
         self.expires_at = expires_at
         self.overdue_at = overdue_at
         self.is_exclusive = False
-        self.follows_another = False
-        """Whether callers may have been waiting when it began, for another load that left no entry."""
+        self.is_awaited = False
+        """Whether there is a sign of callers that were waiting when it began."""
         self.is_void = False
         """Whether the key was deleted since. An invalidated tag or prefix shows only when the load ends."""
 
@@ -137,6 +136,8 @@ class UnstoredLoads:
         self.failures = 0
         """Number of failures in a row, up to the latest load."""
         self.slow_failures = 0
+        self.failed_number = 0
+        """That of the latest load, if it has failed."""
         self.paused_until = 0
         self.version = 0
         """That of the failed load's lease. A later invalidation of the key or its `tags` ends the pause."""
@@ -207,18 +208,20 @@ class Leases:
         lease_ms: int,
         limit: LoadLimit | None = None,
         has_entry: bool = False,
-        has_waited: bool = False,
+        ticket: int = 0,
     ) -> Lease | LoadFailure | None:
         """Grants a lease, with the flags of `Get.lease`; returns None if the caller has to wait for a load.
 
         Returns a LoadFailure if the key is paused, or `limit` admits no load yet. `has_entry` says whether
-        the caller can use an old value then, and `has_waited` whether its read continues a wait.
+        the caller can use an old value then. It has a `ticket` if its read continues a wait.
         """
         now = self._clock.now_ms()
         if pause := self.pause_of(key, has_entry):
             return pause
         held = self._held.get(key) or _KeyLoads()
         running = held.running(now)
+        for each in running:
+            each.is_awaited |= self._precedes(ticket, each.number)
         is_extra = len(running) >= MAX_VOID_LOADS or any(not load.is_void for load in running)
         if is_extra and not self._admits_extra(running, wanted, now):
             return None
@@ -231,7 +234,7 @@ class Leases:
         self._last_number += 1
         load = _Load(self._new_token(), self._last_number, now, expires_at, now + (lease_ms << len(running)))
         load.is_exclusive = wanted & EXCLUSIVE > 0
-        load.follows_another = has_waited or bool(held.loads) or key in self._unstored.rows
+        load.is_awaited = ticket > 0 or bool(held.loads) or key in self._unstored.rows
         if len(held.loads) == MAX_TOKENS:
             held.loads.remove(min(held.loads, key=_expiry))
         held.loads.append(load)
@@ -276,11 +279,9 @@ class Leases:
         left_ms, invalidations = past.paused_until - self._clock.now_ms(), self._range_tombstones
         if left_ms <= 0 or invalidations.above(key, past.tags) >= past.version:
             return None
-        return (
-            None
-            if invalidations.flushed_by(key, past.tags, past.version)
-            else LoadFailure(past.reason, left_ms)
-        )
+        if invalidations.flushed_by(key, past.tags, past.version):
+            return None
+        return LoadFailure(past.reason, left_ms)
 
     def renew(self, key: str, token: bytes, lease_ms: int) -> bool:
         """Extends the lease to `lease_ms` from now. Returns False if it is void, or has been passed on."""
@@ -300,26 +301,32 @@ class Leases:
 
     def ticket(self, key: str, previous: int = 0) -> int:
         """Returns the ticket for a caller: its `previous` one, if that is from this node."""
-        if self._is_ours(previous):
+        if self._precedes(previous, self._last_number + 1):
             return previous
         held, past, shared = self._held.get(key), self._unstored.rows.get(key), self._shared.rows.get(key)
         latest = self._first_number if held is None else held.loads[-1].number
         return max(max(latest, 0 if past is None else past.number), 0 if shared is None else shared.number)
 
-    def _is_ours(self, ticket: int) -> bool:
-        return self._first_number <= ticket <= self._last_number
+    def _precedes(self, ticket: int, number: int) -> bool:
+        """Whether this node gave the ticket before the load with that number began."""
+        return self._first_number <= ticket < number
 
     def shared_value(self, key: str, ticket: int) -> GetResult | None:
         """Returns the value of a load that began after the ticket was given, if one is kept."""
         shared = self._shared.rows.get(key)
-        return (
-            shared.result() if shared is not None and self._first_number <= ticket < shared.number else None
-        )
+        return shared.result() if shared is not None and self._precedes(ticket, shared.number) else None
+
+    def awaited_failure(self, key: str, ticket: int) -> LoadFailure | None:
+        """Returns the failure of the key's latest load, if the ticket's caller has waited for any of it."""
+        past = self._unstored.rows.get(key)
+        if past is None or not self._precedes(ticket, past.failed_number + 1):
+            return None
+        return self.pause_of(key, True) or LoadFailure(past.reason, 0)
 
     def decision(self, key: str, ticket: int, limit: LoadLimit | None) -> GetResult | None:
         """Returns what a load that has no value to share has decided for the ticket's caller, if any has."""
         past, now = self._unstored.rows.get(key), self._clock.now_ms()
-        if past is None or not self._first_number <= ticket < past.number:
+        if past is None or not self._precedes(ticket, past.number):
             return None
         decision = past.decision
         if isinstance(decision, LoadFailure):
@@ -336,7 +343,7 @@ class Leases:
         held, now = self._held.get(key), self._clock.now_ms()
         running = [] if held is None else held.running(now)
         past = self._unstored.rows.get(key)
-        is_decided = past is not None and self._first_number <= ticket < past.number
+        is_decided = past is not None and self._precedes(ticket, past.number)
         if held is None or not running or is_decided or self.shared_value(key, ticket):
             return None
         if held.changed is None:
@@ -346,14 +353,14 @@ class Leases:
 
     # Ending
 
-    def share(self, key: str, token: bytes, kind: AwaitedLoad, value: Value | None) -> None:
+    def share(self, key: str, token: bytes, kind: AwaitedLoad, value: Value | None, is_refused: bool) -> None:
         """Keeps a loaded value for the callers that were waiting when its load began.
 
         Call it before the value is stored or refused: even a stored one may be gone when they ask again.
         The holder of an exclusive lease, such as an import, has not asked the origin, and decides nothing.
         """
         load = self._find(key, token)
-        if load is None or load.is_exclusive or not load.follows_another:
+        if load is None or load.is_exclusive or not (is_refused or load.is_awaited):
             return
         known = self._shared.rows.get(key)
         size = LEASE_BYTES + text_bytes(key) + (0 if value is None else len(value))
@@ -371,7 +378,7 @@ class Leases:
         load = self._end(key, token)
         if load is not None and not load.is_exclusive:
             past = self._unstored.rows.get(key) or UnstoredLoads()
-            past.failures = past.slow_failures = past.paused_until = 0
+            past.failures = past.slow_failures = past.failed_number = past.paused_until = 0
             self._record(key, past, load, reason, AwaitedLoad.NOT_CACHEABLE)
         return load is not None
 
@@ -380,10 +387,10 @@ class Leases:
     ) -> bool:
         """Ends a load that has failed. Returns False if the token is unknown."""
         load, now = self._end(key, token), self._clock.now_ms()
-        if load is None:
-            return False
+        if load is None or load.is_exclusive:
+            return load is not None
         past = self._unstored.rows.get(key) or UnstoredLoads()
-        past.failures += 1
+        past.failures, past.failed_number = past.failures + 1, load.number
         past.slow_failures = past.slow_failures + 1 if now - load.began >= policy.slow_failure_ms else 0
         pause_ms = 0 if load.is_void else FIRST_PAUSE_MS if past.failures == 1 else policy.retry_ms
         past.paused_until, past.version, past.tags = now + pause_ms, version_in(token), tags
@@ -405,15 +412,9 @@ class Leases:
         past.reason, past.ended_at = reason, self._clock.now_ms()
         if decision is not None and load.number > past.number:
             past.number, past.decision = load.number, decision
-        texts = [
-            key,
-            reason,
-            past.decision.error if isinstance(past.decision, LoadFailure) else "",
-            *past.tags,
-        ]
-        self._unstored.put(
-            key, past, key, LEASE_BYTES + sum([TAG_BYTES + text_bytes(each) for each in texts])
-        )
+        error = past.decision.error if isinstance(past.decision, LoadFailure) else ""
+        size = LEASE_BYTES + sum([TEXT_BYTES + text_bytes(each) for each in [key, reason, error, *past.tags]])
+        self._unstored.put(key, past, key, size)
         self._unstored.trim()
 
     def written(self, key: str, version: int) -> None:

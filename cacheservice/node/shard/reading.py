@@ -7,6 +7,8 @@ from typing import Final, cast
 
 from cacheservice.node.collections.large import large_in
 from cacheservice.node.operations import (
+    BLANK_TICKET,
+    EXCLUSIVE,
     SHORT_FIRST,
     TO_LOAD,
     VERIFIES,
@@ -59,7 +61,7 @@ def get(shard: Shard, operation: Get) -> GetResult:
     """Reads one entry, and grants its lease if that is wanted and due."""
     now = shard.clock.now_ms()
     if operation.in_loader:
-        shard.flush_early(operation.key, now)
+        shard.sweep_key(operation.key, now, is_for_loader=True)
     if operation.ticket:
         return _poll(shard, operation, now)
     packed = shard.store.get(operation.key, now)
@@ -88,19 +90,19 @@ def _poll(shard: Shard, operation: Get, now: int) -> GetResult:
     key, leases = operation.key, shard.leases
     packed = _without_collection(shard, shard.store.peek(key, now))
     outcome = outcome_of(packed, now)
-    if packed is not None and outcome is not GetOutcome.MISS:
+    if packed is not None and outcome in (GetOutcome.HIT, GetOutcome.ABSENT):
         return _result(shard, outcome, shard.compression.decompress(packed), now)
-    if shared := leases.shared_value(key, operation.ticket):
-        return shared
-    # An entry that is kept for stale_if_error takes the place of any failure.
-    past = leases.unstored(key)
-    is_served_stale = packed is not None and past is not None and past.failures > 0
-    if not is_served_stale and (
-        decision := leases.decision(key, operation.ticket, shard.load_limits.of(key))
-    ):
-        return decision
-    granted = _lease(shard, key, packed, outcome, now, operation.lease, True)
-    if packed is not None and isinstance(granted, LoadFailure):
+    ticket = BLANK_TICKET if operation.lease & EXCLUSIVE else operation.ticket
+    decided = leases.shared_value(key, ticket)
+    # An old entry takes the place of any failure.
+    failure = None if packed is None else leases.awaited_failure(key, ticket)
+    if decided is None and failure is None and outcome is GetOutcome.MISS:
+        decided = leases.decision(key, ticket, shard.load_limits.of(key))
+    if decided is not None:
+        decided.served_by = shard.node_id
+        return decided
+    granted = failure or _lease(shard, key, packed, outcome, now, operation.lease, ticket)
+    if packed is not None and (outcome is GetOutcome.STALE or isinstance(granted, LoadFailure)):
         result = _result(shard, GetOutcome.STALE, shard.compression.decompress(packed), now)
     else:
         result = _result(shard, outcome, None, now)
@@ -267,7 +269,7 @@ def read_collection(shard: Shard, operation: ReadCollection, now: int) -> Collec
         shard.namespaces.check_same_guarantee(operation.key, operation.others)
     if operation.in_loader:
         for key in (operation.key, *operation.others):
-            shard.flush_early(key, now)
+            shard.sweep_key(key, now, is_for_loader=True)
     result = collections.read(shard, operation, now)
     if shard.recent_traffic.sampled(1, now):
         outcome = GetOutcome.HIT if result.found else GetOutcome.MISS
@@ -343,7 +345,7 @@ def _lease(
     outcome: GetOutcome,
     now: int,
     wanted: int,
-    has_waited: bool = False,
+    ticket: int = 0,
 ) -> Lease | LoadFailure | None:
     """Returns the lease, if the value should be loaded and no other caller has it; or the failure that
     prevents loading."""
@@ -357,7 +359,7 @@ def _lease(
     if is_early and is_unsettled:
         return None  # The new entry would not outlive the window.
     limit = shard.load_limits.of(key) if wanted & TO_LOAD else None
-    lease = shard.leases.take(key, wanted, policy.lease_ms, limit, packed is not None, has_waited)
+    lease = shard.leases.take(key, wanted, policy.lease_ms, limit, packed is not None, ticket)
     if is_unsettled and isinstance(lease, Lease):
         return Lease(lease.token, lease.lease_ms, recently_changed=True)
     if is_early:

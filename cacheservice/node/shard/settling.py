@@ -49,6 +49,30 @@ def _slots_of(name: str) -> list[int]:
     return [(digest >> (part * SLOT_BITS)) % (1 << SLOT_BITS) for part in range(3)]
 
 
+class Terms:
+    """Remembers for which keys this node had a role, such as that of a holder, in the latest terms."""
+
+    def __init__(self, known_since: int) -> None:
+        self._known_since = known_since
+        self._has_role: Callable[[str], bool] = lambda _: True
+        self._past: list[tuple[int, Callable[[str], bool]]] = []
+        """When each term ended, and for which keys this node had the role in it; the latest first."""
+
+    def began(self, has_role: Callable[[str], bool], now: int, has_gap: bool) -> None:
+        """Notes a new term. With `has_gap`, this node may have been without the role for any key."""
+        self._past.insert(0, (now, self._has_role))
+        self._has_role = has_role
+        while len(self._past) > (0 if has_gap else MAX_TERMS):
+            self._known_since = self._past.pop()[0]
+
+    def since(self, key: str, horizon: int) -> int:
+        """Returns since when this node has had the role for the key. It is exact only after `horizon`."""
+        for ended, had_role in self._past:
+            if ended > horizon and not had_role(key):
+                return ended
+        return self._known_since
+
+
 class Settling:
     """Knows which keys have recently changed, and shortens the lives of their new entries."""
 
@@ -65,10 +89,8 @@ class Settling:
         self._prefix_lengths: dict[int, int] = {}
         """By length, when a prefix was last invalidated."""
         self._database_0_flushed_at = LONG_AGO
-        self._known_since = clock.now_ms()
-        self._is_holder: Callable[[str], bool] = lambda _: False
-        self._past_terms: list[tuple[int, Callable[[str], bool]]] = []
-        """When each term ended, and whether this node received a key's changes in it; the latest first."""
+        self._as_holder = Terms(clock.now_ms())
+        self._as_primary = Terms(LONG_AGO)
 
     def covers(self, key: str) -> bool:
         """Whether the key's namespace has settle windows."""
@@ -102,20 +124,30 @@ class Settling:
 
     def term_began(self, is_holder: Callable[[str], bool], *, has_gap: bool) -> None:
         """Notes whose changes this node receives from now on. With `has_gap`, it may have missed any."""
-        if not self.is_on:
-            return
-        self._past_terms.insert(0, (self._clock.now_ms(), self._is_holder))
-        self._is_holder = is_holder
-        while len(self._past_terms) > (0 if has_gap else MAX_TERMS):
-            self._known_since = self._past_terms.pop()[0]
+        if self.is_on:
+            self._as_holder.began(is_holder, self._clock.now_ms(), has_gap)
 
-    def window_end(self, key: str, tags: Sequence[str], began: int) -> int | None:
-        """Returns the end of the window in which a load began at `began`; None if there was no window."""
+    def primaries_changed(self, is_primary: Callable[[str], bool], *, has_gap: bool) -> None:
+        """Notes whose leases this node grants from now on. With `has_gap`, another may have granted any."""
+        if self.is_on:
+            self._as_primary.began(is_primary, self._clock.now_ms(), has_gap)
+
+    def unknown_load_ms(self, key: str) -> int:
+        """Returns `lease_ms` while a lease from the key's previous primary may be running; otherwise 0."""
+        lease_ms = self._namespaces.of(key).lease_ms
+        horizon = self._clock.now_ms() - lease_ms
+        return lease_ms if self._as_primary.since(key, horizon) > horizon else 0
+
+    def window_end(self, key: str, tags: Sequence[str], began: int, earlier_ms: int = 0) -> int | None:
+        """Returns the end of the window in which a load began; None if there was no window.
+
+        The load began at `began`, or up to `earlier_ms` before.
+        """
         if not self.covers(key):
             return None
         settle_ms = self._namespaces.of(key).settle_ms
-        horizon = began - settle_ms
-        times = [self._known_since, self._times(key).latest(key)]
+        horizon = began - earlier_ms - settle_ms
+        times = [self._as_holder.since(key, horizon), self._times(key).latest(key)]
         if is_in_database_0(key):
             times.append(self._database_0_flushed_at)
         times += [self._patterns[RangeKind.TAG].latest(tag) for tag in tags]
@@ -124,13 +156,12 @@ class Settling:
             for length, time in self._prefix_lengths.items()
             if time > horizon
         ]
-        times += [ended for ended, was_holder in self._past_terms if ended > horizon and not was_holder(key)]
         changed = min(max(times), began)  # A later change voids the lease instead.
         return changed + settle_ms if changed > horizon else None
 
-    def limit(self, key: str, entry: Entry, began: int) -> None:
+    def limit(self, key: str, entry: Entry, began: int, earlier_ms: int = 0) -> None:
         """Makes a new entry provisional if its load began within a window. It may then be dead already."""
-        end = self.window_end(key, entry.tags, began)
+        end = self.window_end(key, entry.tags, began, earlier_ms)
         if end is not None:
             self.provisional += 1
             entry.make_provisional(max(end, self._clock.now_ms()))

@@ -164,41 +164,33 @@ class Shard:
         self.recent_traffic.flush(self.clock.now_ms())
         return self._hourly_reads
 
-    def sweep_key(self, key: str, now: int) -> None:
-        """Removes an invalidated entry ahead of its sweep, so that no write derives from it."""
-        packed = self.store.peek(key, now) if self.running_sweeps or self.range_tombstones.ramps else None
-        if packed is not None and self.range_tombstones.covers(key, packed):
-            self.store.drop(key)
-            self.part(key).stats.invalidated += 1
-            self.observer.invalidated(key, self._invalidating(key, packed))
-            is_ramped = self.range_tombstones.moment_of(key, packed) is not None
-            if is_ramped:  # No event for the whole pattern follows soon. See `discard` for the version.
-                self.changes.key_changed(key, version_of(packed) + 1)
-            if not is_ramped or self.settling.window_end(key, tags_of(packed), now) is not None:
-                self.settling.changed(key)
+    def sweep_key(self, key: str, now: int, *, is_for_loader: bool = False) -> None:
+        """Removes an invalidated entry ahead of its sweep, so that no write derives from it.
 
-    def flush_early(self, key: str, now: int) -> None:
-        """Removes an entry that a gradual flush would remove later, because a loader asks for it.
-
-        What the loader builds is newer than the flush, and would keep the old value for its time to live.
+        For a loader, also removes one that a gradual flush would remove later: what the loader builds is
+        newer than the flush, and would keep the old value for its time to live.
         """
-        ramps = self.range_tombstones.ramps
-        packed = self.store.peek(key, now) if ramps else None
+        packed = self.store.peek(key, now) if self.running_sweeps or self.range_tombstones.ramps else None
         if packed is None:
             return
-        if flush := self.range_tombstones.flushed_by(key, tags_of(packed), source_version_of(packed)):
-            self.store.drop(key)
-            self.part(key).stats.invalidated += 1
-            self.observer.invalidated(
-                key, [ramp.tombstone for ramp in ramps if ramp.tombstone.version == flush]
-            )
+        tombstones, tags, source = self.range_tombstones, tags_of(packed), source_version_of(packed)
+        version = tombstones.above(key, tags)
+        if version >= source:
+            is_ramped = tombstones.moment_of(key, packed) is not None
+        elif is_for_loader and (flush := tombstones.flushed_by(key, tags, source)):
+            version, is_ramped = flush - 1, True
+        else:
+            return
+        self.store.drop(key)
+        self.part(key).stats.invalidated += 1
+        self.observer.invalidated(key, self._invalidating(version))
+        if is_ramped:  # No event for the whole pattern follows soon. See `discard` for the version.
             self.changes.key_changed(key, version_of(packed) + 1)
-            if self.settling.window_end(key, tags_of(packed), now) is not None:
-                self.settling.changed(key)
+        if not is_ramped or self.settling.window_end(key, tags, now) is not None:
+            self.settling.changed(key)
 
-    def _invalidating(self, key: str, packed: bytes) -> list[RangeTombstone]:
-        """Returns the range tombstones of the sweep or ramp that is about to remove the entry."""
-        version = self.range_tombstones.above(key, tags_of(packed))
+    def _invalidating(self, version: int) -> list[RangeTombstone]:
+        """Returns the range tombstones of the sweep or ramp that removes entries up to this version."""
         for tombstones in self.running_sweeps.values():
             if tombstones[0].version == version:
                 return tombstones

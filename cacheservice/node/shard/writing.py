@@ -171,7 +171,10 @@ def _execute_write(shard: Shard, operation: KeyWrite, now: int) -> tuple[Success
     shard.count_write(operation.key, isinstance(operation, Delete), now)
     shard.sweep_key(operation.key, now)
     if isinstance(operation, WriteCollection):
-        return collections.write(shard, operation, now)
+        written = collections.write(shard, operation, now)
+        if operation.lease_token:  # A stored collection has ended the lease already.
+            shard.leases.end_unstored(operation.key, operation.lease_token, "the write left no collection")
+        return written
     if isinstance(operation, Set):
         return _set(shard, operation, now)
     if isinstance(operation, Delete):
@@ -191,13 +194,13 @@ def _set(shard: Shard, operation: Set, now: int) -> tuple[SetResult, Change | No
     if upload is not None and uploads.is_stored(shard, packed, upload):
         return SetResult(True, stored), merging.confirmation(shard, key)
     reason = _rejection(shard, operation, stored)
-    if operation.lease_token and not operation.collection and reason is not NotStored.CONDITION:
-        loaded = None if operation.absent else operation.value
-        shard.leases.share(key, operation.lease_token, AwaitedLoad.VALUE, loaded)
     ttl_ms = operation.ttl_ms
     if operation.absent:
         ttl_ms = ttl_ms or shard.namespaces.of(key).absent_ttl_ms
         reason = reason or (None if ttl_ms else NotStored.NO_TTL)
+    if operation.lease_token and not operation.collection and reason is not NotStored.CONDITION:
+        loaded = None if operation.absent else operation.value
+        shard.leases.share(key, operation.lease_token, AwaitedLoad.VALUE, loaded, reason is not None)
     if reason is not None:
         if operation.lease_token:
             shard.refuse_load(key, operation.lease_token, reason)

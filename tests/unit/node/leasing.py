@@ -35,8 +35,8 @@ class Fixture:
     def do(self, operation: Operation) -> Success:
         return writing.apply(self.shard, operation)[0]
 
-    def read(self, key: str = "a") -> GetResult:
-        return reading.get(self.shard, Get(key, lease=True))
+    def read(self, key: str = "a", ticket: int = 0) -> GetResult:
+        return reading.get(self.shard, Get(key, lease=True, ticket=ticket))
 
     def token(self, key: str = "a") -> bytes:
         lease = self.read(key).lease

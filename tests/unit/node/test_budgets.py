@@ -15,7 +15,17 @@ from cacheservice.clock import ManualClock
 from cacheservice.errors import Overloaded
 from cacheservice.node.budgets import UNRESTRICTED, Accounts, BudgetedTable, Budgets
 from cacheservice.node.lease_waits import LeaseWaits
-from cacheservice.node.operations import TO_LOAD, Delete, Get, Lease, NotStored, Release, Result, Set
+from cacheservice.node.operations import (
+    TO_LOAD,
+    AwaitedLoad,
+    Delete,
+    Get,
+    Lease,
+    NotStored,
+    Release,
+    Result,
+    Set,
+)
 from cacheservice.node.pubsub.backlog import (
     Delivery,
     DeliveryMemory,
@@ -48,6 +58,7 @@ def shard(budgets: Budgets, monkeypatch: pytest.MonkeyPatch) -> Shard:
     monkeypatch.setattr(tombstones, "MAX_TOMBSTONE_BYTES", LIMIT)
     monkeypatch.setattr(tombstones, "MAX_RANGE_TOMBSTONE_BYTES", LIMIT)
     monkeypatch.setattr(leases, "MAX_LEASE_BYTES", LIMIT)
+    monkeypatch.setattr(leases, "MAX_SHARED_BYTES", LIMIT)
     monkeypatch.setattr(leases, "MAX_FAILURE_BYTES", LIMIT)
     monkeypatch.setattr(events, "MAX_BACKLOG_BYTES", LIMIT)
     return Shard("n1", Store(1 << 16), ManualClock(), Namespaces(), Random(1), budgets=budgets)
@@ -136,12 +147,28 @@ def test_leases_and_failed_loads_outlast_those_of_another_application(shard: Sha
         fail(shard, f"greedy:failed:{number}")
     assert shard.leases.held < MANY
     assert shard.leases.is_held_with("shop:1", token)
-    assert reading.get(shard, Get("shop:2", lease=TO_LOAD)).load_failure is not None
+    assert shard.leases.pause_of("shop:2", True)
+    assert shard.leases.unstored("greedy:failed:0") is None
+
+
+def take(shard: Shard, key: str) -> bytes:
+    granted = shard.leases.take(key, TO_LOAD, 1_000)
+    assert isinstance(granted, Lease)
+    return granted.token
+
+
+def share(shard: Shard, key: str) -> None:
+    token = take(shard, key)
+    shard.leases.share(key, token, AwaitedLoad.VALUE, key.encode(), True)
+    shard.leases.release(key, token)
 
 
 FILLS: dict[str, Callable[[Shard, str], object]] = {
-    "leases": lambda shard, key: shard.leases.take(key, shard.next_version, 1_000),
-    "failed loads": lambda shard, key: shard.leases._record_failure(key, key[::-1], 0, 1_000),
+    "leases": lambda shard, key: shard.leases.take(key, TO_LOAD, 1_000),
+    "unstored loads": lambda shard, key: reading.release(
+        shard, Release(key, take(shard, key), key[::-1], tags=(key + "t",))
+    ),
+    "loaded values": share,
     "fences": invalidate,
     "tombstones": lambda shard, key: shard.tombstones.add(key, shard.next_version()),
 }

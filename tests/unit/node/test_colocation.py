@@ -11,7 +11,7 @@ from cacheservice.keys import ESCAPED_MARK
 from cacheservice.node.export.entries import EntryPage
 from cacheservice.node.operations import TransactionResult
 from cacheservice.node.shard.colocation import Colocation
-from cacheservice.node.shard.leases import LoadLimits
+from cacheservice.node.shard.load_limits import LoadLimits
 from cacheservice.node.shard.namespaces import Guarantee, NamespacePolicy, Namespaces
 from cacheservice.node.shard.unconfirmed import Unconfirmed
 from cacheservice.resp.transaction import build

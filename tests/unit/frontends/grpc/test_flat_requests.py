@@ -155,7 +155,7 @@ def comparable(message: Message) -> dict[str, Any]:
     def plain(name: str, value: Any) -> Any:
         if isinstance(value, Message):
             return comparable(value)
-        if name.startswith(("version", "token", "ring_epoch", "clock_ms")):
+        if name.startswith(("version", "ticket", "token", "ring_epoch", "clock_ms")):
             return bool(value)
         if name == "ttl_ms" and isinstance(value, int):
             return round(value / 3_600_000)
@@ -251,7 +251,7 @@ async def test_forwarded_and_strict_keys_give_the_same_results(stack: AsyncExitS
 async def test_leases_and_large_results_have_the_form_of_batches(start_node: StartNode) -> None:
     responses = await compare(start_node, IN_THE_FORM_OF_BATCHES, is_canonical=True)
     forms = [response.WhichOneof("batch") for response in responses]
-    assert forms[:5] == ["get", "flat", "flat", "get", "get"]
+    assert forms[:5] == ["get", "get", "flat", "get", "get"]
     assert forms[5:] == ["operations", "flat", "operations", "operations", "flat", "operations"]
 
 
@@ -317,3 +317,13 @@ async def test_a_first_attempt_that_arrives_after_its_retry_changes_nothing(
     for request in (retry, later, pb.ExchangeRequest(flat=first), read):
         [response] = await exchange(channel, request)
     assert response.get.values == [b"100"]
+
+
+async def test_a_miss_with_a_lease_is_flat_for_a_client_that_asks(start_node: StartNode) -> None:
+    channel = await start_node()
+    request = pb.ExchangeRequest(flat=step(flat.GET_OR_LEASE, "k", first=1))
+    [loader], [waiter] = await exchange(channel, request), await exchange(channel, request)
+    assert (loader.flat.outcome, loader.flat.first) == (pb.GET_OUTCOME_MISS, 10_000)
+    assert loader.flat.version == waiter.get.tickets[0].ticket
+    stored = await CacheServiceStub(channel).Set(pb.SetRequest(key="k", lease_token=loader.flat.value))
+    assert stored.outcome == pb.SET_OUTCOME_STORED

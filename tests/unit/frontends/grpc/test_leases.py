@@ -17,6 +17,8 @@ from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.admin_pb2 import StatsRequest
 from cacheservice.v1.admin_pb2_grpc import AdminServiceStub
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
+from cacheservice.v1.collections_pb2 import SetAddRequest, SetMembersRequest
+from cacheservice.v1.collections_pb2_grpc import CollectionServiceStub
 from tests.grpcio import from_rpc_error
 from tests.unit.frontends.grpc.test_exchange import exchange
 from tests.unit.server.conftest import StartNode
@@ -142,21 +144,81 @@ async def test_a_refused_fill_says_why(cache: Any) -> None:
     assert condition.reason == pb.NOT_STORED_REASON_CONDITION
 
 
-async def test_those_who_wait_are_told_of_a_failure_and_the_next_one_loads(
-    cache: Any, clock: ManualClock
-) -> None:
+async def test_those_who_wait_are_told_of_a_second_slow_failure(cache: Any, clock: ManualClock) -> None:
     token = (await leased(cache)).lease_token
     waiting = asyncio.create_task(leased(cache, wait=WAIT))
-    release = pb.ReleaseLeaseRequest(key=KEY, lease_token=token, error="the database is down")
+    clock.advance(500)
+    release = pb.ReleaseLeaseRequest(key=KEY, lease_token=token, error="down", tags=["t"])
     assert (await cache.ReleaseLease(release)).outcome == pb.RELEASE_LEASE_OUTCOME_RELEASED
     assert (await cache.ReleaseLease(release)).outcome == pb.RELEASE_LEASE_OUTCOME_UNKNOWN
-    told = await waiting
-    assert told.load_failure.error == "the database is down"
-    assert told.load_failure.retry_after_ms == 250
-    clock.advance(250)
-    again = pb.ReleaseLeaseRequest(key=KEY, lease_token=await next_token(cache), error="still down")
-    await cache.ReleaseLease(again)
-    assert (await leased(cache, wait=WAIT)).load_failure.retry_after_ms > 50_000
+    release.lease_token, release.error = (await waiting).lease_token, "still down"
+    waiting = asyncio.create_task(leased(cache, wait=WAIT))
+    clock.advance(500)
+    await cache.ReleaseLease(release)
+    assert (await waiting).load_failure == pb.LoadFailure(error="still down", retry_after_ms=60_000)
+    await cache.InvalidateTag(pb.InvalidateTagRequest(tag="t"))
+    assert (await leased(cache)).lease_token
+
+
+async def test_tickets_bring_what_a_load_has_decided(channel: grpc.aio.Channel, cache: Any) -> None:
+    keys = [f"{{{KEY}}}{number}" for number in range(5)]
+    get = pb.GetColumns(keys=keys, lease=pb.LeaseOptions())
+    [first] = await exchange(channel, pb.ExchangeRequest(batch_id=1, get=get))
+    tokens = []
+    for key in keys:
+        await cache.Delete(pb.DeleteRequest(key=key))
+        tokens.append((await leased(cache, key)).lease_token)
+        await cache.Delete(pb.DeleteRequest(key=key))
+    tickets = [each.ticket for each in first.get.tickets]
+    waiting = cache.BatchGet(pb.BatchGetRequest(keys=keys, lease=WAIT, tickets=tickets))
+    await cache.Set(pb.SetRequest(key=keys[0], value=b"v", lease_token=tokens[0]))
+    await cache.Set(pb.SetRequest(key=keys[1], absent=True, lease_token=tokens[1]))
+    await cache.ReleaseLease(pb.ReleaseLeaseRequest(key=keys[2], lease_token=tokens[2], not_cacheable="no"))
+    await cache.ReleaseLease(pb.ReleaseLeaseRequest(key=keys[3], lease_token=tokens[3], error="404"))
+    fill = SetAddRequest(key=keys[4], members=["m"])
+    fill.terms.lease_token = tokens[4]
+    await CollectionServiceStub(channel).SetAdd(fill)
+    found = [result.response for result in (await waiting).results]
+    assert [(read.outcome, read.awaited_load) for read in found] == [
+        (pb.GET_OUTCOME_HIT, pb.AWAITED_LOAD_VALUE),
+        (pb.GET_OUTCOME_ABSENT, pb.AWAITED_LOAD_VALUE),
+        (pb.GET_OUTCOME_MISS, pb.AWAITED_LOAD_NOT_CACHEABLE),
+        (pb.GET_OUTCOME_MISS, pb.AWAITED_LOAD_FAILED),
+        (pb.GET_OUTCOME_MISS, pb.AWAITED_LOAD_COLLECTION),
+    ]
+    assert found[0].value == b"v"
+    assert pb.KeyOperation.FromString(found[4].value).collection.set_add.members == ["m"]
+
+
+async def test_only_a_lease_that_is_not_exclusive_gets_a_rival(cache: Any, clock: ManualClock) -> None:
+    options = [pb.LeaseOptions(), pb.LeaseOptions(exclusive=True), pb.LeaseOptions(spares_origin=True)]
+    for number, each in enumerate(options):
+        key = f"{{{KEY}}}{number}"
+        held = pb.HeldLease(key=key, lease_token=(await leased(cache, key, each)).lease_token)
+        clock.advance(10_000)
+        await cache.RenewLeases(pb.RenewLeasesRequest(leases=[held]))
+        assert bool((await leased(cache, key)).lease_token) == (number == 0)
+
+
+async def test_a_loader_misses_what_a_gradual_flush_will_remove(
+    channel: grpc.aio.Channel, cache: Any
+) -> None:
+    collections: Any = CollectionServiceStub(channel)
+    one, batched, column, new, members = (f"{{{KEY}}}{number}" for number in range(5))
+    for key in (one, batched, column):
+        await cache.Set(pb.SetRequest(key=key, value=b"old"))
+    await collections.SetAdd(SetAddRequest(key=members, members=["old"]))
+    await cache.InvalidatePrefix(pb.InvalidatePrefixRequest(prefix="{", over_seconds=3_600))
+    await cache.Set(pb.SetRequest(key=new, value=b"new"))
+    for in_loader, old in ((False, b"old"), (True, b"")):
+        assert (await cache.Get(pb.GetRequest(key=one, in_loader=in_loader))).value == old
+        batch = await cache.BatchGet(pb.BatchGetRequest(keys=[batched, new], in_loader=in_loader))
+        assert [result.response.value for result in batch.results] == [old, b"new"]
+        get = pb.GetColumns(keys=[column, new], in_loader=in_loader)
+        [columns] = await exchange(channel, pb.ExchangeRequest(batch_id=1, get=get))
+        assert columns.get.values == [old, b"new"]
+        found = await collections.SetMembers(SetMembersRequest(key=members, in_loader=in_loader))
+        assert "".join(found.members).encode() == old
 
 
 async def next_token(cache: Any) -> bytes:
@@ -200,7 +262,7 @@ async def test_batches_take_leases_and_wait(cache: Any) -> None:
     assert found == [b"loaded", b"v", b"loaded"]
 
 
-async def test_leases_on_a_stream(channel: grpc.aio.Channel, cache: Any) -> None:
+async def test_leases_on_a_stream(channel: grpc.aio.Channel, cache: Any, clock: ManualClock) -> None:
     get = pb.GetColumns(keys=["there", KEY, "", OTHER], lease=pb.LeaseOptions(), values_only=True)
     await cache.Set(pb.SetRequest(key="there", value=b"v"))
     [answer] = await exchange(channel, pb.ExchangeRequest(batch_id=1, get=get))
@@ -208,6 +270,10 @@ async def test_leases_on_a_stream(channel: grpc.aio.Channel, cache: Any) -> None
     tokens = {lease.index: lease.token for lease in answer.get.leases}
     assert tokens.keys() == {1, 3}
     assert {lease.lease_ms for lease in answer.get.leases} == {10_000}
+    clock.advance(500)
+    await cache.ReleaseLease(pb.ReleaseLeaseRequest(key=OTHER, lease_token=tokens[3], error="slow"))
+    tokens[3] = (await leased(cache, OTHER)).lease_token
+    clock.advance(500)
     get.lease.wait_ms = 20_000
     waiting = asyncio.create_task(exchange(channel, pb.ExchangeRequest(batch_id=2, get=get)))
     await cache.Set(pb.SetRequest(key=KEY, value=b"loaded", lease_token=tokens[1]))
@@ -226,6 +292,12 @@ async def test_leases_on_a_stream(channel: grpc.aio.Channel, cache: Any) -> None
             "BatchGet",
             pb.BatchGetRequest(keys=["k"], lease=pb.LeaseOptions(wait_ms=60_001)),
             "lease.wait_ms",
+        ),
+        ("BatchGet", pb.BatchGetRequest(keys=["k"], lease=pb.LeaseOptions(), tickets=[2, 3]), "tickets"),
+        (
+            "ReleaseLease",
+            pb.ReleaseLeaseRequest(key="k", lease_token=b"t", not_cacheable="e" * 1_025),
+            "not_cacheable",
         ),
         ("Set", pb.SetRequest(key="k", lease_token=b"t" * 65), "lease_token"),
         ("Set", pb.SetRequest(key="k", stale_if_error_seconds=-1), "stale_if_error_seconds"),

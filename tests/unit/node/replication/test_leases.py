@@ -1,35 +1,31 @@
-"""A load lease belongs to the replicated state of its key, and outlives the primary that granted it."""
+"""Only a key's primary knows its leases. When it changes, a load is repeated, and no old value returns."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from itertools import permutations
 
 import pytest
 
-from cacheservice.errors import InvalidArgument, NotReady
+from cacheservice.errors import CacheServiceError
 from cacheservice.node.operations import (
     SHORT_FIRST,
     TO_LOAD,
     Delete,
     Get,
     GetResult,
+    NotStored,
     Operation,
     Release,
     Renew,
     RenewResult,
+    Result,
     Set,
 )
-from cacheservice.node.shard import merging, writing
-from cacheservice.node.shard.columns import Reads
+from cacheservice.node.shard import writing
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.tasks import resolve
-from cacheservice.server.codecs import replication as codec
-from cacheservice.server.codecs.decode import Bounds
-from cacheservice.v1.peer_pb2 import Copies
 from tests.unit.node.cluster import TIMEOUT_MS, Cluster, key_owned_by
-from tests.unit.node.leasing import Fixture
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
@@ -63,14 +59,35 @@ async def handoff(cluster: Cluster) -> None:
 
 @pytest.mark.parametrize("move", [failover, failback, handoff])
 @pytest.mark.parametrize("is_stale", [False, True])
-async def test_the_next_primary_knows_the_holder(cluster: Cluster, move: Move, is_stale: bool) -> None:
+async def test_a_load_is_repeated_once_on_the_next_primary(
+    cluster: Cluster, move: Move, is_stale: bool
+) -> None:
     await cluster.write("n1", KEY, b"old", ttl_ms=1, stale_ms=60_000 * is_stale)
     await asyncio.sleep(0.01)
     token = await take(cluster)
     await move(cluster)
+    second = (await cluster.read("n1", KEY, lease=True)).lease
+    assert second is not None
+    assert await cluster.one("n1", Renew(KEY, token)) == RenewResult(False)
+    assert (await cluster.write("n1", KEY, b"first", lease_token=token)).reason is NotStored.LEASE_UNKNOWN
     assert (await cluster.read("n1", KEY, lease=True)).lease is None
-    assert (await cluster.write("n1", KEY, b"loaded", lease_token=token)).replicas == 2
-    assert await cluster.values("n4", [KEY]) == [b"loaded"]
+    assert (await cluster.write("n1", KEY, b"second", lease_token=second.token)).replicas == 2
+    assert await cluster.values("n4", [KEY]) == [b"second"]
+
+
+async def test_a_lease_outlives_the_terms_that_keep_its_primary(cluster: Cluster) -> None:
+    token = await take(cluster)
+    await cluster.exclude("n3")
+    await cluster.heal()
+    assert (await cluster.write("n1", KEY, b"loaded", lease_token=token)).stored
+
+
+async def test_a_lease_ends_when_its_key_moves_away_and_back(cluster: Cluster) -> None:
+    token = await take(cluster)
+    await handoff(cluster)
+    await cluster.write("n1", KEY, b"brief", ttl_ms=1)
+    await cluster.heal()
+    assert not (await cluster.write("n1", KEY, b"loaded", lease_token=token)).stored
 
 
 @pytest.mark.parametrize("move", [failover, failback, handoff])
@@ -85,16 +102,6 @@ async def test_no_primary_accepts_a_fill_after_a_write(
     await asyncio.sleep(0.01)
     await move(cluster)
     assert not (await cluster.write("n1", KEY, b"loaded", lease_token=token)).stored
-
-
-async def test_a_renewal_counts_after_a_failover_until_it_expires(cluster: Cluster) -> None:
-    token = await take(cluster)
-    await asyncio.sleep(2)
-    assert await cluster.one("n1", Renew(KEY, token)) == RenewResult(True)
-    cluster.crash("n2")
-    for is_free in (False, True):
-        await asyncio.sleep(2)
-        assert bool((await cluster.read("n1", KEY, lease=True)).lease) == is_free
 
 
 @pytest.mark.parametrize("waiter", ["n1", "n2", "n3"])
@@ -112,64 +119,78 @@ async def test_a_waiter_inherits_a_short_lease_when_it_expires(
     assert 0.99 <= now() - began <= 1.26
 
 
-async def test_a_short_lease_stays_short_after_a_failover(cluster: Cluster) -> None:
-    assert (await cluster.read("n1", KEY, lease=TO_LOAD | SHORT_FIRST)).lease
-    cluster.crash("n2")
-    for is_free in (False, True):
-        await asyncio.sleep(0.6)
-        assert bool((await cluster.read("n1", KEY, lease=True)).lease) == is_free
+async def test_a_lease_involves_no_replica(cluster: Cluster) -> None:
+    cluster.requests.clear()
+    token = await take(cluster)
+    await cluster.execute("n2", Renew(KEY, token), Release(KEY, token, "down"), Get(KEY, lease=True))
+    assert cluster.calls == []
 
 
-async def test_a_release_counts_after_a_failover(cluster: Cluster) -> None:
-    await cluster.one("n1", Release(KEY, await take(cluster)))
-    cluster.crash("n2")
-    assert (await cluster.read("n1", KEY, lease=True)).lease
-
-
-async def test_a_deposed_primary_grants_no_lease(cluster: Cluster) -> None:
-    stale = key_owned_by("n2", "n1")
-    await cluster.write("n2", stale, b"old", ttl_ms=1, stale_ms=60_000)
+async def test_a_deposed_primary_stores_no_loaded_value(cluster: Cluster) -> None:
     await cluster.exclude("n2")
-    columns = cluster.nodes["n2"].coordinator.get_many([key_owned_by("n2", "n4")], TIMEOUT_MS, lease=True)
-    miss, hit = await cluster.execute("n2", Get(KEY, lease=True), Get(stale, lease=True))
-    reads = await resolve(columns)
-    assert (type(miss), type(reads.errors[0]), reads.leases) == (NotReady, NotReady, {})
-    assert isinstance(hit, GetResult)
-    assert (hit.value, hit.lease) == (b"old", None)
+    token = await take(cluster)
+    await cluster.write("n1", KEY, b"brief", ttl_ms=1)
+    assert isinstance(await cluster.one("n2", Set(KEY, b"old", lease_token=token)), CacheServiceError)
+    await cluster.heal()
+    assert await cluster.values("n1", [KEY]) == [None]
 
 
-async def test_a_hit_involves_no_replica(cluster: Cluster) -> None:
-    await cluster.write("n2", KEY, b"loaded", lease_token=await take(cluster))
-    coordinator = cluster.nodes["n2"].coordinator
-    assert isinstance(coordinator.get_many([KEY], TIMEOUT_MS, lease=True), Reads)
-    assert isinstance(coordinator.execute([Get(KEY, lease=True)], TIMEOUT_MS), list)
+async def test_a_deposed_primary_grants_no_lease_of_a_strict_key() -> None:
+    cluster = await Cluster(namespaces=Namespaces(NamespacePolicy(is_strict=True))).start()
+    await cluster.exclude("n2")
+    assert isinstance(await cluster.one("n2", Get(KEY, lease=True)), CacheServiceError)
 
 
-@pytest.mark.parametrize("is_fill", [False, True])
-async def test_a_late_renewal_revives_no_lease_and_removes_no_value(is_fill: bool) -> None:
-    primary = Fixture()
-    token = primary.token()
-    grant, renewal = merging.state_of(primary.shard, "a"), merging.state_of(primary.shard, "a")
-    _, write = writing.apply(
-        primary.shard, Set("a", b"v", lease_token=token) if is_fill else Set("a", b"v", 1)
-    )
-    assert write is not None
-    for order in permutations((renewal, write)):
-        replica = Fixture()
-        for change in (grant, *order):
-            merging.merge(replica.shard, change)
-            replica.clock.advance(10)
-        assert (replica.shard.leases.is_held("a"), replica.shard.holds("a")) == (False, is_fill)
+async def begin_wait(cluster: Cluster, via: str) -> asyncio.Task[list[Result]]:
+    first = await cluster.read(via, KEY, lease=True)
+    assert first.is_awaited
+    poll = Get(KEY, lease=True, ticket=first.ticket)
+    return asyncio.create_task(cluster.nodes[via].lease_waits.wait_for_loads([poll], [first], 20_000, 21_000))
 
 
-async def test_a_lease_survives_its_encoding() -> None:
-    primary, message = Fixture(), Copies()
-    primary.token("b")
-    changes = [merging.state_of(primary.shard, key) for key in "ab"]
-    codec.fill(message, changes, 0)
-    assert [each and each.lease for each in codec.from_proto(message, 0, Bounds(1_000, 2))] == [
-        each.lease for each in changes
-    ]
-    message.leases[1].position = 2
-    with pytest.raises(InvalidArgument, match=r"copies\.leases\.position"):
-        codec.from_proto(message, 0, Bounds(1_000, 2))
+@pytest.mark.parametrize("via", ["n1", "n2"])
+async def test_waiters_share_polls_only_with_equal_tickets(cluster: Cluster, via: str) -> None:
+    await take(cluster)
+    early = [await begin_wait(cluster, via) for _ in range(2)]
+    writing.apply(cluster.nodes["n2"].shard, Delete(KEY))
+    token = await take(cluster)
+    await cluster.one("n2", Delete(KEY))
+    late = await begin_wait(cluster, via)
+    await asyncio.sleep(0.1)
+    await cluster.write("n2", KEY, b"void", lease_token=token)
+    found = [each for [each] in await asyncio.gather(*early, late) if isinstance(each, GetResult)]
+    assert [(each.value, bool(each.lease)) for each in found] == [(b"void", False)] * 2 + [(b"", True)]
+
+
+async def test_a_new_primary_gives_waiters_a_new_ticket_and_no_old_value(cluster: Cluster) -> None:
+    old = await take(cluster)
+    waiting = await begin_wait(cluster, "n1")
+    other = await begin_wait(cluster, "n1")
+    cluster.crash("n2")
+    await cluster.write("n1", KEY, b"old", lease_token=old)
+    [loader], [waiter] = await asyncio.gather(waiting, other)
+    assert isinstance(loader, GetResult)
+    assert isinstance(waiter, GetResult)
+    assert loader.lease is not None
+    assert (waiter.is_awaited, waiter.ticket) == (True, loader.ticket)
+
+
+async def test_after_a_takeover_a_protected_set_may_be_as_old_as_a_lease() -> None:
+    policy = NamespacePolicy(lease_ms=3_000, settle_ms=1_000, load_wait_ms=500)
+    cluster = await Cluster(namespaces=Namespaces(policy)).start()
+    unchanged, not_moved = f"{{{KEY}}}", key_owned_by("n3", "n1")
+    keys = [KEY, unchanged, not_moved]
+
+    async def stored(after_seconds: float) -> list[bytes | None]:
+        await asyncio.sleep(after_seconds)
+        await cluster.execute("n1", *(Set(key, b"v") for key in keys))
+        return await cluster.values("n1", keys)
+
+    await asyncio.sleep(5)
+    await cluster.execute("n1", Delete(KEY), Delete(not_moved))
+    await take(cluster)
+    cluster.crash("n2")
+    assert await stored(0) == [b"v"] * 3
+    assert await stored(1.5) == [None, b"v", b"v"]
+    await cluster.one("n1", Delete(KEY))
+    assert await stored(1.6) == [b"v"] * 3

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from cacheservice.node.operations import TO_LOAD, Get, Release, Set, SetResult, bytes_in
+from cacheservice.node.operations import Set, SetResult, bytes_in
 from cacheservice.node.shard import merging, writing
 from tests.unit.node.cluster import Cluster, keys_owned_by
 
@@ -75,17 +75,6 @@ async def test_a_retry_is_not_acknowledged_over_the_value_that_it_replaced(clust
     result = await cluster.one("n3", write)
     assert isinstance(result, SetResult)
     assert (result.stored, await cluster.values("n3", [KEY])) == (True, [None])
-
-
-async def test_an_overtaken_lease_on_a_stale_entry_ends(cluster: Cluster) -> None:
-    await cluster.write("n2", KEY, b"stale", ttl_ms=10, stale_ms=60_000)
-    await asyncio.sleep(0.02)
-    cluster.delays_ms = {"replicate": 100}
-    granting = asyncio.create_task(cluster.one("n2", Get(KEY, lease=TO_LOAD)))
-    await cluster.until(lambda: not cluster.delays_ms)
-    [token] = cluster.nodes["n2"].shard.leases.state_of(KEY, 0).tokens
-    await asyncio.gather(granting, cluster.one("n2", Release(KEY, token)), cluster.write("n2", OTHER, b"v"))
-    assert not cluster.nodes["n3"].shard.leases.is_held(KEY)
 
 
 async def test_a_cancelled_batch_does_not_block_its_keys(cluster: Cluster) -> None:

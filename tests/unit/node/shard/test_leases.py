@@ -1,4 +1,4 @@
-"""Who may load a value, for how long, and what follows if the load fails."""
+"""Who may load a value, and for how long."""
 
 from __future__ import annotations
 
@@ -8,22 +8,24 @@ import pytest
 
 from cacheservice.clock import ManualClock
 from cacheservice.limits import SHORT_LEASE_MS
+from cacheservice.node.budgets import Budgets
 from cacheservice.node.operations import (
+    EXCLUSIVE,
     SHORT_FIRST,
     TO_LOAD,
     Get,
     GetOutcome,
     Lease,
-    LoadFailure,
     NotStored,
     ReleaseResult,
     Renew,
     RenewResult,
 )
 from cacheservice.node.shard import reading
-from cacheservice.node.shard.leases import FIRST_PAUSE_MS, Leases
+from cacheservice.node.shard.leases import Leases
 from cacheservice.node.shard.namespaces import NamespacePolicy
-from tests.unit.node.leasing import LEASE_MS, RETRY_MS, Fixture
+from cacheservice.node.shard.tombstones import RangeTombstones
+from tests.unit.node.leasing import LEASE_MS, Fixture
 
 
 @pytest.fixture
@@ -52,9 +54,9 @@ def take_short(at: Fixture) -> bytes:
 def lasts(at: Fixture, ms: int) -> bool:
     """Whether the lease expires after exactly `ms`. Lets that time pass."""
     at.clock.advance(ms - 1)
-    is_held = at.shard.leases.end_of("a") is not None
+    is_held = bool(at.shard.leases.running_since("a"))
     at.clock.advance(1)
-    return is_held and at.shard.leases.end_of("a") is None
+    return is_held and not at.shard.leases.running_since("a")
 
 
 def test_a_short_lease_is_long_once_it_is_renewed(at: Fixture) -> None:
@@ -118,8 +120,10 @@ def test_a_lost_loaders_lease_expires(at: Fixture) -> None:
     assert at.set(b"in time", lease_token=at.token()).stored
 
 
-def test_a_lease_lasts_while_its_loader_renews_it(at: Fixture) -> None:
-    token = at.token()
+def test_an_exclusive_lease_lasts_while_its_holder_renews_it(at: Fixture) -> None:
+    lease = reading.get(at.shard, Get("a", lease=TO_LOAD | EXCLUSIVE)).lease
+    assert lease is not None
+    token = lease.token
     for _ in range(10):
         at.clock.advance(LEASE_MS - 1)
         assert at.do(Renew("a", token)) == RenewResult(True)
@@ -135,7 +139,6 @@ def test_a_value_that_comes_late_is_stored_if_nothing_happened_meanwhile(at: Fix
         at.clock.advance(LEASE_MS)
         other = at.token()
         assert at.do(Renew("a", late)) == RenewResult(False)
-        assert not at.release(late, "too late to say").released
         assert at.do(Renew("a", other)) == RenewResult(True)
     at.clock.advance(LEASE_MS)
     assert at.set(b"late", lease_token=late).stored
@@ -149,29 +152,6 @@ def test_a_fill_whose_condition_fails_ends_the_lease(at: Fixture) -> None:
     assert at.token()
 
 
-def test_the_second_failure_in_a_row_keeps_everybody_from_loading_for_a_while(at: Fixture) -> None:
-    at.release(at.token(), "first")
-    assert at.read().load_failure == LoadFailure("first", FIRST_PAUSE_MS)
-    at.clock.advance(FIRST_PAUSE_MS)
-    at.release(at.token(), "second")
-    failed = at.read()
-    assert (failed.outcome, failed.load_failure) == (GetOutcome.MISS, LoadFailure("second", RETRY_MS))
-    assert not failed.is_awaited
-    tokens = 0
-    for _ in range(10 * RETRY_MS // 100):
-        at.clock.advance(100)
-        lease = at.read().lease
-        if lease is not None:
-            tokens += 1
-            at.release(lease.token, "again")
-    assert tokens == 10
-    at.clock.advance(RETRY_MS)
-    assert at.set(lease_token=at.token(), ttl_ms=1_000).stored
-    at.clock.advance(1_000)
-    at.release(at.token(), "once")
-    assert at.read().load_failure == LoadFailure("once", FIRST_PAUSE_MS)
-
-
 def test_a_lost_loaders_lease_is_given_on_though_the_clock_moves_on_meanwhile() -> None:
     clock = ManualClock()
 
@@ -182,10 +162,10 @@ def test_a_lost_loaders_lease_is_given_on_though_the_clock_moves_on_meanwhile() 
             clock.advance(1)
             return clock.now_ms()
 
-    leases = Leases(Ticking(), Random(1))
-    leases.take("k", lambda: 1, LEASE_MS)
+    leases = Leases(Ticking(), Random(1), lambda: 1, RangeTombstones(clock), Budgets())
+    leases.take("k", TO_LOAD, LEASE_MS)
     clock.advance(LEASE_MS)
-    assert isinstance(leases.take("k", lambda: 2, LEASE_MS), Lease)
+    assert isinstance(leases.take("k", TO_LOAD, LEASE_MS), Lease)
 
 
 def test_loaders_of_whom_nothing_is_heard_keep_nobody_from_loading(at: Fixture) -> None:

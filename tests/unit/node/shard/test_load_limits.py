@@ -10,7 +10,8 @@ from hypothesis import strategies as st
 
 from cacheservice.node.operations import TO_COPY, Get, GetOutcome, GetResult, LoadFailure
 from cacheservice.node.shard import reading
-from cacheservice.node.shard.leases import SLACK_MS, TOO_MANY_LOADS, LoadLimit, LoadLimits
+from cacheservice.node.shard.leases import TOO_MANY_LOADS
+from cacheservice.node.shard.load_limits import SLACK_MS, LoadLimit, LoadLimits
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.ring import Ring, RingMember
 from tests.unit.node.leasing import Fixture

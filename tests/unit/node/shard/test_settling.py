@@ -89,14 +89,6 @@ def test_the_beginning_of_an_implicit_load_counts() -> None:
     assert node.read().outcome is GetOutcome.MISS
 
 
-def test_a_lease_from_a_handoff_may_be_of_any_age() -> None:
-    primary, successor = settled(), settled()
-    token = primary.token()
-    successor.shard.leases.term_began(primary.shard.next_version(), lambda _: True)
-    merging.merge(successor.shard, merging.full_state_of(primary.shard, "a"))
-    assert successor.set(lease_token=token).reason is NotStored.LEASE_VOID
-
-
 def test_an_overtaken_deletion_opens_the_window() -> None:
     node = settled()
     merging.merge_many(node.shard, [Change.of("a", Entry(b"v", 2, 0)), Change("a", 1, None)])

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cacheservice.errors import InvalidArgument
-from cacheservice.node.operations import Change, GroupMark, LeaseState
+from cacheservice.node.operations import Change, GroupMark
 from cacheservice.server.codecs import replication
 from cacheservice.server.codecs.decode import MAX_AGE_MS, MAX_VERSION, Bounds
 from cacheservice.store import Entry
@@ -108,7 +108,6 @@ def test_a_flat_copy_beyond_a_limit_is_rejected(field: str, value: object) -> No
 def test_a_change_with_parts_that_a_flat_copy_lacks_has_none() -> None:
     for part in (
         Change("k", 1, None, replaces=True),
-        Change("k", 1, None, lease=LeaseState(1)),
         Change("k", 1, None, group=GroupMark(1, 1)),
     ):
         assert replication.to_flat(part, NOW) is None
