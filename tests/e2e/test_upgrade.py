@@ -13,7 +13,7 @@ from cacheservice.testing import ProcessCluster
 from tests.e2e.processes import PATIENT, settled
 from tests.e2e.test_elasticity import Load, drain
 
-BASELINE = "3245b0d5f4e03cdc57c0415cf48d222ad4860329"
+BASELINE = "fa6b4abd347c08914817d20a0a7b7c2347c5d804"
 """The commit to upgrade from.
 
 Until 0.1.0 is tagged, a change of the peer protocol or of the files keeps no fallback: commit the change, and
