@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from cacheservice.errors import format_key
 from cacheservice.explain.namespaces import CAUSES
 from cacheservice.util.units import format_duration
-from cacheservice.v1.cache_pb2 import ExplainedEntry, ExplainedMiss, ExplainResponse
+from cacheservice.v1.cache_pb2 import ExplainedEntry, ExplainedLoads, ExplainedMiss, ExplainResponse
 
 _WITHOUT_REMOVAL = {
     "not_seen": "not seen before: nothing has stored it lately",
@@ -15,7 +17,11 @@ _WITHOUT_REMOVAL = {
 
 def describe_key(response: ExplainResponse) -> dict[str, str]:
     """Returns lines of text by their labels, the answer first."""
-    lines = {"state": _miss(response.miss) if response.HasField("miss") else _state(response.entry)}
+    facts = list(_loads(response.loads))
+    is_missing = response.HasField("miss")
+    if is_missing and not (facts and response.miss.cause in _WITHOUT_REMOVAL):
+        facts.append(_miss(response.miss))
+    lines = {"state": "; ".join(["missing" if is_missing else _state(response.entry), *facts])}
     if response.HasField("entry"):
         entry = response.entry
         lines |= {
@@ -38,6 +44,25 @@ def _state(entry: ExplainedEntry) -> str:
     return f"cached {kind}" + (", served as stale" if entry.ttl_seconds < 0 else "")
 
 
+def _loads(loads: ExplainedLoads) -> Iterator[str]:
+    if running := loads.running_seconds:
+        subject = (
+            "a load is in progress,"
+            if len(running) == 1
+            else f"{len(running)} loads are in progress, the first"
+        )
+        yield f"{subject} for {_duration(running[0])} so far"
+    if loads.paused_seconds:
+        yield f"loads are paused for another {_duration(loads.paused_seconds)}"
+    if loads.HasField("ended_seconds_ago"):
+        outcomes = {0: "the last load was not stored,", 1: "the last load failed,"}
+        outcome = outcomes.get(loads.failures, f"{loads.failures:,} loads in a row failed, the last")
+        reason = loads.reason if loads.reason.isprintable() else repr(loads.reason)
+        yield f"{outcome} {_duration(loads.ended_seconds_ago)} ago" + (f" ({reason})" if reason else "")
+    elif loads.lease_expired:
+        yield "the last load's lease has expired without a value"
+
+
 def _miss(miss: ExplainedMiss) -> str:
     text = _WITHOUT_REMOVAL.get(miss.cause) or CAUSES.get(miss.cause, miss.cause)
     if miss.pattern:
@@ -50,7 +75,7 @@ def _miss(miss: ExplainedMiss) -> str:
         text += f", {_duration(miss.seconds_ago)} ago"
     if miss.caller and not miss.cause.endswith("follower"):
         text += f", by {format_key(miss.caller)}"
-    return f"missing; {text}" + (", if it was cached then" if miss.cause == "lost" else "")
+    return text + (", if it was cached then" if miss.cause == "lost" else "")
 
 
 def _expiry(entry: ExplainedEntry) -> str:

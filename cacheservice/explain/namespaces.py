@@ -20,6 +20,9 @@ CAUSES: Final = {
     "invalidated_region": "invalidated by another region",
     "lost": "lost with a node",
     "too_large": "too large to store",
+    "unstored_write": "outdated by an unstored write",
+    "undecodable": "not decodable by a client",
+    "found_stale": "found stale by verification",
     "not_seen": "not seen before",
     "unknown": "unknown",
 }

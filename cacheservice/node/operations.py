@@ -188,10 +188,20 @@ class Set(Write):
         self.upload = upload
 
 
+class DeleteCause(IntEnum):
+    """Why a client library deletes on its own; see cache.proto. Each is also the name of a `MissCause`."""
+
+    TOO_LARGE = 1
+    UNSTORED_WRITE = 2
+    UNDECODABLE = 3
+    FOUND_STALE = 4
+
+
 class Delete(Write):
-    def __init__(self, key: str, if_version: int = 0) -> None:
+    def __init__(self, key: str, if_version: int = 0, cause: DeleteCause | None = None) -> None:
         self.key = key
         self.if_version = if_version
+        self.cause = cause
 
 
 class Touch(Write):

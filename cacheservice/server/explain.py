@@ -12,6 +12,7 @@ from cacheservice.node.deferred import Deferred
 from cacheservice.node.node import Node
 from cacheservice.node.operations import GetOutcome, Release
 from cacheservice.node.shard.compression import size_of
+from cacheservice.node.shard.leases import Leases
 from cacheservice.node.shard.shard import outcome_of
 from cacheservice.rpc.channel import CallFailed, stub
 from cacheservice.server.config import NamespaceSettings, Settings
@@ -86,6 +87,7 @@ class Explainer:
             ring_epoch=node.ring_epoch(),
         )
         packed = node.shard.store.peek(key, now)
+        response.loads.CopyFrom(_loads(node.shard.leases, key, now, has_entry=packed is not None))
         if packed is not None:
             response.entry.CopyFrom(_entry(packed, now))
         if outcome_of(packed, now) is GetOutcome.MISS:
@@ -97,6 +99,17 @@ class Explainer:
                 )
             )
         return response
+
+
+def _loads(leases: Leases, key: str, now: int, *, has_entry: bool) -> pb.ExplainedLoads:
+    running = [(now - began) / 1_000 for began in leases.running_since(key)]
+    loads = pb.ExplainedLoads(running_seconds=running, lease_expired=not running and leases.is_held(key))
+    if past := leases.unstored(key):
+        loads.ended_seconds_ago = (now - past.ended_at) / 1_000
+        loads.failures, loads.reason = past.failures, past.reason
+    if pause := leases.pause_of(key, has_entry):
+        loads.paused_seconds = pause.retry_after_ms / 1_000
+    return loads
 
 
 def _entry(packed: bytes, now: int) -> pb.ExplainedEntry:

@@ -807,7 +807,8 @@ class MissCount(_message.Message):
     MISSES_FIELD_NUMBER: _builtins.int
     cause: _builtins.str
     """"expired", "evicted", "deleted", "invalidated_tag", "invalidated_prefix", "invalidated_follower",
-    "invalidated_region", "lost", "too_large", "not_seen" or "unknown"; see docs/guides/hit-ratio-and-staleness.md.
+    "invalidated_region", "lost", "too_large", "unstored_write", "undecodable", "found_stale", "not_seen" or "unknown";
+    see docs/guides/hit-ratio-and-staleness.md.
     """
     misses: _builtins.int
     """Their number."""

@@ -260,6 +260,38 @@ RELEASE_LEASE_OUTCOME_UNKNOWN: ReleaseLeaseOutcome.ValueType  # 2
 """The token is void or unknown: nothing changed."""
 Global___ReleaseLeaseOutcome: _TypeAlias = ReleaseLeaseOutcome  # noqa: Y015
 
+class _DeleteCause:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _DeleteCauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_DeleteCause.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    DELETE_CAUSE_UNSPECIFIED: _DeleteCause.ValueType  # 0
+    """The application has asked for it."""
+    DELETE_CAUSE_TOO_LARGE: _DeleteCause.ValueType  # 1
+    """The key's new value is too large to be stored."""
+    DELETE_CAUSE_UNSTORED_WRITE: _DeleteCause.ValueType  # 2
+    """The application has made a write that is not stored for another reason, or not yet."""
+    DELETE_CAUSE_UNDECODABLE: _DeleteCause.ValueType  # 3
+    """The client cannot decode the value."""
+    DELETE_CAUSE_FOUND_STALE: _DeleteCause.ValueType  # 4
+    """A verification has found that the origin has another value."""
+
+class DeleteCause(_DeleteCause, metaclass=_DeleteCauseEnumTypeWrapper):
+    """Why a client library deletes an entry, although its application has not asked for that."""
+
+DELETE_CAUSE_UNSPECIFIED: DeleteCause.ValueType  # 0
+"""The application has asked for it."""
+DELETE_CAUSE_TOO_LARGE: DeleteCause.ValueType  # 1
+"""The key's new value is too large to be stored."""
+DELETE_CAUSE_UNSTORED_WRITE: DeleteCause.ValueType  # 2
+"""The application has made a write that is not stored for another reason, or not yet."""
+DELETE_CAUSE_UNDECODABLE: DeleteCause.ValueType  # 3
+"""The client cannot decode the value."""
+DELETE_CAUSE_FOUND_STALE: DeleteCause.ValueType  # 4
+"""A verification has found that the origin has another value."""
+Global___DeleteCause: _TypeAlias = DeleteCause  # noqa: Y015
+
 class _DeleteOutcome:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -1072,11 +1104,14 @@ class DeleteRequest(_message.Message):
 
     KEY_FIELD_NUMBER: _builtins.int
     IF_VERSION_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
     ATTEMPT_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key, 1 to 3,072 bytes."""
     if_version: _builtins.int
     """Remove only the entry with this version. Absent: whatever is there. Not 0."""
+    cause: Global___DeleteCause.ValueType
+    """Set if a client library deletes on its own. Later misses get this cause, and no deletion is counted."""
     @_builtins.property
     def attempt(self) -> _collections_pb2.Attempt:
         """Makes retries safe."""
@@ -1086,11 +1121,12 @@ class DeleteRequest(_message.Message):
         *,
         key: _builtins.str = ...,
         if_version: _builtins.int | None = ...,
+        cause: Global___DeleteCause.ValueType = ...,
         attempt: _collections_pb2.Attempt | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_if_version", b"_if_version", "attempt", b"attempt", "if_version", b"if_version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_if_version", b"_if_version", "attempt", b"attempt", "if_version", b"if_version", "key", b"key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_if_version", b"_if_version", "attempt", b"attempt", "cause", b"cause", "if_version", b"if_version", "key", b"key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__if_version: _TypeAlias = _typing.Literal["if_version"]  # noqa: Y015
     _WhichOneofArgType__if_version: _TypeAlias = _typing.Literal["_if_version", b"_if_version"]  # noqa: Y015
@@ -3415,6 +3451,7 @@ class ExplainResponse(_message.Message):
     RULES_FIELD_NUMBER: _builtins.int
     ENTRY_FIELD_NUMBER: _builtins.int
     MISS_FIELD_NUMBER: _builtins.int
+    LOADS_FIELD_NUMBER: _builtins.int
     RING_EPOCH_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """The node that has answered."""
@@ -3440,6 +3477,10 @@ class ExplainResponse(_message.Message):
     def miss(self) -> Global___ExplainedMiss:
         """Why a read would miss; absent if it would not."""
 
+    @_builtins.property
+    def loads(self) -> Global___ExplainedLoads:
+        """Its loads since it was last written."""
+
     def __init__(
         self,
         *,
@@ -3449,11 +3490,12 @@ class ExplainResponse(_message.Message):
         rules: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         entry: Global___ExplainedEntry | None = ...,
         miss: Global___ExplainedMiss | None = ...,
+        loads: Global___ExplainedLoads | None = ...,
         ring_epoch: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry", "miss", b"miss"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry", "loads", b"loads", "miss", b"miss"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry", "miss", b"miss", "namespace", b"namespace", "node_id", b"node_id", "owners", b"owners", "ring_epoch", b"ring_epoch", "rules", b"rules"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry", "loads", b"loads", "miss", b"miss", "namespace", b"namespace", "node_id", b"node_id", "owners", b"owners", "ring_epoch", b"ring_epoch", "rules", b"rules"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3504,6 +3546,52 @@ class ExplainedEntry(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__ttl_seconds) -> _WhichOneofReturnType__ttl_seconds | None: ...
 
 Global___ExplainedEntry: _TypeAlias = ExplainedEntry  # noqa: Y015
+
+@_typing.final
+class ExplainedLoads(_message.Message):
+    """The loads of a key that have stored no value. One that has ended is remembered for ten minutes."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RUNNING_SECONDS_FIELD_NUMBER: _builtins.int
+    LEASE_EXPIRED_FIELD_NUMBER: _builtins.int
+    ENDED_SECONDS_AGO_FIELD_NUMBER: _builtins.int
+    FAILURES_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    PAUSED_SECONDS_FIELD_NUMBER: _builtins.int
+    lease_expired: _builtins.bool
+    """True: none is in progress, but a lease has expired without a word from its holder."""
+    ended_seconds_ago: _builtins.float
+    """Seconds since the latest load ended; absent if none has."""
+    failures: _builtins.int
+    """Number of loads that have failed in a row, up to that one."""
+    reason: _builtins.str
+    """Its error if it has failed, and otherwise why its value was not stored."""
+    paused_seconds: _builtins.float
+    """Seconds for which no further load may begin, because of the failures."""
+    @_builtins.property
+    def running_seconds(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
+        """Seconds since each load in progress began, the oldest first."""
+
+    def __init__(
+        self,
+        *,
+        running_seconds: _abc.Iterable[_builtins.float] | None = ...,
+        lease_expired: _builtins.bool = ...,
+        ended_seconds_ago: _builtins.float | None = ...,
+        failures: _builtins.int = ...,
+        reason: _builtins.str = ...,
+        paused_seconds: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_ended_seconds_ago", b"_ended_seconds_ago", "ended_seconds_ago", b"ended_seconds_ago"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ended_seconds_ago", b"_ended_seconds_ago", "ended_seconds_ago", b"ended_seconds_ago", "failures", b"failures", "lease_expired", b"lease_expired", "paused_seconds", b"paused_seconds", "reason", b"reason", "running_seconds", b"running_seconds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__ended_seconds_ago: _TypeAlias = _typing.Literal["ended_seconds_ago"]  # noqa: Y015
+    _WhichOneofArgType__ended_seconds_ago: _TypeAlias = _typing.Literal["_ended_seconds_ago", b"_ended_seconds_ago"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__ended_seconds_ago) -> _WhichOneofReturnType__ended_seconds_ago | None: ...
+
+Global___ExplainedLoads: _TypeAlias = ExplainedLoads  # noqa: Y015
 
 @_typing.final
 class ExplainedMiss(_message.Message):

@@ -17,6 +17,7 @@ from cacheservice.keys import FOLLOWER_NAMESPACE
 from cacheservice.limits import TTL_FACTOR
 from cacheservice.node.misses.gaps import Gaps
 from cacheservice.node.misses.removals import MAX_EXTRA, SLOT_BYTES, MissCause, Removal, Removals
+from cacheservice.node.operations import DeleteCause
 from cacheservice.node.shard.observer import Deleter, ShardObserver
 from cacheservice.node.shard.stats.traffic import CALLER, MAX_NAME_LENGTH
 from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone, plain_kind
@@ -152,6 +153,9 @@ class MissCauses(ShardObserver):
         else:
             cause = MissCause.INVALIDATED_REGION if by is Deleter.REGION else MissCause.DELETED
             self.removals.put(key, cause, self._clock.now_ms())
+
+    def discarded(self, key: str, cause: DeleteCause) -> None:
+        self.removals.put(key, MissCause[cause.name], self._clock.now_ms())
 
     def invalidated(self, key: str, tombstones: Sequence[RangeTombstone]) -> None:
         if not tombstones:

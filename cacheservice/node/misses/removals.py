@@ -39,6 +39,9 @@ class MissCause(IntEnum):
     LOST = 8
     TOO_LARGE = 9
     NOT_SEEN = 10
+    UNSTORED_WRITE = 11
+    UNDECODABLE = 12
+    FOUND_STALE = 13
 
 
 class Removal:

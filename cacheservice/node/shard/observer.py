@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from enum import IntEnum
 
-from cacheservice.node.operations import Lease, Verification
+from cacheservice.node.operations import DeleteCause, Lease, Verification
 from cacheservice.node.shard.tombstones import RangeTombstone
 from cacheservice.store import StoreObserver
 
@@ -25,6 +25,9 @@ class ShardObserver(StoreObserver):
 
     def deleted(self, key: str, by: Deleter, had_entry: bool) -> None:
         """Gets each deletion."""
+
+    def discarded(self, key: str, cause: DeleteCause) -> None:
+        """Follows `deleted` if a client library has deleted the key on its own."""
 
     def invalidated(self, key: str, tombstones: Sequence[RangeTombstone]) -> None:
         """Gets the key of an entry that was removed for one of the tombstones, which have the same kind."""

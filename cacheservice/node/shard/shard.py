@@ -309,8 +309,11 @@ class Shard:
     def refuse_load(self, key: str, token: bytes, reason: NotStored) -> None:
         """Counts a loaded value that was not stored, and ends its lease."""
         self.leases.stats.refused += 1
+        when = "during the load" + (
+            ", or within settle_seconds before it" if self.settling.covers(key) else ""
+        )
         self.leases.end_unstored(
-            key, token, _NOT_STORED.get(reason, "the key was invalidated during the load")
+            key, token, _NOT_STORED.get(reason, f"the key was deleted or invalidated {when}")
         )
 
     def drop(self, key: str, version: int) -> bool:

@@ -168,7 +168,8 @@ def _execute(
 
 
 def _execute_write(shard: Shard, operation: KeyWrite, now: int) -> tuple[Success, Change | None]:
-    shard.count_write(operation.key, isinstance(operation, Delete), now)
+    if not isinstance(operation, Delete) or operation.cause is None:
+        shard.count_write(operation.key, isinstance(operation, Delete), now)
     shard.sweep_key(operation.key, now)
     if isinstance(operation, WriteCollection):
         written = collections.write(shard, operation, now)
@@ -269,6 +270,8 @@ def _delete(shard: Shard, operation: Delete, now: int) -> tuple[DeleteResult, Ch
         return DeleteResult(DeleteOutcome.CONFLICT, stored), None
     version = shard.version_clock.next()
     shard.remove(operation.key, version, Deleter.CLIENT)
+    if operation.cause is not None:
+        shard.observer.discarded(operation.key, operation.cause)
     return DeleteResult(outcome, version), Change(operation.key, version, None)
 
 

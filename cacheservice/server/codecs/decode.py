@@ -29,6 +29,7 @@ from cacheservice.node.operations import (
     TO_LOAD,
     VERIFIES,
     Delete,
+    DeleteCause,
     Get,
     Increment,
     Operation,
@@ -247,7 +248,8 @@ def release(request: pb.ReleaseLeaseRequest) -> Release:
 def delete(request: pb.DeleteRequest) -> Delete:
     if request.HasField("if_version"):
         _check_if_version(request.if_version)
-    return with_attempt(Delete(key_(request.key), request.if_version), request)
+    cause = DeleteCause(request.cause) if 0 < request.cause <= len(DeleteCause) else None
+    return with_attempt(Delete(key_(request.key), request.if_version, cause), request)
 
 
 def touch(request: pb.TouchRequest) -> Touch:

@@ -120,6 +120,8 @@ def fill_operation(message: peer_pb2.Operation, operation: Operation) -> None:
             message.set.CopyFrom(request)
         case Delete(key=key, if_version=if_version):
             message.delete.CopyFrom(cache_pb2.DeleteRequest(key=key, if_version=if_version or None))
+            if operation.cause is not None:
+                message.delete.cause = int(operation.cause)  # type: ignore[assignment]
         case Touch(key=key, ttl_ms=ttl_ms):
             message.touch.CopyFrom(cache_pb2.TouchRequest(key=key, ttl_seconds=ttl_ms / 1_000))
         case Increment(key=key, delta=delta, initial=initial, ttl_ms=ttl_ms, if_present=if_present):

@@ -356,6 +356,18 @@ class NodeMetrics:
             leases.stats.early,
         )
         series.counter(
+            "cacheservice.lease.extra",
+            "{lease}",
+            "Leases granted because another load of the key had outlasted lease_seconds.",
+            leases.stats.extra,
+        )
+        series.counter(
+            "cacheservice.load.not_cacheable",
+            "{load}",
+            "Loaded values that were too large, could not be encoded, or were refused by cache_if.",
+            leases.stats.not_cacheable,
+        )
+        series.counter(
             "cacheservice.load.failed",
             "{load}",
             "Loads that failed, or did not finish in time.",

@@ -153,7 +153,10 @@ class NodeTelemetry:
         if self._explainer is None:
             raise NotReady("this node is starting")
         timeout_ms = round(self._settings.default_timeout_seconds * 1_000)
-        return describe_key(await self._explainer.explain(key_(key), timeout_ms))
+        response = await self._explainer.explain(key_(key), timeout_ms)
+        if response.loads.failures:
+            response.loads.reason = ""  # A loader's error may quote data, and the page needs no token.
+        return describe_key(response)
 
 
 def _resource_of(settings: Settings) -> Resource:

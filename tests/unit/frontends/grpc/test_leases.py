@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from contextlib import AsyncExitStack
 from typing import Any
 
@@ -11,6 +12,8 @@ import pytest
 
 from cacheservice.clock import ManualClock
 from cacheservice.errors import CacheServiceError, InvalidArgument
+from cacheservice.explain.key import describe_key
+from cacheservice.explain.namespaces import CAUSES
 from cacheservice.ring import Ring, RingMember
 from cacheservice.server.config import NamespaceSettings
 from cacheservice.v1 import cache_pb2 as pb
@@ -219,6 +222,33 @@ async def test_a_loader_misses_what_a_gradual_flush_will_remove(
         assert columns.get.values == [old, b"new"]
         found = await collections.SetMembers(SetMembersRequest(key=members, in_loader=in_loader))
         assert "".join(found.members).encode() == old
+
+
+async def test_why_tells_of_loads_and_of_a_clients_own_deletions(cache: Any, clock: ManualClock) -> None:
+    async def state() -> str:
+        text = describe_key(await cache.Explain(pb.ExplainRequest(key=KEY)))["state"]
+        return re.sub(r"-?\d[\d.]*[smhd]\w*( \d+[smh])*", "T", text)
+
+    token = (await leased(cache)).lease_token
+    assert await state() == "missing; a load is in progress, for T so far"
+    clock.advance(10_000)
+    assert await state() == "missing; the last load's lease has expired without a value"
+    await cache.ReleaseLease(pb.ReleaseLeaseRequest(key=KEY, lease_token=token, not_cacheable="cache_if"))
+    assert await state() == "missing; the last load was not stored, T ago (cache_if)"
+    for told in (
+        "the last load failed,",
+        "loads are paused for another T; 2 loads in a row failed, the last",
+    ):
+        token = (await leased(cache)).lease_token
+        clock.advance(500)
+        await cache.ReleaseLease(pb.ReleaseLeaseRequest(key=KEY, lease_token=token, error="is\ndown"))
+        assert await state() == f"missing; {told} T ago ('is\\ndown')"
+    for cause in pb.DeleteCause.values()[1:]:
+        await cache.Set(pb.SetRequest(key=KEY))
+        assert await state() == "cached value"
+        await cache.Delete(pb.DeleteRequest(key=KEY, cause=cause))
+        name = pb.DeleteCause.Name(cause).removeprefix("DELETE_CAUSE_").lower()
+        assert await state() == f"missing; {CAUSES[name]}, T ago"
 
 
 async def next_token(cache: Any) -> bytes:

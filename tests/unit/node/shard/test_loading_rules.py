@@ -14,6 +14,7 @@ from cacheservice.node.operations import (
     TO_LOAD,
     AwaitedLoad,
     Delete,
+    DeleteCause,
     Get,
     GetOutcome,
     LoadFailure,
@@ -154,13 +155,16 @@ def test_a_copy_of_the_stale_entry_voids_no_lease(at: Fixture) -> None:
     assert at.set(lease_token=token).stored
 
 
-def test_polls_are_not_counted(at: Fixture) -> None:
+def test_polls_and_a_clients_own_deletions_are_not_counted(at: Fixture) -> None:
     ticket = at.read().ticket
     at.read(ticket=ticket)
     at.set()
     assert at.read(ticket=ticket).value == b"v"
     stats = at.shard.part("a").stats
     assert (stats.hits, stats.misses) == (0, 1)
+    at.do(Delete("a", cause=DeleteCause.UNDECODABLE))
+    at.do(Delete("a"))
+    assert sum(counters.deletes for counters in at.shard.traffic().values()) == 1
 
 
 # 2. Only two slow failures in a row pause a key.
