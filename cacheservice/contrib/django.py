@@ -19,7 +19,7 @@ from django.utils.module_loading import import_string
 from cacheservice.client.commands import Commands
 from cacheservice.client.spelling import shorten
 from cacheservice.client.values.arguments import checked_seconds
-from cacheservice.contrib.shared_client import REFUSED, SharedClient, Work, set_or_delete
+from cacheservice.contrib.shared_client import REFUSED, SharedClient, Work
 from cacheservice.errors import CounterOverflow, FailedPrecondition, InvalidArgument, NotACounter, format_key
 from cacheservice.limits import MAX_TTL_SECONDS
 from cacheservice.util.futures import running_loop
@@ -111,9 +111,7 @@ class CacheServiceCache(BaseCache):
     def set(
         self, key: Any, value: Any, timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None
     ) -> None:
-        self._shared.call(
-            _set(self._cache_key(key, version), self._serialize(value), self._ttl(timeout)), None
-        )
+        self._set_many({self._cache_key(key, version): self._serialize(value)}, timeout)
 
     async def aset(
         self, key: Any, value: Any, timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None
@@ -123,8 +121,8 @@ class CacheServiceCache(BaseCache):
     def add(
         self, key: Any, value: Any, timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None
     ) -> bool:
-        work = _add(self._cache_key(key, version), self._serialize(value), self._ttl(timeout))
-        return self._shared.call(work, False)
+        stored = self._cache_key(key, version)
+        return self._shared.call([stored], _add(stored, self._serialize(value), self._ttl(timeout)), False)
 
     async def aadd(
         self, key: Any, value: Any, timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None
@@ -136,7 +134,7 @@ class CacheServiceCache(BaseCache):
     ) -> list[Any]:
         """Writes the values. Returns [] on success, and all keys if any write has failed."""
         values = {self._cache_key(key, version): self._serialize(value) for key, value in data.items()}
-        return [] if self._shared.call(_set_many(values, self._ttl(timeout)), False) else list(data)
+        return [] if self._set_many(values, timeout) else list(data)
 
     async def aset_many(
         self, data: Mapping[Any, Any], timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None
@@ -145,7 +143,8 @@ class CacheServiceCache(BaseCache):
         return await _in_thread(self.set_many, data, timeout, version)
 
     def touch(self, key: Any, timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
-        return self._shared.call(_touch(self._cache_key(key, version), self._ttl(timeout)), False)
+        stored = self._cache_key(key, version)
+        return self._shared.call([stored], _touch(stored, self._ttl(timeout)), False)
 
     async def atouch(
         self, key: Any, timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None
@@ -154,21 +153,22 @@ class CacheServiceCache(BaseCache):
 
     def delete(self, key: Any, version: int | None = None) -> bool:
         stored = self._cache_key(key, version)
-        return self._shared.call(lambda cache: cache.delete(stored), False)
+        return bool(self._shared.delete_many([stored], self._prefix))
 
     async def adelete(self, key: Any, version: int | None = None) -> bool:
         return await _in_thread(self.delete, key, version)
 
     def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
         names = [self._cache_key(key, version) for key in keys]
-        self._shared.call(lambda cache: cache.delete_many(names), 0)
+        self._shared.delete_many(names, self._prefix)
 
     async def adelete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
         await _in_thread(self.delete_many, keys, version)
 
     def incr(self, key: Any, delta: int = 1, version: int | None = None) -> int:
         """Adds `delta` atomically. Raises ValueError if the key is missing or the cache is unreachable."""
-        return _require_found(key, self._shared.call(_incr(self._cache_key(key, version), delta), None))
+        stored = self._cache_key(key, version)
+        return _require_found(key, self._shared.call([stored], _incr(stored, delta), None))
 
     async def aincr(self, key: Any, delta: int = 1, version: int | None = None) -> int:
         """Adds `delta` atomically. Raises ValueError if the key is missing or the cache is unreachable."""
@@ -181,8 +181,8 @@ class CacheServiceCache(BaseCache):
         one succeeds.
         """
         target = (self.version if version is None else version) + delta
-        work = _move(self._cache_key(key, version), self._cache_key(key, target))
-        return _require_found(key, target if self._shared.call(work, False) else None)
+        keys = self._cache_key(key, version), self._cache_key(key, target)
+        return _require_found(key, target if self._shared.call(keys, _move(*keys), False) else None)
 
     async def aincr_version(self, key: Any, delta: int = 1, version: int | None = None) -> int:
         """Moves the value to another version, like `incr_version`. Returns that version."""
@@ -190,7 +190,7 @@ class CacheServiceCache(BaseCache):
 
     def clear(self) -> None:
         """Removes everything with this cache's KEY_PREFIX, in all versions, and nothing else."""
-        self._shared.call(_clear(self._prefix), None)
+        self._shared.clear(self._prefix)
 
     async def aclear(self) -> None:
         """Removes all entries with this cache's KEY_PREFIX, in all versions."""
@@ -214,11 +214,12 @@ class CacheServiceCache(BaseCache):
             made.append(default() if callable(default) else default)
             return self._serialize(made[-1])
 
-        data = self._shared.load(stored, load, ttl) if ttl else self._shared.get(stored)
+        may_load = ttl and not self._shared.failed_writes.covers(stored)
+        data = self._shared.load(stored, load, ttl) if may_load else self._shared.get(stored)
         if not made:
             if (value := self._read(data, _MISSING)) is not _MISSING:
                 return value
-            self._shared.call(_add_or_replace(stored, data, load(stored), ttl), False)
+            self._shared.call([stored], _add_or_replace(stored, data, load(stored), ttl), False)
         return self._read(self._shared.get(stored), made[-1])
 
     async def aget_or_set(
@@ -238,17 +239,26 @@ class CacheServiceCache(BaseCache):
             made.append(await value if issubclass(type(value), Awaitable) else value)
             return await _in_thread(self._serialize, made[-1])
 
-        data = await (self._shared.aload(stored, load, ttl) if ttl else _in_thread(self._shared.get, stored))
+        if ttl and not self._shared.failed_writes.covers(stored):
+            data = await self._shared.aload(stored, load, ttl)
+        else:
+            data = await _in_thread(self._shared.get, stored)
         if not made:
             if (value := await _in_thread(self._read, data, _MISSING)) is not _MISSING:
                 return value
-            await _in_thread(self._shared.call, _add_or_replace(stored, data, await load(stored), ttl), False)
+            work = _add_or_replace(stored, data, await load(stored), ttl)
+            await _in_thread(self._shared.call, [stored], work, False)
         return await _in_thread(lambda: self._read(self._shared.get(stored), made[-1]))
 
     def validate_key(self, key: Any) -> None:
         """Warns about keys that memcached would reject. Skips Django's slow check for plainly valid keys."""
         if len(key) > MEMCACHE_MAX_KEY_LENGTH or " " in key or not key.isprintable():
             super().validate_key(key)
+
+    def _set_many(self, values: Mapping[str, bytes], timeout: float | None) -> bool:
+        if ttl := self._ttl(timeout):
+            return self._shared.set_many(values, ttl, self._prefix)
+        return self._shared.delete_many(list(values), self._prefix) is not None
 
     def _cache_key(self, key: Any, version: int | None) -> str:
         made = self.make_and_validate_key(key, version=version)
@@ -299,33 +309,6 @@ def _is_integer(data: bytes) -> bool:
     return data.isdigit() or (data[:1] == b"-" and data[1:].isdigit())
 
 
-def _set(key: str, data: bytes, ttl: float) -> Work[None]:
-    """Returns a call that writes one key, or deletes it if `ttl` is 0 or the value is rejected."""
-
-    async def work(cache: Commands[bytes]) -> None:
-        if not ttl:
-            await cache.delete(key)
-            return
-        try:
-            await cache.set(key, data, ttl)
-        except REFUSED:
-            await cache.delete(key)
-            raise
-
-    return work
-
-
-def _set_many(values: dict[str, bytes], ttl: float) -> Work[bool]:
-    async def work(cache: Commands[bytes]) -> bool:
-        if ttl:
-            await set_or_delete(cache, values, ttl)
-        else:
-            await cache.delete_many(values)
-        return True
-
-    return work
-
-
 def _add(key: str, data: bytes, ttl: float) -> Work[bool]:
     async def work(cache: Commands[bytes]) -> bool:
         if not ttl:
@@ -361,7 +344,11 @@ def _move(source: str, target: str) -> Work[bool]:
             if source == target:
                 return True
             if await cache.delete(source, if_version=found.version):
-                await _set(target, found.value, found.ttl or MAX_TTL_SECONDS)(cache)
+                try:
+                    await cache.set(target, found.value, found.ttl or MAX_TTL_SECONDS)
+                except REFUSED:
+                    await cache.delete(target)
+                    raise
                 return True
         raise FailedPrecondition(
             f"{format_key(source)} changed during each of {_MOVE_ATTEMPTS} attempts to move it"
@@ -392,12 +379,3 @@ def _require_found(key: Any, value: int | None) -> int:
     if value is None:
         raise ValueError(f"Key {key!r} not found")
     return value
-
-
-def _clear(prefix: str) -> Work[None]:
-    async def work(cache: Commands[bytes]) -> None:
-        cleared = await cache.invalidate_prefix(prefix)
-        if cleared.unreachable:
-            _log.warning("clear() has not reached these nodes yet: %s", ", ".join(cleared.unreachable))
-
-    return work

@@ -23,7 +23,7 @@ from dogpile.cache.api import (
 from cacheservice import SyncClient
 from cacheservice.client.loading.load import Load
 from cacheservice.client.spelling import shorten
-from cacheservice.contrib.shared_client import SharedClient, claimed_load, set_or_delete
+from cacheservice.contrib.shared_client import SharedClient, claimed_load
 from cacheservice.errors import CacheServiceError
 from cacheservice.util.interruptions import raise_if_interrupted
 
@@ -93,14 +93,14 @@ class CacheServiceBackend(BytesBackend):
 
     def set_serialized_multi(self, mapping: Mapping[KeyType, bytes]) -> None:
         values = {self._cache_key(key): value for key, value in mapping.items()}
-        self._shared.call(lambda cache: set_or_delete(cache, values, self._ttl), None)
+        self._shared.set_many(values, self._ttl, self._cache_key(""))
 
     def delete(self, key: KeyType) -> None:
         self.delete_multi([key])
 
     def delete_multi(self, keys: Iterable[KeyType]) -> None:
         stored = list(map(self._cache_key, keys))
-        self._shared.call(lambda cache: cache.delete_many(stored), 0)
+        self._shared.delete_many(stored, self._cache_key(""))
 
     def _cache_key(self, key: KeyType) -> str:
         return shorten(f"{self._namespace}:{key}")

@@ -24,7 +24,6 @@ from starlette.requests import HTTPConnection
 from starlette.responses import Response
 from starlette.types import Scope
 
-from cacheservice.client.client import Client
 from cacheservice.client.loading.read_through import load_options
 from cacheservice.client.spelling import shorten_tag
 from cacheservice.client.values.arguments import Duration, check_iterable, checked_milliseconds
@@ -192,10 +191,7 @@ class ResponseCache:
         return await self._invalidate(shorten_tag(tag))
 
     async def _invalidate(self, tag: str) -> bool:
-        async def invalidate(client: Client) -> bool:
-            return not (await client.invalidate_tag(tag)).unreachable
-
-        return await self._shared.acall(invalidate, False)
+        return await self._shared.invalidate_tag(tag, f"{self._namespace}:")
 
     def _policy(
         self,

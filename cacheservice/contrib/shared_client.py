@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
@@ -16,6 +16,7 @@ from cacheservice.client.loading.load import CachingOptions, Load, enclosing_loa
 from cacheservice.client.loading.read_through import LoadPlan
 from cacheservice.client.sync.client import SyncClientHost
 from cacheservice.client.values.arguments import Duration
+from cacheservice.contrib.failed_writes import FailedWrites
 from cacheservice.errors import (
     CacheServiceError,
     DeadlineExceeded,
@@ -57,6 +58,9 @@ class SharedClient:
 
     The first failure is logged as a warning. After three consecutive calls without a response, a circuit
     breaker lets only one call per second through. With `raise_errors`, all errors reach the application.
+
+    If an unconditional write fails, its keys are misses until `failed_writes` has removed their entries. The
+    `scope` of such a write is the prefix of all keys of its adapter.
     """
 
     def __init__(self, targets: Sequence[str], options: Mapping[str, Any]) -> None:
@@ -65,6 +69,7 @@ class SharedClient:
         self.client = SyncClient(targets, **others)
         self._host = SyncClientHost(self.client)
         self._circuit = CacheBreaker()
+        self.failed_writes = FailedWrites(self.client, self._circuit)
 
     @classmethod
     def of(cls, targets: str | Sequence[str], options: Mapping[str, Any]) -> SharedClient:
@@ -81,14 +86,61 @@ class SharedClient:
         return _clients.setdefault(name, cls(targets, options)) if known is None else known
 
     def get(self, key: str) -> bytes | None:
-        return self._guarded(self.client.get, key, None)
+        return None if self.failed_writes.covers(key) else self._guarded(self.client.get, key, None)
 
     def get_many(self, keys: Sequence[str]) -> dict[str, bytes]:
-        return self._guarded(self.client.get_many, keys, {})
+        if self.failed_writes:
+            keys = [key for key in keys if not self.failed_writes.covers(key)]
+        return self._guarded(self.client.get_many, keys, {}) if keys else {}
 
-    def call(self, work: Work[T], fallback: T) -> T:
-        """Runs `work` in the calling thread. Returns `fallback` if the cache fails."""
-        return self._guarded(self._host.command, work, fallback)
+    def call(self, keys: Collection[str], work: Work[T], fallback: T) -> T:
+        """Runs `work`, which writes the keys, in this thread. Returns `fallback` if the cache fails."""
+        is_settled = self.failed_writes.settle(keys)
+        return self._guarded(self._host.command, work, fallback) if is_settled else fallback
+
+    def set_many(self, values: Mapping[str, bytes], ttl: Duration, scope: str) -> bool:
+        """Writes the values, or else removes the old ones. Returns whether all were written."""
+        outdated = set(values)
+
+        async def work(cache: Commands[bytes]) -> bool:
+            errors = await _write(cache, values, ttl)
+            outdated.intersection_update(errors)
+            if refused := [key for key, error in errors.items() if isinstance(error, REFUSED)]:
+                await cache.delete_many(refused)
+                outdated.difference_update(refused)
+            if errors:
+                raise next(iter(errors.values()))
+            return True
+
+        is_written = self.call(values, work, False)
+        if outdated:
+            self.failed_writes.add("key", outdated, scope)
+        return is_written
+
+    def delete_many(self, keys: Sequence[str], scope: str) -> int | None:
+        """Deletes the entries, and returns how many there were; None if that has to wait for the cache."""
+
+        async def work(cache: Commands[bytes]) -> int | None:
+            return await (cache.delete(keys[0]) if len(keys) == 1 else cache.delete_many(keys))
+
+        if (deleted := self.call(keys, work, None)) is None:
+            self.failed_writes.add("key", keys, scope)
+        return deleted
+
+    def clear(self, scope: str) -> None:
+        """Removes all entries with this prefix, now or when the cache is back."""
+        cleared = self._guarded(self.client.invalidate_prefix, scope, None)
+        if cleared is None:
+            self.failed_writes.add("prefix", [scope], scope)
+        elif cleared.unreachable:
+            _log.warning("clear() has not reached these nodes yet: %s", ", ".join(cleared.unreachable))
+
+    async def invalidate_tag(self, tag: str, scope: str) -> bool:
+        """Removes the entries with the tag, now or when the cache is back. Returns whether all nodes have."""
+        invalidated = await self.acall(lambda cache: cache.invalidate_tag(tag), None)
+        if invalidated is None and tag:  # No entry has the empty tag, and nodes would refuse its whole batch.
+            self.failed_writes.add("tag", [tag], scope)
+        return invalidated is not None and not invalidated.unreachable
 
     def _guarded(self, call: Callable[[Any], T], argument: object, fallback: T) -> T:
         if not self._may_call():
@@ -199,14 +251,19 @@ class SharedClient:
             _log.warning("the cache refused a call: %s", error)
 
 
-async def set_or_delete(cache: Commands[bytes], values: Mapping[str, bytes], ttl: Duration) -> None:
-    """Like `set_many`, but deletes the old values of the keys whose new ones are refused."""
-    written = await cache.set_many(values, ttl, return_errors=True)
-    errors = {key: error for key, error in written.items() if isinstance(error, CacheServiceError)}
-    if errors:
-        refused = [key for key, error in errors.items() if isinstance(error, REFUSED)]
-        await cache.delete_many(refused, return_errors=True)
-        raise next(iter(errors.values()))
+async def _write(
+    cache: Commands[bytes], values: Mapping[str, bytes], ttl: Duration
+) -> dict[str, CacheServiceError]:
+    """Writes the values, a single one without the cost of a batch. Returns the errors by key."""
+    if len(values) != 1:
+        written = await cache.set_many(values, ttl, return_errors=True)
+        return {key: error for key, error in written.items() if isinstance(error, CacheServiceError)}
+    [(key, value)] = values.items()
+    try:
+        await cache.set(key, value, ttl)
+    except CacheServiceError as error:
+        return {key: error}
+    return {}
 
 
 def _unless_verifying(loader: Callable[[str], bytes], key: str) -> bytes:

@@ -219,6 +219,9 @@ class Exchange:
         """Gets the cached response or the lease. Waits while another request makes the response."""
         policy = lookup.policy
         key = policy.key(self.scope["path"], lookup.endpoint, lookup.requests)
+        if policy.cache.failed_writes.covers(key, lookup.options.tags):
+            self._status = _with_detail("fwd=miss", "an invalidation has not reached the cache yet")
+            return False
         try:
             claim = await policy.cache.claim(key)
         except _RouteFailed as failure:

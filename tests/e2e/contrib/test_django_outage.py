@@ -78,8 +78,6 @@ def check_sessions(node: NodeProcess, raises: bool) -> None:
             browser("cached_db")
             assert in_database.delete("/session").content == b"anonymous"
     in_database.cookies["sessionid"] = cookie
-    assert in_database.get("/session").content == b"ada", "the cache has missed the logout"
-    cache.clear()
     assert in_database.get("/session").content == (b"ada" if raises else b"anonymous")
 
 
@@ -107,7 +105,7 @@ def check_cachalot(node: NodeProcess, raises: bool) -> None:
                 rows.count()
         else:
             assert rows.count() == 2
-    assert rows.count() == 1, "the cache has missed the invalidation"
+    assert rows.count() == (1 if raises else 2), "only a hidden failure is made up for"
     call_command("invalidate_cachalot")
     assert rows.count() == 2
 

@@ -60,7 +60,7 @@ class SlowToWrite:
 
 
 class SlowNumber(int):
-    __new__ = strike
+    __new__: Any = strike
 
 
 class WrappingCodec(PickleCodec):

@@ -13,6 +13,7 @@ def _connections() -> Iterator[None]:
     """Ends the threads behind the adapters, which otherwise live as long as the process."""
     yield
     for shared in shared_client._clients.values():
+        shared.failed_writes.close()
         shared.client.close()
     # They remember failures, and would not log those of the next module.
     shared_client._clients.clear()

@@ -1,0 +1,192 @@
+"""Removes the entries that are outdated because an adapter has hidden the failure of a write."""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import os
+import shlex
+import sys
+import threading
+import time
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Final, Literal
+
+from cacheservice import SyncClient
+from cacheservice.client.commands import parts
+from cacheservice.client.loading.circuit_breaker import CacheBreaker
+from cacheservice.client.sync import forking
+from cacheservice.errors import CacheServiceError, InvalidArgument, PermissionDenied
+from cacheservice.limits import MAX_INVALIDATED_TAGS
+from cacheservice.util.threads import try_start_thread
+
+Kind = Literal["prefix", "tag", "key"]
+
+MAX_BYTES: Final = 4 * 1024 * 1024
+"""Memory for keys and tags: about 20,000 short ones. Of prefixes, each configured cache has only one."""
+RETRY_SECONDS: Final = 0.5
+_RECORD_BYTES: Final = 120
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(slots=True, eq=False)
+class _Failure:
+    """A removal makes up only for the failures before it, so each one has an identity."""
+
+    scope: str
+    """The prefix of all keys of the adapter."""
+
+
+class FailedWrites:
+    """The keys, prefixes and tags whose entries are still to be removed. Thread-safe.
+
+    A thread retries for as long as there are any, because other processes read these entries too. A forked
+    child inherits them, since its parent may exit.
+    """
+
+    def __init__(self, client: SyncClient, circuit: CacheBreaker) -> None:
+        self._client, self._circuit = client, circuit
+        self._pending: dict[Kind, dict[str, _Failure]] = {"prefix": {}, "tag": {}, "key": {}}
+        self._bytes = 0
+        self._reported: set[str] = set()
+        self._failed_attempts = 0
+        self._process = 0
+        self._detect_fork()
+
+    def __bool__(self) -> bool:
+        return any(self._pending.values())
+
+    def add(self, kind: Kind, names: Iterable[str], scope: str) -> None:
+        """Remembers what to remove. Beyond MAX_BYTES, logs that the prefix `scope` must be invalidated."""
+        self._detect_fork()
+        pending = self._pending[kind]
+        with self._lock:
+            for name in names:
+                size = 0 if name in pending else _size(name)
+                if size and kind != "prefix" and self._bytes + size > MAX_BYTES:
+                    self._report(scope, "too many to remember")
+                else:
+                    pending[name] = _Failure(scope)
+                    self._bytes += size
+        self._start()
+
+    def covers(self, key: str, tags: Iterable[str] = ()) -> bool:
+        """Whether the entry counts as a miss. Ask before the read, which a removal could overtake."""
+        if not self:
+            return False
+        self._start()
+        pending = self._pending
+        is_tagged = any(tag in pending["tag"] for tag in tags)
+        return is_tagged or key in pending["key"] or key.startswith(tuple(pending["prefix"]))
+
+    def settle(self, keys: Iterable[str]) -> bool:
+        """Removes what covers the keys now, so that no removal follows their next write. False on failure."""
+        if not self or not (covered := list(filter(self.covers, keys))):
+            return True
+        if not self._circuit.may_call():
+            return False
+        for prefix in list(self._pending["prefix"]):
+            if any(key.startswith(prefix) for key in covered) and not self._remove("prefix", [prefix]):
+                return False
+        return self._remove("key", covered)
+
+    def close(self) -> None:
+        """Ends the thread, makes a last attempt, and logs what is left. It is called at exit."""
+        self._detect_fork()
+        self._closing.set()
+        if (thread := self._thread) is not None:
+            thread.join()
+        self._remove_all()
+        with self._lock:
+            for pending in self._pending.values():
+                while pending:
+                    self._report(pending.popitem()[1].scope, "the process ends")
+            self._bytes = 0
+
+    def _detect_fork(self) -> None:
+        """Replaces what the parent's threads may hold. uWSGI forks without Python's hooks."""
+        if self._process != os.getpid():
+            self._lock = threading.RLock()
+            """Guards the state. Reentrant, because signal handlers may use the cache."""
+            self._removing = threading.RLock()
+            """Held during a removal, so that no write of its keys overtakes it."""
+            self._closing = threading.Event()
+            self._thread: threading.Thread | None = None
+            self._process = os.getpid()
+
+    def _start(self) -> None:
+        self._detect_fork()
+        with self._lock:
+            if self and self._thread is None:
+                atexit.unregister(self.close)
+                atexit.register(self.close)
+                self._thread = try_start_thread(self._retry, "cacheservice failed writes")
+                forking.warn_if_uwsgi_will_fork()
+
+    def _retry(self) -> None:
+        while not self._closing.wait(RETRY_SECONDS):
+            self._remove_all()
+            with self._lock:
+                if not self:
+                    self._thread = None
+                    self._reported.clear()
+                    return
+
+    def _remove_all(self) -> None:
+        for kind, pending in self._pending.items():
+            for names in parts(list(pending), 1 if kind == "prefix" else MAX_INVALIDATED_TAGS):
+                if not self._remove(kind, names) and self._closing.wait(RETRY_SECONDS):
+                    return
+
+    def _remove(self, kind: Kind, names: list[str]) -> bool:
+        """Makes one attempt for those of the names that are pending. Returns whether none is left."""
+        pending, failures = self._pending[kind], self._failed_attempts
+        with self._removing:
+            if failures != self._failed_attempts:
+                return False  # Otherwise the waiting threads would add up their timeouts.
+            due = {name: pending[name] for name in names if name in pending}
+            began, error = time.monotonic(), None
+            results = self._send(kind, list(due)) if due else {}
+            with self._lock:
+                for name, result in results.items():
+                    if isinstance(result, InvalidArgument | PermissionDenied):
+                        self._report(due[name].scope, result)
+                    elif isinstance(result, CacheServiceError):
+                        error = result
+                        continue
+                    self._circuit.succeeded()
+                    if pending.get(name) is due[name]:
+                        del pending[name]
+                        self._bytes -= _size(name)
+            if error is not None:
+                self._failed_attempts += 1
+                if not self._circuit.is_open:  # Retries must not keep postponing the probes of other keys.
+                    self._circuit.failed(began, error)
+            return not any(name in pending for name in names)
+
+    def _send(self, kind: Kind, names: list[str]) -> Mapping[str, object]:
+        """Returns the result or the error for each name."""
+        try:
+            if kind == "key":
+                return self._client.delete_many(names, return_errors=True)
+            if kind == "tag":
+                return dict.fromkeys(names, self._client.invalidate_tag(*names))
+            return dict.fromkeys(names, self._client.invalidate_prefix(*names))
+        except CacheServiceError as error:
+            return dict.fromkeys(names, error)
+
+    def _report(self, scope: str, reason: object) -> None:
+        if scope not in self._reported:
+            self._reported.add(scope)
+            _log.error(
+                "writes have failed, and their old values may be served again (%s): when the cache is back,"
+                " flush them with `cacheservice invalidate --prefix %s`",
+                reason,
+                shlex.quote(scope),
+            )
+
+
+def _size(name: str) -> int:
+    return sys.getsizeof(name) + _RECORD_BYTES
