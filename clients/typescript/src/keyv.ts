@@ -2,6 +2,7 @@ import { createHash } from "node:crypto";
 import { EventEmitter } from "node:events";
 import * as check from "./checks.js";
 import { Client, type Cache } from "./client.js";
+import { ALL, FailedWrites } from "./failed-writes.js";
 import { FIELDS, type ClientOptions } from "./options.js";
 import { text } from "./values.js";
 
@@ -24,6 +25,8 @@ export class KeyvStore extends EventEmitter {
   readonly #cache: Cache<string>;
   readonly #ownClient?: Client;
   readonly #prefix: string;
+  /** Keyv hides the errors of its store from the application. */
+  readonly #failed: FailedWrites;
 
   /** Takes a client, or the targets for a new one. `disconnect` closes only a client that the store has created. */
   constructor(client: Client | string | readonly string[], options: KeyvStoreOptions = {}) {
@@ -31,11 +34,14 @@ export class KeyvStore extends EventEmitter {
     check.options(options, ["prefix", ...(client instanceof Client ? [] : FIELDS.client)]);
     const { prefix = "keyv:", ...others } = options;
     this.#prefix = prefix;
-    this.#cache = (client instanceof Client ? client : (this.#ownClient = new Client(client, others))).typed(text);
+    const used = client instanceof Client ? client : (this.#ownClient = new Client(client, others));
+    this.#cache = used.typed(text);
+    this.#failed = new FailedWrites(used, () => this.#key(""));
   }
 
   async get<Value>(key: string): Promise<Value | undefined> {
-    return this.#cache.get(this.#key(key)) as Promise<Value | undefined>;
+    const stored = this.#key(key);
+    return this.#failed.covers(stored) ? undefined : (this.#cache.get(stored) as Promise<Value | undefined>);
   }
 
   async getMany<Value>(keys: string[]): Promise<(Value | undefined)[]> {
@@ -43,8 +49,9 @@ export class KeyvStore extends EventEmitter {
   }
 
   async set(key: string, value: string, ttlMs = 0): Promise<boolean> {
+    const stored = this.#key(key);
     if (ttlMs < 0) await this.delete(key);
-    else await this.#cache.set(this.#key(key), value, { ttlMs });
+    else await this.#failed.write([stored], () => this.#cache.set(stored, value, { ttlMs }));
     return true;
   }
 
@@ -61,19 +68,22 @@ export class KeyvStore extends EventEmitter {
   }
 
   async delete(key: string): Promise<boolean> {
-    return this.#cache.delete(this.#key(key));
+    const stored = this.#key(key);
+    return this.#failed.write([stored], () => this.#cache.delete(stored));
   }
 
   async deleteMany(keys: string[]): Promise<boolean> {
-    return (await this.#cache.deleteMany(keys.map((key) => this.#key(key)))) > 0;
+    const stored = keys.map((key) => this.#key(key));
+    return (await this.#failed.write(stored, () => this.#cache.deleteMany(stored))) > 0;
   }
 
   /** Removes the entries of this Keyv namespace, and no others. */
   async clear(): Promise<void> {
-    await this.#cache.invalidatePrefix(this.#key(""));
+    await this.#failed.write([ALL], () => this.#cache.invalidatePrefix(this.#key("")));
   }
 
   async disconnect(): Promise<void> {
+    await this.#failed.removeAll();
     await this.#ownClient?.close();
   }
 

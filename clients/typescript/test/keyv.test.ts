@@ -35,3 +35,43 @@ test("disconnect closes only the store's own client", async () => {
   await expect(own.get("missing")).rejects.toThrow("closed");
   expect(await shared.get("missing")).toBeUndefined();
 });
+
+/** A Keyv whose client refuses all calls while `outage` runs, and a Keyv of another process. */
+function failing(namespace: string) {
+  const errors: string[] = [];
+  const own = new Client(TARGET, { timeoutMs, onError: (error) => void errors.push(error.message) });
+  vitest.onTestFinished(() => own.close());
+  const settings = own["core"].router["settings"];
+  async function outage(work: () => Promise<unknown>) {
+    const { maxPendingBytes } = settings;
+    settings.maxPendingBytes = 0;
+    await work();
+    settings.maxPendingBytes = maxPendingBytes;
+  }
+  const [keyv, other] = [new KeyvStore(own), store()].map((store) => new Keyv({ store, namespace }));
+  return { keyv, other, outage, errors, own };
+}
+
+test.each<[string, (keyv: Keyv) => Promise<unknown>]>([
+  ["set", (keyv) => Promise.all([keyv.set("a", "lost"), keyv.setMany([{ key: "b", value: "lost" }])])],
+  ["delete", (keyv) => Promise.all([keyv.delete("a"), keyv.deleteMany(["b"])])],
+  ["clear", (keyv) => keyv.clear()],
+])("a failed %s is made up for, but not after a later write", async (name, write) => {
+  const { keyv, other, outage, errors } = failing(`failed-${name}`);
+  await Promise.all([keyv.set("a", "old"), keyv.set("b", "old")]);
+  await outage(() => write(keyv));
+  expect(await keyv.getMany(["a", "b"])).toEqual([undefined, undefined]);
+  await keyv.set("b", "new");
+  await expect.poll(() => other.get("a"), { timeout: timeoutMs }).toBeUndefined();
+  await keyv.disconnect();
+  expect([await keyv.get("b"), errors]).toEqual(["new", []]);
+});
+
+test("failed writes that cannot be made up for are reported with what to flush", async () => {
+  const many = failing("many");
+  await many.outage(() => many.keyv.deleteMany(Array.from({ length: 2200 }, (_, n) => `${n}`.padEnd(1000))));
+  expect(many.errors).toEqual([expect.stringMatching(/too many.*--prefix "keyv:many:"/)]);
+  const closed = failing("closed");
+  await closed.outage(() => closed.keyv.delete("a").then(() => closed.own.close()));
+  expect(closed.errors).toEqual([expect.stringMatching(/client ends.*--prefix "keyv:closed:"/)]);
+});

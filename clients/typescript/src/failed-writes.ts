@@ -1,0 +1,111 @@
+import { setTimeout } from "node:timers/promises";
+import { onAbort } from "./abort.js";
+import type { Client } from "./client.js";
+import { CacheError, InvalidArgumentError, PermissionDeniedError } from "./errors.js";
+
+/** Memory for keys: about 20,000 short ones. */
+const MAX_BYTES = 4 << 20;
+const RECORD_BYTES = 120;
+const RETRY_MS = 500;
+
+interface Failure {
+  removal?: Promise<void>;
+  /** Counts the failures, because a removal makes up only for those before it. */
+  count: number;
+}
+
+/** Stands for all keys of a scope. No key is empty. */
+export const ALL = "";
+
+/**
+ * Removes the entries that are outdated because a write has failed, for a framework that hides such errors.
+ * It retries for as long as there are any, because other processes read these entries too.
+ */
+export class FailedWrites {
+  readonly #pending = new Map<string, Failure>();
+  #bytes = 0;
+  #isRetrying = false;
+  #hasReported = false;
+
+  /** `scope` returns the prefix of all keys. */
+  constructor(
+    private readonly client: Client,
+    private readonly scope: () => string,
+  ) {}
+
+  /** Whether the entry counts as a miss. Ask before the read, which a removal could overtake. */
+  covers(key: string): boolean {
+    return this.#pending.has(key) || this.#pending.has(ALL);
+  }
+
+  /** Runs an unconditional write. It first removes what covers the keys, so that no removal follows it. */
+  async write<T>(keys: string[], work: () => Promise<T>): Promise<T> {
+    try {
+      while (keys.some((key) => this.covers(key))) await Promise.all([ALL, ...keys].map((key) => this.#remove(key)));
+      return await work();
+    } catch (error) {
+      for (const key of keys) this.#add(key);
+      if (!this.#isRetrying) void this.#retry();
+      throw error;
+    }
+  }
+
+  /** Makes one attempt for each key. */
+  async removeAll(): Promise<void> {
+    await Promise.allSettled([...this.#pending.keys()].map((key) => this.#remove(key)));
+  }
+
+  #add(key: string): void {
+    const known = this.#pending.get(key);
+    if (known) known.count++;
+    else if (key !== ALL && this.#bytes + size(key) > MAX_BYTES) this.#report("too many to remember");
+    else {
+      this.#pending.set(key, { count: 1 });
+      this.#bytes += size(key);
+    }
+  }
+
+  async #retry(): Promise<void> {
+    const { closed } = this.client["core"];
+    const giveUp = () => this.#pending.size && this.#report("the client ends");
+    const unsubscribe = onAbort(closed, giveUp);
+    process.once("beforeExit", giveUp);
+    this.#isRetrying = true;
+    while (this.#pending.size && !closed.aborted) {
+      await setTimeout(RETRY_MS, undefined, { ref: false });
+      await this.removeAll();
+    }
+    this.#isRetrying = this.#hasReported = false;
+    process.off("beforeExit", giveUp);
+    unsubscribe();
+  }
+
+  async #remove(key: string): Promise<void> {
+    const failure = this.#pending.get(key);
+    if (failure) await (failure.removal ??= this.#send(key, failure).finally(() => delete failure.removal));
+  }
+
+  async #send(key: string, failure: Failure): Promise<void> {
+    const { count } = failure;
+    try {
+      await (key === ALL ? this.client.invalidatePrefix(this.scope()) : this.client.delete(key));
+    } catch (error) {
+      if (!(error instanceof InvalidArgumentError || error instanceof PermissionDeniedError)) throw error;
+      this.#report(error.message);
+    }
+    if (failure.count === count && this.#pending.delete(key)) this.#bytes -= size(key);
+  }
+
+  #report(why: string): void {
+    if (this.#hasReported) return;
+    this.#hasReported = true;
+    const message =
+      `writes have failed, and their old values may be served again (${why}): when the cache is back, ` +
+      `flush them with \`cacheservice invalidate --prefix ${JSON.stringify(this.scope())}\``;
+    this.client["core"].settings.onError(new CacheError(message, { reason: "WRITES_LOST" }));
+  }
+}
+
+function size(key: string): number {
+  return 2 * key.length + RECORD_BYTES;
+}
