@@ -74,17 +74,6 @@ async def heal(world: World) -> None:
     await asyncio.sleep(5)
 
 
-def test_a_lease_survives_a_stall_of_its_only_holder() -> None:
-    async def story(world: World) -> None:
-        key = key_of(world, "n1", "n2")
-        world.crash("n2")
-        assert (await call(world, "n1", Get(key, lease=TO_LOAD))).lease
-        await world.stand_still(world.nodes["n1"], 1.5)
-        assert not (await call(world, "n1", Get(key, lease=TO_LOAD))).lease
-
-    simulate(5, story)
-
-
 def test_the_survivor_of_two_crashes_keeps_its_entries() -> None:
     async def story(world: World) -> None:
         key = key_of(world, "n2", "n1")

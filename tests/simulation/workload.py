@@ -119,8 +119,8 @@ class Workload:
             await self._request(Delete(key), "set")
         elif chance < 0.52:
             await self._invalidate(key[:-1])
-        elif chance < 0.54:
-            await asyncio.gather(*(self._delete_and_load(key, number * 0.04) for number in range(6)))
+        elif chance < 0.58:
+            await self._contend(key)
         elif chance < 0.75:
             await self._load(key)
         else:
@@ -132,16 +132,20 @@ class Workload:
         call, _ = await self._request(Set(key, padded, **options), "set", value)
         return call
 
-    async def _delete_and_load(self, key: str, after_seconds: float) -> None:
-        await asyncio.sleep(after_seconds)
-        await self._request(Delete(key), "set")
-        await self._load(key)
+    async def _contend(self, key: str) -> None:
+        """Deletes a key while it is being loaded, so that waiting callers get values that are not stored."""
+        async with asyncio.TaskGroup() as callers:
+            for _ in range(3):
+                await self._request(Delete(key), "set")
+                for _ in range(2):
+                    callers.create_task(self._load(key, is_contended=True))
+                await asyncio.sleep(0.03 + self._world.network.max_delay_ms / 500)
 
     async def _wait_for_load(self, key: str) -> tuple[Call, object]:
         """Asks for the lease, and polls with the ticket while others load. Returns the last read."""
         began = now()
         read, found = await self._request(Get(key, lease=TO_LOAD), "get")
-        for seconds in (0.05, 0.1, 0.5, 1.5):
+        for seconds in (0.2, 0.3, 1.5):
             if isinstance(found, GetResult) and found.is_awaited:
                 await asyncio.sleep(seconds)
                 read, found = await self._request(Get(key, lease=TO_LOAD, ticket=found.ticket), "get")
@@ -149,14 +153,14 @@ class Workload:
             read.action, read.began = "wait", began
         return read, found
 
-    async def _load(self, key: str) -> None:
+    async def _load(self, key: str, *, is_contended: bool = False) -> None:
         read, found = await self._wait_for_load(key)
         if not isinstance(found, GetResult) or found.lease is None:
             return
         read.lease_seconds = found.lease.lease_ms / 1_000
-        await asyncio.sleep(self._random.choice((0, 0.1, 2)))
+        await asyncio.sleep(0.3 if is_contended else self._random.choice((0, 0.1, 2)))
         token, load_ms = found.lease.token, round((now() - read.ended) * 1_000)
-        if self._random.random() < 0.5:
+        if is_contended or self._random.random() < 0.5:
             write = await self._set(key, tags=(key[:-1],), lease_token=token, load_ms=load_ms)
         else:
             write, _ = await self._request(Set(key, b"", 300, lease_token=token, absent=True), "set")

@@ -18,7 +18,7 @@ from cacheservice.client import Client
 from cacheservice.clock import ManualClock, SystemClock
 from cacheservice.errors import LoadFailed, Unavailable
 from cacheservice.keys import to_text
-from cacheservice.testing import NodeProcess, free_port, wait_until
+from cacheservice.testing import LocalCluster, NodeProcess, free_port, wait_until
 from cacheservice.tools.importers import importer as module
 from cacheservice.tools.importers.importer import BEING_LOADED, Importer
 from cacheservice.tools.importers.key_rules import KeyRules
@@ -35,7 +35,13 @@ pytestmark = pytest.mark.usefixtures("patient_connections")
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
     folder = tmp_path_factory.mktemp("import")
-    flags = ("--max-value-bytes", str(MAX_VALUE_BYTES), *short_leases(folder, "paused"))
+    flags = (
+        "--max-value-bytes",
+        str(MAX_VALUE_BYTES),
+        "--slow-failure-seconds",
+        "0",
+        *short_leases(folder, "paused"),
+    )
     made = NodeProcess(folder, "n1", *flags)
     made.wait_ready()
     yield made
@@ -310,3 +316,20 @@ def test_the_rate_is_a_limit(node: NodeProcess) -> None:
     assert imported(node, Pairs(values_of(*map(str, range(50))), 10), rate=100).imported == 50
     # The first batch does not wait.
     assert time.monotonic() - began >= 0.39
+
+
+async def test_keys_whose_primary_changes_are_imported_by_the_next_attempt() -> None:
+    keys, tally = [f"k{number}" for number in range(40)], KeyTally()
+    async with LocalCluster(2) as cluster, Client(cluster.addresses[0], timeout=30) as client:
+
+        async def read(wanted: list[str]) -> dict[str, SourceValue]:
+            if "n2" in cluster.servers:
+                await client.delete_many(keys[:20])
+                await cluster.remove("n2")
+            return dict.fromkeys(wanted, SourceValue(b"imported", 0))
+
+        writer = EntryWriter(client, SystemClock())
+        moved = await writer.write(keys, read, tally)
+        assert moved
+        assert not await writer.write(list(moved), read, tally)
+        assert tally == KeyTally(imported=20, kept=20)
