@@ -83,12 +83,15 @@ class FieldCounter:
         return self._position >= size
 
     def _count_next(self) -> None:
+        """Counts one field. Whatever size it claims, it ends with the message that contains it."""
         self._elements += 1
         field_tag, position = read_varint(self._message, self._position)
         if field_tag & 7 != _LENGTH_DELIMITED:
-            self._position = skip_scalar(self._message, field_tag, position)
+            self._position = min(skip_scalar(self._message, field_tag, position), self._end)
             return
         length, position = read_varint(self._message, position)
+        position = min(position, self._end)
+        length = min(length, self._end - position)
         inner = self._fields.inner[field_tag >> 3] if field_tag >> 3 < len(self._fields.inner) else None
         if inner is None or inner is _NUMBERS:
             self._position = position + length

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 from google.protobuf.message import DecodeError
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from cacheservice.errors import InvalidArgument
@@ -15,10 +15,13 @@ from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import peer_pb2
 from cacheservice.wire.format import (
     CHECKED_BYTES,
+    FIELDS_PER_STEP,
     MAX_MESSAGE_FIELDS,
     FieldCounter,
     parse_request,
     read_varint,
+    tag,
+    varint,
 )
 
 MESSAGES: dict[str, Any] = {
@@ -65,11 +68,24 @@ def test_the_largest_batches_pass() -> None:
 
 
 @given(st.binary(max_size=200), st.integers(0, 200))
+@example(b"r\x80\x80{", 0)  # Packed numbers that claim two million bytes.
 def test_what_is_no_message_is_left_to_the_parser(data: bytes, cut: int) -> None:
     columns = pb.SetColumns(keys=["key"], values=[data], ttl_ms=[1, 300])
     batch = pb.ExchangeRequest(set=columns, more=[pb.ExchangeRequest(set=columns)])
     for each in (data, batch.SerializeToString()[:cut]):
         assert FieldCounter(pb.ExchangeRequest.DESCRIPTOR, each).step()
+
+
+@pytest.mark.parametrize("cut_off", [tag(100) + varint(1 << 20), tag(100), b"\x08\x80", b"\x09"])
+def test_a_field_that_overruns_its_message_hides_no_others(cut_off: bytes) -> None:
+    """The parser accepts such a field within an unknown group, and goes on to parse those after it."""
+    more = tag(pb.ExchangeRequest.MORE_FIELD_NUMBER)
+    group = b"\xa3\x06" + more + varint(len(cut_off)) + cut_off + b"\xa4\x06"
+    batches = FIELDS_PER_STEP - 3  # With the four fields of the group, one too many for a step.
+    data = group + (more + varint(0)) * batches
+    assert len(pb.ExchangeRequest.FromString(data).more) == batches
+    counter = FieldCounter(pb.ExchangeRequest.DESCRIPTOR, data)
+    assert [counter.step(), counter.step()] == [False, True]
 
 
 def test_a_large_message_that_is_none_is_refused() -> None:
