@@ -324,6 +324,16 @@ async def test_an_unknown_kind_of_range_tombstone_in_the_log_outdates_all_entrie
     assert await restored(data, journal, restore_after_crash=True) == await restored(data, journal) == []
 
 
+@pytest.mark.parametrize("size", [6, 255])
+def test_a_range_tombstone_that_overruns_the_log_outdates_all_entries(size: int) -> None:
+    buffer = bytearray(256)
+    changes = ChangeSet(memoryview(buffer))
+    changes.add_range_tombstone(RangeTombstone(RangeKind.TAG, "later", 1))
+    buffer[buffer.index(b"\5\0\0\0later")] = size
+    assert changes.range_tombstones() == []
+    assert changes.has_all
+
+
 @pytest.mark.parametrize("file", ["snapshot", "journal"])
 async def test_an_unknown_kind_of_range_tombstone_makes_a_file_unusable(
     data: Path, monkeypatch: pytest.MonkeyPatch, file: str

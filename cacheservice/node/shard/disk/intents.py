@@ -66,7 +66,7 @@ class ChangeSet:
         return self.has_all or all(self._filter[bit >> 3] >> (bit & 7) & 1 for bit in self._bits_of(key))
 
     def range_tombstones(self) -> list[RangeTombstone]:
-        """Returns the range tombstones. After one of an unknown kind, every key counts as changed.
+        """Returns the range tombstones. After one with an invalid kind or size, every key counts as changed.
 
         Raises struct.error if the buffer is damaged.
         """
@@ -76,6 +76,8 @@ class ChangeSet:
             kind, version, size = _RANGE_TOMBSTONE.unpack_from(self._range_tombstones, end)
             end += _RANGE_TOMBSTONE.size + size
             try:
+                if end > self._header[1]:
+                    raise ValueError("the pattern ends after the last range tombstone")
                 pattern = bytes(self._range_tombstones[end - size : end]).decode()
                 found.append(RangeTombstone(RangeKind(kind), pattern, version))
             except ValueError:
