@@ -8,6 +8,7 @@ from __future__ import annotations
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections import deque
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
@@ -130,8 +131,7 @@ def scan_page(entries: EntryPage, cursor: Cursor) -> pb.ScanResponse:
     elif entries.without_values:
         for entry in response.entries:
             if entry.key in entries.without_values:
-                within = Within(entry.key, 0, 0)
-                alone = Cursor(cursor.export_id, cursor.prefix, cursor.history, deque(), within=within)
+                alone = replace(cursor, unread=deque(), missing=(), within=Within(entry.key, 0, 0))
                 entry.pieces_token = scan_token_of(alone)
                 entry.ClearField("value")
     return response

@@ -150,10 +150,10 @@ async def test_an_export_has_one_version_of_each_collection(loses_pins: bool) ->
         assert not server._node.exporter._pins._pins
 
 
-@pytest.mark.parametrize("loses_pins", [False, True])
-async def test_a_backup_has_one_version_of_each_collection(loses_pins: bool) -> None:
+@pytest.mark.parametrize(("loses_pins", "colocated"), [(False, "a"), (True, "other")])
+async def test_a_backup_has_one_version_of_each_collection(loses_pins: bool, colocated: str) -> None:
     async with AsyncExitStack() as stack:
-        server = await started(stack, **SMALL_MESSAGES)
+        server = await started(stack, namespaces={colocated: {"colocate": True}}, **SMALL_MESSAGES)
         cache, target = await client_of(stack, server), await client_of(stack, (await two_settled(stack))[0])
         await fill(cache)
         after_first_pieces(cache, server, "scan_page", loses_pins=loses_pins)
@@ -176,7 +176,7 @@ async def test_a_backup_has_one_version_of_each_collection(loses_pins: bool) -> 
 async def test_a_copy_ends_with_the_latest_version(loses_pins: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("cacheservice.tools.importers.copier.RECHECK_SECONDS", 0)
     async with AsyncExitStack() as stack:
-        server = await started(stack)
+        server = await started(stack, namespaces={"other": {"colocate": loses_pins}})
         cache, target = await client_of(stack, server), await client_of(stack, await started(stack))
         await fill(cache)
         after_first_pieces(cache, server, "scan_page", loses_pins=loses_pins)
