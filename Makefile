@@ -47,6 +47,8 @@ test-rest: $(VENV)/dev .venv-proto/done .tools/done
 prepare:
 	PYTEST_ADDOPTS=--collect-only $(MAKE) --keep-going compiled newest > /dev/null
 
+# The order of sets, and the places of keys in a store, depend on the hashes of strings.
+unit compiled models slow network alone simulate: export PYTHONHASHSEED ?= $(if $(SOAK),random,0)
 unit: $(VENV)/test # Run the fast tests
 	$(PYTEST) 3 -m "not slow and not simulation" $(FAST_TESTS)
 newest: # Run the fast tests on Python 3.15 (needs micromamba)

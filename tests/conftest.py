@@ -3,14 +3,16 @@ from __future__ import annotations
 import asyncio
 import gc
 import os
+import random
 import signal
-from collections.abc import AsyncIterator, Callable, Generator
+from collections.abc import AsyncIterator, Callable, Generator, Iterator
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, settings
+from hypothesis.internal.constants_ast import Constants
 
 from cacheservice.resp import database
 from cacheservice.testing.local import TEST_SETTINGS
@@ -19,6 +21,8 @@ from tests.steady_time import SteadyTime
 
 ROOT = Path(__file__).resolve().parents[1]
 _CPU_AT_SETUP = pytest.StashKey[float]()
+_SEEDS = random.Random()
+"""Seeds the generators of in-process nodes."""
 
 # A shell starts background jobs with SIGINT ignored, and the tests' child processes would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -27,6 +31,8 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 settings.register_profile(
     "full",
     max_examples=FULL_EXAMPLES if SOAK else 30,
+    derandomize=not SOAK,
+    database=None,
     deadline=None,
     suppress_health_check=[HealthCheck.too_slow],
     print_blob=True,
@@ -78,6 +84,9 @@ def pytest_timeout_set_timer(settings: Any) -> Generator[None, object, object]:
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_setup(item: pytest.Item) -> Generator[None]:
     item.stash[_CPU_AT_SETUP] = _cpu_seconds()
+    if not SOAK:
+        random.seed(item.nodeid)
+        _SEEDS.seed(random.random())
     return (yield)
 
 
@@ -99,6 +108,19 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     for report in terminalreporter.getreports("passed"):
         for name, value in report.user_properties:
             terminalreporter.write_line(f"{name}: {value}")
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _sources_of_randomness() -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        # Child processes must hash differently from each other, as the nodes of a real cluster do.
+        patch.delenv("PYTHONHASHSEED", raising=False)
+        if not SOAK:
+            for module in ("app", "pubsub", "telemetry.timing"):
+                patch.setattr(f"cacheservice.server.{module}.Random", lambda: random.Random(_SEEDS.random()))
+            # Hypothesis would also draw the literals of whichever of our modules are imported by then.
+            patch.setattr("hypothesis.internal.conjecture.providers._get_local_constants", Constants)
+        yield
 
 
 @pytest.fixture

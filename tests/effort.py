@@ -7,7 +7,7 @@ import os
 from hypothesis import settings
 
 SOAK = bool(os.environ.get("SOAK"))
-"""Whether tests run with more repetitions and longer faults than CI has time for."""
+"""Whether tests run with new random input, and with more repetitions and longer faults than in CI."""
 FULL_EXAMPLES = 100
 """Examples per test in the profile `full` with SOAK."""
 

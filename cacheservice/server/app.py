@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import random
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from random import Random, SystemRandom
 
 from cacheservice.clock import SystemClock
 from cacheservice.errors import format_names
@@ -170,7 +170,7 @@ class NodeServer:
             candidate_since=self._started_us,
             colocated=settings.colocated,
         )
-        core = Membership(local, MembershipConfig(settings.cluster_id), random.Random(), clock.now_ms())
+        core = Membership(local, MembershipConfig(settings.cluster_id), Random(), clock.now_ms())
         self._core = core
         self._bounds = Bounds(
             settings.max_value_bytes,
@@ -207,7 +207,7 @@ class NodeServer:
                 store,
                 clock,
                 namespaces,
-                random.Random(),
+                Random(),
                 int(settings.max_message_bytes),
                 Compression(store, namespaces, self._training.run_training),
                 self._access.budgets,
@@ -218,7 +218,7 @@ class NodeServer:
             self._views.view_of(core.members),
             self._gossip.peer_failed,
             self._balanced,
-            process=random.SystemRandom().randrange(1, 1 << 61),
+            process=SystemRandom().randrange(1, 1 << 61),
             storage=self._snapshots.vote_storage(vote_to_bytes, vote_from_bytes),
             region_transport=self._links,
         )

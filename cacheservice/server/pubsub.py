@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import random
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
+from random import Random
 from typing import Protocol
 
 from cacheservice.clock import Clock
@@ -96,7 +96,7 @@ class PubSub:
             node.peers,
             transport,
             clock,
-            random.Random(),
+            Random(),
             settings.min_members,
             round(settings.forward_timeout_seconds * 1_000),
             node.shard.budgets,
