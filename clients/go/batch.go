@@ -45,6 +45,7 @@ const (
 type batch struct {
 	node         *node
 	kind         batchKind
+	inLoader     bool
 	requestID    uint64 // Of row 0. The other rows count up from it.
 	keys         []string
 	operations   []*pb.KeyOperation
@@ -89,11 +90,13 @@ func (n *node) enqueue(call *call, timeout time.Duration, deadline time.Time, tr
 		return errQueueFull
 	}
 	var b *batch
-	if len(q.batches) > 0 {
-		b = q.batches[len(q.batches)-1]
+	for i := len(q.batches) - 1; i >= 0 && b == nil; i-- {
+		if q.batches[i].inLoader == call.inLoader {
+			b = q.batches[i]
+		}
 	}
 	if b == nil || len(b.keys) == maxBatchRows || b.bytes+size > maxBatchBytes {
-		b = &batch{node: n, kind: call.kind, requestID: 1 + rand.Uint64N(1<<62-maxBatchRows), done: make(chan struct{})}
+		b = &batch{node: n, kind: call.kind, inLoader: call.inLoader, requestID: 1 + rand.Uint64N(1<<62-maxBatchRows), done: make(chan struct{})}
 		b.keys = make([]string, 0, q.rows)
 		q.batches = append(q.batches, b)
 		if last := len(q.idle) - 1; last >= 0 {
@@ -282,7 +285,7 @@ func (b *batch) withdraw(row int) bool {
 	if b.sealed || b.kind != operations {
 		return false
 	}
-	b.operations[row] = getOperation(b.keys[row])
+	b.operations[row] = getOperation(&pb.GetRequest{Key: b.keys[row]})
 	return true
 }
 
@@ -294,7 +297,7 @@ func (b *batch) request(expires time.Time, clock clock) *pb.ExchangeRequest {
 	request := &pb.ExchangeRequest{TimeoutMs: timeout, Traceparents: b.traceparents}
 	switch b.kind {
 	case getColumns, leasedGetColumns:
-		columns := &pb.GetColumns{Keys: b.keys, ValuesOnly: true}
+		columns := &pb.GetColumns{Keys: b.keys, ValuesOnly: true, InLoader: b.inLoader}
 		if b.kind == leasedGetColumns {
 			columns.Lease = &pb.LeaseOptions{ShortFirst: true, Verifies: true}
 		}

@@ -29,7 +29,7 @@ type Entry[T any] struct {
 func (c Cache[T]) Get(ctx context.Context, key string) (value T, err error) {
 	ctx, span := startSpan(ctx, "get")
 	defer span.end(&err)
-	read := call{key: key, kind: getColumns}
+	read := call{key: key, kind: getColumns, inLoader: isInLoader(ctx)}
 	if err := c.client.cluster.execute(ctx, &read); err != nil {
 		return value, err
 	}
@@ -40,7 +40,7 @@ func (c Cache[T]) Get(ctx context.Context, key string) (value T, err error) {
 func (c Cache[T]) Lookup(ctx context.Context, key string) (entry Entry[T], err error) {
 	ctx, span := startSpan(ctx, "lookup")
 	defer span.end(&err)
-	found, err := c.client.cluster.lookup(ctx, key)
+	found, err := c.client.cluster.lookup(ctx, &pb.GetRequest{Key: key, InLoader: isInLoader(ctx)})
 	if err != nil {
 		return entry, err
 	}
@@ -102,7 +102,7 @@ func (c Cache[T]) GetMany(ctx context.Context, keys ...string) (values map[strin
 	defer span.end(&err)
 	calls := make([]*call, len(keys))
 	for i, key := range keys {
-		calls[i] = &call{key: key, kind: getColumns}
+		calls[i] = &call{key: key, kind: getColumns, inLoader: isInLoader(ctx)}
 	}
 	values = make(map[string]T, len(keys))
 	return values, c.executeMany(ctx, calls, func(read *call) {

@@ -29,6 +29,7 @@ type call struct {
 	operation *pb.KeyOperation // Nil for reads in columns.
 	attempt   **pb.Attempt     // The operation's field, if it is a write.
 	kind      batchKind
+	inLoader  bool // For reads in columns.
 	once      bool // The write is not idempotent, so its caller must learn whether it was executed.
 	renewal   bool // It continues the call that acquired a lock, so it waits for no abandoned write.
 	finished  bool
@@ -171,7 +172,7 @@ func (c *cluster) giveUp(call *call, interruption error) {
 			}
 			sleep(c.life, time.Until(expires))
 		})
-	case b != nil && b.kind == leasedGetColumns:
+	case b != nil && (b.kind == leasedGetColumns || call.operation.GetGet().GetLease() != nil):
 		go func() {
 			<-b.done
 			c.releaseUnused(b, row)
@@ -181,8 +182,12 @@ func (c *cluster) giveUp(call *call, interruption error) {
 
 // releaseUnused releases a lease that no caller gets, so that others need not wait for its expiry.
 func (c *cluster) releaseUnused(b *batch, row int) {
-	if lease := atRow(b.response.GetGet().GetLeases(), row); lease != nil {
-		go c.release(c.life, b.keys[row], lease.Token, "")
+	token := atRow(b.response.GetGet().GetLeases(), row).GetToken()
+	if results := b.response.GetOperations().GetResults(); row < len(results) {
+		token = results[row].GetGet().GetLeaseToken()
+	}
+	if len(token) > 0 {
+		go c.release(c.life, b.keys[row], token)
 	}
 }
 

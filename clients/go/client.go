@@ -39,7 +39,7 @@ type Config struct {
 	// Timeout limits each call with its retries, unless its context ends earlier. A node that hangs is left after a
 	// quarter of it. The default is 3 seconds.
 	Timeout time.Duration
-	// LoadTimeout limits a Loader, and the wait for that of another process. The default is one minute.
+	// LoadTimeout limits a Loader, and the wait for those of other callers. The default is one minute.
 	LoadTimeout time.Duration
 	// CompressAbove compresses values of more bytes than this; 0 turns compression off. Typed views read compressed
 	// values in any case. With other codecs, either all clients of a key have it on, with any threshold, or none.

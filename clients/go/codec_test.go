@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"log/slog"
 	"math/big"
 	"strings"
 	"testing"
@@ -58,11 +59,11 @@ func TestValueThatJSONWouldChangeIsRefused(t *testing.T) {
 			"big.Int":           {Extra: map[string]any{"total": *big.NewInt(7)}},
 			"use Proto":         {Extra: map[string]any{"request": &pb.GetRequest{}}},
 		} {
-			loads := 0
-			_, err := Typed[order](f.client).GetOrLoad(f.ctx, why, func(context.Context) (order, error) { loads++; return value, nil })
+			f.equal(must(Typed[order](f.client).GetOrLoad(f.ctx, why, func(context.Context) (order, error) { return value, nil })), value)
+			f.is(errorOf(f.client.Get(f.ctx, why)), ErrCacheMiss)
+			_, err := Typed[order](f.client).Set(f.ctx, why, value)
 			f.is(err, ErrInvalidArgument)
-			f.equal([]any{why, strings.Contains(err.Error(), why), loads}, []any{why, true, 1})
-			f.is(errorOf(Typed[order](f.client).Set(f.ctx, why, value)), ErrInvalidArgument)
+			f.equal([]any{why, strings.Contains(err.Error(), why)}, []any{why, true})
 		}
 	})
 }
@@ -71,10 +72,13 @@ type writeOnly struct{}
 
 func (writeOnly) MarshalJSON() ([]byte, error) { return []byte(`"text"`), nil }
 
-func TestLoadedValueThatCannotBeReadBackIsNotStored(t *testing.T) {
-	simulate(t, func(f fixture, _ *network) {
-		_, err := Typed[writeOnly](f.client).GetOrLoad(f.ctx, f.key, func(context.Context) (writeOnly, error) { return writeOnly{}, nil })
-		f.is(err, ErrInvalidArgument)
+func TestLoadedValueThatCannotBeReadBackIsLoggedAndNotStored(t *testing.T) {
+	simulate(t, func(f fixture, n *network) {
+		config, log := n.Config(), &strings.Builder{}
+		config.Logger = slog.New(slog.NewTextHandler(log, nil))
+		cache := Typed[writeOnly](newFixture(f.T, config).client)
+		must(cache.GetOrLoad(f.ctx, f.key, func(context.Context) (writeOnly, error) { return writeOnly{}, nil }))
+		f.equal(strings.Contains(log.String(), "read back"), true)
 		f.equal(f.isMissing(), true)
 	})
 }

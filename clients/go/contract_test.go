@@ -321,6 +321,17 @@ func TestMissInALoaderIsNoAbsence(t *testing.T) {
 	})
 }
 
+func TestLoaderMissesWhatAGradualFlushWillRemove(t *testing.T) {
+	contract(t, func(f fixture) {
+		must(f.cache.Set(f.ctx, f.key+"2", "old"))
+		must(f.client.InvalidatePrefix(f.ctx, f.key, Over(time.Hour)))
+		page := func(ctx context.Context) (string, error) {
+			return f.other.GetOrLoad(ctx, f.key+"2", returning("new", nil))
+		}
+		f.equal(must(f.cache.GetOrLoad(f.ctx, f.key, page)), "new")
+	})
+}
+
 func TestStubsShareTheConnections(t *testing.T) {
 	f := onCluster(t)
 	must(f.cache.Set(f.ctx, f.key, "a"))

@@ -2,7 +2,6 @@ package cacheservice_test
 
 import (
 	"context"
-	"os"
 	"strconv"
 	"strings"
 	"sync"
@@ -190,14 +189,8 @@ func TestWriteAfterALongSilence(t *testing.T) {
 func TestLoadInTheBackgroundOutlastsItsLeaseAndItsCaller(t *testing.T) {
 	simulate(t, func(f fixture, _ *network) {
 		f.is(errorOf(f.cache.GetOrLoad(f.cancelledSoon(), f.key, after(35*time.Second, "first", nil), InBackground())), context.Canceled)
-		f.equal(must(f.other.GetOrLoad(f.ctx, f.key, returning("second", nil))), "first")
-	})
-}
-
-func TestOtherProcessesLearnOfAFailedLoad(t *testing.T) {
-	simulate(t, func(f fixture, _ *network) {
-		f.cache.GetOrLoad(f.cancelledSoon(), f.key, after(time.Second/2, "", os.ErrClosed), InBackground())
-		f.is(errorOf(f.other.GetOrLoad(f.ctx, f.key, f.never)), ErrLoadFailed)
+		time.Sleep(time.Minute)
+		f.equal(must(f.other.GetOrLoad(f.ctx, f.key, f.never)), "first")
 	})
 }
 

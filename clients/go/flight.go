@@ -1,7 +1,9 @@
 package cacheservice
 
 import (
+	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"strings"
@@ -18,9 +20,10 @@ const (
 	maxLeaseWaits = 64               // Requests that nodes hold at a time. Further keys are polled in batches.
 	maxRefreshes  = 1_000            // In the background. Further stale values are returned without a refresh.
 	throttledFor  = 10 * time.Second // After a node has throttled a load, none runs without the cache.
+	overdueAfter  = 10 * time.Second // The nodes' default lease_seconds, for loads without a lease.
 )
 
-// loads has a client's flights. Unlike in x/sync/singleflight, a new lease replaces a flight, whose lease is then void.
+// loads has what a client's callers of GetOrLoad share.
 type loads struct {
 	cluster   *cluster
 	timeout   time.Duration
@@ -31,39 +34,62 @@ type loads struct {
 	refreshes semaphore
 	throttled atomic.Pointer[time.Time]
 	running   sync.WaitGroup
+	clock     atomic.Uint64 // Logical, since two times can be equal. A call that read a lower value began before the event.
 	mutex     sync.Mutex
-	flights   map[string]*flight
+	flights   map[string]*flight // The latest of each key.
+	polls     sync.Map           // From pollKey to *poll.
 }
 
-// flight is a load, or the wait for that of another process. One caller of the key leads it, and the others share it.
+// flight is a load that other callers can wait for. Without a lease, it may get further loaders; the first to end counts.
 type flight struct {
-	done       chan struct{} // The other fields may be read once it is closed.
+	began      time.Time
+	beganAt    uint64 // By loads.clock.
+	hasLease   bool
+	overdue    time.Time
+	extraLoads int
+	done       chan struct{} // The outcome may be read once it is closed.
 	isFinished bool
-	successor  *flight // Has replaced this one.
 	outcome
 }
 
 type outcome struct {
-	data        []byte
-	err         error
-	cutoff      time.Time // Unless zero, a call that began later may follow a write that the outcome lacks.
-	uncached    bool      // Loaded during an outage. Callers that cannot reach the cache either ignore the cutoff.
-	isAbandoned bool      // The leader has left, so another caller must lead.
-	isOwn       bool      // It is from this caller's loader, so the cutoff does not apply.
-
-	refutesEntry bool // It is from a verification that has shown the cached entry to be stale.
+	data         []byte
+	err          error
+	storedAt     uint64 // When the Set was sent that has stored it, by loads.clock.
+	isAbandoned  bool   // The loader's caller has left.
+	refutesEntry bool   // It is from a verification that has shown the cached entry to be stale.
 }
 
-// isCurrentFor reports whether a caller that began at this time may use another's outcome.
-func (o outcome) isCurrentFor(began time.Time, isInOutage bool) bool {
-	return !o.isAbandoned && (o.cutoff.IsZero() || !began.After(o.cutoff) || o.uncached && isInOutage)
+// isLoaded reports whether the outcome is a value or an absence. No other is shared.
+func (o outcome) isLoaded() bool {
+	return !o.isAbandoned && (o.err == nil || errors.Is(o.err, ErrNotFound))
 }
 
-func outcomeOf(found pb.GetOutcome, data []byte, cutoff time.Time) outcome {
-	if !hasValue(found) {
-		return outcome{err: ErrNotFound, cutoff: cutoff}
+// shared returns another caller's copy of a loaded outcome.
+func (o outcome) shared() outcome {
+	if o.err != nil {
+		return outcome{err: ErrNotFound}
 	}
-	return outcome{data: data, cutoff: cutoff}
+	return outcome{data: bytes.Clone(o.data)}
+}
+
+func outcomeOf(found pb.GetOutcome, data []byte) outcome {
+	return outcome{data: data, err: missingValue(found)}
+}
+
+type pollKey struct {
+	key      string
+	ticket   uint64
+	inLoader bool
+}
+
+// poll is a read that waiting callers share.
+type poll struct {
+	sentAt      uint64 // By loads.clock.
+	done        chan struct{}
+	found       reading
+	err         error
+	isAbandoned bool
 }
 
 func newLoads(c *cluster, timeout time.Duration) *loads {
@@ -74,42 +100,56 @@ func newLoads(c *cluster, timeout time.Duration) *loads {
 	return l
 }
 
-func newFlight() *flight { return &flight{done: make(chan struct{})} }
-
-// joinOrStart returns the key's flight. It adds one if there is none, which the caller must finish.
-func (l *loads) joinOrStart(key string) (f *flight, isNew bool) {
+// leased returns the key's flight if it has a lease, or nil.
+func (l *loads) leased(key string) *flight {
 	l.mutex.Lock()
 	defer l.mutex.Unlock()
-	if l.flights[key] == nil {
-		l.flights[key], isNew = newFlight(), true
+	if f := l.flights[key]; f != nil && f.hasLease {
+		return f
 	}
-	return l.flights[key], isNew
+	return nil
 }
 
-// replace adds a flight, which the caller must finish.
-func (l *loads) replace(key string) *flight {
+// start adds the flight of a lease.
+func (l *loads) start(key string) *flight {
 	l.mutex.Lock()
 	defer l.mutex.Unlock()
-	f := newFlight()
-	if current := l.flights[key]; current != nil {
-		current.successor = f
-	}
-	l.flights[key] = f
-	return f
+	return l.add(key, true)
 }
 
-// finish ends the flight with the outcome unless it has ended, and returns that outcome.
-func (l *loads) finish(key string, f *flight, result outcome) outcome {
+func (l *loads) add(key string, hasLease bool) *flight {
+	now := time.Now()
+	l.flights[key] = &flight{began: now, beganAt: l.clock.Add(1), hasLease: hasLease, overdue: now.Add(overdueAfter), done: make(chan struct{})}
+	return l.flights[key]
+}
+
+// join returns the flight for a caller without a lease, and how long to wait for it. With 0, the caller must load.
+func (l *loads) join(key string, calledAt uint64, isInOutage bool) (*flight, time.Duration) {
 	l.mutex.Lock()
 	defer l.mutex.Unlock()
-	if !f.isFinished {
+	f := l.flights[key]
+	if f == nil || f.beganAt <= calledAt && (f.hasLease || !isInOutage) {
+		return l.add(key, false), 0
+	}
+	if left := time.Until(f.overdue); left > 0 {
+		return f, left
+	}
+	f.extraLoads++
+	f.overdue = time.Now().Add(overdueAfter << f.extraLoads)
+	return f, 0
+}
+
+// finish ends the flight with the outcome, unless it is nil or has ended.
+func (l *loads) finish(key string, f *flight, result outcome) {
+	l.mutex.Lock()
+	defer l.mutex.Unlock()
+	if f != nil && !f.isFinished {
 		f.outcome, f.isFinished = result, true
 		close(f.done)
 	}
 	if l.flights[key] == f {
 		delete(l.flights, key)
 	}
-	return result
 }
 
 // forget keeps later callers from joining the flight of a key that this client has written, or tried to.

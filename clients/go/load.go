@@ -22,7 +22,7 @@ const (
 	maxFailureBytes = 1_024
 
 	firstRenewal  = 250 * time.Millisecond // A quarter of a short lease. Faster loads send no renewal.
-	maxRetryPause = 250 * time.Millisecond // The nodes' pause after one failed load. A new caller waits it out.
+	slowFailure   = 500 * time.Millisecond // The nodes' default slow_failure_seconds, for loads without a lease.
 	minPatience   = 20 * time.Millisecond  // Or else requests that are almost late would all go to the origin.
 	maxNestedWait = 10 * time.Second       // Of a loader for another load, which may be waiting for it in turn.
 )
@@ -43,7 +43,7 @@ type recentlyChanged struct{}
 // GetOrLoad returns the key's value, and loads and stores it if it is missing or undecodable. One caller in all
 // processes loads, under a lease that it renews, and the others wait (Nishtala et al., "Scaling Memcache at Facebook",
 // NSDI 2013). If its context ends, one of them loads instead. If the key is written or invalidated during a load, the
-// loaded value is returned but not stored.
+// loaded value is returned but not stored. So is a value that is too large or cannot be encoded, which is logged.
 //
 // One caller refreshes a value that is [Stale] or about to expire, and the others get the cached one. So does that
 // caller if its loader fails or its deadline passes. No loader outlives its call, except with [InBackground].
@@ -54,7 +54,8 @@ type recentlyChanged struct{}
 // If the cluster fails, or does not respond within half of the caller's time, each process loads for itself, and stores
 // nothing.
 //
-// Callers in the loading process get the loader's error, and others [ErrLoadFailed], unless [StaleIfError] applies.
+// A loader's error goes only to its own caller, unless [StaleIfError] applies. After two slow failures in a row, the
+// others get [ErrLoadFailed]. A wait for others ends after Config.LoadTimeout.
 func (c Cache[T]) GetOrLoad(ctx context.Context, key string, loader Loader[T], options ...Option) (value T, err error) {
 	ctx, span := startSpan(ctx, "get_or_load")
 	defer span.end(&err)
@@ -70,23 +71,30 @@ func (c Cache[T]) GetOrLoad(ctx context.Context, key string, loader Loader[T], o
 	case ctx.Value(loading{flights, key}) != nil:
 		return value, kind(codes.FailedPrecondition, "RECURSIVE_LOAD", "a loader reads the key that it is loading")
 	}
-	job := load{flights, strings.Clone(key), o, c.client.cluster.patience(ctx), c.encoding(loader), c, nil}
-	for range 2 {
-		data, err := job.get(ctx)
-		if err != nil {
-			return value, err
+	job := load{loads: flights, key: strings.Clone(key), options: o, loader: c.encoding(loader), values: c, inLoader: isInLoader(ctx)}
+	for round := 0; ; round++ {
+		var result outcome
+		if round < 2 {
+			result = job.get(ctx)
+		} else { // The writer of the undecodable value is still active, for instance the previous version of this service.
+			result = job.alone(ctx)
 		}
-		if value, err := c.decode(data); err == nil {
-			return value, nil
+		if own, ok := result.err.(*unencodable); ok {
+			return *own.value.(*T), nil
+		} else if result.err != nil {
+			return value, result.err
+		}
+		if value, err = c.decode(result.data); err == nil || round == 2 {
+			return value, err
 		}
 		c.removeUndecodable(ctx, key)
 	}
-	// Its writer is still active, for instance the previous version of this service.
-	result := job.alone(ctx)
-	if result.err != nil {
-		return value, result.err
-	}
-	return c.decode(result.data)
+}
+
+// unencodable carries a loaded value to its own caller. Others cannot get a copy of it.
+type unencodable struct {
+	error
+	value any
 }
 
 // encoding returns a loader of bytes that the codec can read back.
@@ -98,10 +106,10 @@ func (c Cache[T]) encoding(loader Loader[T]) Loader[[]byte] {
 		}
 		data, err := c.encode(value)
 		if err != nil {
-			return nil, err
+			return nil, &unencodable{err, new(value)}
 		}
 		if _, err := c.decode(bytes.Clone(data)); err != nil {
-			return nil, invalid("value", "one that the codec can read back", err)
+			return nil, &unencodable{invalid("value", "one that the codec can read back", err), new(value)}
 		}
 		return data, nil
 	}
@@ -122,20 +130,24 @@ func (c *cluster) patience(ctx context.Context) time.Duration {
 	return c.timeout
 }
 
-// loading marks the context of a key's loader. With an empty key, it marks that of any loader.
+// loading marks the context of a key's loader. Its zero value marks that of any loader.
 type loading struct {
 	loads *loads
 	key   string
 }
+
+func isInLoader(ctx context.Context) bool { return ctx.Value(loading{}) != nil }
 
 // load is one call of GetOrLoad, on encoded values.
 type load struct {
 	*loads
 	key      string
 	options  *options
-	patience time.Duration
 	loader   Loader[[]byte]
 	values   comparer
+	inLoader bool
+	calledAt uint64 // By loads.clock.
+	waitEnds time.Time
 
 	verification *pb.Verification // Under a lease for that, the loader fills it in.
 }
@@ -146,232 +158,260 @@ type reading struct {
 	data    []byte
 	lease   *pb.LeaseAt
 	failure *pb.LoadFailure
+	ticket  uint64
+	awaited pb.AwaitedLoad
 }
 
-func (l load) get(ctx context.Context) ([]byte, error) {
-	began, waiting := time.Now(), ctx
-	if ctx.Value(loading{loads: l.loads}) != nil {
-		var cancel context.CancelFunc
-		waiting, cancel = context.WithTimeout(ctx, maxNestedWait)
-		defer cancel()
+func (r reading) mustWait() bool {
+	return r.outcome == pb.GetOutcome_GET_OUTCOME_MISS && r.lease == nil &&
+		r.awaited == pb.AwaitedLoad_AWAITED_LOAD_UNSPECIFIED && (r.failure == nil || r.failure.MayWait)
+}
+
+// get follows the table in docs/reference/client-protocol.md#leases.
+func (l load) get(ctx context.Context) outcome {
+	l.calledAt, l.waitEnds = l.clock.Load(), time.Now().Add(l.timeout)
+	if l.inLoader {
+		l.waitEnds = time.Now().Add(min(l.timeout, maxNestedWait))
 	}
-	for round := 0; ; round++ {
-		found, err := l.read(ctx)
-		pause := time.Duration(found.failure.GetRetryAfterMs()+1) * time.Millisecond
-		var result outcome
-		switch {
-		case err != nil && (ctx.Err() != nil || !isOutage(err)):
-			return nil, err
-		case err != nil:
-			result = l.joinOr(ctx, waiting, l.withoutCache)
-		case found.lease.GetVerify():
-			result = l.verify(ctx, found.lease, outcomeOf(found.outcome, found.data, began))
-			return result.data, result.err
-		case found.outcome != pb.GetOutcome_GET_OUTCOME_MISS:
-			result = l.refresh(ctx, found.lease, outcomeOf(found.outcome, found.data, began))
-			return result.data, result.err
-		case found.lease != nil:
-			result = l.loadUnder(ctx, waiting, found.lease)
-		case round == 0 && found.failure != nil && !found.failure.MayWait && pause <= maxRetryPause+time.Millisecond:
-			sleep(ctx, pause)
-			continue
-		default:
-			result = l.joinOr(ctx, waiting, l.waitForOthers)
+	found, err := l.read(ctx)
+	for round := 0; err == nil && found.mustWait(); round++ {
+		l.noteThrottling(found.failure)
+		// All who wait for a flight ask the node at the same moments, and so share that read.
+		if f := l.leased(l.key); f != nil && l.await(ctx, f.done, leaseWait-time.Since(f.began)%leaseWait) &&
+			f.isLoaded() && (l.calledAt < f.beganAt || l.calledAt < f.storedAt && !l.inLoader) {
+			return f.shared()
 		}
-		switch {
-		case result.isOwn:
-			return bytes.Clone(result.data), result.err
-		case result.isAbandoned && l.interrupted(ctx) != nil:
-			return nil, l.interrupted(ctx)
-		case result.isAbandoned && waiting.Err() != nil:
-			result = l.alone(ctx)
-			return result.data, result.err
-		case result.isCurrentFor(began, err != nil):
-			return bytes.Clone(result.data), result.err
+		if !l.mayWait(ctx) {
+			return l.stopWaiting(ctx)
 		}
+		found, err = l.poll(ctx, found.ticket, round)
 	}
+	switch l.noteThrottling(found.failure); {
+	case err != nil && (ctx.Err() != nil || !isOutage(err)):
+		return outcome{err: err}
+	case err != nil && l.isThrottled():
+		return outcome{err: errThrottled}
+	case err != nil:
+		return l.withoutLease(ctx, true)
+	case found.lease.GetVerify():
+		return l.verify(ctx, found.lease, outcomeOf(found.outcome, found.data))
+	case found.outcome != pb.GetOutcome_GET_OUTCOME_MISS:
+		return l.refresh(ctx, found.lease, outcomeOf(found.outcome, found.data))
+	case found.lease != nil:
+		return l.lead(ctx, found.lease, l.start(l.key))
+	case found.awaited == pb.AwaitedLoad_AWAITED_LOAD_FAILED:
+		return l.lead(ctx, nil, nil)
+	case found.awaited != pb.AwaitedLoad_AWAITED_LOAD_UNSPECIFIED:
+		return l.withoutLease(ctx, false)
+	}
+	return loadFailed(found.failure.Error, found.failure.RetryAfterMs)
+}
+
+func loadFailed(cause string, retryAfterMs uint32) outcome {
+	metadata := map[string]string{"retry_after_ms": strconv.Itoa(int(retryAfterMs))}
+	return outcome{err: &Error{codes.Aborted, "LOAD_FAILED", "another caller's load failed: " + cause, metadata}}
 }
 
 func (l load) read(ctx context.Context) (reading, error) {
 	if l.cluster.isDown() && ctx.Err() == nil {
 		return reading{}, ErrUnavailable
 	}
-	ctx, cancel := context.WithTimeout(ctx, l.patience)
+	ctx, cancel := context.WithTimeout(ctx, l.cluster.patience(ctx))
 	defer cancel()
-	read := call{key: l.key, kind: leasedGetColumns}
+	read := call{key: l.key, kind: leasedGetColumns, inLoader: l.inLoader}
 	if err := l.cluster.execute(ctx, &read); err != nil {
 		return reading{}, err
 	}
-	columns := read.batch.response.GetGet()
-	failure := atRow(columns.LoadFailures, read.row).GetFailure()
-	l.noteThrottling(failure)
-	return reading{columns.Outcomes[read.row], columns.Values[read.row], atRow(columns.Leases, read.row), failure}, nil
+	columns, row := read.batch.response.GetGet(), read.row
+	return reading{
+		outcome: columns.Outcomes[row], data: columns.Values[row], lease: atRow(columns.Leases, row),
+		failure: atRow(columns.LoadFailures, row).GetFailure(), ticket: atRow(columns.Tickets, row).GetTicket(),
+	}, nil
 }
 
-// work leads a flight, and returns the outcome for its own caller. It waits for other loads only until waiting ends.
-type work func(ctx, waiting context.Context, f *flight) outcome
-
-// loadUnder leads a new flight with the lease.
-func (l load) loadUnder(ctx, waiting context.Context, lease *pb.LeaseAt) outcome {
-	f := l.replace(l.key)
-	return l.share(ctx, waiting, f, func(ctx, _ context.Context, f *flight) outcome { return l.runLoader(ctx, lease, f) })
-}
-
-// joinOr shares the key's flight, or leads a new one with the work.
-func (l load) joinOr(ctx, waiting context.Context, lead work) outcome {
-	f, isNew := l.joinOrStart(l.key)
-	if !isNew {
-		lead = nil
+// poll asks the node again, in one read for the callers with this ticket.
+func (l load) poll(ctx context.Context, ticket uint64, round int) (reading, error) {
+	key := pollKey{l.key, ticket, l.inLoader}
+	entry, isShared := l.polls.LoadOrStore(key, &poll{sentAt: l.clock.Add(1), done: make(chan struct{})})
+	p := entry.(*poll)
+	switch {
+	case !isShared:
+		sent, wait := time.Now(), min(leaseWait, time.Until(l.waitEnds))
+		if l.leased(l.key) != nil {
+			wait = 0
+		}
+		if p.found, p.err = l.ask(ctx, ticket, wait); p.found.mustWait() {
+			sleep(ctx, min(wait, backoff(round))-time.Since(sent)) // A node with too many waiting callers responds at once.
+		}
+		p.isAbandoned = hasEnded(ctx)
+		l.polls.Delete(key)
+		close(p.done)
+	case !l.await(ctx, p.done, l.timeout) || p.isAbandoned || p.found.lease != nil || p.err == nil && p.sentAt <= l.calledAt:
+		return reading{outcome: pb.GetOutcome_GET_OUTCOME_MISS, ticket: ticket}, nil
+	case p.found.awaited == pb.AwaitedLoad_AWAITED_LOAD_FAILED:
+		return l.ask(ctx, ticket, 0) // Each load counts towards max_loads_per_second.
 	}
-	return l.share(ctx, waiting, f, lead)
+	found := p.found
+	found.data = bytes.Clone(found.data)
+	return found, p.err
 }
 
-// share returns the flight's outcome. This caller leads it, unless lead is nil.
-func (l load) share(ctx, waiting context.Context, f *flight, lead work) outcome {
-	isNew := lead != nil
-	var result outcome
-	if isNew && !l.options.inBackground {
-		result = lead(ctx, waiting, f)
+// ask makes a read that the node may hold for the time wait.
+func (l load) ask(ctx context.Context, ticket uint64, wait time.Duration) (_ reading, err error) {
+	patience := max(l.cluster.patience(ctx), minAttempt)
+	wait = max(0, min(wait, patience/2))
+	ctx, cancel := context.WithTimeout(ctx, wait+patience)
+	defer cancel()
+	request := &pb.GetRequest{Key: l.key, Lease: &pb.LeaseOptions{ShortFirst: true}, Ticket: ticket, InLoader: l.inLoader}
+	var r *pb.GetResponse
+	if wait > 0 && l.waits.tryAcquire() { // Thousands of unary calls would overload the node, which looks like an outage.
+		defer l.waits.release()
+		request.Lease.WaitMs = uint32(wait.Milliseconds())
+		err = l.cluster.unary(ctx, l.key, wait, func(ctx context.Context, n *node) (err error) {
+			r, err = pb.NewCacheServiceClient(n.conn).Get(ctx, request)
+			return err
+		})
 	} else {
-		if isNew {
-			ctx := detached(ctx)
-			go lead(ctx, ctx, f)
-		}
-		if !await(waiting, f.done) {
-			return outcome{isAbandoned: true}
-		}
-		result = f.outcome
-		result.isOwn = isNew && !result.isAbandoned
+		r, err = l.cluster.lookup(ctx, request)
 	}
-	// If the flight was waiting for this process's own loader, that has the original error.
-	if errors.Is(result.err, ErrLoadFailed) && f.successor != nil && await(waiting, f.successor.done) {
-		return f.successor.outcome
+	found := reading{r.GetOutcome(), r.GetValue(), nil, r.GetLoadFailure(), r.GetTicket(), r.GetAwaitedLoad()}
+	if len(r.GetLeaseToken()) > 0 {
+		found.lease = &pb.LeaseAt{Token: r.LeaseToken, LeaseMs: r.LeaseMs, RecentlyChanged: r.RecentlyChanged}
 	}
-	return result
+	return found, err
+}
+
+// withoutLease applies the nodes' rules to the callers in this process.
+func (l load) withoutLease(ctx context.Context, isInOutage bool) outcome {
+	awaited, slowFailures := 1, 0 // A load on the node has sent this caller here.
+	if isInOutage {
+		awaited = 0
+	}
+	for awaited < 2 {
+		switch f, wait := l.join(l.key, l.calledAt, isInOutage); {
+		case wait == 0:
+			return l.lead(ctx, nil, f)
+		case !l.await(ctx, f.done, wait) || f.isAbandoned:
+			if !l.mayWait(ctx) {
+				return l.stopWaiting(ctx)
+			}
+		case f.isLoaded():
+			return f.shared()
+		default:
+			awaited++
+			if _, ok := f.err.(*unencodable); !ok && time.Since(f.began) >= slowFailure {
+				if slowFailures++; slowFailures == 2 {
+					return loadFailed(describe(f.err), 0)
+				}
+			}
+		}
+	}
+	return l.lead(ctx, nil, nil)
+}
+
+// await reports whether done is closed within the limit, and before this caller's wait ends.
+func (l load) await(ctx context.Context, done <-chan struct{}, limit time.Duration) bool {
+	ctx, cancel := context.WithTimeout(ctx, min(limit, time.Until(l.waitEnds)))
+	defer cancel()
+	return await(ctx, done)
+}
+
+func (l load) mayWait(ctx context.Context) bool {
+	return l.interrupted(ctx) == nil && time.Now().Before(l.waitEnds)
+}
+
+func (l load) stopWaiting(ctx context.Context) outcome {
+	if err := l.interrupted(ctx); err != nil {
+		return outcome{err: err}
+	} else if l.inLoader {
+		return l.alone(ctx)
+	}
+	return outcome{err: kind(codes.DeadlineExceeded, "", fmt.Sprintf("no value was loaded within %v (Config.LoadTimeout)", l.timeout))}
+}
+
+// alone loads a value for this caller only, unless the nodes have been protecting the origin.
+func (l load) alone(ctx context.Context) outcome {
+	if l.isThrottled() {
+		return outcome{err: errThrottled}
+	}
+	return l.lead(ctx, nil, nil)
 }
 
 // refresh returns a new value if this caller has the lease and can load one, and otherwise the cached one.
 func (l load) refresh(ctx context.Context, lease *pb.LeaseAt, cached outcome) outcome {
 	switch {
 	case lease == nil:
-	case !l.options.inBackground:
-		result := l.loadUnder(ctx, ctx, lease)
+	case l.options.inBackground:
+		l.loadInBackground(ctx, lease)
+	default:
+		result := l.runLoader(ctx, lease, l.start(l.key))
 		if ctx.Err() == context.Canceled {
 			return outcome{err: ctx.Err()}
 		}
-		if result.isOwn && (result.err == nil || errors.Is(result.err, ErrNotFound)) {
-			return outcome{data: bytes.Clone(result.data), err: result.err}
+		if _, ok := result.err.(*unencodable); ok || result.isLoaded() {
+			return result
 		}
-	default:
-		l.loadInBackground(ctx, lease, func() *flight { return l.replace(l.key) })
 	}
 	return cached
 }
 
-// loadInBackground leads the flight that start returns, or releases the lease if there are too many such loads.
-func (l load) loadInBackground(ctx context.Context, lease *pb.LeaseAt, start func() *flight) {
+// loadInBackground starts a load, or releases the lease if there are too many such loads.
+func (l load) loadInBackground(ctx context.Context, lease *pb.LeaseAt) {
 	if !l.refreshes.tryAcquire() { // No caller waits for these, so a slow origin would otherwise get ever more loads.
-		go l.cluster.release(l.cluster.life, l.key, lease.Token, "")
+		go l.cluster.release(l.cluster.life, l.key, lease.Token)
 		return
 	}
-	f := start()
 	go func(ctx context.Context) {
 		defer l.refreshes.release()
-		l.runLoader(ctx, lease, f)
+		l.runLoader(ctx, lease, nil)
 	}(detached(ctx))
 }
 
-// waitForOthers waits until the key has a value, its load has failed, or this process gets the lease.
-func (l load) waitForOthers(ctx, waiting context.Context, f *flight) outcome {
-	for round, deadline := 0, time.Now().Add(l.timeout); time.Now().Before(deadline); round++ {
-		asked := time.Now()
-		found, err := l.askForLease(waiting)
-		failure := found.GetLoadFailure()
-		l.noteThrottling(failure)
-		switch {
-		case err != nil && (hasEnded(waiting) || l.life.Err() != nil):
-			return l.finish(l.key, f, outcome{isAbandoned: true})
-		case isOutage(err):
-			return l.withoutCache(ctx, waiting, f)
-		case err != nil:
-			return l.finish(l.key, f, outcome{err: err})
-		case found.Outcome != pb.GetOutcome_GET_OUTCOME_MISS:
-			if len(found.LeaseToken) > 0 { // The next caller refreshes the value.
-				go l.cluster.release(l.cluster.life, l.key, found.LeaseToken, "")
-			}
-			return l.finish(l.key, f, outcomeOf(found.Outcome, found.Value, asked))
-		case len(found.LeaseToken) > 0:
-			return l.runLoader(ctx, &pb.LeaseAt{Token: found.LeaseToken, LeaseMs: found.LeaseMs, RecentlyChanged: found.RecentlyChanged}, f)
-		case failure != nil && !failure.MayWait:
-			metadata := map[string]string{"retry_after_ms": strconv.Itoa(int(failure.RetryAfterMs))}
-			return l.finish(l.key, f, outcome{err: &Error{codes.Aborted, "LOAD_FAILED", "another caller's load failed: " + failure.Error, metadata}})
-		}
-		sleep(waiting, backoff(round)-time.Since(asked)) // A node with too many waiting callers responds at once.
+// lead returns the outcome of this caller's loader.
+func (l load) lead(ctx context.Context, lease *pb.LeaseAt, f *flight) outcome {
+	if !l.options.inBackground {
+		return l.runLoader(ctx, lease, f)
 	}
-	return l.finish(l.key, f, outcome{err: kind(codes.DeadlineExceeded, "", fmt.Sprintf("no value was loaded within %v", l.timeout))})
+	ended := make(chan outcome, 1)
+	go func(ctx context.Context) { ended <- l.runLoader(ctx, lease, f) }(detached(ctx))
+	select {
+	case result := <-ended:
+		return result
+	case <-ctx.Done():
+	case <-l.life.Done():
+	}
+	return outcome{err: l.interrupted(ctx)}
 }
 
-func (l load) askForLease(ctx context.Context) (found *pb.GetResponse, err error) {
-	patience := max(l.cluster.patience(ctx), minAttempt)
-	wait := min(leaseWait, patience/2)
-	ctx, cancel := context.WithTimeout(ctx, wait+patience)
-	defer cancel()
-	request := &pb.GetRequest{Key: l.key, Lease: &pb.LeaseOptions{ShortFirst: true}}
-	if !l.waits.tryAcquire() { // Thousands of unary calls would overload the node, which looks like an outage.
-		result, err := l.cluster.run(ctx, &call{key: l.key, operation: &pb.KeyOperation{Operation: &pb.KeyOperation_Get{Get: request}}})
-		return result.GetGet(), err
-	}
-	defer l.waits.release()
-	request.Lease.WaitMs = uint32(wait.Milliseconds())
-	err = l.cluster.unary(ctx, l.key, wait, func(ctx context.Context, n *node) (err error) {
-		found, err = pb.NewCacheServiceClient(n.conn).Get(ctx, request)
-		return err
-	})
-	return found, err
-}
-
-// withoutCache loads during an outage, unless the nodes have been protecting the origin.
-func (l load) withoutCache(ctx, _ context.Context, f *flight) outcome {
-	if l.isThrottled() {
-		return l.finish(l.key, f, outcome{err: errThrottled})
-	}
-	return l.runLoader(ctx, nil, f)
-}
-
-// alone loads a value for this caller only.
-func (l load) alone(ctx context.Context) outcome {
-	result := l.withoutCache(ctx, ctx, newFlight())
-	if result.isAbandoned {
-		return outcome{err: l.interrupted(ctx)}
-	}
-	return result
-}
-
-// runLoader calls the loader under a lease, which is nil during an outage. Another goroutine looks after the lease and
-// the flight, so that they end in time even if the loader does not.
-func (l load) runLoader(caller context.Context, lease *pb.LeaseAt, f *flight) outcome {
+// runLoader calls the loader. Another goroutine looks after the lease and the flight, so that they end in time even if
+// the loader does not. Either may be nil.
+func (l load) runLoader(caller context.Context, lease *pb.LeaseAt, f *flight) (result outcome) {
 	ctx, cancel := l.loaderContext(caller, lease)
 	defer cancel()
-	traced, loaded := detached(caller), make(chan outcome)
-	if !l.spawn(func() { l.supervise(ctx, traced, lease, f, loaded) }) {
-		return l.finish(l.key, f, outcome{isAbandoned: true})
+	traced, loaded, ended := detached(caller), make(chan outcome), make(chan outcome, 1)
+	if !l.spawn(func() {
+		result := l.supervise(ctx, traced, lease, loaded)
+		l.finish(l.key, f, result)
+		ended <- result
+	}) {
+		l.finish(l.key, f, outcome{isAbandoned: true})
+		return outcome{err: ErrClosed}
 	}
-	result := outcome{cutoff: time.Now(), uncached: lease == nil}
 	if result.data, result.err = l.callLoader(ctx); hasEnded(ctx) || !send(ctx, loaded, result) {
-		if l.interrupted(caller) != nil {
-			return outcome{isAbandoned: true}
+		if err := l.interrupted(caller); err != nil {
+			return outcome{err: err}
 		}
-		result.data, result.err = nil, l.tooSlow
+		result = outcome{err: l.tooSlow}
 		<-ctx.Done()
 	}
 	storing, stop := context.WithTimeout(caller, l.cluster.patience(caller))
 	defer stop()
-	await(storing, f.done)
-	l.finish(l.key, f, result) // In case a node hangs.
-	if !f.isAbandoned {
-		result = f.outcome
+	select {
+	case result = <-ended:
+	case <-storing.Done(): // A node hangs.
+		l.finish(l.key, f, result)
 	}
-	result.isOwn = true
+	result.data = bytes.Clone(result.data)
 	return result
 }
 
@@ -381,7 +421,7 @@ func detached(ctx context.Context) context.Context {
 }
 
 func (l load) loaderContext(ctx context.Context, lease *pb.LeaseAt) (context.Context, context.CancelFunc) {
-	ctx = context.WithValue(context.WithValue(ctx, loading{loads: l.loads}, true), loading{l.loads, l.key}, true)
+	ctx = context.WithValue(context.WithValue(ctx, loading{}, true), loading{l.loads, l.key}, true)
 	if lease.GetRecentlyChanged() {
 		ctx = context.WithValue(ctx, recentlyChanged{}, true)
 	} else {
@@ -396,8 +436,8 @@ func (l load) loaderContext(ctx context.Context, lease *pb.LeaseAt) (context.Con
 //
 // Renewals go on after a refusal, which may only mean that the key's primary was unreachable. The pauses double, and
 // no renewal waits for an earlier one, so a short lease survives the loss of the first.
-func (l load) supervise(loaderContext, ctx context.Context, lease *pb.LeaseAt, f *flight, loaded <-chan outcome) {
-	longest := time.Duration(max(lease.GetLeaseMs(), 3)) * time.Millisecond / 3
+func (l load) supervise(loaderContext, ctx context.Context, lease *pb.LeaseAt, loaded <-chan outcome) outcome {
+	began, longest := time.Now(), time.Duration(max(lease.GetLeaseMs(), 3))*time.Millisecond/3
 	for age, pause := time.Duration(0), min(firstRenewal, longest); ; pause = min(age, longest) {
 		var renewal <-chan time.Time
 		if lease != nil {
@@ -409,51 +449,60 @@ func (l load) supervise(loaderContext, ctx context.Context, lease *pb.LeaseAt, f
 			operation := &pb.KeyOperation{Operation: &pb.KeyOperation_Renew{Renew: &pb.HeldLease{Key: l.key, LeaseToken: lease.Token}}}
 			go l.cluster.execute(ctx, &call{key: l.key, operation: operation})
 		case result := <-loaded:
-			l.finish(l.key, f, l.end(ctx, lease, result))
-			return
+			return l.end(ctx, lease, result, time.Since(began))
 		case <-loaderContext.Done():
 			if context.Cause(loaderContext) == l.tooSlow {
-				l.finish(l.key, f, l.end(ctx, lease, outcome{err: l.tooSlow}))
-			} else if l.finish(l.key, f, outcome{isAbandoned: true}); lease != nil {
-				l.cluster.release(ctx, l.key, lease.Token, "")
+				return l.end(ctx, lease, outcome{err: l.tooSlow}, l.timeout)
+			} else if lease != nil {
+				l.cluster.release(ctx, l.key, lease.Token)
 			}
-			return
+			return outcome{err: loaderContext.Err(), isAbandoned: true}
 		}
 	}
 }
 
 // end stores the loader's result, or reports its failure or its verification.
-func (l load) end(ctx context.Context, lease *pb.LeaseAt, result outcome) outcome {
-	if lease == nil {
+func (l load) end(ctx context.Context, lease *pb.LeaseAt, result outcome, took time.Duration) outcome {
+	request := l.options.request(l.key, result.data)
+	switch _, isUnencodable := result.err.(*unencodable); {
+	case lease == nil:
 		return result
-	}
-	loaded, request := time.Now(), l.options.request(l.key, result.data)
-	switch err := result.err; {
-	case lease.Verify && (err == nil || errors.Is(err, ErrNotFound)):
+	case isUnencodable:
+		l.notStored(ctx, lease, result.err, false)
+		return result
+	case !result.isLoaded():
+		l.cluster.log.WarnContext(ctx, "cacheservice: a loader failed", "error", result.err)
+		failure := &pb.ReleaseLeaseRequest{Key: l.key, LeaseToken: lease.Token, Error: describe(result.err), Tags: l.options.tags}
+		if old := l.cluster.sendRelease(ctx, failure).GetFallback(); old != nil {
+			return outcomeOf(old.Outcome, old.Value)
+		}
+		return result
+	case lease.Verify:
 		return l.report(ctx, lease, result)
-	case errors.Is(err, ErrNotFound):
+	case result.err != nil:
 		request = &pb.SetRequest{Key: l.key, Absent: true, TtlSeconds: seconds(l.options.absentTTL), Tags: l.options.tags}
-	case err != nil:
-		l.cluster.log.WarnContext(ctx, "cacheservice: a loader failed", "error", err)
-		failure := strings.ToValidUTF8(err.Error()[:min(len(err.Error()), maxFailureBytes)], "")
-		if old := l.cluster.release(ctx, l.key, lease.Token, cmp.Or(failure, "unknown error")); old != nil {
-			return outcomeOf(old.Outcome, old.Value, loaded)
-		}
-		return outcome{err: err}
 	}
-	request.LeaseToken, request.LoadSeconds = lease.Token, seconds(loaded.Sub(result.cutoff))
-	response, failure := l.cluster.run(ctx, setCall(request))
-	if failure != nil {
-		l.cluster.log.WarnContext(ctx, "cacheservice: could not store a loaded value", "error", failure)
-		if !isTransient(failure) {
-			l.cluster.sendRelease(ctx, &pb.ReleaseLeaseRequest{Key: l.key, LeaseToken: lease.Token, TooLarge: isTooLarge(failure)})
-		}
-	}
-	if set := response.GetSet(); set.GetOutcome() == pb.SetOutcome_SET_OUTCOME_STORED ||
+	request.LeaseToken, request.LoadSeconds = lease.Token, seconds(took)
+	sentAt := l.clock.Add(1)
+	if response, err := l.cluster.run(ctx, setCall(request)); err != nil {
+		l.notStored(ctx, lease, err, isTooLarge(err))
+	} else if set := response.GetSet(); set.GetOutcome() == pb.SetOutcome_SET_OUTCOME_STORED ||
 		set.GetReason() == pb.NotStoredReason_NOT_STORED_REASON_NO_TTL {
-		result.cutoff = loaded // The lease shows that nobody wrote the key during the load.
+		result.storedAt = sentAt // The lease shows that nobody wrote the key during the load.
 	}
 	return result
+}
+
+func (l load) notStored(ctx context.Context, lease *pb.LeaseAt, err error, tooLarge bool) {
+	l.cluster.log.WarnContext(ctx, "cacheservice: could not store a loaded value", "error", err)
+	if !isTransient(err) {
+		l.cluster.sendRelease(ctx, &pb.ReleaseLeaseRequest{Key: l.key, LeaseToken: lease.Token, TooLarge: tooLarge, NotCacheable: describe(err)})
+	}
+}
+
+// describe returns the error's text as far as a node accepts it.
+func describe(err error) string {
+	return cmp.Or(strings.ToValidUTF8(err.Error()[:min(len(err.Error()), maxFailureBytes)], ""), "unknown error")
 }
 
 func (l load) callLoader(ctx context.Context) (data []byte, err error) {

@@ -2,8 +2,11 @@ package cacheservice_test
 
 import (
 	"context"
+	"errors"
+	"fmt"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 	"unsafe"
@@ -38,6 +41,83 @@ func TestLoaderThatIgnoresItsContextHoldsUpOnlyItsOwnCall(t *testing.T) {
 		f.equal(time.Since(began), time.Minute/2)
 		waiter.Wait()
 		f.equal(must(f.other.Get(f.ctx, f.key)), "second")
+	})
+}
+
+// Ten callers arrive during the first load. Each gets a value, its own error, or a documented one.
+func TestRulesOfLoading(t *testing.T) {
+	const quick, slow, hung = 100 * time.Millisecond, time.Second, time.Hour
+	type counts = map[string]int
+	for name, c := range map[string]struct {
+		first, later time.Duration // How long the loads take.
+		result       string
+		want         counts
+		within       time.Duration
+	}{
+		"quick failures":   {quick, quick, "error", counts{"loads": 10, "own error": 10}, 3 * quick},
+		"slow failures":    {slow, slow, "error", counts{"loads": 2, "own error": 2, "load failed": 8}, 2 * slow},
+		"hung loader":      {hung, quick, "a", counts{"loads": 2, "value": 9, "hung": 1}, 12 * slow},
+		"first value wins": {25 * slow, hung, "a", counts{"loads": 2, "value": 9, "hung": 1}, 27 * slow},
+		"unencodable":      {slow, slow, "\xff", counts{"loads": 10, "value": 10}, 4 * slow},
+	} {
+		for _, setting := range []string{"one process", "two processes", "outage"} {
+			t.Run(name+"/"+setting, func(t *testing.T) {
+				simulate(t, func(f fixture, n *network) {
+					n.SetDown(setting == "outage")
+					f.cache.Get(f.ctx, f.key)
+					var loads atomic.Int32
+					began, ends := time.Now(), make(chan string)
+					for i := range 10 {
+						cache, own := f.cache, fmt.Errorf("of caller %d", i)
+						if i > 0 && setting == "two processes" {
+							cache = f.other
+						}
+						go func() {
+							var took time.Duration
+							_, err := cache.GetOrLoad(f.ctx, f.key, func(ctx context.Context) (string, error) {
+								took = c.later
+								if loads.Add(1) == 1 {
+									took = c.first
+								}
+								return after(took, c.result, map[string]error{"error": own}[c.result])(ctx)
+							})
+							switch {
+							case took == hung:
+								ends <- "hung"
+							case time.Since(began) > c.within:
+								ends <- "late"
+							case errors.Is(err, ErrLoadFailed):
+								ends <- "load failed"
+							default:
+								ends <- map[error]string{nil: "value", own: "own error"}[err]
+							}
+						}()
+						time.Sleep(time.Millisecond)
+					}
+					got := counts{}
+					for range 10 {
+						got[<-ends]++
+					}
+					got["loads"] = int(loads.Load())
+					f.equal(got, c.want)
+				})
+			})
+		}
+	}
+}
+
+func TestWaitEndsAfterAMinute(t *testing.T) {
+	simulate(t, func(f fixture, n *network) {
+		config := n.Config()
+		config.LoadTimeout = time.Hour
+		patient := newFixture(f.T, config).cache
+		for _, overdue := range []time.Duration{0, 10, 20, 40} { // The last load is overdue after 80 seconds.
+			time.Sleep(overdue * time.Second)
+			patient.GetOrLoad(f.cancelledSoon(), f.key, after(time.Hour, "", nil), InBackground())
+		}
+		began := time.Now()
+		f.is(errorOf(f.cache.GetOrLoad(f.ctx, f.key, f.never)), context.DeadlineExceeded)
+		f.equal(time.Since(began), time.Minute)
 	})
 }
 

@@ -174,7 +174,7 @@ func (l *Lock) remove(ctx context.Context) error {
 
 // readVersion sets the version to that of the entry if it is this holder's, and otherwise to 0.
 func (l *Lock) readVersion(ctx context.Context) error {
-	found, err := l.cluster.lookup(ctx, l.key)
+	found, err := l.cluster.lookup(ctx, &pb.GetRequest{Key: l.key})
 	if err != nil {
 		return err
 	}

@@ -18,13 +18,14 @@ func (c *cluster) run(ctx context.Context, call *call) (*pb.KeyResult, error) {
 	return call.result(), nil
 }
 
-func getOperation(key string) *pb.KeyOperation {
-	return &pb.KeyOperation{Operation: &pb.KeyOperation_Get{Get: &pb.GetRequest{Key: strings.Clone(key)}}}
+func getOperation(request *pb.GetRequest) *pb.KeyOperation {
+	return &pb.KeyOperation{Operation: &pb.KeyOperation_Get{Get: request}}
 }
 
 // lookup reads an entry with its version.
-func (c *cluster) lookup(ctx context.Context, key string) (*pb.GetResponse, error) {
-	result, err := c.run(ctx, &call{key: key, operation: getOperation(key)})
+func (c *cluster) lookup(ctx context.Context, request *pb.GetRequest) (*pb.GetResponse, error) {
+	request.Key = strings.Clone(request.Key)
+	result, err := c.run(ctx, &call{key: request.Key, operation: getOperation(request)})
 	return result.GetGet(), err
 }
 
@@ -71,9 +72,9 @@ func (c *cluster) delete(ctx context.Context, key string, version *uint64) (bool
 	return result.GetDelete().GetOutcome() == pb.DeleteOutcome_DELETE_OUTCOME_DELETED, err
 }
 
-// release ends a lease, and returns an entry to use instead, or nil. If that fails, the lease expires.
-func (c *cluster) release(ctx context.Context, key string, token []byte, failure string) *pb.GetResponse {
-	return c.sendRelease(ctx, &pb.ReleaseLeaseRequest{Key: key, LeaseToken: token, Error: failure}).GetFallback()
+// release gives up a lease. If that fails, the lease expires.
+func (c *cluster) release(ctx context.Context, key string, token []byte) {
+	c.sendRelease(ctx, &pb.ReleaseLeaseRequest{Key: key, LeaseToken: token})
 }
 
 // sendRelease returns nil if the call fails.

@@ -21,10 +21,10 @@ type comparer interface {
 	areEqual(cached, loaded []byte) bool
 }
 
-// verify returns the cached outcome, unless the entry proves stale. No other caller can join its flight.
+// verify returns the cached outcome, unless the entry proves stale. No other caller shares this load.
 func (l load) verify(ctx context.Context, lease *pb.LeaseAt, cached outcome) outcome {
 	if cached.err == nil && !l.values.canDecode(cached.data) {
-		go l.cluster.release(l.cluster.life, l.key, lease.Token, "")
+		go l.cluster.release(l.cluster.life, l.key, lease.Token)
 		return cached
 	}
 	// The comparison is a part of the loader, so that a codec's panic is an error too.
@@ -40,8 +40,8 @@ func (l load) verify(ctx context.Context, lease *pb.LeaseAt, cached outcome) out
 		return data, err
 	}
 	if l.options.inBackground {
-		l.loadInBackground(ctx, lease, newFlight)
-	} else if result := l.runLoader(ctx, lease, newFlight()); result.refutesEntry {
+		l.loadInBackground(ctx, lease)
+	} else if result := l.runLoader(ctx, lease, nil); result.refutesEntry {
 		return result
 	}
 	return cached

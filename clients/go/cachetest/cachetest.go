@@ -3,7 +3,7 @@
 // The real client talks to it, without a network. In a [testing/synctest] bubble, time.Sleep lets entries, leases and
 // locks expire at once. The fake passes the same contract tests as a cluster. It has no collections, topics, scans,
 // eviction, early refresh, pause after failed loads, access control, namespace settings or limit on the number of
-// gradual flushes.
+// gradual flushes and of loads beside overdue ones.
 package cachetest
 
 import (
@@ -151,10 +151,12 @@ func (s *service) exchange(request *pb.ExchangeRequest) *pb.ExchangeResponse {
 	case *pb.ExchangeRequest_Get:
 		columns := &pb.GetResultColumns{}
 		for row, key := range batch.Get.Keys {
-			found := s.store.get(key, batch.Get.Lease != nil)
+			found := s.store.get(&pb.GetRequest{Key: key, Lease: batch.Get.Lease, InLoader: batch.Get.InLoader})
 			columns.Outcomes, columns.Values = append(columns.Outcomes, found.Outcome), append(columns.Values, found.Value)
 			if found.LeaseToken != nil {
 				columns.Leases = append(columns.Leases, &pb.LeaseAt{Index: uint32(row), Token: found.LeaseToken, LeaseMs: found.LeaseMs})
+			} else if found.Ticket != 0 {
+				columns.Tickets = append(columns.Tickets, &pb.TicketAt{Index: uint32(row), Ticket: found.Ticket})
 			}
 		}
 		response.Batch = &pb.ExchangeResponse_Get{Get: columns}

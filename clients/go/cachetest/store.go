@@ -23,6 +23,7 @@ import (
 const (
 	maxValueBytes = 8 << 20
 	leaseTTL      = 10 * time.Second
+	slowFailure   = time.Second / 2
 	absentTTL     = time.Second
 )
 
@@ -30,7 +31,7 @@ const (
 type store struct {
 	sync.Mutex
 	entries   map[string]*entry
-	leases    map[string]*lease
+	loads     map[string]*loads
 	completed map[uint64]*pb.KeyResult // By request id.
 	version   uint64
 }
@@ -43,18 +44,28 @@ type entry struct {
 	flushAt time.Time // Its moment in a gradual flush. Edits keep it.
 }
 
+// loads has the state of one key for the rules in docs/design/loading.md.
+type loads struct {
+	leases       []*lease
+	latest       uint64 // The number of the latest lease.
+	decided      uint64 // Callers with a lower ticket get the decision.
+	decision     *pb.GetResponse
+	slowFailures int
+	changed      chan struct{}
+}
+
 type lease struct {
-	token         string
-	expires       time.Time
-	invalidations []matcher // Since it was granted. The value's tags are known only when it is stored.
-	ended         chan struct{}
-	result        *pb.GetResponse // For waiting callers, if the load has failed.
+	token                   string
+	number                  uint64
+	began, expires, overdue time.Time
+	isVoid                  bool      // The key was deleted.
+	invalidations           []matcher // Since it was granted. The value's tags are known only when it is stored.
 }
 
 type matcher func(key string, tags []string) bool
 
 func newStore() *store {
-	return &store{entries: map[string]*entry{}, leases: map[string]*lease{}, completed: map[uint64]*pb.KeyResult{}, version: 1}
+	return &store{entries: map[string]*entry{}, loads: map[string]*loads{}, completed: map[uint64]*pb.KeyResult{}, version: 1}
 }
 
 func (s *store) execute(operation *pb.KeyOperation, requestID uint64) (result *pb.KeyResult, err error) {
@@ -71,7 +82,7 @@ func (s *store) execute(operation *pb.KeyOperation, requestID uint64) (result *p
 	}
 	switch o := operation.Operation.(type) {
 	case *pb.KeyOperation_Get:
-		return &pb.KeyResult{Result: &pb.KeyResult_Get{Get: s.get(o.Get.Key, o.Get.Lease != nil)}}, nil
+		return &pb.KeyResult{Result: &pb.KeyResult_Get{Get: s.get(o.Get)}}, nil
 	case *pb.KeyOperation_Set:
 		result.Result, err = s.set(o.Set)
 	case *pb.KeyOperation_Delete:
@@ -85,8 +96,8 @@ func (s *store) execute(operation *pb.KeyOperation, requestID uint64) (result *p
 	case *pb.KeyOperation_Release:
 		result.Result = s.release(o.Release)
 	case *pb.KeyOperation_Renew:
-		held := s.held(o.Renew.Key, o.Renew.LeaseToken)
-		if result.Result = (&pb.KeyResult_Renewed{Renewed: held != nil}); held != nil {
+		held := s.loadsOf(o.Renew.Key).held(o.Renew.LeaseToken)
+		if result.Result = (&pb.KeyResult_Renewed{Renewed: held != nil && !held.isVoid}); held != nil {
 			held.expires = time.Now().Add(leaseTTL)
 		}
 	default:
@@ -125,13 +136,21 @@ func (s *store) live(key string) *entry {
 	return nil
 }
 
-func (s *store) get(key string, wantsLease bool) *pb.GetResponse {
-	found, current := s.entries[key].read(false), s.leases[key]
-	due := found.Outcome == pb.GetOutcome_GET_OUTCOME_MISS || found.Outcome == pb.GetOutcome_GET_OUTCOME_STALE
-	if wantsLease && due && (current == nil || time.Now().After(current.expires)) {
-		s.endLease(key)
-		s.leases[key] = &lease{token: rand.Text(), expires: time.Now().Add(leaseTTL), ended: make(chan struct{})}
-		found.LeaseToken, found.LeaseMs = []byte(s.leases[key].token), uint32(leaseTTL.Milliseconds())
+func (s *store) get(r *pb.GetRequest) *pb.GetResponse {
+	if e := s.entries[r.Key]; r.InLoader && e != nil && !e.flushAt.IsZero() {
+		delete(s.entries, r.Key)
+	}
+	found, l := s.entries[r.Key].read(false), s.loadsOf(r.Key)
+	switch {
+	case r.Lease == nil:
+	case found.Outcome == pb.GetOutcome_GET_OUTCOME_STALE:
+		l.grant(found)
+	case found.Outcome != pb.GetOutcome_GET_OUTCOME_MISS:
+	case r.Ticket != 0 && r.Ticket < l.decided:
+		return l.decision
+	default:
+		l.grant(found)
+		found.Ticket = cmp.Or(r.Ticket, l.latest)
 	}
 	return found
 }
@@ -139,17 +158,13 @@ func (s *store) get(key string, wantsLease bool) *pb.GetResponse {
 func (s *store) wait(ctx context.Context, request *pb.GetRequest) *pb.GetResponse {
 	for timeout := time.After(time.Duration(request.Lease.GetWaitMs()) * time.Millisecond); ; {
 		s.Lock()
-		found := s.get(request.Key, request.Lease != nil)
-		current := s.leases[request.Key]
+		found, changed := s.get(request), s.loadsOf(request.Key).changed
 		s.Unlock()
-		if found.Outcome != pb.GetOutcome_GET_OUTCOME_MISS || found.LeaseToken != nil || current == nil {
+		if found.Ticket == 0 || found.LeaseToken != nil {
 			return found
 		}
 		select {
-		case <-current.ended:
-			if current.result != nil {
-				return current.result
-			}
+		case <-changed:
 		case <-timeout:
 			return found
 		case <-ctx.Done():
@@ -158,38 +173,81 @@ func (s *store) wait(ctx context.Context, request *pb.GetRequest) *pb.GetRespons
 	}
 }
 
-func (s *store) held(key string, token []byte) *lease {
-	if current := s.leases[key]; current != nil && current.token == string(token) {
-		return current
+func (s *store) loadsOf(key string) *loads {
+	if s.loads[key] == nil {
+		s.loads[key] = &loads{changed: make(chan struct{})}
+	}
+	return s.loads[key]
+}
+
+// grant adds a lease to the response, unless its caller has to wait.
+func (l *loads) grant(found *pb.GetResponse) {
+	now := time.Now()
+	running := slices.DeleteFunc(slices.Clone(l.leases), func(each *lease) bool { return now.After(each.expires) })
+	if n := len(running); n == 0 || n == 1 && running[0].isVoid || !now.Before(running[n-1].overdue) {
+		l.latest++
+		found.LeaseToken, found.LeaseMs = []byte(rand.Text()), uint32(leaseTTL.Milliseconds())
+		l.leases = append(l.leases, &lease{
+			token: string(found.LeaseToken), number: l.latest, began: now, expires: now.Add(leaseTTL), overdue: now.Add(leaseTTL << n),
+		})
+	}
+}
+
+func (l *loads) held(token []byte) *lease {
+	for _, each := range l.leases {
+		if each.token == string(token) {
+			return each
+		}
 	}
 	return nil
 }
 
-func (s *store) endLease(key string) {
-	if current := s.leases[key]; current != nil {
-		close(current.ended)
-		delete(s.leases, key)
+// end ends a lease. Unless the decision is nil, the callers get it that were waiting when the load began.
+func (l *loads) end(held *lease, decision *pb.GetResponse) {
+	if decision != nil && held.number >= l.decided {
+		l.decided, l.decision = held.number, decision
 	}
+	l.leases = slices.DeleteFunc(l.leases, func(each *lease) bool { return each == held })
+	l.wake()
+}
+
+func (l *loads) wake() {
+	close(l.changed)
+	l.changed = make(chan struct{})
 }
 
 func (s *store) release(r *pb.ReleaseLeaseRequest) *pb.KeyResult_Release {
-	response := &pb.ReleaseLeaseResponse{}
+	response, l := &pb.ReleaseLeaseResponse{}, s.loadsOf(r.Key)
 	if found := s.entries[r.Key].read(r.Error != ""); found.Version != 0 {
 		response.Fallback = found
 	}
-	if held := s.held(r.Key, r.LeaseToken); held != nil {
-		if r.Error != "" {
-			held.result = s.entries[r.Key].read(true)
-			held.result.LoadFailure = &pb.LoadFailure{Error: r.Error}
+	if held := l.held(r.LeaseToken); held != nil {
+		decision := &pb.GetResponse{Outcome: pb.GetOutcome_GET_OUTCOME_MISS}
+		switch {
+		case r.TooLarge || r.NotCacheable != "":
+			l.slowFailures, decision.AwaitedLoad = 0, pb.AwaitedLoad_AWAITED_LOAD_NOT_CACHEABLE
+		case r.Error == "":
+			decision = nil
+		case response.Fallback != nil: // It is for all who are waiting.
+			l.latest++
+			held.number, decision = l.latest, response.Fallback
+		case time.Since(held.began) < slowFailure:
+			l.slowFailures, decision.AwaitedLoad = 0, pb.AwaitedLoad_AWAITED_LOAD_FAILED
+		case l.slowFailures == 0:
+			l.slowFailures, decision = 1, nil
+		default:
+			decision.LoadFailure = &pb.LoadFailure{Error: r.Error}
 		}
-		s.endLease(r.Key)
+		l.end(held, decision)
 	}
 	return &pb.KeyResult_Release{Release: response}
 }
 
 // put stores an entry. If it derives from another, source is that one.
 func (s *store) put(r *pb.SetRequest, source *entry) *entry {
-	s.endLease(r.Key)
+	l := s.loadsOf(r.Key)
+	l.leases, l.slowFailures = nil, 0
+	l.wake()
 	s.version++
 	s.entries[r.Key] = &entry{SetRequest: r, version: s.version, written: time.Now()}
 	if source != nil {
@@ -200,7 +258,7 @@ func (s *store) put(r *pb.SetRequest, source *entry) *entry {
 
 func (s *store) set(r *pb.SetRequest) (*pb.KeyResult_Set, error) {
 	response := &pb.SetResponse{Outcome: pb.SetOutcome_SET_OUTCOME_NOT_STORED}
-	version, held := s.live(r.Key).read(false).Version, s.held(r.Key, r.LeaseToken)
+	version, held := s.live(r.Key).read(false).Version, s.loadsOf(r.Key).held(r.LeaseToken)
 	_, compares := r.Condition.(*pb.SetRequest_IfVersion)
 	switch {
 	case len(r.Value) > maxValueBytes:
@@ -209,7 +267,7 @@ func (s *store) set(r *pb.SetRequest) (*pb.KeyResult_Set, error) {
 		return nil, invalid("if_version must not be 0")
 	case r.GetIfAbsent() && version != 0, r.GetIfPresent() && version == 0, compares && r.GetIfVersion() != version:
 		response.Reason = pb.NotStoredReason_NOT_STORED_REASON_CONDITION
-	case r.LeaseToken != nil && (held == nil || slices.ContainsFunc(held.invalidations, func(m matcher) bool { return m(r.Key, r.Tags) })):
+	case r.LeaseToken != nil && (held == nil || held.isVoid || slices.ContainsFunc(held.invalidations, func(m matcher) bool { return m(r.Key, r.Tags) })):
 		response.Reason = pb.NotStoredReason_NOT_STORED_REASON_LEASE_VOID
 	default:
 		if r.Absent {
@@ -222,7 +280,9 @@ func (s *store) set(r *pb.SetRequest) (*pb.KeyResult_Set, error) {
 		response.Outcome, response.Version = pb.SetOutcome_SET_OUTCOME_STORED, s.put(r, source).version
 	}
 	if held != nil {
-		s.endLease(r.Key)
+		loaded := (&entry{SetRequest: &pb.SetRequest{Value: r.Value, Absent: r.Absent}}).read(false)
+		loaded.AwaitedLoad, s.loads[r.Key].slowFailures = pb.AwaitedLoad_AWAITED_LOAD_VALUE, 0
+		s.loads[r.Key].end(held, loaded)
 	}
 	return &pb.KeyResult_Set{Set: response}, nil
 }
@@ -232,7 +292,10 @@ func (s *store) delete(r *pb.DeleteRequest) (*pb.KeyResult_Delete, error) {
 	switch {
 	case r.IfVersion == nil || version != 0 && *r.IfVersion == version:
 		delete(s.entries, r.Key)
-		s.endLease(r.Key)
+		for _, each := range s.loadsOf(r.Key).leases {
+			each.isVoid = true
+		}
+		s.loads[r.Key].wake()
 	case *r.IfVersion == 0:
 		return nil, invalid("if_version must not be 0")
 	default:
@@ -307,9 +370,9 @@ func (s *store) invalidate(overSeconds float64, matches matcher) (removed uint64
 			delete(s.entries, key)
 		}
 	}
-	for key, current := range s.leases {
-		if current.invalidations = append(current.invalidations, matches); matches(key, nil) {
-			s.endLease(key)
+	for _, l := range s.loads {
+		for _, each := range l.leases {
+			each.invalidations = append(each.invalidations, matches)
 		}
 	}
 	return removed

@@ -64,6 +64,69 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// How a load has ended that began after the caller got its ticket, and left no entry.
+type AwaitedLoad int32
+
+const (
+	// No such load has ended.
+	AwaitedLoad_AWAITED_LOAD_UNSPECIFIED AwaitedLoad = 0
+	// The response is a HIT with the loaded value, or ABSENT. Use it for this call, and keep no copy: the key may have
+	// been invalidated since.
+	AwaitedLoad_AWAITED_LOAD_VALUE AwaitedLoad = 1
+	// A MISS, whose `value` is the serialised KeyOperation that would have stored the loaded collection. A caller that
+	// wants no collection proceeds as for NOT_CACHEABLE.
+	AwaitedLoad_AWAITED_LOAD_COLLECTION AwaitedLoad = 2
+	// A MISS: the value could not be passed on. Load it without a lease, once for the callers in this process.
+	AwaitedLoad_AWAITED_LOAD_NOT_CACHEABLE AwaitedLoad = 3
+	// A MISS: the load failed quickly. Run this caller's own loader, without a lease.
+	AwaitedLoad_AWAITED_LOAD_FAILED AwaitedLoad = 4
+)
+
+// Enum value maps for AwaitedLoad.
+var (
+	AwaitedLoad_name = map[int32]string{
+		0: "AWAITED_LOAD_UNSPECIFIED",
+		1: "AWAITED_LOAD_VALUE",
+		2: "AWAITED_LOAD_COLLECTION",
+		3: "AWAITED_LOAD_NOT_CACHEABLE",
+		4: "AWAITED_LOAD_FAILED",
+	}
+	AwaitedLoad_value = map[string]int32{
+		"AWAITED_LOAD_UNSPECIFIED":   0,
+		"AWAITED_LOAD_VALUE":         1,
+		"AWAITED_LOAD_COLLECTION":    2,
+		"AWAITED_LOAD_NOT_CACHEABLE": 3,
+		"AWAITED_LOAD_FAILED":        4,
+	}
+)
+
+func (x AwaitedLoad) Enum() *AwaitedLoad {
+	p := new(AwaitedLoad)
+	*p = x
+	return p
+}
+
+func (x AwaitedLoad) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (AwaitedLoad) Descriptor() protoreflect.EnumDescriptor {
+	return file_cacheservice_v1_cache_proto_enumTypes[0].Descriptor()
+}
+
+func (AwaitedLoad) Type() protoreflect.EnumType {
+	return &file_cacheservice_v1_cache_proto_enumTypes[0]
+}
+
+func (x AwaitedLoad) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use AwaitedLoad.Descriptor instead.
+func (AwaitedLoad) EnumDescriptor() ([]byte, []int) {
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{0}
+}
+
 // Which of a key's owners serves a read.
 type ReadPreference int32
 
@@ -103,11 +166,11 @@ func (x ReadPreference) String() string {
 }
 
 func (ReadPreference) Descriptor() protoreflect.EnumDescriptor {
-	return file_cacheservice_v1_cache_proto_enumTypes[0].Descriptor()
+	return file_cacheservice_v1_cache_proto_enumTypes[1].Descriptor()
 }
 
 func (ReadPreference) Type() protoreflect.EnumType {
-	return &file_cacheservice_v1_cache_proto_enumTypes[0]
+	return &file_cacheservice_v1_cache_proto_enumTypes[1]
 }
 
 func (x ReadPreference) Number() protoreflect.EnumNumber {
@@ -116,7 +179,7 @@ func (x ReadPreference) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ReadPreference.Descriptor instead.
 func (ReadPreference) EnumDescriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{0}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{1}
 }
 
 // The outcome of a read.
@@ -165,11 +228,11 @@ func (x GetOutcome) String() string {
 }
 
 func (GetOutcome) Descriptor() protoreflect.EnumDescriptor {
-	return file_cacheservice_v1_cache_proto_enumTypes[1].Descriptor()
+	return file_cacheservice_v1_cache_proto_enumTypes[2].Descriptor()
 }
 
 func (GetOutcome) Type() protoreflect.EnumType {
-	return &file_cacheservice_v1_cache_proto_enumTypes[1]
+	return &file_cacheservice_v1_cache_proto_enumTypes[2]
 }
 
 func (x GetOutcome) Number() protoreflect.EnumNumber {
@@ -178,7 +241,7 @@ func (x GetOutcome) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use GetOutcome.Descriptor instead.
 func (GetOutcome) EnumDescriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{1}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{2}
 }
 
 // Whether a write took place.
@@ -218,11 +281,11 @@ func (x SetOutcome) String() string {
 }
 
 func (SetOutcome) Descriptor() protoreflect.EnumDescriptor {
-	return file_cacheservice_v1_cache_proto_enumTypes[2].Descriptor()
+	return file_cacheservice_v1_cache_proto_enumTypes[3].Descriptor()
 }
 
 func (SetOutcome) Type() protoreflect.EnumType {
-	return &file_cacheservice_v1_cache_proto_enumTypes[2]
+	return &file_cacheservice_v1_cache_proto_enumTypes[3]
 }
 
 func (x SetOutcome) Number() protoreflect.EnumNumber {
@@ -231,7 +294,7 @@ func (x SetOutcome) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use SetOutcome.Descriptor instead.
 func (SetOutcome) EnumDescriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{2}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{3}
 }
 
 // Why a Set stored nothing.
@@ -245,7 +308,7 @@ const (
 	// The key was written, removed or invalidated after the lease had been given: the value may be older.
 	// Also if the lease was given within settle_seconds after a change, and that time has ended.
 	NotStoredReason_NOT_STORED_REASON_LEASE_VOID NotStoredReason = 2
-	// The node has not given this token for this key, or it has expired since.
+	// The node has not given this token for this key, or has forgotten it, as after a change of the primary.
 	NotStoredReason_NOT_STORED_REASON_LEASE_UNKNOWN NotStoredReason = 3
 	// An absent entry without a time to live.
 	NotStoredReason_NOT_STORED_REASON_NO_TTL NotStoredReason = 4
@@ -288,11 +351,11 @@ func (x NotStoredReason) String() string {
 }
 
 func (NotStoredReason) Descriptor() protoreflect.EnumDescriptor {
-	return file_cacheservice_v1_cache_proto_enumTypes[3].Descriptor()
+	return file_cacheservice_v1_cache_proto_enumTypes[4].Descriptor()
 }
 
 func (NotStoredReason) Type() protoreflect.EnumType {
-	return &file_cacheservice_v1_cache_proto_enumTypes[3]
+	return &file_cacheservice_v1_cache_proto_enumTypes[4]
 }
 
 func (x NotStoredReason) Number() protoreflect.EnumNumber {
@@ -301,7 +364,7 @@ func (x NotStoredReason) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use NotStoredReason.Descriptor instead.
 func (NotStoredReason) EnumDescriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{3}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{4}
 }
 
 // The outcome of ReleaseLease.
@@ -341,11 +404,11 @@ func (x ReleaseLeaseOutcome) String() string {
 }
 
 func (ReleaseLeaseOutcome) Descriptor() protoreflect.EnumDescriptor {
-	return file_cacheservice_v1_cache_proto_enumTypes[4].Descriptor()
+	return file_cacheservice_v1_cache_proto_enumTypes[5].Descriptor()
 }
 
 func (ReleaseLeaseOutcome) Type() protoreflect.EnumType {
-	return &file_cacheservice_v1_cache_proto_enumTypes[4]
+	return &file_cacheservice_v1_cache_proto_enumTypes[5]
 }
 
 func (x ReleaseLeaseOutcome) Number() protoreflect.EnumNumber {
@@ -354,7 +417,68 @@ func (x ReleaseLeaseOutcome) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ReleaseLeaseOutcome.Descriptor instead.
 func (ReleaseLeaseOutcome) EnumDescriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{4}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{5}
+}
+
+// Why a client library deletes an entry, although its application has not asked for that.
+type DeleteCause int32
+
+const (
+	// The application has asked for it.
+	DeleteCause_DELETE_CAUSE_UNSPECIFIED DeleteCause = 0
+	// The key's new value is too large to be stored.
+	DeleteCause_DELETE_CAUSE_TOO_LARGE DeleteCause = 1
+	// The application has made a write that is not stored for another reason, or not yet.
+	DeleteCause_DELETE_CAUSE_UNSTORED_WRITE DeleteCause = 2
+	// The client cannot decode the value.
+	DeleteCause_DELETE_CAUSE_UNDECODABLE DeleteCause = 3
+	// A verification has found that the origin has another value.
+	DeleteCause_DELETE_CAUSE_FOUND_STALE DeleteCause = 4
+)
+
+// Enum value maps for DeleteCause.
+var (
+	DeleteCause_name = map[int32]string{
+		0: "DELETE_CAUSE_UNSPECIFIED",
+		1: "DELETE_CAUSE_TOO_LARGE",
+		2: "DELETE_CAUSE_UNSTORED_WRITE",
+		3: "DELETE_CAUSE_UNDECODABLE",
+		4: "DELETE_CAUSE_FOUND_STALE",
+	}
+	DeleteCause_value = map[string]int32{
+		"DELETE_CAUSE_UNSPECIFIED":    0,
+		"DELETE_CAUSE_TOO_LARGE":      1,
+		"DELETE_CAUSE_UNSTORED_WRITE": 2,
+		"DELETE_CAUSE_UNDECODABLE":    3,
+		"DELETE_CAUSE_FOUND_STALE":    4,
+	}
+)
+
+func (x DeleteCause) Enum() *DeleteCause {
+	p := new(DeleteCause)
+	*p = x
+	return p
+}
+
+func (x DeleteCause) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (DeleteCause) Descriptor() protoreflect.EnumDescriptor {
+	return file_cacheservice_v1_cache_proto_enumTypes[6].Descriptor()
+}
+
+func (DeleteCause) Type() protoreflect.EnumType {
+	return &file_cacheservice_v1_cache_proto_enumTypes[6]
+}
+
+func (x DeleteCause) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use DeleteCause.Descriptor instead.
+func (DeleteCause) EnumDescriptor() ([]byte, []int) {
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{6}
 }
 
 // The outcome of Delete.
@@ -398,11 +522,11 @@ func (x DeleteOutcome) String() string {
 }
 
 func (DeleteOutcome) Descriptor() protoreflect.EnumDescriptor {
-	return file_cacheservice_v1_cache_proto_enumTypes[5].Descriptor()
+	return file_cacheservice_v1_cache_proto_enumTypes[7].Descriptor()
 }
 
 func (DeleteOutcome) Type() protoreflect.EnumType {
-	return &file_cacheservice_v1_cache_proto_enumTypes[5]
+	return &file_cacheservice_v1_cache_proto_enumTypes[7]
 }
 
 func (x DeleteOutcome) Number() protoreflect.EnumNumber {
@@ -411,7 +535,7 @@ func (x DeleteOutcome) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use DeleteOutcome.Descriptor instead.
 func (DeleteOutcome) EnumDescriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{5}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{7}
 }
 
 // The outcome of Touch.
@@ -451,11 +575,11 @@ func (x TouchOutcome) String() string {
 }
 
 func (TouchOutcome) Descriptor() protoreflect.EnumDescriptor {
-	return file_cacheservice_v1_cache_proto_enumTypes[6].Descriptor()
+	return file_cacheservice_v1_cache_proto_enumTypes[8].Descriptor()
 }
 
 func (TouchOutcome) Type() protoreflect.EnumType {
-	return &file_cacheservice_v1_cache_proto_enumTypes[6]
+	return &file_cacheservice_v1_cache_proto_enumTypes[8]
 }
 
 func (x TouchOutcome) Number() protoreflect.EnumNumber {
@@ -464,7 +588,7 @@ func (x TouchOutcome) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use TouchOutcome.Descriptor instead.
 func (TouchOutcome) EnumDescriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{6}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{8}
 }
 
 // The operation of a FlatRequest. Each comment names the fields that it uses, and after the arrow those of its
@@ -479,7 +603,8 @@ const (
 	FlatKind_FLAT_KIND_GET FlatKind = 1
 	// As GET, with READ_PREFERENCE_NEAREST.
 	FlatKind_FLAT_KIND_GET_NEAREST FlatKind = 2
-	// As GET, and asks for the lease with `short_first` and `verifies`.
+	// As GET, and asks for the lease with `short_first` and `verifies`. If `first` is 1, a MISS with a lease is flat
+	// too: `value` is the token, `version` the ticket, `first` lease_ms, and `second` 1 for recently_changed.
 	FlatKind_FLAT_KIND_GET_OR_LEASE FlatKind = 3
 	// Writes `value` with `ttl_ms`; `first` is stale_ms -> `outcome` is a SetOutcome, `version`, `first` is replicas.
 	FlatKind_FLAT_KIND_SET FlatKind = 4
@@ -556,11 +681,11 @@ func (x FlatKind) String() string {
 }
 
 func (FlatKind) Descriptor() protoreflect.EnumDescriptor {
-	return file_cacheservice_v1_cache_proto_enumTypes[7].Descriptor()
+	return file_cacheservice_v1_cache_proto_enumTypes[9].Descriptor()
 }
 
 func (FlatKind) Type() protoreflect.EnumType {
-	return &file_cacheservice_v1_cache_proto_enumTypes[7]
+	return &file_cacheservice_v1_cache_proto_enumTypes[9]
 }
 
 func (x FlatKind) Number() protoreflect.EnumNumber {
@@ -569,19 +694,20 @@ func (x FlatKind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use FlatKind.Descriptor instead.
 func (FlatKind) EnumDescriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{7}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{9}
 }
 
 // Requests the lease of a key, the right to load its value from the origin (Nishtala et al., "Scaling Memcache at
-// Facebook", NSDI 2013). One caller at a time holds it; the others wait for its Set, or use the stale value. The
-// key's primary serves such reads, regardless of read_preference.
+// Facebook", NSDI 2013). One caller holds it; the others wait for its Set, or use the stale value. A second caller
+// gets a lease if the key is deleted meanwhile, or if the load outlasts lease_ms. Only the key's primary knows its
+// leases, and serves such reads regardless of read_preference.
 type LeaseOptions struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// How long to wait for another caller's load, 0 to 60,000 milliseconds. The call's deadline must allow for it. A
 	// node with too many waiting callers responds at once.
 	WaitMs uint32 `protobuf:"varint,1,opt,name=wait_ms,json=waitMs,proto3" json:"wait_ms,omitempty"`
 	// True: the value will not be loaded from its origin but comes from elsewhere, as in an import. The
-	// namespace's max_loads_per_second does not apply then.
+	// namespace's max_loads_per_second does not apply then, and the lease is `exclusive`.
 	SparesOrigin bool `protobuf:"varint,2,opt,name=spares_origin,json=sparesOrigin,proto3" json:"spares_origin,omitempty"`
 	// True: the lease lasts at most 1,000 milliseconds until its first renewal, so that others do not wait long if the
 	// response is lost. Renew it 250 and 500 milliseconds after the response. Ignored if the key's previous lease has
@@ -589,7 +715,9 @@ type LeaseOptions struct {
 	ShortFirst bool `protobuf:"varint,3,opt,name=short_first,json=shortFirst,proto3" json:"short_first,omitempty"`
 	// True: the caller verifies hits. In a namespace with the setting verify, a HIT or ABSENT may then come with a lease
 	// and `verify`.
-	Verifies      bool `protobuf:"varint,4,opt,name=verifies,proto3" json:"verifies,omitempty"`
+	Verifies bool `protobuf:"varint,4,opt,name=verifies,proto3" json:"verifies,omitempty"`
+	// True: the lease serves as a mutex. However long it is renewed, no other caller gets one.
+	Exclusive     bool `protobuf:"varint,5,opt,name=exclusive,proto3" json:"exclusive,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -652,7 +780,14 @@ func (x *LeaseOptions) GetVerifies() bool {
 	return false
 }
 
-// Why no lease is granted yet: the key's last load failed, or the namespace's load rate is exceeded.
+func (x *LeaseOptions) GetExclusive() bool {
+	if x != nil {
+		return x.Exclusive
+	}
+	return false
+}
+
+// Why no lease is granted yet: the key's last loads failed, or the namespace's load rate is exceeded.
 type LoadFailure struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The error that the loader passed to ReleaseLease.
@@ -731,8 +866,14 @@ type GetRequest struct {
 	// Which node serves the read; OWNER by default. With NEAREST, a replica whose version is below known_version
 	// defers to the primary.
 	ReadPreference ReadPreference `protobuf:"varint,4,opt,name=read_preference,json=readPreference,proto3,enum=cacheservice.v1.ReadPreference" json:"read_preference,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// With `lease`: the ticket of the previous response, if this read continues a wait. The response may then have
+	// awaited_load. Such a read is not counted as a hit or miss.
+	Ticket uint64 `protobuf:"fixed64,5,opt,name=ticket,proto3" json:"ticket,omitempty"`
+	// True: a loader makes this read, to build another cached value. An entry that a gradual flush will remove is then
+	// removed at once, and the primary serves the read.
+	InLoader      bool `protobuf:"varint,6,opt,name=in_loader,json=inLoader,proto3" json:"in_loader,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *GetRequest) Reset() {
@@ -793,6 +934,20 @@ func (x *GetRequest) GetReadPreference() ReadPreference {
 	return ReadPreference_READ_PREFERENCE_UNSPECIFIED
 }
 
+func (x *GetRequest) GetTicket() uint64 {
+	if x != nil {
+		return x.Ticket
+	}
+	return 0
+}
+
+func (x *GetRequest) GetInLoader() bool {
+	if x != nil {
+		return x.InLoader
+	}
+	return false
+}
+
 // The result of Get.
 type GetResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -810,9 +965,9 @@ type GetResponse struct {
 	// ReleaseLease. On a HIT, the entry is due for an early refresh. Empty on a MISS that requested the lease:
 	// another caller holds it, unless load_failure is set.
 	LeaseToken []byte `protobuf:"bytes,6,opt,name=lease_token,json=leaseToken,proto3" json:"lease_token,omitempty"`
-	// With a lease_token: milliseconds until another caller may be given the lease, unless RenewLeases is called;
-	// but see LeaseOptions.short_first. A Set that comes later still stores, if nobody wrote, removed or invalidated
-	// the key meanwhile.
+	// With a lease_token: milliseconds until the lease expires, unless RenewLeases is called; but see
+	// LeaseOptions.short_first. A Set that comes later still stores, if nobody wrote, removed or invalidated the key
+	// meanwhile, and its primary is the same.
 	LeaseMs uint32 `protobuf:"varint,10,opt,name=lease_ms,json=leaseMs,proto3" json:"lease_ms,omitempty"`
 	// With a lease_token: the key may have been deleted or invalidated within its namespace's settle_seconds, so a
 	// database replica may still have the old value. The loaded value is cached only until that time ends.
@@ -820,9 +975,13 @@ type GetResponse struct {
 	// With a lease_token: load the value, but do not Set it. Compare it with this one, and call ReleaseLease with
 	// `verification`. Use this response's value, unless ReleaseLease says that it is stale.
 	Verify bool `protobuf:"varint,16,opt,name=verify,proto3" json:"verify,omitempty"`
-	// Only for reads that requested the lease. Set during the retry delay after a failed load, and for callers that
-	// waited for that load. Also set when max_loads_per_second delays the load; on a MISS, the caller then waits as
-	// for another caller's load.
+	// On a MISS that requested the lease: marks which loads began before this call. Send it with the next
+	// read of the same call, and never with another call. Callers with equal tickets may share their reads.
+	Ticket uint64 `protobuf:"fixed64,17,opt,name=ticket,proto3" json:"ticket,omitempty"`
+	// Only for reads with a ticket.
+	AwaitedLoad AwaitedLoad `protobuf:"varint,18,opt,name=awaited_load,json=awaitedLoad,proto3,enum=cacheservice.v1.AwaitedLoad" json:"awaited_load,omitempty"`
+	// Only for reads that requested the lease. Set while the key's loads are paused; see ReleaseLeaseRequest.error. Also
+	// set when max_loads_per_second delays the load; on a MISS, the caller then waits as for another caller's load.
 	LoadFailure *LoadFailure `protobuf:"bytes,11,opt,name=load_failure,json=loadFailure,proto3" json:"load_failure,omitempty"`
 	// Not 0: the key is hot. For this many milliseconds, the caller should spread its reads over all owners, or use a
 	// near cache.
@@ -934,6 +1093,20 @@ func (x *GetResponse) GetVerify() bool {
 		return x.Verify
 	}
 	return false
+}
+
+func (x *GetResponse) GetTicket() uint64 {
+	if x != nil {
+		return x.Ticket
+	}
+	return 0
+}
+
+func (x *GetResponse) GetAwaitedLoad() AwaitedLoad {
+	if x != nil {
+		return x.AwaitedLoad
+	}
+	return AwaitedLoad_AWAITED_LOAD_UNSPECIFIED
 }
 
 func (x *GetResponse) GetLoadFailure() *LoadFailure {
@@ -1397,15 +1570,18 @@ type ReleaseLeaseRequest struct {
 	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	// The lease's token.
 	LeaseToken []byte `protobuf:"bytes,2,opt,name=lease_token,json=leaseToken,proto3" json:"lease_token,omitempty"`
-	// Not empty: the load failed with this error, 1 to 1,024 bytes, which waiting callers receive. After two failures
-	// in a row, no lease is granted for the namespace's retry_seconds. Empty: the load was abandoned, and the next
-	// caller gets the lease.
+	// Not empty: the load failed with this error, 1 to 1,024 bytes. After two failures in a row that each took the
+	// namespace's slow_failure_seconds, callers get this error instead of a lease, for retry_seconds or until the key is
+	// invalidated. Without error, too_large and not_cacheable, the load was abandoned, and the next caller gets the lease.
 	Error string `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`
 	// Under a lease with `verify`: what the load has found.
 	Verification *Verification `protobuf:"bytes,4,opt,name=verification,proto3" json:"verification,omitempty"`
-	// True: the value could not be stored, because it is too large. Only for the causes of misses; lease_token may be
-	// empty then.
-	TooLarge      bool `protobuf:"varint,5,opt,name=too_large,json=tooLarge,proto3" json:"too_large,omitempty"`
+	// True: the value could not be stored, because it is too large. lease_token may be empty then.
+	TooLarge bool `protobuf:"varint,5,opt,name=too_large,json=tooLarge,proto3" json:"too_large,omitempty"`
+	// Not empty: the value was loaded, but is not cached for this other reason, 1 to 1,024 bytes, which Explain shows.
+	NotCacheable string `protobuf:"bytes,6,opt,name=not_cacheable,json=notCacheable,proto3" json:"not_cacheable,omitempty"`
+	// With `error`: the tags that the value would have had, as in SetRequest. Invalidating one ends the pause.
+	Tags          []string `protobuf:"bytes,7,rep,name=tags,proto3" json:"tags,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1473,6 +1649,20 @@ func (x *ReleaseLeaseRequest) GetTooLarge() bool {
 		return x.TooLarge
 	}
 	return false
+}
+
+func (x *ReleaseLeaseRequest) GetNotCacheable() string {
+	if x != nil {
+		return x.NotCacheable
+	}
+	return ""
+}
+
+func (x *ReleaseLeaseRequest) GetTags() []string {
+	if x != nil {
+		return x.Tags
+	}
+	return nil
 }
 
 // The comparison of a cached value with the one that its origin has now.
@@ -1777,6 +1967,8 @@ type DeleteRequest struct {
 	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	// Remove only the entry with this version. Absent: whatever is there. Not 0.
 	IfVersion *uint64 `protobuf:"varint,2,opt,name=if_version,json=ifVersion,proto3,oneof" json:"if_version,omitempty"`
+	// Set if a client library deletes on its own. Later misses get this cause, and no deletion is counted.
+	Cause DeleteCause `protobuf:"varint,3,opt,name=cause,proto3,enum=cacheservice.v1.DeleteCause" json:"cause,omitempty"`
 	// Makes retries safe.
 	Attempt       *Attempt `protobuf:"bytes,15,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1825,6 +2017,13 @@ func (x *DeleteRequest) GetIfVersion() uint64 {
 		return *x.IfVersion
 	}
 	return 0
+}
+
+func (x *DeleteRequest) GetCause() DeleteCause {
+	if x != nil {
+		return x.Cause
+	}
+	return DeleteCause_DELETE_CAUSE_UNSPECIFIED
 }
 
 func (x *DeleteRequest) GetAttempt() *Attempt {
@@ -2388,7 +2587,11 @@ type BatchGetRequest struct {
 	// Which nodes serve the reads; OWNER by default.
 	ReadPreference ReadPreference `protobuf:"varint,2,opt,name=read_preference,json=readPreference,proto3,enum=cacheservice.v1.ReadPreference" json:"read_preference,omitempty"`
 	// As in GetRequest, for all keys; the response waits for the last of them.
-	Lease         *LeaseOptions `protobuf:"bytes,3,opt,name=lease,proto3,oneof" json:"lease,omitempty"`
+	Lease *LeaseOptions `protobuf:"bytes,3,opt,name=lease,proto3,oneof" json:"lease,omitempty"`
+	// As `ticket` in GetRequest: none, or one for each key.
+	Tickets []uint64 `protobuf:"fixed64,4,rep,packed,name=tickets,proto3" json:"tickets,omitempty"`
+	// As in GetRequest.
+	InLoader      bool `protobuf:"varint,5,opt,name=in_loader,json=inLoader,proto3" json:"in_loader,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2442,6 +2645,20 @@ func (x *BatchGetRequest) GetLease() *LeaseOptions {
 		return x.Lease
 	}
 	return nil
+}
+
+func (x *BatchGetRequest) GetTickets() []uint64 {
+	if x != nil {
+		return x.Tickets
+	}
+	return nil
+}
+
+func (x *BatchGetRequest) GetInLoader() bool {
+	if x != nil {
+		return x.InLoader
+	}
+	return false
 }
 
 // One key's part of a BatchGet.
@@ -2972,7 +3189,9 @@ type GetColumns struct {
 	// Which nodes serve the reads; OWNER by default.
 	ReadPreference ReadPreference `protobuf:"varint,3,opt,name=read_preference,json=readPreference,proto3,enum=cacheservice.v1.ReadPreference" json:"read_preference,omitempty"`
 	// As in GetRequest, for all keys; the response to the batch waits for the last of them.
-	Lease         *LeaseOptions `protobuf:"bytes,4,opt,name=lease,proto3,oneof" json:"lease,omitempty"`
+	Lease *LeaseOptions `protobuf:"bytes,4,opt,name=lease,proto3,oneof" json:"lease,omitempty"`
+	// As in GetRequest.
+	InLoader      bool `protobuf:"varint,5,opt,name=in_loader,json=inLoader,proto3" json:"in_loader,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3033,6 +3252,13 @@ func (x *GetColumns) GetLease() *LeaseOptions {
 		return x.Lease
 	}
 	return nil
+}
+
+func (x *GetColumns) GetInLoader() bool {
+	if x != nil {
+		return x.InLoader
+	}
+	return false
 }
 
 // Entries to write, as columns. Every column but keys and values is either as long as keys, or has one
@@ -3949,7 +4175,9 @@ type GetResultColumns struct {
 	// As hot_ms of GetResponse, of those keys.
 	HotMs uint32 `protobuf:"varint,9,opt,name=hot_ms,json=hotMs,proto3" json:"hot_ms,omitempty"`
 	// Positions from 0 of the values that are compressed; see Dictionary. Empty unless the caller has asked for it.
-	Compressed    []uint32 `protobuf:"varint,10,rep,packed,name=compressed,proto3" json:"compressed,omitempty"`
+	Compressed []uint32 `protobuf:"varint,10,rep,packed,name=compressed,proto3" json:"compressed,omitempty"`
+	// As `ticket` of GetResponse.
+	Tickets       []*TicketAt `protobuf:"bytes,11,rep,name=tickets,proto3" json:"tickets,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4050,6 +4278,13 @@ func (x *GetResultColumns) GetHotMs() uint32 {
 func (x *GetResultColumns) GetCompressed() []uint32 {
 	if x != nil {
 		return x.Compressed
+	}
+	return nil
+}
+
+func (x *GetResultColumns) GetTickets() []*TicketAt {
+	if x != nil {
+		return x.Tickets
 	}
 	return nil
 }
@@ -4225,6 +4460,61 @@ func (x *LeaseAt) GetVerify() bool {
 	return false
 }
 
+// The ticket of one key of a batch.
+type TicketAt struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The key's position in the batch, from 0.
+	Index uint32 `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"`
+	// As in GetResponse.
+	Ticket        uint64 `protobuf:"fixed64,2,opt,name=ticket,proto3" json:"ticket,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TicketAt) Reset() {
+	*x = TicketAt{}
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[42]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TicketAt) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TicketAt) ProtoMessage() {}
+
+func (x *TicketAt) ProtoReflect() protoreflect.Message {
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[42]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TicketAt.ProtoReflect.Descriptor instead.
+func (*TicketAt) Descriptor() ([]byte, []int) {
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{42}
+}
+
+func (x *TicketAt) GetIndex() uint32 {
+	if x != nil {
+		return x.Index
+	}
+	return 0
+}
+
+func (x *TicketAt) GetTicket() uint64 {
+	if x != nil {
+		return x.Ticket
+	}
+	return 0
+}
+
 // The failed load of one key of a batch.
 type LoadFailureAt struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -4238,7 +4528,7 @@ type LoadFailureAt struct {
 
 func (x *LoadFailureAt) Reset() {
 	*x = LoadFailureAt{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[42]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4250,7 +4540,7 @@ func (x *LoadFailureAt) String() string {
 func (*LoadFailureAt) ProtoMessage() {}
 
 func (x *LoadFailureAt) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[42]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4263,7 +4553,7 @@ func (x *LoadFailureAt) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LoadFailureAt.ProtoReflect.Descriptor instead.
 func (*LoadFailureAt) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{42}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *LoadFailureAt) GetIndex() uint32 {
@@ -4293,7 +4583,7 @@ type SetResultColumns struct {
 
 func (x *SetResultColumns) Reset() {
 	*x = SetResultColumns{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[43]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4305,7 +4595,7 @@ func (x *SetResultColumns) String() string {
 func (*SetResultColumns) ProtoMessage() {}
 
 func (x *SetResultColumns) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[43]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4318,7 +4608,7 @@ func (x *SetResultColumns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetResultColumns.ProtoReflect.Descriptor instead.
 func (*SetResultColumns) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{43}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *SetResultColumns) GetVersions() []uint64 {
@@ -4348,7 +4638,7 @@ type DeleteResultColumns struct {
 
 func (x *DeleteResultColumns) Reset() {
 	*x = DeleteResultColumns{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[44]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4360,7 +4650,7 @@ func (x *DeleteResultColumns) String() string {
 func (*DeleteResultColumns) ProtoMessage() {}
 
 func (x *DeleteResultColumns) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[44]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4373,7 +4663,7 @@ func (x *DeleteResultColumns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteResultColumns.ProtoReflect.Descriptor instead.
 func (*DeleteResultColumns) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{44}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *DeleteResultColumns) GetOutcomes() []DeleteOutcome {
@@ -4413,7 +4703,7 @@ type KeyResult struct {
 
 func (x *KeyResult) Reset() {
 	*x = KeyResult{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[45]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4425,7 +4715,7 @@ func (x *KeyResult) String() string {
 func (*KeyResult) ProtoMessage() {}
 
 func (x *KeyResult) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[45]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4438,7 +4728,7 @@ func (x *KeyResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyResult.ProtoReflect.Descriptor instead.
 func (*KeyResult) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{45}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *KeyResult) GetResult() isKeyResult_Result {
@@ -4607,7 +4897,7 @@ type KeyResults struct {
 
 func (x *KeyResults) Reset() {
 	*x = KeyResults{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[46]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4619,7 +4909,7 @@ func (x *KeyResults) String() string {
 func (*KeyResults) ProtoMessage() {}
 
 func (x *KeyResults) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[46]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4632,7 +4922,7 @@ func (x *KeyResults) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyResults.ProtoReflect.Descriptor instead.
 func (*KeyResults) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{46}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *KeyResults) GetResults() []*KeyResult {
@@ -4655,7 +4945,7 @@ type ExchangeError struct {
 
 func (x *ExchangeError) Reset() {
 	*x = ExchangeError{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[47]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4667,7 +4957,7 @@ func (x *ExchangeError) String() string {
 func (*ExchangeError) ProtoMessage() {}
 
 func (x *ExchangeError) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[47]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4680,7 +4970,7 @@ func (x *ExchangeError) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExchangeError.ProtoReflect.Descriptor instead.
 func (*ExchangeError) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{47}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *ExchangeError) GetIndex() uint32 {
@@ -4729,7 +5019,7 @@ type ExchangeResponse struct {
 
 func (x *ExchangeResponse) Reset() {
 	*x = ExchangeResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[48]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4741,7 +5031,7 @@ func (x *ExchangeResponse) String() string {
 func (*ExchangeResponse) ProtoMessage() {}
 
 func (x *ExchangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[48]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4754,7 +5044,7 @@ func (x *ExchangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExchangeResponse.ProtoReflect.Descriptor instead.
 func (*ExchangeResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{48}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *ExchangeResponse) GetBatchId() uint64 {
@@ -4909,7 +5199,7 @@ type WatchRequest struct {
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[49]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4921,7 +5211,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[49]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4934,7 +5224,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{49}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *WatchRequest) GetPrefixes() []string {
@@ -4977,7 +5267,7 @@ type Invalidation struct {
 
 func (x *Invalidation) Reset() {
 	*x = Invalidation{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[50]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4989,7 +5279,7 @@ func (x *Invalidation) String() string {
 func (*Invalidation) ProtoMessage() {}
 
 func (x *Invalidation) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[50]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5002,7 +5292,7 @@ func (x *Invalidation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Invalidation.ProtoReflect.Descriptor instead.
 func (*Invalidation) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{50}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *Invalidation) GetTarget() isInvalidation_Target {
@@ -5081,7 +5371,7 @@ type Heartbeat struct {
 
 func (x *Heartbeat) Reset() {
 	*x = Heartbeat{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[51]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5093,7 +5383,7 @@ func (x *Heartbeat) String() string {
 func (*Heartbeat) ProtoMessage() {}
 
 func (x *Heartbeat) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[51]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5106,7 +5396,7 @@ func (x *Heartbeat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Heartbeat.ProtoReflect.Descriptor instead.
 func (*Heartbeat) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{51}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{52}
 }
 
 // Events were lost: drop everything that is cached from this node.
@@ -5120,7 +5410,7 @@ type Gap struct {
 
 func (x *Gap) Reset() {
 	*x = Gap{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[52]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5132,7 +5422,7 @@ func (x *Gap) String() string {
 func (*Gap) ProtoMessage() {}
 
 func (x *Gap) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[52]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5145,7 +5435,7 @@ func (x *Gap) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Gap.ProtoReflect.Descriptor instead.
 func (*Gap) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{52}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *Gap) GetLost() uint64 {
@@ -5188,7 +5478,7 @@ type WatchResponse struct {
 
 func (x *WatchResponse) Reset() {
 	*x = WatchResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[53]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5200,7 +5490,7 @@ func (x *WatchResponse) String() string {
 func (*WatchResponse) ProtoMessage() {}
 
 func (x *WatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[53]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5213,7 +5503,7 @@ func (x *WatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchResponse.ProtoReflect.Descriptor instead.
 func (*WatchResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{53}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *WatchResponse) GetNode() string {
@@ -5338,7 +5628,7 @@ type InvalidateTagRequest struct {
 
 func (x *InvalidateTagRequest) Reset() {
 	*x = InvalidateTagRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[54]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5350,7 +5640,7 @@ func (x *InvalidateTagRequest) String() string {
 func (*InvalidateTagRequest) ProtoMessage() {}
 
 func (x *InvalidateTagRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[54]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5363,7 +5653,7 @@ func (x *InvalidateTagRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InvalidateTagRequest.ProtoReflect.Descriptor instead.
 func (*InvalidateTagRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{54}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *InvalidateTagRequest) GetTag() string {
@@ -5402,7 +5692,7 @@ type InvalidateTagResponse struct {
 
 func (x *InvalidateTagResponse) Reset() {
 	*x = InvalidateTagResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[55]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5414,7 +5704,7 @@ func (x *InvalidateTagResponse) String() string {
 func (*InvalidateTagResponse) ProtoMessage() {}
 
 func (x *InvalidateTagResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[55]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5427,7 +5717,7 @@ func (x *InvalidateTagResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InvalidateTagResponse.ProtoReflect.Descriptor instead.
 func (*InvalidateTagResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{55}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *InvalidateTagResponse) GetRemoved() uint64 {
@@ -5464,7 +5754,7 @@ type InvalidatePrefixRequest struct {
 
 func (x *InvalidatePrefixRequest) Reset() {
 	*x = InvalidatePrefixRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[56]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5476,7 +5766,7 @@ func (x *InvalidatePrefixRequest) String() string {
 func (*InvalidatePrefixRequest) ProtoMessage() {}
 
 func (x *InvalidatePrefixRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[56]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5489,7 +5779,7 @@ func (x *InvalidatePrefixRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InvalidatePrefixRequest.ProtoReflect.Descriptor instead.
 func (*InvalidatePrefixRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{56}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *InvalidatePrefixRequest) GetPrefix() string {
@@ -5521,7 +5811,7 @@ type InvalidatePrefixResponse struct {
 
 func (x *InvalidatePrefixResponse) Reset() {
 	*x = InvalidatePrefixResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[57]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5533,7 +5823,7 @@ func (x *InvalidatePrefixResponse) String() string {
 func (*InvalidatePrefixResponse) ProtoMessage() {}
 
 func (x *InvalidatePrefixResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[57]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5546,7 +5836,7 @@ func (x *InvalidatePrefixResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InvalidatePrefixResponse.ProtoReflect.Descriptor instead.
 func (*InvalidatePrefixResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{57}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *InvalidatePrefixResponse) GetRemoved() uint64 {
@@ -5587,7 +5877,7 @@ type ScanRequest struct {
 
 func (x *ScanRequest) Reset() {
 	*x = ScanRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[58]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5599,7 +5889,7 @@ func (x *ScanRequest) String() string {
 func (*ScanRequest) ProtoMessage() {}
 
 func (x *ScanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[58]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5612,7 +5902,7 @@ func (x *ScanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScanRequest.ProtoReflect.Descriptor instead.
 func (*ScanRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{58}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *ScanRequest) GetPrefix() string {
@@ -5692,7 +5982,7 @@ type EntryInfo struct {
 
 func (x *EntryInfo) Reset() {
 	*x = EntryInfo{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[59]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5704,7 +5994,7 @@ func (x *EntryInfo) String() string {
 func (*EntryInfo) ProtoMessage() {}
 
 func (x *EntryInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[59]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5717,7 +6007,7 @@ func (x *EntryInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EntryInfo.ProtoReflect.Descriptor instead.
 func (*EntryInfo) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{59}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *EntryInfo) GetKey() string {
@@ -5864,7 +6154,7 @@ type ScanResponse struct {
 
 func (x *ScanResponse) Reset() {
 	*x = ScanResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[60]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5876,7 +6166,7 @@ func (x *ScanResponse) String() string {
 func (*ScanResponse) ProtoMessage() {}
 
 func (x *ScanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[60]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5889,7 +6179,7 @@ func (x *ScanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScanResponse.ProtoReflect.Descriptor instead.
 func (*ScanResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{60}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *ScanResponse) GetEntries() []*EntryInfo {
@@ -5937,7 +6227,7 @@ type Piece struct {
 
 func (x *Piece) Reset() {
 	*x = Piece{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[61]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5949,7 +6239,7 @@ func (x *Piece) String() string {
 func (*Piece) ProtoMessage() {}
 
 func (x *Piece) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[61]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5962,7 +6252,7 @@ func (x *Piece) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Piece.ProtoReflect.Descriptor instead.
 func (*Piece) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{61}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *Piece) GetFirstElement() uint64 {
@@ -6009,7 +6299,7 @@ type ExportRequest struct {
 
 func (x *ExportRequest) Reset() {
 	*x = ExportRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[62]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6021,7 +6311,7 @@ func (x *ExportRequest) String() string {
 func (*ExportRequest) ProtoMessage() {}
 
 func (x *ExportRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[62]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6034,7 +6324,7 @@ func (x *ExportRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportRequest.ProtoReflect.Descriptor instead.
 func (*ExportRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{62}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *ExportRequest) GetPrefix() string {
@@ -6105,7 +6395,7 @@ type ExportColumn struct {
 
 func (x *ExportColumn) Reset() {
 	*x = ExportColumn{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[63]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6117,7 +6407,7 @@ func (x *ExportColumn) String() string {
 func (*ExportColumn) ProtoMessage() {}
 
 func (x *ExportColumn) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[63]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6130,7 +6420,7 @@ func (x *ExportColumn) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportColumn.ProtoReflect.Descriptor instead.
 func (*ExportColumn) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{63}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *ExportColumn) GetName() string {
@@ -6184,7 +6474,7 @@ type ExportResponse struct {
 
 func (x *ExportResponse) Reset() {
 	*x = ExportResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[64]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6196,7 +6486,7 @@ func (x *ExportResponse) String() string {
 func (*ExportResponse) ProtoMessage() {}
 
 func (x *ExportResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[64]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6209,7 +6499,7 @@ func (x *ExportResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportResponse.ProtoReflect.Descriptor instead.
 func (*ExportResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{64}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *ExportResponse) GetRows() uint32 {
@@ -6274,7 +6564,7 @@ type ExplainRequest struct {
 
 func (x *ExplainRequest) Reset() {
 	*x = ExplainRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[65]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6286,7 +6576,7 @@ func (x *ExplainRequest) String() string {
 func (*ExplainRequest) ProtoMessage() {}
 
 func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[65]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6299,7 +6589,7 @@ func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainRequest.ProtoReflect.Descriptor instead.
 func (*ExplainRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{65}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *ExplainRequest) GetKey() string {
@@ -6332,6 +6622,8 @@ type ExplainResponse struct {
 	Entry *ExplainedEntry `protobuf:"bytes,5,opt,name=entry,proto3" json:"entry,omitempty"`
 	// Why a read would miss; absent if it would not.
 	Miss *ExplainedMiss `protobuf:"bytes,6,opt,name=miss,proto3" json:"miss,omitempty"`
+	// Its loads since it was last written.
+	Loads *ExplainedLoads `protobuf:"bytes,7,opt,name=loads,proto3" json:"loads,omitempty"`
 	// The called node's ring epoch.
 	RingEpoch     uint64 `protobuf:"fixed64,15,opt,name=ring_epoch,json=ringEpoch,proto3" json:"ring_epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -6340,7 +6632,7 @@ type ExplainResponse struct {
 
 func (x *ExplainResponse) Reset() {
 	*x = ExplainResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[66]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6352,7 +6644,7 @@ func (x *ExplainResponse) String() string {
 func (*ExplainResponse) ProtoMessage() {}
 
 func (x *ExplainResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[66]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6365,7 +6657,7 @@ func (x *ExplainResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainResponse.ProtoReflect.Descriptor instead.
 func (*ExplainResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{66}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *ExplainResponse) GetNodeId() string {
@@ -6410,6 +6702,13 @@ func (x *ExplainResponse) GetMiss() *ExplainedMiss {
 	return nil
 }
 
+func (x *ExplainResponse) GetLoads() *ExplainedLoads {
+	if x != nil {
+		return x.Loads
+	}
+	return nil
+}
+
 func (x *ExplainResponse) GetRingEpoch() uint64 {
 	if x != nil {
 		return x.RingEpoch
@@ -6438,7 +6737,7 @@ type ExplainedEntry struct {
 
 func (x *ExplainedEntry) Reset() {
 	*x = ExplainedEntry{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[67]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6450,7 +6749,7 @@ func (x *ExplainedEntry) String() string {
 func (*ExplainedEntry) ProtoMessage() {}
 
 func (x *ExplainedEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[67]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6463,7 +6762,7 @@ func (x *ExplainedEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainedEntry.ProtoReflect.Descriptor instead.
 func (*ExplainedEntry) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{67}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *ExplainedEntry) GetKind() string {
@@ -6508,6 +6807,97 @@ func (x *ExplainedEntry) GetTtlSeconds() float64 {
 	return 0
 }
 
+// The loads of a key that have stored no value. One that has ended is remembered for ten minutes.
+type ExplainedLoads struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Seconds since each load in progress began, the oldest first.
+	RunningSeconds []float64 `protobuf:"fixed64,1,rep,packed,name=running_seconds,json=runningSeconds,proto3" json:"running_seconds,omitempty"`
+	// True: none is in progress, but a lease has expired without a word from its holder.
+	LeaseExpired bool `protobuf:"varint,2,opt,name=lease_expired,json=leaseExpired,proto3" json:"lease_expired,omitempty"`
+	// Seconds since the latest load ended; absent if none has.
+	EndedSecondsAgo *float64 `protobuf:"fixed64,3,opt,name=ended_seconds_ago,json=endedSecondsAgo,proto3,oneof" json:"ended_seconds_ago,omitempty"`
+	// Number of loads that have failed in a row, up to that one.
+	Failures uint64 `protobuf:"varint,4,opt,name=failures,proto3" json:"failures,omitempty"`
+	// Its error if it has failed, and otherwise why its value was not stored.
+	Reason string `protobuf:"bytes,5,opt,name=reason,proto3" json:"reason,omitempty"`
+	// Seconds for which no further load may begin, because of the failures.
+	PausedSeconds float64 `protobuf:"fixed64,6,opt,name=paused_seconds,json=pausedSeconds,proto3" json:"paused_seconds,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ExplainedLoads) Reset() {
+	*x = ExplainedLoads{}
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[69]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ExplainedLoads) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ExplainedLoads) ProtoMessage() {}
+
+func (x *ExplainedLoads) ProtoReflect() protoreflect.Message {
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[69]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ExplainedLoads.ProtoReflect.Descriptor instead.
+func (*ExplainedLoads) Descriptor() ([]byte, []int) {
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{69}
+}
+
+func (x *ExplainedLoads) GetRunningSeconds() []float64 {
+	if x != nil {
+		return x.RunningSeconds
+	}
+	return nil
+}
+
+func (x *ExplainedLoads) GetLeaseExpired() bool {
+	if x != nil {
+		return x.LeaseExpired
+	}
+	return false
+}
+
+func (x *ExplainedLoads) GetEndedSecondsAgo() float64 {
+	if x != nil && x.EndedSecondsAgo != nil {
+		return *x.EndedSecondsAgo
+	}
+	return 0
+}
+
+func (x *ExplainedLoads) GetFailures() uint64 {
+	if x != nil {
+		return x.Failures
+	}
+	return 0
+}
+
+func (x *ExplainedLoads) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+func (x *ExplainedLoads) GetPausedSeconds() float64 {
+	if x != nil {
+		return x.PausedSeconds
+	}
+	return 0
+}
+
 // Why a key has no entry.
 type ExplainedMiss struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -6525,7 +6915,7 @@ type ExplainedMiss struct {
 
 func (x *ExplainedMiss) Reset() {
 	*x = ExplainedMiss{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[68]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6537,7 +6927,7 @@ func (x *ExplainedMiss) String() string {
 func (*ExplainedMiss) ProtoMessage() {}
 
 func (x *ExplainedMiss) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[68]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6550,7 +6940,7 @@ func (x *ExplainedMiss) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainedMiss.ProtoReflect.Descriptor instead.
 func (*ExplainedMiss) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{68}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *ExplainedMiss) GetCause() string {
@@ -6585,25 +6975,28 @@ var File_cacheservice_v1_cache_proto protoreflect.FileDescriptor
 
 const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\n" +
-	"\x1bcacheservice/v1/cache.proto\x12\x0fcacheservice.v1\x1a!cacheservice/v1/collections.proto\x1a\x17google/rpc/status.proto\"\x89\x01\n" +
+	"\x1bcacheservice/v1/cache.proto\x12\x0fcacheservice.v1\x1a!cacheservice/v1/collections.proto\x1a\x17google/rpc/status.proto\"\xa7\x01\n" +
 	"\fLeaseOptions\x12\x17\n" +
 	"\await_ms\x18\x01 \x01(\rR\x06waitMs\x12#\n" +
 	"\rspares_origin\x18\x02 \x01(\bR\fsparesOrigin\x12\x1f\n" +
 	"\vshort_first\x18\x03 \x01(\bR\n" +
 	"shortFirst\x12\x1a\n" +
-	"\bverifies\x18\x04 \x01(\bR\bverifies\"d\n" +
+	"\bverifies\x18\x04 \x01(\bR\bverifies\x12\x1c\n" +
+	"\texclusive\x18\x05 \x01(\bR\texclusive\"d\n" +
 	"\vLoadFailure\x12\x14\n" +
 	"\x05error\x18\x01 \x01(\tR\x05error\x12$\n" +
 	"\x0eretry_after_ms\x18\x02 \x01(\rR\fretryAfterMs\x12\x19\n" +
-	"\bmay_wait\x18\x03 \x01(\bR\amayWait\"\xe8\x01\n" +
+	"\bmay_wait\x18\x03 \x01(\bR\amayWait\"\x9d\x02\n" +
 	"\n" +
 	"GetRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x128\n" +
 	"\x05lease\x18\x02 \x01(\v2\x1d.cacheservice.v1.LeaseOptionsH\x00R\x05lease\x88\x01\x01\x12(\n" +
 	"\rknown_version\x18\x03 \x01(\x04H\x01R\fknownVersion\x88\x01\x01\x12H\n" +
-	"\x0fread_preference\x18\x04 \x01(\x0e2\x1f.cacheservice.v1.ReadPreferenceR\x0ereadPreferenceB\b\n" +
+	"\x0fread_preference\x18\x04 \x01(\x0e2\x1f.cacheservice.v1.ReadPreferenceR\x0ereadPreference\x12\x16\n" +
+	"\x06ticket\x18\x05 \x01(\x06R\x06ticket\x12\x1b\n" +
+	"\tin_loader\x18\x06 \x01(\bR\binLoaderB\b\n" +
 	"\x06_leaseB\x10\n" +
-	"\x0e_known_version\"\x9f\x04\n" +
+	"\x0e_known_version\"\xf8\x04\n" +
 	"\vGetResponse\x125\n" +
 	"\aoutcome\x18\x01 \x01(\x0e2\x1b.cacheservice.v1.GetOutcomeR\aoutcome\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\x12\x18\n" +
@@ -6617,7 +7010,9 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\blease_ms\x18\n" +
 	" \x01(\rR\aleaseMs\x12)\n" +
 	"\x10recently_changed\x18\x0e \x01(\bR\x0frecentlyChanged\x12\x16\n" +
-	"\x06verify\x18\x10 \x01(\bR\x06verify\x12?\n" +
+	"\x06verify\x18\x10 \x01(\bR\x06verify\x12\x16\n" +
+	"\x06ticket\x18\x11 \x01(\x06R\x06ticket\x12?\n" +
+	"\fawaited_load\x18\x12 \x01(\x0e2\x1c.cacheservice.v1.AwaitedLoadR\vawaitedLoad\x12?\n" +
 	"\fload_failure\x18\v \x01(\v2\x1c.cacheservice.v1.LoadFailureR\vloadFailure\x12\x15\n" +
 	"\x06hot_ms\x18\f \x01(\rR\x05hotMs\x12\x1b\n" +
 	"\tserved_by\x18\a \x01(\tR\bservedBy\x12\x12\n" +
@@ -6665,14 +7060,16 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\breplicas\x18\x03 \x01(\rR\breplicas\x128\n" +
 	"\x06reason\x18\x04 \x01(\x0e2 .cacheservice.v1.NotStoredReasonR\x06reason\x12\x1d\n" +
 	"\n" +
-	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\xbe\x01\n" +
+	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\xf7\x01\n" +
 	"\x13ReleaseLeaseRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x1f\n" +
 	"\vlease_token\x18\x02 \x01(\fR\n" +
 	"leaseToken\x12\x14\n" +
 	"\x05error\x18\x03 \x01(\tR\x05error\x12A\n" +
 	"\fverification\x18\x04 \x01(\v2\x1d.cacheservice.v1.VerificationR\fverification\x12\x1b\n" +
-	"\ttoo_large\x18\x05 \x01(\bR\btooLarge\"@\n" +
+	"\ttoo_large\x18\x05 \x01(\bR\btooLarge\x12#\n" +
+	"\rnot_cacheable\x18\x06 \x01(\tR\fnotCacheable\x12\x12\n" +
+	"\x04tags\x18\a \x03(\tR\x04tags\"@\n" +
 	"\fVerification\x12\x18\n" +
 	"\adiffers\x18\x01 \x01(\bR\adiffers\x12\x16\n" +
 	"\x06digest\x18\x02 \x01(\x06R\x06digest\"\x80\x02\n" +
@@ -6692,11 +7089,12 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\x13RenewLeasesResponse\x12\x18\n" +
 	"\arenewed\x18\x01 \x03(\bR\arenewed\x12\x1d\n" +
 	"\n" +
-	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\x88\x01\n" +
+	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\xbc\x01\n" +
 	"\rDeleteRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\"\n" +
 	"\n" +
 	"if_version\x18\x02 \x01(\x04H\x00R\tifVersion\x88\x01\x01\x122\n" +
+	"\x05cause\x18\x03 \x01(\x0e2\x1c.cacheservice.v1.DeleteCauseR\x05cause\x122\n" +
 	"\aattempt\x18\x0f \x01(\v2\x18.cacheservice.v1.AttemptR\aattemptB\r\n" +
 	"\v_if_version\"\x83\x01\n" +
 	"\x0eDeleteResponse\x128\n" +
@@ -6745,11 +7143,13 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\x13reset_after_seconds\x18\x04 \x01(\x01R\x11resetAfterSeconds\x12\x18\n" +
 	"\aversion\x18\x05 \x01(\x04R\aversion\x12\x1d\n" +
 	"\n" +
-	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\xb3\x01\n" +
+	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\xea\x01\n" +
 	"\x0fBatchGetRequest\x12\x12\n" +
 	"\x04keys\x18\x01 \x03(\tR\x04keys\x12H\n" +
 	"\x0fread_preference\x18\x02 \x01(\x0e2\x1f.cacheservice.v1.ReadPreferenceR\x0ereadPreference\x128\n" +
-	"\x05lease\x18\x03 \x01(\v2\x1d.cacheservice.v1.LeaseOptionsH\x00R\x05lease\x88\x01\x01B\b\n" +
+	"\x05lease\x18\x03 \x01(\v2\x1d.cacheservice.v1.LeaseOptionsH\x00R\x05lease\x88\x01\x01\x12\x18\n" +
+	"\atickets\x18\x04 \x03(\x06R\atickets\x12\x1b\n" +
+	"\tin_loader\x18\x05 \x01(\bR\binLoaderB\b\n" +
 	"\x06_lease\"}\n" +
 	"\tGetResult\x12:\n" +
 	"\bresponse\x18\x01 \x01(\v2\x1c.cacheservice.v1.GetResponseH\x00R\bresponse\x12*\n" +
@@ -6778,14 +7178,15 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\x13BatchDeleteResponse\x127\n" +
 	"\aresults\x18\x01 \x03(\v2\x1d.cacheservice.v1.DeleteResultR\aresults\x12\x1d\n" +
 	"\n" +
-	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\xcf\x01\n" +
+	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\xec\x01\n" +
 	"\n" +
 	"GetColumns\x12\x12\n" +
 	"\x04keys\x18\x01 \x03(\tR\x04keys\x12\x1f\n" +
 	"\vvalues_only\x18\x02 \x01(\bR\n" +
 	"valuesOnly\x12H\n" +
 	"\x0fread_preference\x18\x03 \x01(\x0e2\x1f.cacheservice.v1.ReadPreferenceR\x0ereadPreference\x128\n" +
-	"\x05lease\x18\x04 \x01(\v2\x1d.cacheservice.v1.LeaseOptionsH\x00R\x05lease\x88\x01\x01B\b\n" +
+	"\x05lease\x18\x04 \x01(\v2\x1d.cacheservice.v1.LeaseOptionsH\x00R\x05lease\x88\x01\x01\x12\x1b\n" +
+	"\tin_loader\x18\x05 \x01(\bR\binLoaderB\b\n" +
 	"\x06_lease\"|\n" +
 	"\n" +
 	"SetColumns\x12\x12\n" +
@@ -6884,7 +7285,7 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"deadlineMs\x122\n" +
 	"\aattempt\x18\r \x01(\v2\x18.cacheservice.v1.AttemptR\aattempt\x12'\n" +
 	"\x0frequest_offsets\x18\x0e \x03(\rR\x0erequestOffsetsB\a\n" +
-	"\x05batchJ\x04\b\a\x10\bR\fjoin_answers\"\xf9\x02\n" +
+	"\x05batchJ\x04\b\a\x10\bR\fjoin_answers\"\xae\x03\n" +
 	"\x10GetResultColumns\x127\n" +
 	"\boutcomes\x18\x01 \x03(\x0e2\x1b.cacheservice.v1.GetOutcomeR\boutcomes\x12\x16\n" +
 	"\x06values\x18\x02 \x03(\fR\x06values\x12\x1a\n" +
@@ -6898,7 +7299,8 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\n" +
 	"compressed\x18\n" +
 	" \x03(\rR\n" +
-	"compressed\"\x86\x01\n" +
+	"compressed\x123\n" +
+	"\atickets\x18\v \x03(\v2\x19.cacheservice.v1.TicketAtR\atickets\"\x86\x01\n" +
 	"\n" +
 	"Dictionary\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\rR\x06number\x12\x12\n" +
@@ -6913,7 +7315,10 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\x05token\x18\x02 \x01(\fR\x05token\x12\x19\n" +
 	"\blease_ms\x18\x03 \x01(\rR\aleaseMs\x12)\n" +
 	"\x10recently_changed\x18\x04 \x01(\bR\x0frecentlyChanged\x12\x16\n" +
-	"\x06verify\x18\x05 \x01(\bR\x06verify\"]\n" +
+	"\x06verify\x18\x05 \x01(\bR\x06verify\"8\n" +
+	"\bTicketAt\x12\x14\n" +
+	"\x05index\x18\x01 \x01(\rR\x05index\x12\x16\n" +
+	"\x06ticket\x18\x02 \x01(\x06R\x06ticket\"]\n" +
 	"\rLoadFailureAt\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\rR\x05index\x126\n" +
 	"\afailure\x18\x02 \x01(\v2\x1c.cacheservice.v1.LoadFailureR\afailure\"J\n" +
@@ -7079,14 +7484,15 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"H\n" +
 	"\x0eExplainRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12$\n" +
-	"\x0ethis_node_only\x18\x02 \x01(\bR\fthisNodeOnly\"\xe7\x02\n" +
+	"\x0ethis_node_only\x18\x02 \x01(\bR\fthisNodeOnly\"\x9e\x03\n" +
 	"\x0fExplainResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x16\n" +
 	"\x06owners\x18\x02 \x03(\tR\x06owners\x12\x1c\n" +
 	"\tnamespace\x18\x03 \x01(\tR\tnamespace\x12A\n" +
 	"\x05rules\x18\x04 \x03(\v2+.cacheservice.v1.ExplainResponse.RulesEntryR\x05rules\x125\n" +
 	"\x05entry\x18\x05 \x01(\v2\x1f.cacheservice.v1.ExplainedEntryR\x05entry\x122\n" +
-	"\x04miss\x18\x06 \x01(\v2\x1e.cacheservice.v1.ExplainedMissR\x04miss\x12\x1d\n" +
+	"\x04miss\x18\x06 \x01(\v2\x1e.cacheservice.v1.ExplainedMissR\x04miss\x125\n" +
+	"\x05loads\x18\a \x01(\v2\x1f.cacheservice.v1.ExplainedLoadsR\x05loads\x12\x1d\n" +
 	"\n" +
 	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\x1a8\n" +
 	"\n" +
@@ -7103,14 +7509,28 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\x04tags\x18\x05 \x03(\tR\x04tags\x12$\n" +
 	"\vttl_seconds\x18\x06 \x01(\x01H\x00R\n" +
 	"ttlSeconds\x88\x01\x01B\x0e\n" +
-	"\f_ttl_seconds\"\x8d\x01\n" +
+	"\f_ttl_seconds\"\x80\x02\n" +
+	"\x0eExplainedLoads\x12'\n" +
+	"\x0frunning_seconds\x18\x01 \x03(\x01R\x0erunningSeconds\x12#\n" +
+	"\rlease_expired\x18\x02 \x01(\bR\fleaseExpired\x12/\n" +
+	"\x11ended_seconds_ago\x18\x03 \x01(\x01H\x00R\x0fendedSecondsAgo\x88\x01\x01\x12\x1a\n" +
+	"\bfailures\x18\x04 \x01(\x04R\bfailures\x12\x16\n" +
+	"\x06reason\x18\x05 \x01(\tR\x06reason\x12%\n" +
+	"\x0epaused_seconds\x18\x06 \x01(\x01R\rpausedSecondsB\x14\n" +
+	"\x12_ended_seconds_ago\"\x8d\x01\n" +
 	"\rExplainedMiss\x12\x14\n" +
 	"\x05cause\x18\x01 \x01(\tR\x05cause\x12$\n" +
 	"\vseconds_ago\x18\x02 \x01(\x01H\x00R\n" +
 	"secondsAgo\x88\x01\x01\x12\x18\n" +
 	"\apattern\x18\x03 \x01(\tR\apattern\x12\x16\n" +
 	"\x06caller\x18\x04 \x01(\tR\x06callerB\x0e\n" +
-	"\f_seconds_ago*i\n" +
+	"\f_seconds_ago*\x99\x01\n" +
+	"\vAwaitedLoad\x12\x1c\n" +
+	"\x18AWAITED_LOAD_UNSPECIFIED\x10\x00\x12\x16\n" +
+	"\x12AWAITED_LOAD_VALUE\x10\x01\x12\x1b\n" +
+	"\x17AWAITED_LOAD_COLLECTION\x10\x02\x12\x1e\n" +
+	"\x1aAWAITED_LOAD_NOT_CACHEABLE\x10\x03\x12\x17\n" +
+	"\x13AWAITED_LOAD_FAILED\x10\x04*i\n" +
 	"\x0eReadPreference\x12\x1f\n" +
 	"\x1bREAD_PREFERENCE_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15READ_PREFERENCE_OWNER\x10\x01\x12\x1b\n" +
@@ -7138,7 +7558,13 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\x13ReleaseLeaseOutcome\x12%\n" +
 	"!RELEASE_LEASE_OUTCOME_UNSPECIFIED\x10\x00\x12\"\n" +
 	"\x1eRELEASE_LEASE_OUTCOME_RELEASED\x10\x01\x12!\n" +
-	"\x1dRELEASE_LEASE_OUTCOME_UNKNOWN\x10\x02*\x86\x01\n" +
+	"\x1dRELEASE_LEASE_OUTCOME_UNKNOWN\x10\x02*\xa4\x01\n" +
+	"\vDeleteCause\x12\x1c\n" +
+	"\x18DELETE_CAUSE_UNSPECIFIED\x10\x00\x12\x1a\n" +
+	"\x16DELETE_CAUSE_TOO_LARGE\x10\x01\x12\x1f\n" +
+	"\x1bDELETE_CAUSE_UNSTORED_WRITE\x10\x02\x12\x1c\n" +
+	"\x18DELETE_CAUSE_UNDECODABLE\x10\x03\x12\x1c\n" +
+	"\x18DELETE_CAUSE_FOUND_STALE\x10\x04*\x86\x01\n" +
 	"\rDeleteOutcome\x12\x1e\n" +
 	"\x1aDELETE_OUTCOME_UNSPECIFIED\x10\x00\x12\x1a\n" +
 	"\x16DELETE_OUTCOME_DELETED\x10\x01\x12\x1c\n" +
@@ -7197,220 +7623,228 @@ func file_cacheservice_v1_cache_proto_rawDescGZIP() []byte {
 	return file_cacheservice_v1_cache_proto_rawDescData
 }
 
-var file_cacheservice_v1_cache_proto_enumTypes = make([]protoimpl.EnumInfo, 8)
-var file_cacheservice_v1_cache_proto_msgTypes = make([]protoimpl.MessageInfo, 71)
+var file_cacheservice_v1_cache_proto_enumTypes = make([]protoimpl.EnumInfo, 10)
+var file_cacheservice_v1_cache_proto_msgTypes = make([]protoimpl.MessageInfo, 73)
 var file_cacheservice_v1_cache_proto_goTypes = []any{
-	(ReadPreference)(0),              // 0: cacheservice.v1.ReadPreference
-	(GetOutcome)(0),                  // 1: cacheservice.v1.GetOutcome
-	(SetOutcome)(0),                  // 2: cacheservice.v1.SetOutcome
-	(NotStoredReason)(0),             // 3: cacheservice.v1.NotStoredReason
-	(ReleaseLeaseOutcome)(0),         // 4: cacheservice.v1.ReleaseLeaseOutcome
-	(DeleteOutcome)(0),               // 5: cacheservice.v1.DeleteOutcome
-	(TouchOutcome)(0),                // 6: cacheservice.v1.TouchOutcome
-	(FlatKind)(0),                    // 7: cacheservice.v1.FlatKind
-	(*LeaseOptions)(nil),             // 8: cacheservice.v1.LeaseOptions
-	(*LoadFailure)(nil),              // 9: cacheservice.v1.LoadFailure
-	(*GetRequest)(nil),               // 10: cacheservice.v1.GetRequest
-	(*GetResponse)(nil),              // 11: cacheservice.v1.GetResponse
-	(*SetRequest)(nil),               // 12: cacheservice.v1.SetRequest
-	(*Upload)(nil),                   // 13: cacheservice.v1.Upload
-	(*SetResponse)(nil),              // 14: cacheservice.v1.SetResponse
-	(*ReleaseLeaseRequest)(nil),      // 15: cacheservice.v1.ReleaseLeaseRequest
-	(*Verification)(nil),             // 16: cacheservice.v1.Verification
-	(*ReleaseLeaseResponse)(nil),     // 17: cacheservice.v1.ReleaseLeaseResponse
-	(*HeldLease)(nil),                // 18: cacheservice.v1.HeldLease
-	(*RenewLeasesRequest)(nil),       // 19: cacheservice.v1.RenewLeasesRequest
-	(*RenewLeasesResponse)(nil),      // 20: cacheservice.v1.RenewLeasesResponse
-	(*DeleteRequest)(nil),            // 21: cacheservice.v1.DeleteRequest
-	(*DeleteResponse)(nil),           // 22: cacheservice.v1.DeleteResponse
-	(*TouchRequest)(nil),             // 23: cacheservice.v1.TouchRequest
-	(*TouchResponse)(nil),            // 24: cacheservice.v1.TouchResponse
-	(*IncrementRequest)(nil),         // 25: cacheservice.v1.IncrementRequest
-	(*IncrementResponse)(nil),        // 26: cacheservice.v1.IncrementResponse
-	(*RateLimitRequest)(nil),         // 27: cacheservice.v1.RateLimitRequest
-	(*RateLimitResponse)(nil),        // 28: cacheservice.v1.RateLimitResponse
-	(*BatchGetRequest)(nil),          // 29: cacheservice.v1.BatchGetRequest
-	(*GetResult)(nil),                // 30: cacheservice.v1.GetResult
-	(*BatchGetResponse)(nil),         // 31: cacheservice.v1.BatchGetResponse
-	(*BatchSetRequest)(nil),          // 32: cacheservice.v1.BatchSetRequest
-	(*SetResult)(nil),                // 33: cacheservice.v1.SetResult
-	(*BatchSetResponse)(nil),         // 34: cacheservice.v1.BatchSetResponse
-	(*BatchDeleteRequest)(nil),       // 35: cacheservice.v1.BatchDeleteRequest
-	(*DeleteResult)(nil),             // 36: cacheservice.v1.DeleteResult
-	(*BatchDeleteResponse)(nil),      // 37: cacheservice.v1.BatchDeleteResponse
-	(*GetColumns)(nil),               // 38: cacheservice.v1.GetColumns
-	(*SetColumns)(nil),               // 39: cacheservice.v1.SetColumns
-	(*CompressedValues)(nil),         // 40: cacheservice.v1.CompressedValues
-	(*DeleteColumns)(nil),            // 41: cacheservice.v1.DeleteColumns
-	(*KeyOperation)(nil),             // 42: cacheservice.v1.KeyOperation
-	(*KeyOperations)(nil),            // 43: cacheservice.v1.KeyOperations
-	(*FlatRequest)(nil),              // 44: cacheservice.v1.FlatRequest
-	(*FlatResponse)(nil),             // 45: cacheservice.v1.FlatResponse
-	(*ExchangeRequest)(nil),          // 46: cacheservice.v1.ExchangeRequest
-	(*GetResultColumns)(nil),         // 47: cacheservice.v1.GetResultColumns
-	(*Dictionary)(nil),               // 48: cacheservice.v1.Dictionary
-	(*LeaseAt)(nil),                  // 49: cacheservice.v1.LeaseAt
-	(*LoadFailureAt)(nil),            // 50: cacheservice.v1.LoadFailureAt
-	(*SetResultColumns)(nil),         // 51: cacheservice.v1.SetResultColumns
-	(*DeleteResultColumns)(nil),      // 52: cacheservice.v1.DeleteResultColumns
-	(*KeyResult)(nil),                // 53: cacheservice.v1.KeyResult
-	(*KeyResults)(nil),               // 54: cacheservice.v1.KeyResults
-	(*ExchangeError)(nil),            // 55: cacheservice.v1.ExchangeError
-	(*ExchangeResponse)(nil),         // 56: cacheservice.v1.ExchangeResponse
-	(*WatchRequest)(nil),             // 57: cacheservice.v1.WatchRequest
-	(*Invalidation)(nil),             // 58: cacheservice.v1.Invalidation
-	(*Heartbeat)(nil),                // 59: cacheservice.v1.Heartbeat
-	(*Gap)(nil),                      // 60: cacheservice.v1.Gap
-	(*WatchResponse)(nil),            // 61: cacheservice.v1.WatchResponse
-	(*InvalidateTagRequest)(nil),     // 62: cacheservice.v1.InvalidateTagRequest
-	(*InvalidateTagResponse)(nil),    // 63: cacheservice.v1.InvalidateTagResponse
-	(*InvalidatePrefixRequest)(nil),  // 64: cacheservice.v1.InvalidatePrefixRequest
-	(*InvalidatePrefixResponse)(nil), // 65: cacheservice.v1.InvalidatePrefixResponse
-	(*ScanRequest)(nil),              // 66: cacheservice.v1.ScanRequest
-	(*EntryInfo)(nil),                // 67: cacheservice.v1.EntryInfo
-	(*ScanResponse)(nil),             // 68: cacheservice.v1.ScanResponse
-	(*Piece)(nil),                    // 69: cacheservice.v1.Piece
-	(*ExportRequest)(nil),            // 70: cacheservice.v1.ExportRequest
-	(*ExportColumn)(nil),             // 71: cacheservice.v1.ExportColumn
-	(*ExportResponse)(nil),           // 72: cacheservice.v1.ExportResponse
-	(*ExplainRequest)(nil),           // 73: cacheservice.v1.ExplainRequest
-	(*ExplainResponse)(nil),          // 74: cacheservice.v1.ExplainResponse
-	(*ExplainedEntry)(nil),           // 75: cacheservice.v1.ExplainedEntry
-	(*ExplainedMiss)(nil),            // 76: cacheservice.v1.ExplainedMiss
-	nil,                              // 77: cacheservice.v1.WatchResponse.StrictNamespacesEntry
-	nil,                              // 78: cacheservice.v1.ExplainResponse.RulesEntry
-	(*Attempt)(nil),                  // 79: cacheservice.v1.Attempt
-	(*status.Status)(nil),            // 80: google.rpc.Status
-	(*CollectionOperation)(nil),      // 81: cacheservice.v1.CollectionOperation
-	(*CollectionResult)(nil),         // 82: cacheservice.v1.CollectionResult
+	(AwaitedLoad)(0),                 // 0: cacheservice.v1.AwaitedLoad
+	(ReadPreference)(0),              // 1: cacheservice.v1.ReadPreference
+	(GetOutcome)(0),                  // 2: cacheservice.v1.GetOutcome
+	(SetOutcome)(0),                  // 3: cacheservice.v1.SetOutcome
+	(NotStoredReason)(0),             // 4: cacheservice.v1.NotStoredReason
+	(ReleaseLeaseOutcome)(0),         // 5: cacheservice.v1.ReleaseLeaseOutcome
+	(DeleteCause)(0),                 // 6: cacheservice.v1.DeleteCause
+	(DeleteOutcome)(0),               // 7: cacheservice.v1.DeleteOutcome
+	(TouchOutcome)(0),                // 8: cacheservice.v1.TouchOutcome
+	(FlatKind)(0),                    // 9: cacheservice.v1.FlatKind
+	(*LeaseOptions)(nil),             // 10: cacheservice.v1.LeaseOptions
+	(*LoadFailure)(nil),              // 11: cacheservice.v1.LoadFailure
+	(*GetRequest)(nil),               // 12: cacheservice.v1.GetRequest
+	(*GetResponse)(nil),              // 13: cacheservice.v1.GetResponse
+	(*SetRequest)(nil),               // 14: cacheservice.v1.SetRequest
+	(*Upload)(nil),                   // 15: cacheservice.v1.Upload
+	(*SetResponse)(nil),              // 16: cacheservice.v1.SetResponse
+	(*ReleaseLeaseRequest)(nil),      // 17: cacheservice.v1.ReleaseLeaseRequest
+	(*Verification)(nil),             // 18: cacheservice.v1.Verification
+	(*ReleaseLeaseResponse)(nil),     // 19: cacheservice.v1.ReleaseLeaseResponse
+	(*HeldLease)(nil),                // 20: cacheservice.v1.HeldLease
+	(*RenewLeasesRequest)(nil),       // 21: cacheservice.v1.RenewLeasesRequest
+	(*RenewLeasesResponse)(nil),      // 22: cacheservice.v1.RenewLeasesResponse
+	(*DeleteRequest)(nil),            // 23: cacheservice.v1.DeleteRequest
+	(*DeleteResponse)(nil),           // 24: cacheservice.v1.DeleteResponse
+	(*TouchRequest)(nil),             // 25: cacheservice.v1.TouchRequest
+	(*TouchResponse)(nil),            // 26: cacheservice.v1.TouchResponse
+	(*IncrementRequest)(nil),         // 27: cacheservice.v1.IncrementRequest
+	(*IncrementResponse)(nil),        // 28: cacheservice.v1.IncrementResponse
+	(*RateLimitRequest)(nil),         // 29: cacheservice.v1.RateLimitRequest
+	(*RateLimitResponse)(nil),        // 30: cacheservice.v1.RateLimitResponse
+	(*BatchGetRequest)(nil),          // 31: cacheservice.v1.BatchGetRequest
+	(*GetResult)(nil),                // 32: cacheservice.v1.GetResult
+	(*BatchGetResponse)(nil),         // 33: cacheservice.v1.BatchGetResponse
+	(*BatchSetRequest)(nil),          // 34: cacheservice.v1.BatchSetRequest
+	(*SetResult)(nil),                // 35: cacheservice.v1.SetResult
+	(*BatchSetResponse)(nil),         // 36: cacheservice.v1.BatchSetResponse
+	(*BatchDeleteRequest)(nil),       // 37: cacheservice.v1.BatchDeleteRequest
+	(*DeleteResult)(nil),             // 38: cacheservice.v1.DeleteResult
+	(*BatchDeleteResponse)(nil),      // 39: cacheservice.v1.BatchDeleteResponse
+	(*GetColumns)(nil),               // 40: cacheservice.v1.GetColumns
+	(*SetColumns)(nil),               // 41: cacheservice.v1.SetColumns
+	(*CompressedValues)(nil),         // 42: cacheservice.v1.CompressedValues
+	(*DeleteColumns)(nil),            // 43: cacheservice.v1.DeleteColumns
+	(*KeyOperation)(nil),             // 44: cacheservice.v1.KeyOperation
+	(*KeyOperations)(nil),            // 45: cacheservice.v1.KeyOperations
+	(*FlatRequest)(nil),              // 46: cacheservice.v1.FlatRequest
+	(*FlatResponse)(nil),             // 47: cacheservice.v1.FlatResponse
+	(*ExchangeRequest)(nil),          // 48: cacheservice.v1.ExchangeRequest
+	(*GetResultColumns)(nil),         // 49: cacheservice.v1.GetResultColumns
+	(*Dictionary)(nil),               // 50: cacheservice.v1.Dictionary
+	(*LeaseAt)(nil),                  // 51: cacheservice.v1.LeaseAt
+	(*TicketAt)(nil),                 // 52: cacheservice.v1.TicketAt
+	(*LoadFailureAt)(nil),            // 53: cacheservice.v1.LoadFailureAt
+	(*SetResultColumns)(nil),         // 54: cacheservice.v1.SetResultColumns
+	(*DeleteResultColumns)(nil),      // 55: cacheservice.v1.DeleteResultColumns
+	(*KeyResult)(nil),                // 56: cacheservice.v1.KeyResult
+	(*KeyResults)(nil),               // 57: cacheservice.v1.KeyResults
+	(*ExchangeError)(nil),            // 58: cacheservice.v1.ExchangeError
+	(*ExchangeResponse)(nil),         // 59: cacheservice.v1.ExchangeResponse
+	(*WatchRequest)(nil),             // 60: cacheservice.v1.WatchRequest
+	(*Invalidation)(nil),             // 61: cacheservice.v1.Invalidation
+	(*Heartbeat)(nil),                // 62: cacheservice.v1.Heartbeat
+	(*Gap)(nil),                      // 63: cacheservice.v1.Gap
+	(*WatchResponse)(nil),            // 64: cacheservice.v1.WatchResponse
+	(*InvalidateTagRequest)(nil),     // 65: cacheservice.v1.InvalidateTagRequest
+	(*InvalidateTagResponse)(nil),    // 66: cacheservice.v1.InvalidateTagResponse
+	(*InvalidatePrefixRequest)(nil),  // 67: cacheservice.v1.InvalidatePrefixRequest
+	(*InvalidatePrefixResponse)(nil), // 68: cacheservice.v1.InvalidatePrefixResponse
+	(*ScanRequest)(nil),              // 69: cacheservice.v1.ScanRequest
+	(*EntryInfo)(nil),                // 70: cacheservice.v1.EntryInfo
+	(*ScanResponse)(nil),             // 71: cacheservice.v1.ScanResponse
+	(*Piece)(nil),                    // 72: cacheservice.v1.Piece
+	(*ExportRequest)(nil),            // 73: cacheservice.v1.ExportRequest
+	(*ExportColumn)(nil),             // 74: cacheservice.v1.ExportColumn
+	(*ExportResponse)(nil),           // 75: cacheservice.v1.ExportResponse
+	(*ExplainRequest)(nil),           // 76: cacheservice.v1.ExplainRequest
+	(*ExplainResponse)(nil),          // 77: cacheservice.v1.ExplainResponse
+	(*ExplainedEntry)(nil),           // 78: cacheservice.v1.ExplainedEntry
+	(*ExplainedLoads)(nil),           // 79: cacheservice.v1.ExplainedLoads
+	(*ExplainedMiss)(nil),            // 80: cacheservice.v1.ExplainedMiss
+	nil,                              // 81: cacheservice.v1.WatchResponse.StrictNamespacesEntry
+	nil,                              // 82: cacheservice.v1.ExplainResponse.RulesEntry
+	(*Attempt)(nil),                  // 83: cacheservice.v1.Attempt
+	(*status.Status)(nil),            // 84: google.rpc.Status
+	(*CollectionOperation)(nil),      // 85: cacheservice.v1.CollectionOperation
+	(*CollectionResult)(nil),         // 86: cacheservice.v1.CollectionResult
 }
 var file_cacheservice_v1_cache_proto_depIdxs = []int32{
-	8,   // 0: cacheservice.v1.GetRequest.lease:type_name -> cacheservice.v1.LeaseOptions
-	0,   // 1: cacheservice.v1.GetRequest.read_preference:type_name -> cacheservice.v1.ReadPreference
-	1,   // 2: cacheservice.v1.GetResponse.outcome:type_name -> cacheservice.v1.GetOutcome
-	9,   // 3: cacheservice.v1.GetResponse.load_failure:type_name -> cacheservice.v1.LoadFailure
-	13,  // 4: cacheservice.v1.SetRequest.upload:type_name -> cacheservice.v1.Upload
-	79,  // 5: cacheservice.v1.SetRequest.attempt:type_name -> cacheservice.v1.Attempt
-	2,   // 6: cacheservice.v1.SetResponse.outcome:type_name -> cacheservice.v1.SetOutcome
-	3,   // 7: cacheservice.v1.SetResponse.reason:type_name -> cacheservice.v1.NotStoredReason
-	16,  // 8: cacheservice.v1.ReleaseLeaseRequest.verification:type_name -> cacheservice.v1.Verification
-	4,   // 9: cacheservice.v1.ReleaseLeaseResponse.outcome:type_name -> cacheservice.v1.ReleaseLeaseOutcome
-	11,  // 10: cacheservice.v1.ReleaseLeaseResponse.fallback:type_name -> cacheservice.v1.GetResponse
-	18,  // 11: cacheservice.v1.RenewLeasesRequest.leases:type_name -> cacheservice.v1.HeldLease
-	79,  // 12: cacheservice.v1.DeleteRequest.attempt:type_name -> cacheservice.v1.Attempt
-	5,   // 13: cacheservice.v1.DeleteResponse.outcome:type_name -> cacheservice.v1.DeleteOutcome
-	79,  // 14: cacheservice.v1.TouchRequest.attempt:type_name -> cacheservice.v1.Attempt
-	6,   // 15: cacheservice.v1.TouchResponse.outcome:type_name -> cacheservice.v1.TouchOutcome
-	79,  // 16: cacheservice.v1.IncrementRequest.attempt:type_name -> cacheservice.v1.Attempt
-	79,  // 17: cacheservice.v1.RateLimitRequest.attempt:type_name -> cacheservice.v1.Attempt
-	0,   // 18: cacheservice.v1.BatchGetRequest.read_preference:type_name -> cacheservice.v1.ReadPreference
-	8,   // 19: cacheservice.v1.BatchGetRequest.lease:type_name -> cacheservice.v1.LeaseOptions
-	11,  // 20: cacheservice.v1.GetResult.response:type_name -> cacheservice.v1.GetResponse
-	80,  // 21: cacheservice.v1.GetResult.error:type_name -> google.rpc.Status
-	30,  // 22: cacheservice.v1.BatchGetResponse.results:type_name -> cacheservice.v1.GetResult
-	12,  // 23: cacheservice.v1.BatchSetRequest.requests:type_name -> cacheservice.v1.SetRequest
-	14,  // 24: cacheservice.v1.SetResult.response:type_name -> cacheservice.v1.SetResponse
-	80,  // 25: cacheservice.v1.SetResult.error:type_name -> google.rpc.Status
-	33,  // 26: cacheservice.v1.BatchSetResponse.results:type_name -> cacheservice.v1.SetResult
-	22,  // 27: cacheservice.v1.DeleteResult.response:type_name -> cacheservice.v1.DeleteResponse
-	80,  // 28: cacheservice.v1.DeleteResult.error:type_name -> google.rpc.Status
-	36,  // 29: cacheservice.v1.BatchDeleteResponse.results:type_name -> cacheservice.v1.DeleteResult
-	0,   // 30: cacheservice.v1.GetColumns.read_preference:type_name -> cacheservice.v1.ReadPreference
-	8,   // 31: cacheservice.v1.GetColumns.lease:type_name -> cacheservice.v1.LeaseOptions
-	48,  // 32: cacheservice.v1.CompressedValues.dictionaries:type_name -> cacheservice.v1.Dictionary
-	10,  // 33: cacheservice.v1.KeyOperation.get:type_name -> cacheservice.v1.GetRequest
-	12,  // 34: cacheservice.v1.KeyOperation.set:type_name -> cacheservice.v1.SetRequest
-	21,  // 35: cacheservice.v1.KeyOperation.delete:type_name -> cacheservice.v1.DeleteRequest
-	23,  // 36: cacheservice.v1.KeyOperation.touch:type_name -> cacheservice.v1.TouchRequest
-	25,  // 37: cacheservice.v1.KeyOperation.increment:type_name -> cacheservice.v1.IncrementRequest
-	15,  // 38: cacheservice.v1.KeyOperation.release:type_name -> cacheservice.v1.ReleaseLeaseRequest
-	18,  // 39: cacheservice.v1.KeyOperation.renew:type_name -> cacheservice.v1.HeldLease
-	81,  // 40: cacheservice.v1.KeyOperation.collection:type_name -> cacheservice.v1.CollectionOperation
-	27,  // 41: cacheservice.v1.KeyOperation.rate_limit:type_name -> cacheservice.v1.RateLimitRequest
-	42,  // 42: cacheservice.v1.KeyOperations.operations:type_name -> cacheservice.v1.KeyOperation
-	7,   // 43: cacheservice.v1.FlatRequest.kind:type_name -> cacheservice.v1.FlatKind
-	38,  // 44: cacheservice.v1.ExchangeRequest.get:type_name -> cacheservice.v1.GetColumns
-	39,  // 45: cacheservice.v1.ExchangeRequest.set:type_name -> cacheservice.v1.SetColumns
-	41,  // 46: cacheservice.v1.ExchangeRequest.delete:type_name -> cacheservice.v1.DeleteColumns
-	43,  // 47: cacheservice.v1.ExchangeRequest.operations:type_name -> cacheservice.v1.KeyOperations
-	44,  // 48: cacheservice.v1.ExchangeRequest.flat:type_name -> cacheservice.v1.FlatRequest
-	46,  // 49: cacheservice.v1.ExchangeRequest.more:type_name -> cacheservice.v1.ExchangeRequest
-	79,  // 50: cacheservice.v1.ExchangeRequest.attempt:type_name -> cacheservice.v1.Attempt
-	1,   // 51: cacheservice.v1.GetResultColumns.outcomes:type_name -> cacheservice.v1.GetOutcome
-	49,  // 52: cacheservice.v1.GetResultColumns.leases:type_name -> cacheservice.v1.LeaseAt
-	50,  // 53: cacheservice.v1.GetResultColumns.load_failures:type_name -> cacheservice.v1.LoadFailureAt
-	9,   // 54: cacheservice.v1.LoadFailureAt.failure:type_name -> cacheservice.v1.LoadFailure
-	5,   // 55: cacheservice.v1.DeleteResultColumns.outcomes:type_name -> cacheservice.v1.DeleteOutcome
-	11,  // 56: cacheservice.v1.KeyResult.get:type_name -> cacheservice.v1.GetResponse
-	14,  // 57: cacheservice.v1.KeyResult.set:type_name -> cacheservice.v1.SetResponse
-	22,  // 58: cacheservice.v1.KeyResult.delete:type_name -> cacheservice.v1.DeleteResponse
-	24,  // 59: cacheservice.v1.KeyResult.touch:type_name -> cacheservice.v1.TouchResponse
-	26,  // 60: cacheservice.v1.KeyResult.increment:type_name -> cacheservice.v1.IncrementResponse
-	17,  // 61: cacheservice.v1.KeyResult.release:type_name -> cacheservice.v1.ReleaseLeaseResponse
-	82,  // 62: cacheservice.v1.KeyResult.collection:type_name -> cacheservice.v1.CollectionResult
-	28,  // 63: cacheservice.v1.KeyResult.rate_limit:type_name -> cacheservice.v1.RateLimitResponse
-	53,  // 64: cacheservice.v1.KeyResults.results:type_name -> cacheservice.v1.KeyResult
-	80,  // 65: cacheservice.v1.ExchangeError.status:type_name -> google.rpc.Status
-	47,  // 66: cacheservice.v1.ExchangeResponse.get:type_name -> cacheservice.v1.GetResultColumns
-	51,  // 67: cacheservice.v1.ExchangeResponse.set:type_name -> cacheservice.v1.SetResultColumns
-	52,  // 68: cacheservice.v1.ExchangeResponse.delete:type_name -> cacheservice.v1.DeleteResultColumns
-	54,  // 69: cacheservice.v1.ExchangeResponse.operations:type_name -> cacheservice.v1.KeyResults
-	45,  // 70: cacheservice.v1.ExchangeResponse.flat:type_name -> cacheservice.v1.FlatResponse
-	55,  // 71: cacheservice.v1.ExchangeResponse.errors:type_name -> cacheservice.v1.ExchangeError
-	80,  // 72: cacheservice.v1.ExchangeResponse.refused:type_name -> google.rpc.Status
-	48,  // 73: cacheservice.v1.ExchangeResponse.dictionary:type_name -> cacheservice.v1.Dictionary
-	58,  // 74: cacheservice.v1.WatchResponse.invalidation:type_name -> cacheservice.v1.Invalidation
-	59,  // 75: cacheservice.v1.WatchResponse.heartbeat:type_name -> cacheservice.v1.Heartbeat
-	60,  // 76: cacheservice.v1.WatchResponse.gap:type_name -> cacheservice.v1.Gap
-	77,  // 77: cacheservice.v1.WatchResponse.strict_namespaces:type_name -> cacheservice.v1.WatchResponse.StrictNamespacesEntry
-	69,  // 78: cacheservice.v1.EntryInfo.piece:type_name -> cacheservice.v1.Piece
-	67,  // 79: cacheservice.v1.ScanResponse.entries:type_name -> cacheservice.v1.EntryInfo
-	71,  // 80: cacheservice.v1.ExportResponse.columns:type_name -> cacheservice.v1.ExportColumn
-	69,  // 81: cacheservice.v1.ExportResponse.piece:type_name -> cacheservice.v1.Piece
-	78,  // 82: cacheservice.v1.ExplainResponse.rules:type_name -> cacheservice.v1.ExplainResponse.RulesEntry
-	75,  // 83: cacheservice.v1.ExplainResponse.entry:type_name -> cacheservice.v1.ExplainedEntry
-	76,  // 84: cacheservice.v1.ExplainResponse.miss:type_name -> cacheservice.v1.ExplainedMiss
-	10,  // 85: cacheservice.v1.CacheService.Get:input_type -> cacheservice.v1.GetRequest
-	12,  // 86: cacheservice.v1.CacheService.Set:input_type -> cacheservice.v1.SetRequest
-	21,  // 87: cacheservice.v1.CacheService.Delete:input_type -> cacheservice.v1.DeleteRequest
-	23,  // 88: cacheservice.v1.CacheService.Touch:input_type -> cacheservice.v1.TouchRequest
-	25,  // 89: cacheservice.v1.CacheService.Increment:input_type -> cacheservice.v1.IncrementRequest
-	27,  // 90: cacheservice.v1.CacheService.RateLimit:input_type -> cacheservice.v1.RateLimitRequest
-	29,  // 91: cacheservice.v1.CacheService.BatchGet:input_type -> cacheservice.v1.BatchGetRequest
-	32,  // 92: cacheservice.v1.CacheService.BatchSet:input_type -> cacheservice.v1.BatchSetRequest
-	35,  // 93: cacheservice.v1.CacheService.BatchDelete:input_type -> cacheservice.v1.BatchDeleteRequest
-	46,  // 94: cacheservice.v1.CacheService.Exchange:input_type -> cacheservice.v1.ExchangeRequest
-	15,  // 95: cacheservice.v1.CacheService.ReleaseLease:input_type -> cacheservice.v1.ReleaseLeaseRequest
-	19,  // 96: cacheservice.v1.CacheService.RenewLeases:input_type -> cacheservice.v1.RenewLeasesRequest
-	57,  // 97: cacheservice.v1.CacheService.Watch:input_type -> cacheservice.v1.WatchRequest
-	62,  // 98: cacheservice.v1.CacheService.InvalidateTag:input_type -> cacheservice.v1.InvalidateTagRequest
-	64,  // 99: cacheservice.v1.CacheService.InvalidatePrefix:input_type -> cacheservice.v1.InvalidatePrefixRequest
-	66,  // 100: cacheservice.v1.CacheService.Scan:input_type -> cacheservice.v1.ScanRequest
-	70,  // 101: cacheservice.v1.CacheService.Export:input_type -> cacheservice.v1.ExportRequest
-	73,  // 102: cacheservice.v1.CacheService.Explain:input_type -> cacheservice.v1.ExplainRequest
-	11,  // 103: cacheservice.v1.CacheService.Get:output_type -> cacheservice.v1.GetResponse
-	14,  // 104: cacheservice.v1.CacheService.Set:output_type -> cacheservice.v1.SetResponse
-	22,  // 105: cacheservice.v1.CacheService.Delete:output_type -> cacheservice.v1.DeleteResponse
-	24,  // 106: cacheservice.v1.CacheService.Touch:output_type -> cacheservice.v1.TouchResponse
-	26,  // 107: cacheservice.v1.CacheService.Increment:output_type -> cacheservice.v1.IncrementResponse
-	28,  // 108: cacheservice.v1.CacheService.RateLimit:output_type -> cacheservice.v1.RateLimitResponse
-	31,  // 109: cacheservice.v1.CacheService.BatchGet:output_type -> cacheservice.v1.BatchGetResponse
-	34,  // 110: cacheservice.v1.CacheService.BatchSet:output_type -> cacheservice.v1.BatchSetResponse
-	37,  // 111: cacheservice.v1.CacheService.BatchDelete:output_type -> cacheservice.v1.BatchDeleteResponse
-	56,  // 112: cacheservice.v1.CacheService.Exchange:output_type -> cacheservice.v1.ExchangeResponse
-	17,  // 113: cacheservice.v1.CacheService.ReleaseLease:output_type -> cacheservice.v1.ReleaseLeaseResponse
-	20,  // 114: cacheservice.v1.CacheService.RenewLeases:output_type -> cacheservice.v1.RenewLeasesResponse
-	61,  // 115: cacheservice.v1.CacheService.Watch:output_type -> cacheservice.v1.WatchResponse
-	63,  // 116: cacheservice.v1.CacheService.InvalidateTag:output_type -> cacheservice.v1.InvalidateTagResponse
-	65,  // 117: cacheservice.v1.CacheService.InvalidatePrefix:output_type -> cacheservice.v1.InvalidatePrefixResponse
-	68,  // 118: cacheservice.v1.CacheService.Scan:output_type -> cacheservice.v1.ScanResponse
-	72,  // 119: cacheservice.v1.CacheService.Export:output_type -> cacheservice.v1.ExportResponse
-	74,  // 120: cacheservice.v1.CacheService.Explain:output_type -> cacheservice.v1.ExplainResponse
-	103, // [103:121] is the sub-list for method output_type
-	85,  // [85:103] is the sub-list for method input_type
-	85,  // [85:85] is the sub-list for extension type_name
-	85,  // [85:85] is the sub-list for extension extendee
-	0,   // [0:85] is the sub-list for field type_name
+	10,  // 0: cacheservice.v1.GetRequest.lease:type_name -> cacheservice.v1.LeaseOptions
+	1,   // 1: cacheservice.v1.GetRequest.read_preference:type_name -> cacheservice.v1.ReadPreference
+	2,   // 2: cacheservice.v1.GetResponse.outcome:type_name -> cacheservice.v1.GetOutcome
+	0,   // 3: cacheservice.v1.GetResponse.awaited_load:type_name -> cacheservice.v1.AwaitedLoad
+	11,  // 4: cacheservice.v1.GetResponse.load_failure:type_name -> cacheservice.v1.LoadFailure
+	15,  // 5: cacheservice.v1.SetRequest.upload:type_name -> cacheservice.v1.Upload
+	83,  // 6: cacheservice.v1.SetRequest.attempt:type_name -> cacheservice.v1.Attempt
+	3,   // 7: cacheservice.v1.SetResponse.outcome:type_name -> cacheservice.v1.SetOutcome
+	4,   // 8: cacheservice.v1.SetResponse.reason:type_name -> cacheservice.v1.NotStoredReason
+	18,  // 9: cacheservice.v1.ReleaseLeaseRequest.verification:type_name -> cacheservice.v1.Verification
+	5,   // 10: cacheservice.v1.ReleaseLeaseResponse.outcome:type_name -> cacheservice.v1.ReleaseLeaseOutcome
+	13,  // 11: cacheservice.v1.ReleaseLeaseResponse.fallback:type_name -> cacheservice.v1.GetResponse
+	20,  // 12: cacheservice.v1.RenewLeasesRequest.leases:type_name -> cacheservice.v1.HeldLease
+	6,   // 13: cacheservice.v1.DeleteRequest.cause:type_name -> cacheservice.v1.DeleteCause
+	83,  // 14: cacheservice.v1.DeleteRequest.attempt:type_name -> cacheservice.v1.Attempt
+	7,   // 15: cacheservice.v1.DeleteResponse.outcome:type_name -> cacheservice.v1.DeleteOutcome
+	83,  // 16: cacheservice.v1.TouchRequest.attempt:type_name -> cacheservice.v1.Attempt
+	8,   // 17: cacheservice.v1.TouchResponse.outcome:type_name -> cacheservice.v1.TouchOutcome
+	83,  // 18: cacheservice.v1.IncrementRequest.attempt:type_name -> cacheservice.v1.Attempt
+	83,  // 19: cacheservice.v1.RateLimitRequest.attempt:type_name -> cacheservice.v1.Attempt
+	1,   // 20: cacheservice.v1.BatchGetRequest.read_preference:type_name -> cacheservice.v1.ReadPreference
+	10,  // 21: cacheservice.v1.BatchGetRequest.lease:type_name -> cacheservice.v1.LeaseOptions
+	13,  // 22: cacheservice.v1.GetResult.response:type_name -> cacheservice.v1.GetResponse
+	84,  // 23: cacheservice.v1.GetResult.error:type_name -> google.rpc.Status
+	32,  // 24: cacheservice.v1.BatchGetResponse.results:type_name -> cacheservice.v1.GetResult
+	14,  // 25: cacheservice.v1.BatchSetRequest.requests:type_name -> cacheservice.v1.SetRequest
+	16,  // 26: cacheservice.v1.SetResult.response:type_name -> cacheservice.v1.SetResponse
+	84,  // 27: cacheservice.v1.SetResult.error:type_name -> google.rpc.Status
+	35,  // 28: cacheservice.v1.BatchSetResponse.results:type_name -> cacheservice.v1.SetResult
+	24,  // 29: cacheservice.v1.DeleteResult.response:type_name -> cacheservice.v1.DeleteResponse
+	84,  // 30: cacheservice.v1.DeleteResult.error:type_name -> google.rpc.Status
+	38,  // 31: cacheservice.v1.BatchDeleteResponse.results:type_name -> cacheservice.v1.DeleteResult
+	1,   // 32: cacheservice.v1.GetColumns.read_preference:type_name -> cacheservice.v1.ReadPreference
+	10,  // 33: cacheservice.v1.GetColumns.lease:type_name -> cacheservice.v1.LeaseOptions
+	50,  // 34: cacheservice.v1.CompressedValues.dictionaries:type_name -> cacheservice.v1.Dictionary
+	12,  // 35: cacheservice.v1.KeyOperation.get:type_name -> cacheservice.v1.GetRequest
+	14,  // 36: cacheservice.v1.KeyOperation.set:type_name -> cacheservice.v1.SetRequest
+	23,  // 37: cacheservice.v1.KeyOperation.delete:type_name -> cacheservice.v1.DeleteRequest
+	25,  // 38: cacheservice.v1.KeyOperation.touch:type_name -> cacheservice.v1.TouchRequest
+	27,  // 39: cacheservice.v1.KeyOperation.increment:type_name -> cacheservice.v1.IncrementRequest
+	17,  // 40: cacheservice.v1.KeyOperation.release:type_name -> cacheservice.v1.ReleaseLeaseRequest
+	20,  // 41: cacheservice.v1.KeyOperation.renew:type_name -> cacheservice.v1.HeldLease
+	85,  // 42: cacheservice.v1.KeyOperation.collection:type_name -> cacheservice.v1.CollectionOperation
+	29,  // 43: cacheservice.v1.KeyOperation.rate_limit:type_name -> cacheservice.v1.RateLimitRequest
+	44,  // 44: cacheservice.v1.KeyOperations.operations:type_name -> cacheservice.v1.KeyOperation
+	9,   // 45: cacheservice.v1.FlatRequest.kind:type_name -> cacheservice.v1.FlatKind
+	40,  // 46: cacheservice.v1.ExchangeRequest.get:type_name -> cacheservice.v1.GetColumns
+	41,  // 47: cacheservice.v1.ExchangeRequest.set:type_name -> cacheservice.v1.SetColumns
+	43,  // 48: cacheservice.v1.ExchangeRequest.delete:type_name -> cacheservice.v1.DeleteColumns
+	45,  // 49: cacheservice.v1.ExchangeRequest.operations:type_name -> cacheservice.v1.KeyOperations
+	46,  // 50: cacheservice.v1.ExchangeRequest.flat:type_name -> cacheservice.v1.FlatRequest
+	48,  // 51: cacheservice.v1.ExchangeRequest.more:type_name -> cacheservice.v1.ExchangeRequest
+	83,  // 52: cacheservice.v1.ExchangeRequest.attempt:type_name -> cacheservice.v1.Attempt
+	2,   // 53: cacheservice.v1.GetResultColumns.outcomes:type_name -> cacheservice.v1.GetOutcome
+	51,  // 54: cacheservice.v1.GetResultColumns.leases:type_name -> cacheservice.v1.LeaseAt
+	53,  // 55: cacheservice.v1.GetResultColumns.load_failures:type_name -> cacheservice.v1.LoadFailureAt
+	52,  // 56: cacheservice.v1.GetResultColumns.tickets:type_name -> cacheservice.v1.TicketAt
+	11,  // 57: cacheservice.v1.LoadFailureAt.failure:type_name -> cacheservice.v1.LoadFailure
+	7,   // 58: cacheservice.v1.DeleteResultColumns.outcomes:type_name -> cacheservice.v1.DeleteOutcome
+	13,  // 59: cacheservice.v1.KeyResult.get:type_name -> cacheservice.v1.GetResponse
+	16,  // 60: cacheservice.v1.KeyResult.set:type_name -> cacheservice.v1.SetResponse
+	24,  // 61: cacheservice.v1.KeyResult.delete:type_name -> cacheservice.v1.DeleteResponse
+	26,  // 62: cacheservice.v1.KeyResult.touch:type_name -> cacheservice.v1.TouchResponse
+	28,  // 63: cacheservice.v1.KeyResult.increment:type_name -> cacheservice.v1.IncrementResponse
+	19,  // 64: cacheservice.v1.KeyResult.release:type_name -> cacheservice.v1.ReleaseLeaseResponse
+	86,  // 65: cacheservice.v1.KeyResult.collection:type_name -> cacheservice.v1.CollectionResult
+	30,  // 66: cacheservice.v1.KeyResult.rate_limit:type_name -> cacheservice.v1.RateLimitResponse
+	56,  // 67: cacheservice.v1.KeyResults.results:type_name -> cacheservice.v1.KeyResult
+	84,  // 68: cacheservice.v1.ExchangeError.status:type_name -> google.rpc.Status
+	49,  // 69: cacheservice.v1.ExchangeResponse.get:type_name -> cacheservice.v1.GetResultColumns
+	54,  // 70: cacheservice.v1.ExchangeResponse.set:type_name -> cacheservice.v1.SetResultColumns
+	55,  // 71: cacheservice.v1.ExchangeResponse.delete:type_name -> cacheservice.v1.DeleteResultColumns
+	57,  // 72: cacheservice.v1.ExchangeResponse.operations:type_name -> cacheservice.v1.KeyResults
+	47,  // 73: cacheservice.v1.ExchangeResponse.flat:type_name -> cacheservice.v1.FlatResponse
+	58,  // 74: cacheservice.v1.ExchangeResponse.errors:type_name -> cacheservice.v1.ExchangeError
+	84,  // 75: cacheservice.v1.ExchangeResponse.refused:type_name -> google.rpc.Status
+	50,  // 76: cacheservice.v1.ExchangeResponse.dictionary:type_name -> cacheservice.v1.Dictionary
+	61,  // 77: cacheservice.v1.WatchResponse.invalidation:type_name -> cacheservice.v1.Invalidation
+	62,  // 78: cacheservice.v1.WatchResponse.heartbeat:type_name -> cacheservice.v1.Heartbeat
+	63,  // 79: cacheservice.v1.WatchResponse.gap:type_name -> cacheservice.v1.Gap
+	81,  // 80: cacheservice.v1.WatchResponse.strict_namespaces:type_name -> cacheservice.v1.WatchResponse.StrictNamespacesEntry
+	72,  // 81: cacheservice.v1.EntryInfo.piece:type_name -> cacheservice.v1.Piece
+	70,  // 82: cacheservice.v1.ScanResponse.entries:type_name -> cacheservice.v1.EntryInfo
+	74,  // 83: cacheservice.v1.ExportResponse.columns:type_name -> cacheservice.v1.ExportColumn
+	72,  // 84: cacheservice.v1.ExportResponse.piece:type_name -> cacheservice.v1.Piece
+	82,  // 85: cacheservice.v1.ExplainResponse.rules:type_name -> cacheservice.v1.ExplainResponse.RulesEntry
+	78,  // 86: cacheservice.v1.ExplainResponse.entry:type_name -> cacheservice.v1.ExplainedEntry
+	80,  // 87: cacheservice.v1.ExplainResponse.miss:type_name -> cacheservice.v1.ExplainedMiss
+	79,  // 88: cacheservice.v1.ExplainResponse.loads:type_name -> cacheservice.v1.ExplainedLoads
+	12,  // 89: cacheservice.v1.CacheService.Get:input_type -> cacheservice.v1.GetRequest
+	14,  // 90: cacheservice.v1.CacheService.Set:input_type -> cacheservice.v1.SetRequest
+	23,  // 91: cacheservice.v1.CacheService.Delete:input_type -> cacheservice.v1.DeleteRequest
+	25,  // 92: cacheservice.v1.CacheService.Touch:input_type -> cacheservice.v1.TouchRequest
+	27,  // 93: cacheservice.v1.CacheService.Increment:input_type -> cacheservice.v1.IncrementRequest
+	29,  // 94: cacheservice.v1.CacheService.RateLimit:input_type -> cacheservice.v1.RateLimitRequest
+	31,  // 95: cacheservice.v1.CacheService.BatchGet:input_type -> cacheservice.v1.BatchGetRequest
+	34,  // 96: cacheservice.v1.CacheService.BatchSet:input_type -> cacheservice.v1.BatchSetRequest
+	37,  // 97: cacheservice.v1.CacheService.BatchDelete:input_type -> cacheservice.v1.BatchDeleteRequest
+	48,  // 98: cacheservice.v1.CacheService.Exchange:input_type -> cacheservice.v1.ExchangeRequest
+	17,  // 99: cacheservice.v1.CacheService.ReleaseLease:input_type -> cacheservice.v1.ReleaseLeaseRequest
+	21,  // 100: cacheservice.v1.CacheService.RenewLeases:input_type -> cacheservice.v1.RenewLeasesRequest
+	60,  // 101: cacheservice.v1.CacheService.Watch:input_type -> cacheservice.v1.WatchRequest
+	65,  // 102: cacheservice.v1.CacheService.InvalidateTag:input_type -> cacheservice.v1.InvalidateTagRequest
+	67,  // 103: cacheservice.v1.CacheService.InvalidatePrefix:input_type -> cacheservice.v1.InvalidatePrefixRequest
+	69,  // 104: cacheservice.v1.CacheService.Scan:input_type -> cacheservice.v1.ScanRequest
+	73,  // 105: cacheservice.v1.CacheService.Export:input_type -> cacheservice.v1.ExportRequest
+	76,  // 106: cacheservice.v1.CacheService.Explain:input_type -> cacheservice.v1.ExplainRequest
+	13,  // 107: cacheservice.v1.CacheService.Get:output_type -> cacheservice.v1.GetResponse
+	16,  // 108: cacheservice.v1.CacheService.Set:output_type -> cacheservice.v1.SetResponse
+	24,  // 109: cacheservice.v1.CacheService.Delete:output_type -> cacheservice.v1.DeleteResponse
+	26,  // 110: cacheservice.v1.CacheService.Touch:output_type -> cacheservice.v1.TouchResponse
+	28,  // 111: cacheservice.v1.CacheService.Increment:output_type -> cacheservice.v1.IncrementResponse
+	30,  // 112: cacheservice.v1.CacheService.RateLimit:output_type -> cacheservice.v1.RateLimitResponse
+	33,  // 113: cacheservice.v1.CacheService.BatchGet:output_type -> cacheservice.v1.BatchGetResponse
+	36,  // 114: cacheservice.v1.CacheService.BatchSet:output_type -> cacheservice.v1.BatchSetResponse
+	39,  // 115: cacheservice.v1.CacheService.BatchDelete:output_type -> cacheservice.v1.BatchDeleteResponse
+	59,  // 116: cacheservice.v1.CacheService.Exchange:output_type -> cacheservice.v1.ExchangeResponse
+	19,  // 117: cacheservice.v1.CacheService.ReleaseLease:output_type -> cacheservice.v1.ReleaseLeaseResponse
+	22,  // 118: cacheservice.v1.CacheService.RenewLeases:output_type -> cacheservice.v1.RenewLeasesResponse
+	64,  // 119: cacheservice.v1.CacheService.Watch:output_type -> cacheservice.v1.WatchResponse
+	66,  // 120: cacheservice.v1.CacheService.InvalidateTag:output_type -> cacheservice.v1.InvalidateTagResponse
+	68,  // 121: cacheservice.v1.CacheService.InvalidatePrefix:output_type -> cacheservice.v1.InvalidatePrefixResponse
+	71,  // 122: cacheservice.v1.CacheService.Scan:output_type -> cacheservice.v1.ScanResponse
+	75,  // 123: cacheservice.v1.CacheService.Export:output_type -> cacheservice.v1.ExportResponse
+	77,  // 124: cacheservice.v1.CacheService.Explain:output_type -> cacheservice.v1.ExplainResponse
+	107, // [107:125] is the sub-list for method output_type
+	89,  // [89:107] is the sub-list for method input_type
+	89,  // [89:89] is the sub-list for extension type_name
+	89,  // [89:89] is the sub-list for extension extendee
+	0,   // [0:89] is the sub-list for field type_name
 }
 
 func init() { file_cacheservice_v1_cache_proto_init() }
@@ -7461,7 +7895,7 @@ func file_cacheservice_v1_cache_proto_init() {
 		(*ExchangeRequest_Operations)(nil),
 		(*ExchangeRequest_Flat)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[45].OneofWrappers = []any{
+	file_cacheservice_v1_cache_proto_msgTypes[46].OneofWrappers = []any{
 		(*KeyResult_Get)(nil),
 		(*KeyResult_Set)(nil),
 		(*KeyResult_Delete)(nil),
@@ -7472,33 +7906,34 @@ func file_cacheservice_v1_cache_proto_init() {
 		(*KeyResult_Collection)(nil),
 		(*KeyResult_RateLimit)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[48].OneofWrappers = []any{
+	file_cacheservice_v1_cache_proto_msgTypes[49].OneofWrappers = []any{
 		(*ExchangeResponse_Get)(nil),
 		(*ExchangeResponse_Set)(nil),
 		(*ExchangeResponse_Delete)(nil),
 		(*ExchangeResponse_Operations)(nil),
 		(*ExchangeResponse_Flat)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[50].OneofWrappers = []any{
+	file_cacheservice_v1_cache_proto_msgTypes[51].OneofWrappers = []any{
 		(*Invalidation_Key)(nil),
 		(*Invalidation_Prefix)(nil),
 		(*Invalidation_Tag)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[53].OneofWrappers = []any{
+	file_cacheservice_v1_cache_proto_msgTypes[54].OneofWrappers = []any{
 		(*WatchResponse_Invalidation)(nil),
 		(*WatchResponse_Heartbeat)(nil),
 		(*WatchResponse_Gap)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[59].OneofWrappers = []any{}
-	file_cacheservice_v1_cache_proto_msgTypes[67].OneofWrappers = []any{}
+	file_cacheservice_v1_cache_proto_msgTypes[60].OneofWrappers = []any{}
 	file_cacheservice_v1_cache_proto_msgTypes[68].OneofWrappers = []any{}
+	file_cacheservice_v1_cache_proto_msgTypes[69].OneofWrappers = []any{}
+	file_cacheservice_v1_cache_proto_msgTypes[70].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cacheservice_v1_cache_proto_rawDesc), len(file_cacheservice_v1_cache_proto_rawDesc)),
-			NumEnums:      8,
-			NumMessages:   71,
+			NumEnums:      10,
+			NumMessages:   73,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -124,8 +124,8 @@ type CacheServiceClient interface {
 	Exchange(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[ExchangeRequest, ExchangeResponse], error)
 	// Releases a key's lease, because its value could not be loaded or is no longer needed. Idempotent.
 	ReleaseLease(ctx context.Context, in *ReleaseLeaseRequest, opts ...grpc.CallOption) (*ReleaseLeaseResponse, error)
-	// Extends up to 10,000 leases by their lease_ms from now. Call it every lease_ms / 3 during a load, so that no
-	// other caller gets the lease. Idempotent.
+	// Extends up to 10,000 leases by their lease_ms from now. Call it every lease_ms / 3 during a load, or the node
+	// takes the loader for dead. Idempotent.
 	RenewLeases(ctx context.Context, in *RenewLeasesRequest, opts ...grpc.CallOption) (*RenewLeasesResponse, error)
 	// Streams invalidations of keys with the given prefixes, for near caches: every change on a primary or replica,
 	// except expiry and eviction. The first message is a heartbeat, and all later changes are sent. Ends with
@@ -401,8 +401,8 @@ type CacheServiceServer interface {
 	Exchange(grpc.BidiStreamingServer[ExchangeRequest, ExchangeResponse]) error
 	// Releases a key's lease, because its value could not be loaded or is no longer needed. Idempotent.
 	ReleaseLease(context.Context, *ReleaseLeaseRequest) (*ReleaseLeaseResponse, error)
-	// Extends up to 10,000 leases by their lease_ms from now. Call it every lease_ms / 3 during a load, so that no
-	// other caller gets the lease. Idempotent.
+	// Extends up to 10,000 leases by their lease_ms from now. Call it every lease_ms / 3 during a load, or the node
+	// takes the loader for dead. Idempotent.
 	RenewLeases(context.Context, *RenewLeasesRequest) (*RenewLeasesResponse, error)
 	// Streams invalidations of keys with the given prefixes, for near caches: every change on a primary or replica,
 	// except expiry and eviction. The first message is a heartbeat, and all later changes are sent. Ends with

@@ -1249,7 +1249,9 @@ type SortedSetRangeRequest struct {
 	// True: a whole read instead of a page. A `limit` of 0 then means none, and excludes values_under.
 	Unlimited bool `protobuf:"varint,9,opt,name=unlimited,proto3" json:"unlimited,omitempty"`
 	// True: return copy_terms, so that a near cache can keep the response.
-	ForCopy       bool `protobuf:"varint,14,opt,name=for_copy,json=forCopy,proto3" json:"for_copy,omitempty"`
+	ForCopy bool `protobuf:"varint,14,opt,name=for_copy,json=forCopy,proto3" json:"for_copy,omitempty"`
+	// As in GetRequest.
+	InLoader      bool `protobuf:"varint,13,opt,name=in_loader,json=inLoader,proto3" json:"in_loader,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1370,6 +1372,13 @@ func (x *SortedSetRangeRequest) GetUnlimited() bool {
 func (x *SortedSetRangeRequest) GetForCopy() bool {
 	if x != nil {
 		return x.ForCopy
+	}
+	return false
+}
+
+func (x *SortedSetRangeRequest) GetInLoader() bool {
+	if x != nil {
+		return x.InLoader
 	}
 	return false
 }
@@ -1600,7 +1609,9 @@ type SortedSetScoresRequest struct {
 	// At most 10,000 members.
 	Members []string `protobuf:"bytes,2,rep,name=members,proto3" json:"members,omitempty"`
 	// True: return copy_terms, so that a near cache can keep the response.
-	ForCopy       bool `protobuf:"varint,14,opt,name=for_copy,json=forCopy,proto3" json:"for_copy,omitempty"`
+	ForCopy bool `protobuf:"varint,14,opt,name=for_copy,json=forCopy,proto3" json:"for_copy,omitempty"`
+	// As in GetRequest.
+	InLoader      bool `protobuf:"varint,13,opt,name=in_loader,json=inLoader,proto3" json:"in_loader,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1652,6 +1663,13 @@ func (x *SortedSetScoresRequest) GetMembers() []string {
 func (x *SortedSetScoresRequest) GetForCopy() bool {
 	if x != nil {
 		return x.ForCopy
+	}
+	return false
+}
+
+func (x *SortedSetScoresRequest) GetInLoader() bool {
+	if x != nil {
+		return x.InLoader
 	}
 	return false
 }
@@ -2017,7 +2035,9 @@ type HashGetRequest struct {
 	// Not 0: a page of at most this many fields, up to 10,000. With `after`, 0 means 10,000. Excludes `names`.
 	Limit uint32 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`
 	// True: return copy_terms, so that a near cache can keep the response.
-	ForCopy       bool `protobuf:"varint,14,opt,name=for_copy,json=forCopy,proto3" json:"for_copy,omitempty"`
+	ForCopy bool `protobuf:"varint,14,opt,name=for_copy,json=forCopy,proto3" json:"for_copy,omitempty"`
+	// As in GetRequest.
+	InLoader      bool `protobuf:"varint,13,opt,name=in_loader,json=inLoader,proto3" json:"in_loader,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2083,6 +2103,13 @@ func (x *HashGetRequest) GetLimit() uint32 {
 func (x *HashGetRequest) GetForCopy() bool {
 	if x != nil {
 		return x.ForCopy
+	}
+	return false
+}
+
+func (x *HashGetRequest) GetInLoader() bool {
+	if x != nil {
+		return x.InLoader
 	}
 	return false
 }
@@ -2829,7 +2856,9 @@ type ListRangeRequest struct {
 	// True: a whole read instead of a page. A `count` of 0 then means all elements from `first` on.
 	Unlimited bool `protobuf:"varint,4,opt,name=unlimited,proto3" json:"unlimited,omitempty"`
 	// True: return copy_terms, so that a near cache can keep the response.
-	ForCopy       bool `protobuf:"varint,14,opt,name=for_copy,json=forCopy,proto3" json:"for_copy,omitempty"`
+	ForCopy bool `protobuf:"varint,14,opt,name=for_copy,json=forCopy,proto3" json:"for_copy,omitempty"`
+	// As in GetRequest.
+	InLoader      bool `protobuf:"varint,13,opt,name=in_loader,json=inLoader,proto3" json:"in_loader,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2895,6 +2924,13 @@ func (x *ListRangeRequest) GetUnlimited() bool {
 func (x *ListRangeRequest) GetForCopy() bool {
 	if x != nil {
 		return x.ForCopy
+	}
+	return false
+}
+
+func (x *ListRangeRequest) GetInLoader() bool {
+	if x != nil {
+		return x.InLoader
 	}
 	return false
 }
@@ -3254,7 +3290,9 @@ type SetContainsRequest struct {
 	// At most 10,000 members.
 	Members []string `protobuf:"bytes,2,rep,name=members,proto3" json:"members,omitempty"`
 	// True: return copy_terms, so that a near cache can keep the response.
-	ForCopy       bool `protobuf:"varint,14,opt,name=for_copy,json=forCopy,proto3" json:"for_copy,omitempty"`
+	ForCopy bool `protobuf:"varint,14,opt,name=for_copy,json=forCopy,proto3" json:"for_copy,omitempty"`
+	// As in GetRequest.
+	InLoader      bool `protobuf:"varint,13,opt,name=in_loader,json=inLoader,proto3" json:"in_loader,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3306,6 +3344,13 @@ func (x *SetContainsRequest) GetMembers() []string {
 func (x *SetContainsRequest) GetForCopy() bool {
 	if x != nil {
 		return x.ForCopy
+	}
+	return false
+}
+
+func (x *SetContainsRequest) GetInLoader() bool {
+	if x != nil {
+		return x.InLoader
 	}
 	return false
 }
@@ -3404,7 +3449,9 @@ type SetMembersRequest struct {
 	// True: a whole read of members that are chosen at random, none twice. `after` must be empty.
 	AtRandom bool `protobuf:"varint,4,opt,name=at_random,json=atRandom,proto3" json:"at_random,omitempty"`
 	// True: return copy_terms, so that a near cache can keep the response.
-	ForCopy       bool `protobuf:"varint,14,opt,name=for_copy,json=forCopy,proto3" json:"for_copy,omitempty"`
+	ForCopy bool `protobuf:"varint,14,opt,name=for_copy,json=forCopy,proto3" json:"for_copy,omitempty"`
+	// As in GetRequest.
+	InLoader      bool `protobuf:"varint,13,opt,name=in_loader,json=inLoader,proto3" json:"in_loader,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3470,6 +3517,13 @@ func (x *SetMembersRequest) GetAtRandom() bool {
 func (x *SetMembersRequest) GetForCopy() bool {
 	if x != nil {
 		return x.ForCopy
+	}
+	return false
+}
+
+func (x *SetMembersRequest) GetInLoader() bool {
+	if x != nil {
+		return x.InLoader
 	}
 	return false
 }
@@ -3576,7 +3630,9 @@ type SetCombineRequest struct {
 	// Union or intersection.
 	Combination SetCombination `protobuf:"varint,2,opt,name=combination,proto3,enum=cacheservice.v1.SetCombination" json:"combination,omitempty"`
 	// Maximum number of members, up to 10,000; 0 means 10,000.
-	Limit         uint32 `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`
+	Limit uint32 `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`
+	// As in GetRequest.
+	InLoader      bool `protobuf:"varint,13,opt,name=in_loader,json=inLoader,proto3" json:"in_loader,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3630,6 +3686,13 @@ func (x *SetCombineRequest) GetLimit() uint32 {
 		return x.Limit
 	}
 	return 0
+}
+
+func (x *SetCombineRequest) GetInLoader() bool {
+	if x != nil {
+		return x.InLoader
+	}
+	return false
 }
 
 // The first page of the combination.
@@ -4547,7 +4610,7 @@ const file_cacheservice_v1_collections_proto_rawDesc = "" +
 	"\x05state\x18\x01 \x01(\v2 .cacheservice.v1.CollectionStateR\x05state\x12\x18\n" +
 	"\aremoved\x18\x02 \x01(\rR\aremoved\x12\x1d\n" +
 	"\n" +
-	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\xa1\x03\n" +
+	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\xbe\x03\n" +
 	"\x15SortedSetRangeRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x122\n" +
 	"\x05ranks\x18\x02 \x01(\v2\x1a.cacheservice.v1.RankRangeH\x00R\x05ranks\x125\n" +
@@ -4560,7 +4623,8 @@ const file_cacheservice_v1_collections_proto_rawDesc = "" +
 	"\fvalues_under\x18\a \x01(\tH\x01R\vvaluesUnder\x88\x01\x01\x12%\n" +
 	"\x0ewithout_scores\x18\b \x01(\bR\rwithoutScores\x12\x1c\n" +
 	"\tunlimited\x18\t \x01(\bR\tunlimited\x12\x19\n" +
-	"\bfor_copy\x18\x0e \x01(\bR\aforCopyB\a\n" +
+	"\bfor_copy\x18\x0e \x01(\bR\aforCopy\x12\x1b\n" +
+	"\tin_loader\x18\r \x01(\bR\binLoaderB\a\n" +
 	"\x05whichB\x0f\n" +
 	"\r_values_under\"O\n" +
 	"\vMemberError\x12\x14\n" +
@@ -4579,11 +4643,12 @@ const file_cacheservice_v1_collections_proto_rawDesc = "" +
 	"\n" +
 	"copy_terms\x18\x0e \x01(\v2\x1a.cacheservice.v1.CopyTermsR\tcopyTerms\x12\x1d\n" +
 	"\n" +
-	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"_\n" +
+	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"|\n" +
 	"\x16SortedSetScoresRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x18\n" +
 	"\amembers\x18\x02 \x03(\tR\amembers\x12\x19\n" +
-	"\bfor_copy\x18\x0e \x01(\bR\aforCopy\"M\n" +
+	"\bfor_copy\x18\x0e \x01(\bR\aforCopy\x12\x1b\n" +
+	"\tin_loader\x18\r \x01(\bR\binLoader\"M\n" +
 	"\vMemberScore\x12\x14\n" +
 	"\x05found\x18\x01 \x01(\bR\x05found\x12\x14\n" +
 	"\x05score\x18\x02 \x01(\x01R\x05score\x12\x12\n" +
@@ -4610,13 +4675,14 @@ const file_cacheservice_v1_collections_proto_rawDesc = "" +
 	"\x05state\x18\x01 \x01(\v2 .cacheservice.v1.CollectionStateR\x05state\x12\x14\n" +
 	"\x05added\x18\x02 \x01(\rR\x05added\x12\x1d\n" +
 	"\n" +
-	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\x7f\n" +
+	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\x9c\x01\n" +
 	"\x0eHashGetRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05names\x18\x02 \x03(\tR\x05names\x12\x14\n" +
 	"\x05after\x18\x03 \x01(\tR\x05after\x12\x14\n" +
 	"\x05limit\x18\x04 \x01(\rR\x05limit\x12\x19\n" +
-	"\bfor_copy\x18\x0e \x01(\bR\aforCopy\"\xe1\x01\n" +
+	"\bfor_copy\x18\x0e \x01(\bR\aforCopy\x12\x1b\n" +
+	"\tin_loader\x18\r \x01(\bR\binLoader\"\xe1\x01\n" +
 	"\x0fHashGetResponse\x122\n" +
 	"\x06fields\x18\x01 \x03(\v2\x1a.cacheservice.v1.HashFieldR\x06fields\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\rR\x04size\x12\x18\n" +
@@ -4676,13 +4742,14 @@ const file_cacheservice_v1_collections_proto_rawDesc = "" +
 	"\bhas_more\x18\x05 \x01(\bR\ahasMore\x12\x15\n" +
 	"\x06is_due\x18\x14 \x01(\bR\x05isDue\x12\x1d\n" +
 	"\n" +
-	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\x89\x01\n" +
+	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\xa6\x01\n" +
 	"\x10ListRangeRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05first\x18\x02 \x01(\x11R\x05first\x12\x14\n" +
 	"\x05count\x18\x03 \x01(\rR\x05count\x12\x1c\n" +
 	"\tunlimited\x18\x04 \x01(\bR\tunlimited\x12\x19\n" +
-	"\bfor_copy\x18\x0e \x01(\bR\aforCopy\"\xd2\x01\n" +
+	"\bfor_copy\x18\x0e \x01(\bR\aforCopy\x12\x1b\n" +
+	"\tin_loader\x18\r \x01(\bR\binLoader\"\xd2\x01\n" +
 	"\x11ListRangeResponse\x12\x1a\n" +
 	"\belements\x18\x01 \x03(\fR\belements\x12\x19\n" +
 	"\bhas_more\x18\x04 \x01(\bR\ahasMore\x12\x12\n" +
@@ -4709,11 +4776,12 @@ const file_cacheservice_v1_collections_proto_rawDesc = "" +
 	"\x05state\x18\x01 \x01(\v2 .cacheservice.v1.CollectionStateR\x05state\x12\x18\n" +
 	"\aremoved\x18\x02 \x01(\rR\aremoved\x12\x1d\n" +
 	"\n" +
-	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"[\n" +
+	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"x\n" +
 	"\x12SetContainsRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x18\n" +
 	"\amembers\x18\x02 \x03(\tR\amembers\x12\x19\n" +
-	"\bfor_copy\x18\x0e \x01(\bR\aforCopy\"\xb3\x01\n" +
+	"\bfor_copy\x18\x0e \x01(\bR\aforCopy\x12\x1b\n" +
+	"\tin_loader\x18\r \x01(\bR\binLoader\"\xb3\x01\n" +
 	"\x13SetContainsResponse\x12\x14\n" +
 	"\x05found\x18\x01 \x03(\bR\x05found\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\rR\x04size\x12\x18\n" +
@@ -4721,13 +4789,14 @@ const file_cacheservice_v1_collections_proto_rawDesc = "" +
 	"\n" +
 	"copy_terms\x18\x0e \x01(\v2\x1a.cacheservice.v1.CopyTermsR\tcopyTerms\x12\x1d\n" +
 	"\n" +
-	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\x89\x01\n" +
+	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\xa6\x01\n" +
 	"\x11SetMembersRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05after\x18\x02 \x01(\tR\x05after\x12\x14\n" +
 	"\x05limit\x18\x03 \x01(\rR\x05limit\x12\x1b\n" +
 	"\tat_random\x18\x04 \x01(\bR\batRandom\x12\x19\n" +
-	"\bfor_copy\x18\x0e \x01(\bR\aforCopy\"\xd1\x01\n" +
+	"\bfor_copy\x18\x0e \x01(\bR\aforCopy\x12\x1b\n" +
+	"\tin_loader\x18\r \x01(\bR\binLoader\"\xd1\x01\n" +
 	"\x12SetMembersResponse\x12\x18\n" +
 	"\amembers\x18\x01 \x03(\tR\amembers\x12\x19\n" +
 	"\bhas_more\x18\x04 \x01(\bR\ahasMore\x12\x12\n" +
@@ -4736,11 +4805,12 @@ const file_cacheservice_v1_collections_proto_rawDesc = "" +
 	"\n" +
 	"copy_terms\x18\x0e \x01(\v2\x1a.cacheservice.v1.CopyTermsR\tcopyTerms\x12\x1d\n" +
 	"\n" +
-	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\x80\x01\n" +
+	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\x9d\x01\n" +
 	"\x11SetCombineRequest\x12\x12\n" +
 	"\x04keys\x18\x01 \x03(\tR\x04keys\x12A\n" +
 	"\vcombination\x18\x02 \x01(\x0e2\x1f.cacheservice.v1.SetCombinationR\vcombination\x12\x14\n" +
-	"\x05limit\x18\x03 \x01(\rR\x05limit\"|\n" +
+	"\x05limit\x18\x03 \x01(\rR\x05limit\x12\x1b\n" +
+	"\tin_loader\x18\r \x01(\bR\binLoader\"|\n" +
 	"\x12SetCombineResponse\x12\x18\n" +
 	"\amembers\x18\x01 \x03(\tR\amembers\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\rR\x04size\x12\x19\n" +

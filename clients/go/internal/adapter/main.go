@@ -21,14 +21,14 @@ import (
 )
 
 type request struct {
-	ID, Call, Limit             int
-	Op, Key, Tag, Prefix, Token string
-	Targets, Keys, Tags         []string
-	Value                       json.RawMessage
-	Values                      map[string]json.RawMessage
-	Error                       *string
-	To, Nested                  string
-	Wait, Background, Message   bool
+	ID, Call, Limit                        int
+	Op, Key, Tag, Prefix, Token            string
+	Targets, Keys, Tags                    []string
+	Value                                  json.RawMessage
+	Values                                 map[string]json.RawMessage
+	Error                                  *string
+	To, Nested, Read                       string
+	Wait, Background, Message, Unencodable bool
 
 	Delta         int64   `json:"delta,string"`
 	IfVersion     *uint64 `json:"if_version,string"`
@@ -37,6 +37,7 @@ type request struct {
 	CAFile        string  `json:"ca_file"`
 	CompressAbove int     `json:"compress_above"`
 	Timeout       int     `json:"timeout_ms"`
+	LoadTimeout   int     `json:"wait_ms"`
 	Period        int     `json:"period_ms"`
 	TTL           int     `json:"ttl_ms"`
 	Stale         int     `json:"stale_ms"`
@@ -162,7 +163,11 @@ func (a *adapter) execute(ctx context.Context, r request) (any, error) {
 			ctx, cancel = context.WithTimeout(ctx, ms(r.Deadline))
 			defer cancel()
 		}
-		return cache.GetOrLoad(ctx, r.Key, func(ctx context.Context) (json.RawMessage, error) { return a.load(ctx, cache, r.ID) }, r.options()...)
+		value, err := cache.GetOrLoad(ctx, r.Key, func(ctx context.Context) (json.RawMessage, error) { return a.load(ctx, cache, r.ID) }, r.options()...)
+		if err == nil && !json.Valid(value) {
+			return string(value), nil
+		}
+		return value, err
 	case "loaded":
 		if loader, ok := a.loaders.LoadAndDelete(r.Call); ok {
 			loader.(chan request) <- r
@@ -178,7 +183,7 @@ func (a *adapter) execute(ctx context.Context, r request) (any, error) {
 }
 
 func (a *adapter) open(r request) error {
-	config := cacheservice.Config{Addresses: r.Targets, Timeout: ms(r.Timeout), CompressAbove: r.CompressAbove}
+	config := cacheservice.Config{Addresses: r.Targets, Timeout: ms(r.Timeout), LoadTimeout: ms(r.LoadTimeout), CompressAbove: r.CompressAbove}
 	if r.CAFile != "" {
 		authority, err := os.ReadFile(r.CAFile)
 		if err != nil {
@@ -209,6 +214,14 @@ func (a *adapter) load(ctx context.Context, cache cacheservice.Cache[json.RawMes
 	a.write(map[string]any{"id": id, "event": "load", "recently_changed": cacheservice.RecentlyChanged(ctx)})
 	defer context.AfterFunc(ctx, func() { a.write(map[string]any{"id": id, "event": "stop"}) })()
 	switch r := <-loaded; {
+	case r.Unencodable:
+		return json.RawMessage("unencodable"), nil
+	case r.Read != "":
+		found, err := a.execute(ctx, request{Op: r.Read, Key: r.Nested, Keys: []string{r.Nested}})
+		if err != nil && err != cacheservice.ErrCacheMiss {
+			return nil, err
+		}
+		return json.Marshal([]any{found})
 	case r.Nested != "":
 		return cache.GetOrLoad(ctx, r.Nested, func(context.Context) (json.RawMessage, error) { return r.Value, nil })
 	case r.Error != nil:
