@@ -37,12 +37,11 @@ export function abortable<T>(promise: Promise<T>, signal: AbortSignal | undefine
   });
 }
 
-/** Whether the promise settles in time. `ms` may be Infinity. */
-export function within(promise: Promise<unknown>, ms: number): Promise<boolean> {
-  return new Promise((resolve) => {
-    const timer = ms < Infinity ? setTimeout(resolve, Math.max(0, ms), false) : undefined;
-    const settled = () => (clearTimeout(timer), resolve(true));
-    promise.then(settled, settled);
+/** Waits for the promise, or returns undefined after `ms`. */
+export function within<T>(promise: Promise<T>, ms: number): Promise<T | undefined> {
+  return new Promise((resolve, reject) => {
+    const timer = setTimeout(resolve, Math.max(0, Math.ceil(ms)), undefined);
+    promise.then(resolve, reject).finally(() => clearTimeout(timer));
   });
 }
 

@@ -34,7 +34,7 @@ export class Batch {
   static group(calls: Call[], now: number): Batch[] {
     const groups = new Map<string, Call[]>();
     for (const call of calls) {
-      const name = call.error ? `${call.request.kind} again` : call.request.kind;
+      const name = call.request.kind + (call.inLoader ? " in a loader" : "") + (call.error ? " again" : "");
       const group = groups.get(name);
       if (group) group.push(call);
       else groups.set(name, [call]);
@@ -45,7 +45,7 @@ export class Batch {
   /** Like `request`, but flat. Returns undefined unless the batch is one first attempt that has a flat form. */
   flatRequest(batchId: bigint, deadlineMs: number): pb.FlatRequest | undefined {
     const [call] = this.calls;
-    if (this.calls.length > 1 || call.error || call.firstBatch || call.traceparent) return undefined;
+    if (this.calls.length > 1 || call.error || call.firstBatch || call.traceparent || call.inLoader) return undefined;
     const flat = flatten(call);
     if (!flat) return undefined;
     this.#flatKind = flat.kind;
@@ -68,7 +68,8 @@ export class Batch {
     const request = pb.ExchangeRequest.create({ batchId, timeoutMs, traceparents: [...traces] });
     if (kind === "get" || kind === "lease") {
       const lease = kind === "lease" ? pb.LeaseOptions.create({ shortFirst: true, verifies: true }) : undefined;
-      request.get = { keys, lease, valuesOnly: true, readPreference: pb.ReadPreference.UNSPECIFIED };
+      const { inLoader } = calls[0];
+      request.get = { keys, lease, inLoader, valuesOnly: true, readPreference: pb.ReadPreference.UNSPECIFIED };
       return request;
     }
     if (kind === "set" && !calls[0].error) {
@@ -129,6 +130,7 @@ export class Batch {
       const reads = (results = get.values.map((value, row) => leasedRead(get.outcomes[row], value)));
       for (const lease of get.leases) reads[lease.index].lease = lease;
       for (const { index, failure } of get.loadFailures) reads[index].failure = failure;
+      for (const { index, ticket } of get.tickets) reads[index].ticket = ticket;
     }
     if (results?.length !== this.calls.length) throw new RangeError("the results do not match the batch");
     return results;

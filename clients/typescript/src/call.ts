@@ -20,6 +20,8 @@ export interface LeasedRead {
   data?: Buffer;
   lease?: Lease;
   failure?: pb.LoadFailure;
+  ticket?: bigint;
+  awaited?: pb.AwaitedLoad;
 }
 
 /** The right to load a key's value. It lasts at most a second at first, and `leaseMs` from each renewal. */
@@ -40,7 +42,7 @@ export type Invoke<T> = (
 ) => grpc.ClientUnaryCall | void;
 
 export type Request =
-  | { kind: "get" | "lease" }
+  | { kind: "get" | "lease"; inLoader?: boolean }
   | { kind: "set"; value: Buffer; ttlMs: number; staleMs: number }
   | { kind: "operation"; operation: pb.KeyOperation }
   /** Invalidations with the same `name` remove the same entries. */
@@ -99,6 +101,10 @@ export class Call {
     const set = request.kind === "operation" ? request.operation.set : undefined;
     const payload = request.kind === "set" ? request.value.length : set ? set.value.length + set.tags.join().length : 0;
     this.bytes = OVERHEAD_BYTES + key.length + payload;
+  }
+
+  get inLoader(): boolean {
+    return "inLoader" in this.request && this.request.inLoader === true;
   }
 
   /** Whether only a successful retry can tell the caller the outcome. */

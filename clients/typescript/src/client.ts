@@ -6,7 +6,7 @@ import * as check from "./checks.js";
 import type { Service } from "./cluster.js";
 import { FailedPreconditionError, UnavailableError, type CacheError } from "./errors.js";
 import * as pb from "./generated/cacheservice/v1/cache.js";
-import { Loads, type Loader } from "./loads.js";
+import { isInLoader, Loads, type Loader } from "./loads.js";
 import { Claim, type Lock } from "./lock.js";
 import { FIELDS } from "./options.js";
 import type {
@@ -98,7 +98,8 @@ export class Cache<T = unknown> {
     ...surplus: []
   ): Promise<Entry<V> | null | undefined> {
     return this.#call("get_entry", FIELDS.call, options, surplus, async (scope) => {
-      const found = await this.#execute("get", pb.GetRequest.create({ key }), Effect.None, scope);
+      const request = pb.GetRequest.create({ key, inLoader: isInLoader() });
+      const found = await this.#execute("get", request, Effect.None, scope);
       if (!hasValue(found.outcome)) return found.outcome === pb.GetOutcome.ABSENT ? null : undefined;
       const value = this.#values.decode(found.value) as V;
       const stale = found.outcome === pb.GetOutcome.STALE;
@@ -112,7 +113,8 @@ export class Cache<T = unknown> {
    * refreshes a stale value, and the others get it meanwhile. While no node responds, each process loads for itself.
    * In a namespace with the setting `verify`, the loader also runs for a share of the hits, to find stale values.
    *
-   * Rejects with the loader's error, or with a LoadFailedError if the loader ran in another process.
+   * Rejects with its own loader's error, with a LoadFailedError after two slow failures of others, or with a
+   * DeadlineExceededError after `waitMs`. A value that cannot be cached is returned, and reported to `onError`.
    */
   getOrLoad<V extends T = T>(
     key: string,
@@ -135,6 +137,9 @@ export class Cache<T = unknown> {
         },
         absentTtlSeconds: check.seconds("absentTtlMs", options.absentTtlMs),
         loadTimeoutMs: check.duration("loadTimeoutMs", options.loadTimeoutMs ?? 5 * MINUTE_MS, 1, DAY_MS),
+        waitMs: check.duration("waitMs", options.waitMs ?? MINUTE_MS, 0, DAY_MS),
+        inLoader: isInLoader(),
+        began: performance.now(),
         background: check.flag("background", options.background),
       }) as Promise<V | undefined>;
     });
@@ -285,7 +290,7 @@ export class Cache<T = unknown> {
 
   #get(key: string, scope: Scope): Promise<T | undefined> {
     return this.core.router
-      .submit<Buffer | undefined>(key, { kind: "get" }, Effect.None, scope)
+      .submit<Buffer | undefined>(key, { kind: "get", inLoader: isInLoader() }, Effect.None, scope)
       .then(this.#values.decode);
   }
 

@@ -24,8 +24,8 @@ import { verify } from "./verify.js";
 const MAX_LONG_POLLS = 64;
 const MAX_POLL_MS = 1000;
 const MAX_POLL_PAUSE_MS = 500;
-/** The longest delay after another caller's failed load that a new caller waits out: the delay after one failure. */
-const MAX_RETRY_DELAY_MS = 250;
+/** The nodes' default slow_failure_seconds and lease_seconds, for loads without a lease. */
+const [SLOW_FAILURE_MS, OVERDUE_MS] = [500, 10_000];
 const MAX_THROTTLED_MS = 10_000;
 /** The longest wait of a loader for another load, which may be waiting for it in turn. It then loads that value too. */
 const MAX_NESTED_WAIT_MS = 10_000;
@@ -62,31 +62,55 @@ export interface Job<T> {
   entry: Pick<pb.SetRequest, "ttlSeconds" | "staleSeconds" | "staleIfErrorSeconds" | "tags">;
   absentTtlSeconds: number;
   loadTimeoutMs: number;
+  waitMs: number;
   background: boolean;
+  inLoader: boolean;
+  /** By `performance.now()`, like all times here. */
+  began: number;
   /** The loader's result, from before it is stored. */
-  loaded?: { data?: Buffer };
+  loaded?: Loaded;
   /** The cached entry, if the load only verifies it. No other caller shares such a load. */
   verified?: { data?: Buffer };
 }
 
-/** A result that several callers share. */
-interface Shared extends LeasedRead {
-  /** A time at which the result was current. Callers that began later may have deleted the key, so they read again. */
-  asOf: number;
+/** A loader's result. An absence has neither `data` nor `unencodable`. */
+interface Loaded {
+  data?: Buffer;
+  /** When the Set was sent that has stored it. */
+  storedAt?: number;
+  /** Other callers cannot get a copy of such a value. */
+  unencodable?: { value: unknown; cause: unknown };
 }
 
-/**
- * Loads each missing value once. Every caller reads for itself, and the key's primary gives one of them the lease.
- * The others share that load if it runs in this process, or else one long poll.
- */
+/** A load that other callers can wait for. Without a lease, it may get further loaders; the first to end counts. */
+class Flight {
+  readonly began = performance.now();
+  overdueAt = this.began + OVERDUE_MS;
+  extraLoads = 0;
+  end!: (outcome: { shared?: Loaded; error?: string; isAbandoned?: boolean }) => void;
+  readonly ended = new Promise<Parameters<Flight["end"]>[0]>((resolve) => (this.end = resolve));
+
+  constructor(readonly hasLease: boolean) {}
+}
+
+/** The jobs of any client within whose loaders the present code runs, as far as they are in `calling`. */
+const enclosing = new AsyncLocalStorage<Job<unknown>[]>();
+const calling = new Map<Job<unknown>, Loads>();
+
+function enclosingJobs(): Job<unknown>[] {
+  return enclosing.getStore()?.filter((job) => calling.has(job)) ?? [];
+}
+
+export function isInLoader(): boolean {
+  return calling.size > 0 && enclosingJobs().length > 0;
+}
+
+/** Loads each missing value once, as docs/reference/client-protocol.md#leases describes. */
 export class Loads {
   /** The latest load of each key. */
-  readonly #latest = new Map<string, Promise<Shared>>();
-  readonly #running = new Set<Promise<Shared>>();
-  readonly #polls = new Map<string, Promise<Shared | undefined>>();
-  /** The loads within whose loaders the present code runs, as far as they are in `#calling`. */
-  readonly #enclosing = new AsyncLocalStorage<Job<unknown>[]>();
-  readonly #calling = new Set<Job<unknown>>();
+  readonly #latest = new Map<string, Flight>();
+  readonly #running = new Set<Promise<Loaded>>();
+  readonly #polls = new Map<string, Promise<{ sentAt: number; read?: LeasedRead }>>();
   #throttledUntil = 0;
 
   constructor(
@@ -98,43 +122,33 @@ export class Loads {
   }
 
   async get<T>(job: Job<T>): Promise<T | undefined> {
-    const { key, values, scope } = job;
-    const began = performance.now();
-    const enclosing = this.#enclosingJobs();
-    if (enclosing.some((each) => each.key === key)) {
+    const { key, values } = job;
+    if (job.inLoader && enclosingJobs().some((each) => each.key === key && calling.get(each) === this)) {
       throw new FailedPreconditionError("a loader reads the key that it is loading", { reason: "RECURSIVE_LOAD" });
     }
-    const waitUntil = enclosing.length ? began + MAX_NESTED_WAIT_MS : Infinity;
     let hasRemoved = false;
     let read = await this.#read(job); // Undefined while the cache cannot be used.
-    for (let round = 0; ; round++) {
-      const lease = read && claim(read);
-      const value = values.tryDecode(read?.data);
-      if (read?.found && (value !== undefined || !read.data)) {
+    for (let round = 0; read; round++) {
+      const lease = claim(read);
+      const value = values.tryDecode(read.data);
+      if (read.found && (value !== undefined || !read.data)) {
         if (lease?.verify) job.verified = read;
         return lease ? this.#refresh(job, lease, value) : value;
       }
-      if (lease || (!read && !this.#latest.has(key))) return this.#lead(job, lease);
-      if (read?.found) {
-        // If the value is undecodable again, its writer is still active: load without the cache.
-        if (!hasRemoved) await this.#removeUndecodable(job);
-        read = hasRemoved ? undefined : await this.#read(job);
-        hasRemoved = true;
-      } else if (read?.failure && !read.failure.mayWait) {
-        if (round || read.failure.retryAfterMs > MAX_RETRY_DELAY_MS) throw loadFailed(read.failure);
-        await sleep(read.failure.retryAfterMs + 1, scope.signal);
+      if (lease) return this.#lead(job, lease, this.#addFlight(key, true));
+      if (read.found) {
+        // If the value is undecodable again, its writer is still active.
+        if (hasRemoved) return this.#withoutLease(job, false);
+        await this.#removeUndecodable(job);
         read = await this.#read(job);
-      } else {
-        if (read?.failure && performance.now() > began + MAX_THROTTLED_MS) throw loadFailed(read.failure);
-        const ended = abortable(this.#latest.get(key) ?? this.#poll(job, round), scope.signal);
-        if (!(await within(ended, waitUntil - performance.now()))) {
-          this.#refuseIfThrottled();
-          return this.#lead(job, undefined);
-        }
-        const shared = await ended;
-        read = read && shared?.found && shared.asOf < began ? await this.#read(job) : shared;
-      }
+        hasRemoved = true;
+      } else if (read.awaited === pb.AwaitedLoad.FAILED) return this.#lead(job);
+      else if (read.awaited) return this.#withoutLease(job, false);
+      else if (!mustWait(read)) throw loadFailed(read.failure!);
+      else if (waitLeft(job) <= 0) return this.#stopWaiting(job);
+      else read = await this.#waitForOthers(job, read.ticket, round);
     }
+    return this.#withoutLease(job, true);
   }
 
   /** Waits until all loads have ended, and have filled or released their leases. */
@@ -148,8 +162,8 @@ export class Loads {
     else for (const loading of this.#latest.keys()) if (loading.startsWith(key)) this.#latest.delete(loading);
   };
 
-  #read({ key, scope }: Job<unknown>): Promise<LeasedRead | undefined> {
-    const read = this.router.submit<LeasedRead>(key, { kind: "lease" }, Effect.None, scope);
+  #read({ key, scope, inLoader }: Job<unknown>): Promise<LeasedRead | undefined> {
+    const read = this.router.submit<LeasedRead>(key, { kind: "lease", inLoader }, Effect.None, scope);
     return read.then(this.#noteThrottling, this.#bypass);
   }
 
@@ -170,46 +184,94 @@ export class Loads {
     if (performance.now() < this.#throttledUntil) throw new LoadFailedError("loads are throttled", { cause });
   }
 
-  #enclosingJobs(): Job<unknown>[] {
-    return this.#enclosing.getStore()?.filter((job) => this.#calling.has(job)) ?? [];
+  #addFlight(key: string, hasLease: boolean): Flight {
+    const flight = new Flight(hasLease);
+    this.#latest.set(key, flight);
+    return flight;
   }
 
-  /** Waits a while for another process's load. */
-  #poll({ key, scope: { traceparent } }: Job<unknown>, round: number): Promise<Shared | undefined> {
-    const poll = async (): Promise<Shared> => {
-      const asOf = performance.now();
-      const found = await (this.#polls.size < MAX_LONG_POLLS
-        ? this.#longPoll(key, { traceparent })
-        : this.router.submit<LeasedRead>(key, { kind: "lease" }, Effect.None, { traceparent }));
-      const read: Shared = { ...this.#noteThrottling(found), asOf };
-      const { lease } = read;
-      if (lease) {
-        // By then a caller has claimed the lease, unless all have been cancelled.
-        setImmediate(() => claim(read) && this.router.onUnwantedLease(key, lease.token));
-      } else if (!read.found && (read.failure?.mayWait ?? true)) {
-        // A batch has its response at once, and so has a long poll if the node has too many.
-        await sleep(Math.max(0, asOf + backoff(round, MAX_POLL_PAUSE_MS) - performance.now()));
-      }
-      return read;
-    };
-    const shared =
-      this.#polls.get(key) ??
-      poll()
-        .catch(this.#bypass)
-        .finally(() => this.#polls.delete(key));
-    this.#polls.set(key, shared);
-    return shared;
+  /** Waits for about a second at most: for a load in this process, or else in a read. */
+  async #waitForOthers(job: Job<unknown>, ticket: bigint | undefined, round: number): Promise<LeasedRead | undefined> {
+    const flight = this.#latest.get(job.key);
+    if (flight?.hasLease) {
+      // All who wait for it ask the node at the same moments, and so share that read.
+      const untilPollMs = MAX_POLL_MS - ((performance.now() - flight.began) % MAX_POLL_MS);
+      const shared = (await waitFor(job, flight.ended, untilPollMs))?.shared;
+      const asOf = job.inLoader ? flight.began : (shared?.storedAt ?? flight.began);
+      if (shared && job.began < asOf) return { found: true, data: shared.data };
+    }
+    const name = `${ticket} ${job.inLoader} ${job.key}`;
+    const joined = this.#polls.get(name);
+    const poll = joined ?? this.#poll(job, ticket, round).finally(() => this.#polls.delete(name));
+    this.#polls.set(name, poll);
+    const polled = await waitFor(job, poll);
+    if (!polled || (polled.read && polled.sentAt <= job.began)) return { found: false, ticket };
+    // After a failure, each caller's load counts towards max_loads_per_second.
+    const asksAgain = joined && polled.read?.awaited === pb.AwaitedLoad.FAILED;
+    return asksAgain ? abortable(this.#ask(job, ticket, false), job.scope.signal) : polled.read;
   }
 
-  /** Lets the node wait for the value. It is a unary call, because a batch would wait for all its keys. */
-  async #longPoll(key: string, scope: Scope): Promise<LeasedRead> {
-    const response = await this.router.unary<pb.GetResponse>(key, Effect.None, scope, (stub, ...rest) => {
-      const waitMs = Math.max(0, Math.min(MAX_POLL_MS, (rest[1].deadline - Date.now()) >> 1));
-      stub.get(pb.GetRequest.create({ key, lease: { waitMs, shortFirst: true } }), ...rest);
-    });
-    const { outcome, value, loadFailure: failure, leaseToken: token, leaseMs, recentlyChanged } = response;
+  async #poll(job: Job<unknown>, ticket: bigint | undefined, round: number) {
+    const [sentAt, waits] = [performance.now(), !this.#latest.get(job.key)?.hasLease];
+    const read = await this.#ask(job, ticket, waits && this.#polls.size < MAX_LONG_POLLS);
+    // A batch has its response at once, and so has a long poll if the node has too many.
+    const pauseMs = sentAt + backoff(round, MAX_POLL_PAUSE_MS) - performance.now();
+    if (waits && read && mustWait(read) && pauseMs > 0) await sleep(pauseMs);
+    return { sentAt, read };
+  }
+
+  /** Continues a wait. A long poll is a unary call, because a batch would wait for all its keys. */
+  async #ask(job: Job<unknown>, ticket: bigint | undefined, isLong: boolean): Promise<LeasedRead | undefined> {
+    const [{ key, inLoader }, scope] = [job, { traceparent: job.scope.traceparent }];
+    const get = pb.GetRequest.create({ key, ticket, inLoader, lease: { shortFirst: true } });
+    const asked = isLong
+      ? this.router.unary<pb.GetResponse>(key, Effect.None, scope, (stub, ...rest) => {
+          const waitMs = Math.min(MAX_POLL_MS, waitLeft(job), (rest[1].deadline - Date.now()) / 2);
+          get.lease!.waitMs = Math.max(0, Math.ceil(waitMs));
+          stub.get(get, ...rest);
+        })
+      : this.router.operation(key, { get }, Effect.None, scope).then((result) => result.get);
+    const response = await asked.catch(this.#bypass);
+    if (!response) return undefined;
+    const { loadFailure: failure, awaitedLoad: awaited, leaseToken: token, leaseMs, recentlyChanged } = response;
     const lease = token.length ? { token, leaseMs, recentlyChanged } : undefined;
-    return { ...leasedRead(outcome, value), failure, lease };
+    const read = { ...leasedRead(response.outcome, response.value), failure, awaited, lease, ticket: response.ticket };
+    // By then a caller has claimed the lease, unless all have left.
+    if (lease) setImmediate(() => claim(read) && this.router.onUnwantedLease(key, token));
+    return this.#noteThrottling(read);
+  }
+
+  /** Applies the nodes' rules to the callers in this process. Outside an outage, they have waited for a load already. */
+  async #withoutLease<T>(job: Job<T>, isInOutage: boolean): Promise<T | undefined> {
+    for (let awaited = isInOutage ? 0 : 1, slowFailures = 0; awaited < 2;) {
+      const [flight, now] = [this.#latest.get(job.key), performance.now()];
+      if (!flight || (flight.began <= job.began && (flight.hasLease || !isInOutage))) {
+        return this.#lead(job, undefined, this.#addFlight(job.key, false));
+      }
+      if (now >= flight.overdueAt) {
+        flight.overdueAt = now + OVERDUE_MS * 2 ** ++flight.extraLoads;
+        return this.#lead(job, undefined, flight);
+      }
+      if (waitLeft(job) <= 0) return this.#stopWaiting(job);
+      const outcome = await waitFor(job, flight.ended, flight.overdueAt - now);
+      if (!outcome || outcome.isAbandoned) continue;
+      const { shared, error } = outcome;
+      const value = job.values.tryDecode(shared?.data);
+      if (shared && (value !== undefined || !shared.data)) return value;
+      if (error && performance.now() - flight.began >= SLOW_FAILURE_MS && ++slowFailures === 2) {
+        throw loadFailed(pb.LoadFailure.create({ error }));
+      }
+      awaited++;
+    }
+    return this.#lead(job);
+  }
+
+  #stopWaiting<T>(job: Job<T>): Promise<T | undefined> {
+    if (!job.inLoader || job.waitMs < MAX_NESTED_WAIT_MS) {
+      throw new DeadlineExceededError(`no value was loaded within waitMs, ${job.waitMs}`);
+    }
+    this.#refuseIfThrottled();
+    return this.#lead(job);
   }
 
   async #removeUndecodable({ key, values, scope }: Job<unknown>): Promise<void> {
@@ -232,7 +294,7 @@ export class Loads {
       return cached;
     }
     try {
-      return await this.#lead(job, lease);
+      return await this.#lead(job, lease, job.verified ? undefined : this.#addFlight(job.key, true));
     } catch (cause) {
       const { signal } = job.scope;
       if (!signal?.aborted || hasTimedOut(job)) report(cause);
@@ -241,25 +303,33 @@ export class Loads {
     }
   }
 
-  async #lead<T>(job: Job<T>, lease: Lease | undefined): Promise<T | undefined> {
-    const { data } = await abortable(this.#start(job, lease), job.scope.signal).catch((error) => {
+  async #lead<T>(job: Job<T>, lease?: Lease, flight?: Flight): Promise<T | undefined> {
+    const { data, unencodable } = await abortable(this.#start(job, lease, flight), job.scope.signal).catch((error) => {
       if (job.loaded && hasTimedOut(job)) return job.loaded; // Only a node was too slow.
       throw error;
     });
-    return job.values.decode(data);
+    return unencodable ? (unencodable.value as T) : job.values.decode(data);
   }
 
-  #start<T>(job: Job<T>, lease: Lease | undefined): Promise<Shared> {
+  #start<T>(job: Job<T>, lease?: Lease, flight?: Flight): Promise<Loaded> {
     const { key } = job;
     const stopRenewing = lease && this.#keepRenewing(key, lease);
     const load = this.#load(job, lease).finally(() => {
       stopRenewing?.();
       this.#running.delete(load);
-      if (this.#latest.get(key) === load) this.#latest.delete(key);
+      if (this.#latest.get(key) === flight) this.#latest.delete(key);
     });
     this.#running.add(load);
-    if (!job.verified) this.#latest.set(key, load);
+    load.then(
+      (loaded) => flight?.end(loaded.unencodable ? {} : { shared: loaded }),
+      (error) => flight?.end({ error: describe(error), isAbandoned: this.#isAbandoned(job) }),
+    );
     return load;
+  }
+
+  /** Whether the loader may have failed only because its caller is gone. The next caller then loads. */
+  #isAbandoned({ scope, background }: Job<unknown>): boolean {
+    return this.closed.aborted || (!background && scope.signal?.aborted === true);
   }
 
   /** The pauses double, so a short lease survives the loss of the first renewal. Returns a function that stops. */
@@ -278,48 +348,48 @@ export class Loads {
     return () => clearTimeout(timer);
   }
 
-  async #load<T>(job: Job<T>, lease: Lease | undefined): Promise<Shared> {
+  async #load<T>(job: Job<T>, lease: Lease | undefined): Promise<Loaded> {
     const began = performance.now();
-    let data;
+    let loaded;
     try {
-      data = await this.#callLoader(job, { recentlyChanged: lease?.recentlyChanged ?? false });
+      loaded = encode(job.values, await this.#callLoader(job, { recentlyChanged: lease?.recentlyChanged ?? false }));
     } catch (error) {
       return this.#release(job, lease, error);
     }
-    if (lease && job.verified) {
-      return { found: true, data: await verify(this.router, job, lease, data, this.onError), asOf: began };
+    const { data, unencodable } = loaded;
+    if (!lease) return loaded;
+    if (unencodable) {
+      this.#notCached(job, lease, unencodable.cause, false);
+      return job.verified ?? loaded;
     }
-    job.loaded = { data };
-    return { found: true, data, asOf: lease ? await this.#fill(job, lease, data, began) : began };
+    if (job.verified) return { data: await verify(this.router, job, lease, job.verified.data, data, this.onError) };
+    job.loaded = loaded;
+    return { data, storedAt: await this.#fill(job, lease, data, began) };
   }
 
-  async #callLoader<T>(job: Job<T>, context: LoadContext): Promise<Buffer | undefined> {
-    const { loader, values, loadTimeoutMs } = job;
+  async #callLoader<T>(job: Job<T>, context: LoadContext): Promise<T | null | undefined> {
+    const { loader, loadTimeoutMs } = job;
     const controller = new AbortController();
     const { signal } = controller;
     const causes = job.scope.signal && !job.background ? [this.closed, job.scope.signal] : [this.closed];
     const subscriptions = causes.map((cause) => onAbort(cause, () => controller.abort(cause.reason)));
     const expire = () => controller.abort(new DeadlineExceededError(`the loader took over ${loadTimeoutMs} ms`));
     const timer = setTimeout(expire, loadTimeoutMs);
-    const jobs = [...this.#enclosingJobs(), job];
-    this.#calling.add(job);
+    const jobs = [...enclosingJobs(), job];
+    calling.set(job, this);
     try {
       signal.throwIfAborted();
-      const value = await abortable(Promise.resolve(this.#enclosing.run(jobs, loader, signal, context)), signal);
-      if (value === undefined || value === null) return undefined;
-      const data = values.encode(value);
-      if (values.tryDecode(data) === undefined) throw invalid("value", "one that the codec can read back", "another");
-      return data;
+      return await abortable(Promise.resolve(enclosing.run(jobs, loader, signal, context)), signal);
     } finally {
       clearTimeout(timer);
       for (const unsubscribe of subscriptions) unsubscribe();
-      this.#calling.delete(job);
-      if (!this.#calling.size) this.#enclosing.disable(); // Before Node.js 24, it slows down all promises.
+      calling.delete(job);
+      if (!calling.size) enclosing.disable(); // Before Node.js 24, it slows down all promises.
     }
   }
 
-  /** Stores a loaded value or absence. Returns the latest time at which it is known to have been current. */
-  async #fill(job: Job<unknown>, lease: Lease, value: Buffer | undefined, began: number): Promise<number> {
+  /** Stores a loaded value or absence. Returns when it was sent, if the lease shows that it was current then. */
+  async #fill(job: Job<unknown>, lease: Lease, value: Buffer | undefined, began: number): Promise<number | undefined> {
     const { key, entry } = job;
     const now = performance.now();
     const fields = value
@@ -331,45 +401,67 @@ export class Loads {
       const result = await this.router.operation(key, { set }, Effect.Idempotent, {
         traceparent: job.scope.traceparent,
       });
-      if (result.set!.reason === pb.NotStoredReason.LEASE_VOID) return -Infinity;
-      return result.set!.reason === pb.NotStoredReason.LEASE_UNKNOWN ? began : now;
+      const { outcome, reason } = result.set!;
+      if (outcome === pb.SetOutcome.STORED || reason === pb.NotStoredReason.NO_TTL) return now;
     } catch (cause) {
-      this.#report("a loaded value was not cached", cause);
-      this.router.onUnwantedLease(key, lease.token, isTooLarge(cause));
-      return began;
+      this.#notCached(job, lease, cause, isTooLarge(cause));
     }
+    return undefined;
+  }
+
+  #notCached({ key }: Job<unknown>, lease: Lease, cause: unknown, tooLarge: boolean): void {
+    this.#report("a loaded value was not cached", cause);
+    this.router.onUnwantedLease(key, lease.token, { tooLarge, notCacheable: describe(cause) });
   }
 
   /** Ends a failed load. Returns a stale entry if the node offers one, and otherwise throws the loader's error. */
-  async #release(
-    { key, scope, values, background, verified }: Job<unknown>,
-    lease: Lease | undefined,
-    error: unknown,
-  ): Promise<Shared> {
-    const asOf = performance.now();
-    // The loader may have failed only because its caller is gone. The next caller then loads.
-    const isDiscarded = scope.signal?.aborted && !background;
-    if (lease && (isDiscarded || this.closed.aborted)) this.router.onUnwantedLease(key, lease.token);
+  async #release(job: Job<unknown>, lease: Lease | undefined, error: unknown): Promise<Loaded> {
+    const { key, scope, values, verified } = job;
+    if (lease && this.#isAbandoned(job)) this.router.onUnwantedLease(key, lease.token);
     else if (lease) {
-      const release = pb.ReleaseLeaseRequest.create({ key, leaseToken: lease.token, error: describe(error) });
+      const { tags } = job.entry;
+      const release = pb.ReleaseLeaseRequest.create({ key, leaseToken: lease.token, error: describe(error), tags });
       const result = await this.router.operation(key, { release }, Effect.None).catch(() => undefined);
       const fallback = verified ? undefined : result?.release?.fallback;
       const read = fallback && leasedRead(fallback.outcome, fallback.value);
       if (read?.found && (!read.data || values.tryDecode(read.data) !== undefined)) {
         this.#report("serving a stale value, because its loader failed", error);
-        return { ...read, asOf };
+        return read;
       }
     }
     if (scope.signal?.aborted && error !== scope.signal.reason) {
       this.#report("a loader failed after its caller had left", error);
     }
-    if (!isDiscarded) throw error;
-    return { found: false, asOf }; // The waiters ask for the lease again.
+    throw error;
   }
 
   #report(message: string, cause: unknown): void {
     if (!this.closed.aborted) this.onError(new LoadFailedError(`${message}: ${describe(cause)}`, { cause }));
   }
+}
+
+function encode<T>(values: Values<T>, value: T | null | undefined): Loaded {
+  if (value === undefined || value === null) return {};
+  try {
+    const data = values.encode(value);
+    if (values.decode(data) === undefined) throw invalid("value", "one that the codec can read back", "another");
+    return { data };
+  } catch (cause) {
+    return { unencodable: { value, cause } };
+  }
+}
+
+function mustWait({ found, lease, awaited, failure }: LeasedRead): boolean {
+  return !(found || lease || awaited) && (failure?.mayWait ?? true);
+}
+
+function waitLeft({ began, waitMs, inLoader }: Job<unknown>): number {
+  return began + (inLoader ? Math.min(waitMs, MAX_NESTED_WAIT_MS) : waitMs) - performance.now();
+}
+
+/** Returns undefined after `maxMs`, or at the end of the job's wait. */
+function waitFor<T>(job: Job<unknown>, promise: Promise<T>, maxMs = Infinity): Promise<T | undefined> {
+  return abortable(within(promise, Math.min(maxMs, waitLeft(job))), job.scope.signal);
 }
 
 function hasTimedOut({ scope }: Job<unknown>): boolean {
@@ -389,7 +481,7 @@ function loadFailed({ error, retryAfterMs }: pb.LoadFailure): LoadFailedError {
   });
 }
 
-/** Formats a loader's error for callers in other processes. */
+/** Formats a loader's error for other callers. */
 function describe(error: unknown): string {
   const text = error instanceof Error ? `${error.name}: ${error.message}` : inspect(error);
   return text.slice(0, new TextEncoder().encodeInto(text, new Uint8Array(MAX_ERROR_BYTES)).read);

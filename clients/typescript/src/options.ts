@@ -88,6 +88,8 @@ export interface LoadOptions extends WriteOptions {
   absentTtlMs?: number;
   /** The time after which this caller's loader counts as failed: 1 ms to a day, by default five minutes. */
   loadTimeoutMs?: number;
+  /** How long to wait for other callers' loads: up to a day, by default a minute. */
+  waitMs?: number;
   /**
    * Lets the loader outlive this call. No caller then waits for a refresh, and a load goes on if `signal` aborts.
    * The loader must use nothing that belongs to the request, such as its transaction.
@@ -136,7 +138,7 @@ export const FIELDS = {
   set: names<SetOptions>(...WRITE, "ifAbsent", "ifPresent", "ifVersion"),
   delete: names<DeleteOptions>("signal", "ifVersion"),
   increment: names<IncrementOptions>("signal", "initial", "ttlMs"),
-  load: names<LoadOptions>(...WRITE, "staleIfErrorMs", "absentTtlMs", "loadTimeoutMs", "background"),
+  load: names<LoadOptions>(...WRITE, "staleIfErrorMs", "absentTtlMs", "loadTimeoutMs", "waitMs", "background"),
   lock: names<LockOptions>("signal", "ttlMs"),
   rateLimit: names<RateLimitOptions>("signal", "limit", "periodMs", "burst", "cost"),
 };

@@ -135,8 +135,8 @@ export class Router implements Listener {
     this.#route(call, performance.now());
   }
 
-  onUnwantedLease(key: string, leaseToken: Buffer, tooLarge = false): void {
-    const release = pb.ReleaseLeaseRequest.create({ key, leaseToken, tooLarge });
+  onUnwantedLease(key: string, leaseToken: Buffer, why?: { tooLarge: boolean; notCacheable: string }): void {
+    const release = pb.ReleaseLeaseRequest.create({ key, leaseToken, ...why });
     this.operation(key, { release }, Effect.None).catch(() => {}); // If this fails, the lease expires.
   }
 

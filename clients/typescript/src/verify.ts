@@ -1,10 +1,9 @@
 // Compares a cached value with one that was loaded again. The key's primary decides whether it is stale.
 
 import { isDeepStrictEqual } from "node:util";
-import { Effect, type Lease } from "./call.js";
+import { Effect, type Lease, type Scope } from "./call.js";
 import { CacheError } from "./errors.js";
 import * as pb from "./generated/cacheservice/v1/cache.js";
-import type { Job } from "./loads.js";
 import { hash, prepareHash } from "./ring.js";
 import type { Router } from "./router.js";
 import type { Values } from "./values.js";
@@ -15,12 +14,12 @@ import type { Values } from "./values.js";
  */
 export async function verify(
   router: Router,
-  { key, values, scope: { traceparent }, verified }: Job<unknown>,
+  { key, values, scope: { traceparent } }: { key: string; values: Values<unknown>; scope: Scope },
   lease: Lease,
+  cached: Buffer | undefined,
   loaded: Buffer | undefined,
   onError: (error: CacheError) => void,
 ): Promise<Buffer | undefined> {
-  const cached = verified?.data;
   const verification = await compare(values, cached, loaded);
   const release = pb.ReleaseLeaseRequest.create({ key, leaseToken: lease.token, verification });
   const { release: response } = await router.operation(key, { release }, Effect.None, { traceparent });

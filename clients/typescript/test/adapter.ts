@@ -8,6 +8,7 @@ import { CacheError, Client, protobuf, type Lock } from "../src/index.js";
 type Message = Record<string, any>;
 
 let cache: Client;
+let waitMs: number | undefined;
 const locks = new Map<string, Lock>();
 const running = new Map<number, AbortController>();
 const loaders = new Map<number, (reply: Message) => void>();
@@ -19,9 +20,11 @@ function write(message: Message): void {
 async function load(id: number, signal: AbortSignal, recentlyChanged: boolean): Promise<unknown> {
   write({ id, event: "load", recently_changed: recentlyChanged });
   signal.addEventListener("abort", () => write({ id, event: "stop" }));
-  const { value, error, nested } = await new Promise<Message>((resolve) => loaders.set(id, resolve));
+  const { value, error, nested, read, unencodable } = await new Promise<Message>((resolve) => loaders.set(id, resolve));
   loaders.delete(id);
   if (error) throw new CacheError(error, { reason: "LOADER_ERROR" });
+  if (unencodable) return new String("unencodable");
+  if (read) return [(await execute({ op: read, key: nested, keys: [nested] }, signal)) ?? null];
   return nested ? cache.getOrLoad(nested, () => value, { signal }) : value;
 }
 
@@ -43,6 +46,7 @@ async function execute(request: Message, signal: AbortSignal): Promise<unknown> 
   const options: Message = Object.fromEntries(Object.entries(given).filter(([, value]) => value !== undefined));
   switch (request.op) {
     case "open":
+      waitMs = request.wait_ms;
       cache = new Client(request.targets, {
         timeoutMs: request.timeout_ms,
         compressAbove: request.compress_above,
@@ -98,6 +102,7 @@ async function execute(request: Message, signal: AbortSignal): Promise<unknown> 
     case "mistaken_set":
       return cache.set(key, 1, 60_000 as never);
     case "get_or_load":
+      options.waitMs = waitMs;
       return cache.getOrLoad(key, (stop, { recentlyChanged }) => load(request.id, stop, recentlyChanged), options);
     case "loaded":
       return loaders.get(request.call)?.(request);

@@ -1,5 +1,6 @@
 // The parts that are particular to this client. clients/conformance tests the protocol, loads, locks and faults.
 
+import { AsyncLocalStorage } from "node:async_hooks";
 import { randomUUID } from "node:crypto";
 import { getEventListeners, once } from "node:events";
 import { createServer, type AddressInfo } from "node:net";
@@ -86,10 +87,13 @@ test.each([
   { method() {} },
   new (class User {})(),
   new Uint8Array(1),
-])("a value that JSON would change is refused: %o", async (value) => {
-  const cache = connect();
+])("a value that JSON would change is not cached: %o", async (value) => {
+  const onError = vi.fn();
+  const cache = connect({ onError });
   await expect(cache.set(key, value)).rejects.toThrow("JSON does not keep");
-  await expect(cache.getOrLoad(key, () => value)).rejects.toThrow("JSON does not keep");
+  expect(await cache.getOrLoad(key, () => value)).toBe(value);
+  expect(onError.mock.calls).toMatchObject([[{ message: expect.stringContaining("JSON does not keep") }]]);
+  expect(await cache.get(key)).toBeUndefined();
 });
 
 test("a value with toJSON is its JSON on a miss and on a hit", async () => {
@@ -177,6 +181,50 @@ test("callers share a load, but not the loaded object", async () => {
   expect([first, second]).toEqual([{ name: "Ada" }, { name: "Ada" }]);
   expect(first).not.toBe(second);
   expect(loader).toHaveBeenCalledOnce();
+});
+
+test("loaders and codecs run in their own caller's context, also after a wait", async () => {
+  const [cache, request] = [connect({ onError() {} }), new AsyncLocalStorage<number>()];
+  const call = async () => {
+    const seen: unknown[] = [];
+    const note = <T>(result: T) => (seen.push(request.getStore()), result);
+    await cache.typed<unknown>({ encode: () => note(Buffer.of()), decode: () => note(undefined) }).getOrLoad(key, note);
+    return seen;
+  };
+  const ids = [1, 2, 3, 4];
+  expect(await Promise.all(ids.map((id) => request.run(id, call)))).toEqual(ids.map((id) => [id, id, id]));
+});
+
+/** Returns a client in an outage, and a function that advances its clock. */
+async function inOutage(): Promise<[Client, (ms: number) => void]> {
+  const cache = connect({ onError() {} }, "127.0.0.1:1");
+  await expect(cache.get(key)).rejects.toThrow(UnavailableError);
+  let now = performance.now();
+  const clock = vi.spyOn(performance, "now").mockImplementation(() => (now += 0.001));
+  onTestFinished(() => clock.mockRestore());
+  return [cache, (ms) => void (now += ms)];
+}
+
+test.each([
+  [400, [0, 1, 2, 3]],
+  [500, [0, 1, "LOAD_FAILED", "LOAD_FAILED"]],
+])("in an outage, loads that fail after %d ms give %o", async (ms, errors) => {
+  const [cache, advance] = await inOutage();
+  const fail = (id: number) => new Promise(setImmediate).then(() => (advance(ms), Promise.reject(id)));
+  const calls = errors.map((_, id) => cache.getOrLoad(key, () => fail(id)).catch((error) => error.reason ?? error));
+  expect(await Promise.all(calls)).toEqual(errors);
+});
+
+test("in an outage, an overdue load lets one more begin, and the first value wins", async () => {
+  const [cache, advance] = await inOutage();
+  const [loads, calls]: [((value: number) => void)[], unknown[]] = [[], []];
+  for (const ms of [0, 10_000, 19_000]) {
+    advance(ms);
+    calls.push(cache.getOrLoad(key, () => new Promise<number>((finish) => loads.push(finish))));
+    await new Promise(setImmediate);
+  }
+  loads.forEach((finish, index) => finish(index));
+  expect(await Promise.all(calls)).toEqual([0, 1, 0]);
 });
 
 test("waiting for the loads of many keys takes few unary calls", async () => {

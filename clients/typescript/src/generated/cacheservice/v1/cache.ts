@@ -22,6 +22,15 @@ import {
 import { Status } from "../../google/rpc/status.js";
 import { Attempt, CollectionOperation, CollectionResult } from "./collections.js";
 
+export enum AwaitedLoad {
+  UNSPECIFIED = 0,
+  VALUE = 1,
+  COLLECTION = 2,
+  NOT_CACHEABLE = 3,
+  FAILED = 4,
+  UNRECOGNIZED = -1,
+}
+
 export enum ReadPreference {
   UNSPECIFIED = 0,
   OWNER = 1,
@@ -63,6 +72,15 @@ export enum ReleaseLeaseOutcome {
   UNRECOGNIZED = -1,
 }
 
+export enum DeleteCause {
+  UNSPECIFIED = 0,
+  TOO_LARGE = 1,
+  UNSTORED_WRITE = 2,
+  UNDECODABLE = 3,
+  FOUND_STALE = 4,
+  UNRECOGNIZED = -1,
+}
+
 export enum DeleteOutcome {
   UNSPECIFIED = 0,
   DELETED = 1,
@@ -101,6 +119,7 @@ export interface LeaseOptions {
   sparesOrigin: boolean;
   shortFirst: boolean;
   verifies: boolean;
+  exclusive: boolean;
 }
 
 export interface LoadFailure {
@@ -114,6 +133,8 @@ export interface GetRequest {
   lease?: LeaseOptions | undefined;
   knownVersion?: bigint | undefined;
   readPreference: ReadPreference;
+  ticket: bigint;
+  inLoader: boolean;
 }
 
 export interface GetResponse {
@@ -126,6 +147,8 @@ export interface GetResponse {
   leaseMs: number;
   recentlyChanged: boolean;
   verify: boolean;
+  ticket: bigint;
+  awaitedLoad: AwaitedLoad;
   loadFailure: LoadFailure | undefined;
   hotMs: number;
   servedBy: string;
@@ -176,6 +199,8 @@ export interface ReleaseLeaseRequest {
   error: string;
   verification: Verification | undefined;
   tooLarge: boolean;
+  notCacheable: string;
+  tags: string[];
 }
 
 export interface Verification {
@@ -208,6 +233,7 @@ export interface RenewLeasesResponse {
 export interface DeleteRequest {
   key: string;
   ifVersion?: bigint | undefined;
+  cause: DeleteCause;
   attempt: Attempt | undefined;
 }
 
@@ -267,6 +293,8 @@ export interface BatchGetRequest {
   keys: string[];
   readPreference: ReadPreference;
   lease?: LeaseOptions | undefined;
+  tickets: bigint[];
+  inLoader: boolean;
 }
 
 export interface GetResult {
@@ -312,6 +340,7 @@ export interface GetColumns {
   valuesOnly: boolean;
   readPreference: ReadPreference;
   lease?: LeaseOptions | undefined;
+  inLoader: boolean;
 }
 
 export interface SetColumns {
@@ -398,6 +427,7 @@ export interface GetResultColumns {
   hot: number[];
   hotMs: number;
   compressed: number[];
+  tickets: TicketAt[];
 }
 
 export interface Dictionary {
@@ -414,6 +444,11 @@ export interface LeaseAt {
   leaseMs: number;
   recentlyChanged: boolean;
   verify: boolean;
+}
+
+export interface TicketAt {
+  index: number;
+  ticket: bigint;
 }
 
 export interface LoadFailureAt {
@@ -606,6 +641,7 @@ export interface ExplainResponse {
   rules: { [key: string]: string };
   entry: ExplainedEntry | undefined;
   miss: ExplainedMiss | undefined;
+  loads: ExplainedLoads | undefined;
   ringEpoch: bigint;
 }
 
@@ -623,6 +659,15 @@ export interface ExplainedEntry {
   ttlSeconds?: number | undefined;
 }
 
+export interface ExplainedLoads {
+  runningSeconds: number[];
+  leaseExpired: boolean;
+  endedSecondsAgo?: number | undefined;
+  failures: bigint;
+  reason: string;
+  pausedSeconds: number;
+}
+
 export interface ExplainedMiss {
   cause: string;
   secondsAgo?: number | undefined;
@@ -631,7 +676,7 @@ export interface ExplainedMiss {
 }
 
 function createBaseLeaseOptions(): LeaseOptions {
-  return { waitMs: 0, sparesOrigin: false, shortFirst: false, verifies: false };
+  return { waitMs: 0, sparesOrigin: false, shortFirst: false, verifies: false, exclusive: false };
 }
 
 export const LeaseOptions: MessageFns<LeaseOptions> = {
@@ -647,6 +692,9 @@ export const LeaseOptions: MessageFns<LeaseOptions> = {
     }
     if (message.verifies !== false) {
       writer.uint32(32).bool(message.verifies);
+    }
+    if (message.exclusive !== false) {
+      writer.uint32(40).bool(message.exclusive);
     }
     return writer;
   },
@@ -696,6 +744,14 @@ export const LeaseOptions: MessageFns<LeaseOptions> = {
             message.verifies = reader.bool();
             continue;
           }
+          case 5: {
+            if (tag !== 40) {
+              break;
+            }
+
+            message.exclusive = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -717,6 +773,7 @@ export const LeaseOptions: MessageFns<LeaseOptions> = {
     message.sparesOrigin = object.sparesOrigin ?? false;
     message.shortFirst = object.shortFirst ?? false;
     message.verifies = object.verifies ?? false;
+    message.exclusive = object.exclusive ?? false;
     return message;
   },
 };
@@ -801,7 +858,7 @@ export const LoadFailure: MessageFns<LoadFailure> = {
 };
 
 function createBaseGetRequest(): GetRequest {
-  return { key: "", lease: undefined, knownVersion: undefined, readPreference: 0 };
+  return { key: "", lease: undefined, knownVersion: undefined, readPreference: 0, ticket: 0n, inLoader: false };
 }
 
 export const GetRequest: MessageFns<GetRequest> = {
@@ -820,6 +877,15 @@ export const GetRequest: MessageFns<GetRequest> = {
     }
     if (message.readPreference !== 0) {
       writer.uint32(32).int32(message.readPreference);
+    }
+    if (message.ticket !== 0n) {
+      if (BigInt.asUintN(64, message.ticket) !== message.ticket) {
+        throw new globalThis.Error("value provided for field message.ticket of type fixed64 too large");
+      }
+      writer.uint32(41).fixed64(message.ticket);
+    }
+    if (message.inLoader !== false) {
+      writer.uint32(48).bool(message.inLoader);
     }
     return writer;
   },
@@ -869,6 +935,22 @@ export const GetRequest: MessageFns<GetRequest> = {
             message.readPreference = reader.int32() as any;
             continue;
           }
+          case 5: {
+            if (tag !== 41) {
+              break;
+            }
+
+            message.ticket = reader.fixed64() as bigint;
+            continue;
+          }
+          case 6: {
+            if (tag !== 48) {
+              break;
+            }
+
+            message.inLoader = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -894,6 +976,8 @@ export const GetRequest: MessageFns<GetRequest> = {
       ? BigInt(object.knownVersion)
       : undefined;
     message.readPreference = object.readPreference ?? 0;
+    message.ticket = (object.ticket !== undefined && object.ticket !== null) ? BigInt(object.ticket) : 0n;
+    message.inLoader = object.inLoader ?? false;
     return message;
   },
 };
@@ -909,6 +993,8 @@ function createBaseGetResponse(): GetResponse {
     leaseMs: 0,
     recentlyChanged: false,
     verify: false,
+    ticket: 0n,
+    awaitedLoad: 0,
     loadFailure: undefined,
     hotMs: 0,
     servedBy: "",
@@ -950,6 +1036,15 @@ export const GetResponse: MessageFns<GetResponse> = {
     }
     if (message.verify !== false) {
       writer.uint32(128).bool(message.verify);
+    }
+    if (message.ticket !== 0n) {
+      if (BigInt.asUintN(64, message.ticket) !== message.ticket) {
+        throw new globalThis.Error("value provided for field message.ticket of type fixed64 too large");
+      }
+      writer.uint32(137).fixed64(message.ticket);
+    }
+    if (message.awaitedLoad !== 0) {
+      writer.uint32(144).int32(message.awaitedLoad);
     }
     if (message.loadFailure !== undefined) {
       LoadFailure.encode(message.loadFailure, writer.uint32(90).fork()).join();
@@ -1063,6 +1158,22 @@ export const GetResponse: MessageFns<GetResponse> = {
             message.verify = reader.bool();
             continue;
           }
+          case 17: {
+            if (tag !== 137) {
+              break;
+            }
+
+            message.ticket = reader.fixed64() as bigint;
+            continue;
+          }
+          case 18: {
+            if (tag !== 144) {
+              break;
+            }
+
+            message.awaitedLoad = reader.int32() as any;
+            continue;
+          }
           case 11: {
             if (tag !== 90) {
               break;
@@ -1145,6 +1256,8 @@ export const GetResponse: MessageFns<GetResponse> = {
     message.leaseMs = object.leaseMs ?? 0;
     message.recentlyChanged = object.recentlyChanged ?? false;
     message.verify = object.verify ?? false;
+    message.ticket = (object.ticket !== undefined && object.ticket !== null) ? BigInt(object.ticket) : 0n;
+    message.awaitedLoad = object.awaitedLoad ?? 0;
     message.loadFailure = (object.loadFailure !== undefined && object.loadFailure !== null)
       ? LoadFailure.fromPartial(object.loadFailure)
       : undefined;
@@ -1638,7 +1751,15 @@ export const SetResponse: MessageFns<SetResponse> = {
 };
 
 function createBaseReleaseLeaseRequest(): ReleaseLeaseRequest {
-  return { key: "", leaseToken: Buffer.alloc(0), error: "", verification: undefined, tooLarge: false };
+  return {
+    key: "",
+    leaseToken: Buffer.alloc(0),
+    error: "",
+    verification: undefined,
+    tooLarge: false,
+    notCacheable: "",
+    tags: [],
+  };
 }
 
 export const ReleaseLeaseRequest: MessageFns<ReleaseLeaseRequest> = {
@@ -1657,6 +1778,12 @@ export const ReleaseLeaseRequest: MessageFns<ReleaseLeaseRequest> = {
     }
     if (message.tooLarge !== false) {
       writer.uint32(40).bool(message.tooLarge);
+    }
+    if (message.notCacheable !== "") {
+      writer.uint32(50).string(message.notCacheable);
+    }
+    for (const v of message.tags) {
+      writer.uint32(58).string(v!);
     }
     return writer;
   },
@@ -1714,6 +1841,22 @@ export const ReleaseLeaseRequest: MessageFns<ReleaseLeaseRequest> = {
             message.tooLarge = reader.bool();
             continue;
           }
+          case 6: {
+            if (tag !== 50) {
+              break;
+            }
+
+            message.notCacheable = reader.string();
+            continue;
+          }
+          case 7: {
+            if (tag !== 58) {
+              break;
+            }
+
+            message.tags.push(reader.string());
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1738,6 +1881,8 @@ export const ReleaseLeaseRequest: MessageFns<ReleaseLeaseRequest> = {
       ? Verification.fromPartial(object.verification)
       : undefined;
     message.tooLarge = object.tooLarge ?? false;
+    message.notCacheable = object.notCacheable ?? "";
+    message.tags = object.tags?.map((e) => e) || [];
     return message;
   },
 };
@@ -2132,7 +2277,7 @@ export const RenewLeasesResponse: MessageFns<RenewLeasesResponse> = {
 };
 
 function createBaseDeleteRequest(): DeleteRequest {
-  return { key: "", ifVersion: undefined, attempt: undefined };
+  return { key: "", ifVersion: undefined, cause: 0, attempt: undefined };
 }
 
 export const DeleteRequest: MessageFns<DeleteRequest> = {
@@ -2145,6 +2290,9 @@ export const DeleteRequest: MessageFns<DeleteRequest> = {
         throw new globalThis.Error("value provided for field message.ifVersion of type uint64 too large");
       }
       writer.uint32(16).uint64(message.ifVersion);
+    }
+    if (message.cause !== 0) {
+      writer.uint32(24).int32(message.cause);
     }
     if (message.attempt !== undefined) {
       Attempt.encode(message.attempt, writer.uint32(122).fork()).join();
@@ -2181,6 +2329,14 @@ export const DeleteRequest: MessageFns<DeleteRequest> = {
             message.ifVersion = reader.uint64() as bigint;
             continue;
           }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.cause = reader.int32() as any;
+            continue;
+          }
           case 15: {
             if (tag !== 122) {
               break;
@@ -2210,6 +2366,7 @@ export const DeleteRequest: MessageFns<DeleteRequest> = {
     message.ifVersion = (object.ifVersion !== undefined && object.ifVersion !== null)
       ? BigInt(object.ifVersion)
       : undefined;
+    message.cause = object.cause ?? 0;
     message.attempt = (object.attempt !== undefined && object.attempt !== null)
       ? Attempt.fromPartial(object.attempt)
       : undefined;
@@ -2930,7 +3087,7 @@ export const RateLimitResponse: MessageFns<RateLimitResponse> = {
 };
 
 function createBaseBatchGetRequest(): BatchGetRequest {
-  return { keys: [], readPreference: 0, lease: undefined };
+  return { keys: [], readPreference: 0, lease: undefined, tickets: [], inLoader: false };
 }
 
 export const BatchGetRequest: MessageFns<BatchGetRequest> = {
@@ -2943,6 +3100,19 @@ export const BatchGetRequest: MessageFns<BatchGetRequest> = {
     }
     if (message.lease !== undefined) {
       LeaseOptions.encode(message.lease, writer.uint32(26).fork()).join();
+    }
+    if (message.tickets.length !== 0) {
+      writer.uint32(34).fork();
+      for (const v of message.tickets) {
+        if (BigInt.asUintN(64, v) !== v) {
+          throw new globalThis.Error("a value provided in array field tickets of type fixed64 is too large");
+        }
+        writer.fixed64(v);
+      }
+      writer.join();
+    }
+    if (message.inLoader !== false) {
+      writer.uint32(40).bool(message.inLoader);
     }
     return writer;
   },
@@ -2984,6 +3154,32 @@ export const BatchGetRequest: MessageFns<BatchGetRequest> = {
             message.lease = LeaseOptions.decode(reader, reader.uint32());
             continue;
           }
+          case 4: {
+            if (tag === 33) {
+              message.tickets.push(reader.fixed64() as bigint);
+
+              continue;
+            }
+
+            if (tag === 34) {
+              const end2 = reader.uint32() + reader.pos;
+              while (reader.pos < end2) {
+                message.tickets.push(reader.fixed64() as bigint);
+              }
+
+              continue;
+            }
+
+            break;
+          }
+          case 5: {
+            if (tag !== 40) {
+              break;
+            }
+
+            message.inLoader = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -3006,6 +3202,8 @@ export const BatchGetRequest: MessageFns<BatchGetRequest> = {
     message.lease = (object.lease !== undefined && object.lease !== null)
       ? LeaseOptions.fromPartial(object.lease)
       : undefined;
+    message.tickets = object.tickets?.map((e) => BigInt(e)) || [];
+    message.inLoader = object.inLoader ?? false;
     return message;
   },
 };
@@ -3544,7 +3742,7 @@ export const BatchDeleteResponse: MessageFns<BatchDeleteResponse> = {
 };
 
 function createBaseGetColumns(): GetColumns {
-  return { keys: [], valuesOnly: false, readPreference: 0, lease: undefined };
+  return { keys: [], valuesOnly: false, readPreference: 0, lease: undefined, inLoader: false };
 }
 
 export const GetColumns: MessageFns<GetColumns> = {
@@ -3560,6 +3758,9 @@ export const GetColumns: MessageFns<GetColumns> = {
     }
     if (message.lease !== undefined) {
       LeaseOptions.encode(message.lease, writer.uint32(34).fork()).join();
+    }
+    if (message.inLoader !== false) {
+      writer.uint32(40).bool(message.inLoader);
     }
     return writer;
   },
@@ -3609,6 +3810,14 @@ export const GetColumns: MessageFns<GetColumns> = {
             message.lease = LeaseOptions.decode(reader, reader.uint32());
             continue;
           }
+          case 5: {
+            if (tag !== 40) {
+              break;
+            }
+
+            message.inLoader = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -3632,6 +3841,7 @@ export const GetColumns: MessageFns<GetColumns> = {
     message.lease = (object.lease !== undefined && object.lease !== null)
       ? LeaseOptions.fromPartial(object.lease)
       : undefined;
+    message.inLoader = object.inLoader ?? false;
     return message;
   },
 };
@@ -4765,6 +4975,7 @@ function createBaseGetResultColumns(): GetResultColumns {
     hot: [],
     hotMs: 0,
     compressed: [],
+    tickets: [],
   };
 }
 
@@ -4829,6 +5040,9 @@ export const GetResultColumns: MessageFns<GetResultColumns> = {
         writer.uint32(v);
       }
       writer.join();
+    }
+    for (const v of message.tickets) {
+      TicketAt.encode(v!, writer.uint32(90).fork()).join();
     }
     return writer;
   },
@@ -4986,6 +5200,14 @@ export const GetResultColumns: MessageFns<GetResultColumns> = {
 
             break;
           }
+          case 11: {
+            if (tag !== 90) {
+              break;
+            }
+
+            message.tickets.push(TicketAt.decode(reader, reader.uint32()));
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -5013,6 +5235,7 @@ export const GetResultColumns: MessageFns<GetResultColumns> = {
     message.hot = object.hot?.map((e) => e) || [];
     message.hotMs = object.hotMs ?? 0;
     message.compressed = object.compressed?.map((e) => e) || [];
+    message.tickets = object.tickets?.map((e) => TicketAt.fromPartial(e)) || [];
     return message;
   },
 };
@@ -5227,6 +5450,76 @@ export const LeaseAt: MessageFns<LeaseAt> = {
     message.leaseMs = object.leaseMs ?? 0;
     message.recentlyChanged = object.recentlyChanged ?? false;
     message.verify = object.verify ?? false;
+    return message;
+  },
+};
+
+function createBaseTicketAt(): TicketAt {
+  return { index: 0, ticket: 0n };
+}
+
+export const TicketAt: MessageFns<TicketAt> = {
+  encode(message: TicketAt, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.index !== 0) {
+      writer.uint32(8).uint32(message.index);
+    }
+    if (message.ticket !== 0n) {
+      if (BigInt.asUintN(64, message.ticket) !== message.ticket) {
+        throw new globalThis.Error("value provided for field message.ticket of type fixed64 too large");
+      }
+      writer.uint32(17).fixed64(message.ticket);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): TicketAt {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseTicketAt();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.index = reader.uint32();
+            continue;
+          }
+          case 2: {
+            if (tag !== 17) {
+              break;
+            }
+
+            message.ticket = reader.fixed64() as bigint;
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<TicketAt>): TicketAt {
+    return TicketAt.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<TicketAt>): TicketAt {
+    const message = createBaseTicketAt();
+    message.index = object.index ?? 0;
+    message.ticket = (object.ticket !== undefined && object.ticket !== null) ? BigInt(object.ticket) : 0n;
     return message;
   },
 };
@@ -7840,7 +8133,16 @@ export const ExplainRequest: MessageFns<ExplainRequest> = {
 };
 
 function createBaseExplainResponse(): ExplainResponse {
-  return { nodeId: "", owners: [], namespace: "", rules: {}, entry: undefined, miss: undefined, ringEpoch: 0n };
+  return {
+    nodeId: "",
+    owners: [],
+    namespace: "",
+    rules: {},
+    entry: undefined,
+    miss: undefined,
+    loads: undefined,
+    ringEpoch: 0n,
+  };
 }
 
 export const ExplainResponse: MessageFns<ExplainResponse> = {
@@ -7862,6 +8164,9 @@ export const ExplainResponse: MessageFns<ExplainResponse> = {
     }
     if (message.miss !== undefined) {
       ExplainedMiss.encode(message.miss, writer.uint32(50).fork()).join();
+    }
+    if (message.loads !== undefined) {
+      ExplainedLoads.encode(message.loads, writer.uint32(58).fork()).join();
     }
     if (message.ringEpoch !== 0n) {
       if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
@@ -7936,6 +8241,14 @@ export const ExplainResponse: MessageFns<ExplainResponse> = {
             message.miss = ExplainedMiss.decode(reader, reader.uint32());
             continue;
           }
+          case 7: {
+            if (tag !== 58) {
+              break;
+            }
+
+            message.loads = ExplainedLoads.decode(reader, reader.uint32());
+            continue;
+          }
           case 15: {
             if (tag !== 121) {
               break;
@@ -7978,6 +8291,9 @@ export const ExplainResponse: MessageFns<ExplainResponse> = {
       : undefined;
     message.miss = (object.miss !== undefined && object.miss !== null)
       ? ExplainedMiss.fromPartial(object.miss)
+      : undefined;
+    message.loads = (object.loads !== undefined && object.loads !== null)
+      ? ExplainedLoads.fromPartial(object.loads)
       : undefined;
     message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
     return message;
@@ -8170,6 +8486,145 @@ export const ExplainedEntry: MessageFns<ExplainedEntry> = {
       : 0n;
     message.tags = object.tags?.map((e) => e) || [];
     message.ttlSeconds = object.ttlSeconds ?? undefined;
+    return message;
+  },
+};
+
+function createBaseExplainedLoads(): ExplainedLoads {
+  return {
+    runningSeconds: [],
+    leaseExpired: false,
+    endedSecondsAgo: undefined,
+    failures: 0n,
+    reason: "",
+    pausedSeconds: 0,
+  };
+}
+
+export const ExplainedLoads: MessageFns<ExplainedLoads> = {
+  encode(message: ExplainedLoads, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.runningSeconds.length !== 0) {
+      writer.uint32(10).fork();
+      for (const v of message.runningSeconds) {
+        writer.double(v);
+      }
+      writer.join();
+    }
+    if (message.leaseExpired !== false) {
+      writer.uint32(16).bool(message.leaseExpired);
+    }
+    if (message.endedSecondsAgo !== undefined) {
+      writer.uint32(25).double(message.endedSecondsAgo);
+    }
+    if (message.failures !== 0n) {
+      if (BigInt.asUintN(64, message.failures) !== message.failures) {
+        throw new globalThis.Error("value provided for field message.failures of type uint64 too large");
+      }
+      writer.uint32(32).uint64(message.failures);
+    }
+    if (message.reason !== "") {
+      writer.uint32(42).string(message.reason);
+    }
+    if (message.pausedSeconds !== 0) {
+      writer.uint32(49).double(message.pausedSeconds);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): ExplainedLoads {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseExplainedLoads();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag === 9) {
+              message.runningSeconds.push(reader.double());
+
+              continue;
+            }
+
+            if (tag === 10) {
+              const end2 = reader.uint32() + reader.pos;
+              while (reader.pos < end2) {
+                message.runningSeconds.push(reader.double());
+              }
+
+              continue;
+            }
+
+            break;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.leaseExpired = reader.bool();
+            continue;
+          }
+          case 3: {
+            if (tag !== 25) {
+              break;
+            }
+
+            message.endedSecondsAgo = reader.double();
+            continue;
+          }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.failures = reader.uint64() as bigint;
+            continue;
+          }
+          case 5: {
+            if (tag !== 42) {
+              break;
+            }
+
+            message.reason = reader.string();
+            continue;
+          }
+          case 6: {
+            if (tag !== 49) {
+              break;
+            }
+
+            message.pausedSeconds = reader.double();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<ExplainedLoads>): ExplainedLoads {
+    return ExplainedLoads.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<ExplainedLoads>): ExplainedLoads {
+    const message = createBaseExplainedLoads();
+    message.runningSeconds = object.runningSeconds?.map((e) => e) || [];
+    message.leaseExpired = object.leaseExpired ?? false;
+    message.endedSecondsAgo = object.endedSecondsAgo ?? undefined;
+    message.failures = (object.failures !== undefined && object.failures !== null) ? BigInt(object.failures) : 0n;
+    message.reason = object.reason ?? "";
+    message.pausedSeconds = object.pausedSeconds ?? 0;
     return message;
   },
 };

@@ -145,6 +145,7 @@ export interface SortedSetRangeRequest {
   withoutScores: boolean;
   unlimited: boolean;
   forCopy: boolean;
+  inLoader: boolean;
 }
 
 export interface MemberError {
@@ -170,6 +171,7 @@ export interface SortedSetScoresRequest {
   key: string;
   members: string[];
   forCopy: boolean;
+  inLoader: boolean;
 }
 
 export interface MemberScore {
@@ -211,6 +213,7 @@ export interface HashGetRequest {
   after: string;
   limit: number;
   forCopy: boolean;
+  inLoader: boolean;
 }
 
 export interface HashGetResponse {
@@ -289,6 +292,7 @@ export interface ListRangeRequest {
   count: number;
   unlimited: boolean;
   forCopy: boolean;
+  inLoader: boolean;
 }
 
 export interface ListRangeResponse {
@@ -328,6 +332,7 @@ export interface SetContainsRequest {
   key: string;
   members: string[];
   forCopy: boolean;
+  inLoader: boolean;
 }
 
 export interface SetContainsResponse {
@@ -344,6 +349,7 @@ export interface SetMembersRequest {
   limit: number;
   atRandom: boolean;
   forCopy: boolean;
+  inLoader: boolean;
 }
 
 export interface SetMembersResponse {
@@ -359,6 +365,7 @@ export interface SetCombineRequest {
   keys: string[];
   combination: SetCombination;
   limit: number;
+  inLoader: boolean;
 }
 
 export interface SetCombineResponse {
@@ -1670,6 +1677,7 @@ function createBaseSortedSetRangeRequest(): SortedSetRangeRequest {
     withoutScores: false,
     unlimited: false,
     forCopy: false,
+    inLoader: false,
   };
 }
 
@@ -1707,6 +1715,9 @@ export const SortedSetRangeRequest: MessageFns<SortedSetRangeRequest> = {
     }
     if (message.forCopy !== false) {
       writer.uint32(112).bool(message.forCopy);
+    }
+    if (message.inLoader !== false) {
+      writer.uint32(104).bool(message.inLoader);
     }
     return writer;
   },
@@ -1812,6 +1823,14 @@ export const SortedSetRangeRequest: MessageFns<SortedSetRangeRequest> = {
             message.forCopy = reader.bool();
             continue;
           }
+          case 13: {
+            if (tag !== 104) {
+              break;
+            }
+
+            message.inLoader = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1844,6 +1863,7 @@ export const SortedSetRangeRequest: MessageFns<SortedSetRangeRequest> = {
     message.withoutScores = object.withoutScores ?? false;
     message.unlimited = object.unlimited ?? false;
     message.forCopy = object.forCopy ?? false;
+    message.inLoader = object.inLoader ?? false;
     return message;
   },
 };
@@ -2141,7 +2161,7 @@ export const SortedSetRangeResponse: MessageFns<SortedSetRangeResponse> = {
 };
 
 function createBaseSortedSetScoresRequest(): SortedSetScoresRequest {
-  return { key: "", members: [], forCopy: false };
+  return { key: "", members: [], forCopy: false, inLoader: false };
 }
 
 export const SortedSetScoresRequest: MessageFns<SortedSetScoresRequest> = {
@@ -2154,6 +2174,9 @@ export const SortedSetScoresRequest: MessageFns<SortedSetScoresRequest> = {
     }
     if (message.forCopy !== false) {
       writer.uint32(112).bool(message.forCopy);
+    }
+    if (message.inLoader !== false) {
+      writer.uint32(104).bool(message.inLoader);
     }
     return writer;
   },
@@ -2195,6 +2218,14 @@ export const SortedSetScoresRequest: MessageFns<SortedSetScoresRequest> = {
             message.forCopy = reader.bool();
             continue;
           }
+          case 13: {
+            if (tag !== 104) {
+              break;
+            }
+
+            message.inLoader = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2215,6 +2246,7 @@ export const SortedSetScoresRequest: MessageFns<SortedSetScoresRequest> = {
     message.key = object.key ?? "";
     message.members = object.members?.map((e) => e) || [];
     message.forCopy = object.forCopy ?? false;
+    message.inLoader = object.inLoader ?? false;
     return message;
   },
 };
@@ -2666,7 +2698,7 @@ export const HashSetResponse: MessageFns<HashSetResponse> = {
 };
 
 function createBaseHashGetRequest(): HashGetRequest {
-  return { key: "", names: [], after: "", limit: 0, forCopy: false };
+  return { key: "", names: [], after: "", limit: 0, forCopy: false, inLoader: false };
 }
 
 export const HashGetRequest: MessageFns<HashGetRequest> = {
@@ -2685,6 +2717,9 @@ export const HashGetRequest: MessageFns<HashGetRequest> = {
     }
     if (message.forCopy !== false) {
       writer.uint32(112).bool(message.forCopy);
+    }
+    if (message.inLoader !== false) {
+      writer.uint32(104).bool(message.inLoader);
     }
     return writer;
   },
@@ -2742,6 +2777,14 @@ export const HashGetRequest: MessageFns<HashGetRequest> = {
             message.forCopy = reader.bool();
             continue;
           }
+          case 13: {
+            if (tag !== 104) {
+              break;
+            }
+
+            message.inLoader = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2764,6 +2807,7 @@ export const HashGetRequest: MessageFns<HashGetRequest> = {
     message.after = object.after ?? "";
     message.limit = object.limit ?? 0;
     message.forCopy = object.forCopy ?? false;
+    message.inLoader = object.inLoader ?? false;
     return message;
   },
 };
@@ -3727,7 +3771,7 @@ export const ListPopResponse: MessageFns<ListPopResponse> = {
 };
 
 function createBaseListRangeRequest(): ListRangeRequest {
-  return { key: "", first: 0, count: 0, unlimited: false, forCopy: false };
+  return { key: "", first: 0, count: 0, unlimited: false, forCopy: false, inLoader: false };
 }
 
 export const ListRangeRequest: MessageFns<ListRangeRequest> = {
@@ -3746,6 +3790,9 @@ export const ListRangeRequest: MessageFns<ListRangeRequest> = {
     }
     if (message.forCopy !== false) {
       writer.uint32(112).bool(message.forCopy);
+    }
+    if (message.inLoader !== false) {
+      writer.uint32(104).bool(message.inLoader);
     }
     return writer;
   },
@@ -3803,6 +3850,14 @@ export const ListRangeRequest: MessageFns<ListRangeRequest> = {
             message.forCopy = reader.bool();
             continue;
           }
+          case 13: {
+            if (tag !== 104) {
+              break;
+            }
+
+            message.inLoader = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -3825,6 +3880,7 @@ export const ListRangeRequest: MessageFns<ListRangeRequest> = {
     message.count = object.count ?? 0;
     message.unlimited = object.unlimited ?? false;
     message.forCopy = object.forCopy ?? false;
+    message.inLoader = object.inLoader ?? false;
     return message;
   },
 };
@@ -4283,7 +4339,7 @@ export const SetRemoveResponse: MessageFns<SetRemoveResponse> = {
 };
 
 function createBaseSetContainsRequest(): SetContainsRequest {
-  return { key: "", members: [], forCopy: false };
+  return { key: "", members: [], forCopy: false, inLoader: false };
 }
 
 export const SetContainsRequest: MessageFns<SetContainsRequest> = {
@@ -4296,6 +4352,9 @@ export const SetContainsRequest: MessageFns<SetContainsRequest> = {
     }
     if (message.forCopy !== false) {
       writer.uint32(112).bool(message.forCopy);
+    }
+    if (message.inLoader !== false) {
+      writer.uint32(104).bool(message.inLoader);
     }
     return writer;
   },
@@ -4337,6 +4396,14 @@ export const SetContainsRequest: MessageFns<SetContainsRequest> = {
             message.forCopy = reader.bool();
             continue;
           }
+          case 13: {
+            if (tag !== 104) {
+              break;
+            }
+
+            message.inLoader = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -4357,6 +4424,7 @@ export const SetContainsRequest: MessageFns<SetContainsRequest> = {
     message.key = object.key ?? "";
     message.members = object.members?.map((e) => e) || [];
     message.forCopy = object.forCopy ?? false;
+    message.inLoader = object.inLoader ?? false;
     return message;
   },
 };
@@ -4487,7 +4555,7 @@ export const SetContainsResponse: MessageFns<SetContainsResponse> = {
 };
 
 function createBaseSetMembersRequest(): SetMembersRequest {
-  return { key: "", after: "", limit: 0, atRandom: false, forCopy: false };
+  return { key: "", after: "", limit: 0, atRandom: false, forCopy: false, inLoader: false };
 }
 
 export const SetMembersRequest: MessageFns<SetMembersRequest> = {
@@ -4506,6 +4574,9 @@ export const SetMembersRequest: MessageFns<SetMembersRequest> = {
     }
     if (message.forCopy !== false) {
       writer.uint32(112).bool(message.forCopy);
+    }
+    if (message.inLoader !== false) {
+      writer.uint32(104).bool(message.inLoader);
     }
     return writer;
   },
@@ -4563,6 +4634,14 @@ export const SetMembersRequest: MessageFns<SetMembersRequest> = {
             message.forCopy = reader.bool();
             continue;
           }
+          case 13: {
+            if (tag !== 104) {
+              break;
+            }
+
+            message.inLoader = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -4585,6 +4664,7 @@ export const SetMembersRequest: MessageFns<SetMembersRequest> = {
     message.limit = object.limit ?? 0;
     message.atRandom = object.atRandom ?? false;
     message.forCopy = object.forCopy ?? false;
+    message.inLoader = object.inLoader ?? false;
     return message;
   },
 };
@@ -4713,7 +4793,7 @@ export const SetMembersResponse: MessageFns<SetMembersResponse> = {
 };
 
 function createBaseSetCombineRequest(): SetCombineRequest {
-  return { keys: [], combination: 0, limit: 0 };
+  return { keys: [], combination: 0, limit: 0, inLoader: false };
 }
 
 export const SetCombineRequest: MessageFns<SetCombineRequest> = {
@@ -4726,6 +4806,9 @@ export const SetCombineRequest: MessageFns<SetCombineRequest> = {
     }
     if (message.limit !== 0) {
       writer.uint32(24).uint32(message.limit);
+    }
+    if (message.inLoader !== false) {
+      writer.uint32(104).bool(message.inLoader);
     }
     return writer;
   },
@@ -4767,6 +4850,14 @@ export const SetCombineRequest: MessageFns<SetCombineRequest> = {
             message.limit = reader.uint32();
             continue;
           }
+          case 13: {
+            if (tag !== 104) {
+              break;
+            }
+
+            message.inLoader = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -4787,6 +4878,7 @@ export const SetCombineRequest: MessageFns<SetCombineRequest> = {
     message.keys = object.keys?.map((e) => e) || [];
     message.combination = object.combination ?? 0;
     message.limit = object.limit ?? 0;
+    message.inLoader = object.inLoader ?? false;
     return message;
   },
 };
