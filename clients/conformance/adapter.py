@@ -18,6 +18,8 @@ TIMEOUT_MS = 40_000
 WAIT_SECONDS = 60
 """Time after which the runner stops waiting for anything."""
 
+_ids = count(1)
+
 
 class CallError(Exception):
     """An error that a client has reported. Its text starts with the reason."""
@@ -41,7 +43,6 @@ class Adapter:
         self.stops: asyncio.Queue[int] = asyncio.Queue()
         """The ids of the requests whose loaders have been told to stop."""
         self.process = process
-        self._ids = count(1)
         self._calls: dict[int, Call] = {}
 
     def __repr__(self) -> str:
@@ -49,7 +50,7 @@ class Adapter:
 
     def __call__(self, op: str, **arguments: Any) -> Call:
         call = Call()
-        call.id = next(self._ids)
+        call.id = next(_ids)
         self._calls[call.id] = call
         assert self.process.stdin
         assert self.process.returncode is None, f"the adapter for {self} has exited"
@@ -118,11 +119,11 @@ async def started(language: str, command: Sequence[str], **variables: str) -> As
         await asyncio.gather(reading, process.wait())
 
 
-async def polling() -> AsyncIterator[None]:
+async def polling(pause: float = 0.05) -> AsyncIterator[None]:
     """Drives a loop that ends with `break` when its condition holds. Fails after WAIT_SECONDS."""
     now = asyncio.get_running_loop().time
     deadline = now() + WAIT_SECONDS
     while now() < deadline:
         yield
-        await asyncio.sleep(0.05)
+        await asyncio.sleep(pause)
     raise TimeoutError

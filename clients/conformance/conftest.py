@@ -46,8 +46,13 @@ def key() -> str:
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def cluster() -> AsyncIterator[LocalCluster]:
-    namespaces = {"renewed": {"lease_seconds": LEASE_MS / 1_000}, "settling": {"settle_seconds": 600}}
-    async with LocalCluster(3, lease_seconds=3_600, retry_seconds=3_600, namespaces=namespaces) as cluster:
+    namespaces = {
+        "renewed": {"lease_seconds": LEASE_MS / 1_000},
+        "settling": {"settle_seconds": 600},
+        "slow": {"slow_failure_seconds": 0},
+    }
+    hour = dict.fromkeys(("lease_seconds", "retry_seconds", "slow_failure_seconds"), 3_600)
+    async with LocalCluster(3, namespaces=namespaces, **hour) as cluster:
         yield cluster
 
 

@@ -31,10 +31,12 @@ class Operations:
     def __init__(self, folder: Path) -> None:
         self.running: dict[int, asyncio.Task[None]] = {}
         self._token_file = folder / "token"
-        self._loads: dict[int, asyncio.Future[tuple[Any, str, str]]] = {}
+        self._loads: dict[int, asyncio.Future[dict[str, Any]]] = {}
+        self._wait: dict[str, Any] = {}
         self._locks: dict[str, Lock] = {}
 
     async def open(self, ca_file: str = "", token: str = "", **options: Any) -> None:
+        self._wait = {"wait": options.pop("wait")} if "wait" in options else {}
         self._token_file.write_text(token)
         tls = Tls(ca_file, token=self._token_file if token else None) if ca_file else None
         self.cache = Client(codec=JsonCodec(), tls=tls, **options)
@@ -89,21 +91,30 @@ class Operations:
                 await asyncio.shield(loaded)
             except asyncio.CancelledError:
                 _write(id=call, event="stop")
-            value, error, nested = await loaded
-            if error:
-                raise LoaderError(error)
-            return (
-                await self.cache.get_or_load(nested, lambda _: asyncio.sleep(0, value)) if nested else value
-            )
+            return await self._end_load(**await loaded)
 
         try:
             async with asyncio.timeout(deadline):
-                return await self.cache.get_or_load(key, load, **options)
+                return await self.cache.get_or_load(key, load, **self._wait, **options)
         except TimeoutError:
             raise DeadlineExceeded("the caller's deadline has passed") from None
 
-    async def loaded(self, call: int, value: Any = None, error: str = "", nested: str = "") -> None:
-        self._loads.pop(call).set_result((value, error, nested))
+    async def loaded(self, call: int, **outcome: Any) -> None:
+        self._loads.pop(call).set_result(outcome)
+
+    async def _end_load(
+        self, value: Any = None, error: str = "", nested: str = "", read: str = "", unencodable: bool = False
+    ) -> Any:
+        if error:
+            raise LoaderError(error)
+        if unencodable:
+            return object()
+        if read:
+            return [await self.method(read)([nested] if read == "get_many" else nested)]
+        return await self.cache.get_or_load(nested, lambda _: asyncio.sleep(0, value)) if nested else value
+
+    def method(self, name: str) -> Any:
+        return getattr(self, name, None) or getattr(self.cache, name)
 
     async def cancel(self, call: int) -> None:
         if call in self.running:
@@ -117,9 +128,8 @@ async def _respond(operations: Operations, request: dict[str, Any]) -> None:
         request[duration.removesuffix("_ms")] = request.pop(duration) / 1_000
     if "if_version" in request:
         request["if_version"] = int(request["if_version"])
-    method = getattr(operations, name, None) or getattr(operations.cache, name)
     try:
-        _write(id=call, result=await method(**request))
+        _write(id=call, result=await operations.method(name)(**request))
     except (CacheServiceError, LoaderError) as error:
         _write(id=call, error=error.reason, message=str(error))
     except asyncio.CancelledError:
@@ -128,7 +138,7 @@ async def _respond(operations: Operations, request: dict[str, Any]) -> None:
 
 
 def _write(**fields: Any) -> None:
-    print(json.dumps(fields), flush=True)
+    print(json.dumps(fields, default=lambda _: "unencodable"), flush=True)
 
 
 async def _serve(operations: Operations) -> None:

@@ -11,8 +11,8 @@ LEASE_MS = 6_000
 """The length of leases and locks that have to be renewed. All others outlast their scenario."""
 
 
-async def ask_for_lease(raw: Client, key: str) -> pb.GetResponse:
-    request = pb.GetRequest(key=key, lease=pb.LeaseOptions())
+async def ask_for_lease(raw: Client, key: str, exclusive: bool = False) -> pb.GetResponse:
+    request = pb.GetRequest(key=key, lease=pb.LeaseOptions(exclusive=exclusive))
     return await raw.nodes.at(raw.nodes.targets[0]).cache.Get(request, timeout=WAIT_SECONDS)
 
 

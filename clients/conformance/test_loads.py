@@ -45,19 +45,26 @@ async def test_a_loader_learns_of_a_recent_change(client: Adapter, key: str) -> 
         assert (await call, client.recently_changed) == (1, name != key)
 
 
-async def test_300_callers_share_a_load_that_outlasts_its_lease(clients: list[Adapter], raw: Client) -> None:
-    keys = {holder: f"renewed:{holder}" for holder in clients}
-    calls = {holder: [holder("get_or_load", key=keys[holder])] for holder in clients}
-    loads = {holder: await holder.next_load() for holder in clients}
+async def test_300_callers_share_a_load(clients: list[Adapter], key: str) -> None:
     for holder in clients:
-        calls[holder] += [each("get_or_load", key=keys[holder]) for each in (clients * 300)[1:300]]
+        calls = [holder("get_or_load", key=f"{key}:{holder}")]
+        load = await holder.next_load()
+        calls += [each("get_or_load", key=f"{key}:{holder}") for each in (clients * 300)[1:300]]
+        await asyncio.gather(*(each("get", key=f"{key}:{holder}") for each in clients))
+        await holder("loaded", call=load, value=holder.language)
+        assert await asyncio.gather(*calls) == [holder.language] * 300
+
+
+async def test_a_lease_is_renewed(clients: list[Adapter], raw: Client) -> None:
+    calls = {holder: holder("get_or_load", key=f"renewed:{holder}") for holder in clients}
+    for holder in clients:
+        await holder.next_load()
     await take_lease(raw, "renewed:never")
     await take_lease(raw, "renewed:never")  # So a lease that began after theirs has expired.
-    for holder in clients:
-        assert not (await ask_for_lease(raw, keys[holder])).lease_token, holder
-        await holder("loaded", call=loads[holder], value=holder.language)
-        assert holder.loads.empty(), holder
-        assert await asyncio.gather(*calls[holder]) == [holder.language] * 300
+    for holder, call in calls.items():
+        assert not (await ask_for_lease(raw, f"renewed:{holder}", exclusive=True)).lease_token, holder
+        await holder("loaded", call=call.id, value=1)
+        assert await call == 1
 
 
 @pytest.mark.parametrize(("outcome", "result"), [({"value": 2}, 2), ({"error": "no database"}, 1)])
@@ -94,11 +101,12 @@ async def test_a_failed_load_falls_back_to_the_old_value(client: Adapter, raw: C
 
 
 async def test_a_failed_load_is_reported_to_others(client: Adapter, raw: Client, key: str) -> None:
+    key = f"slow:{key}"
     call = client("get_or_load", key=key)
     await client.finish_load(error="世" * 1_000)  # More than a node accepts.
     with pytest.raises(CallError, match="LOADER_ERROR"):
         await call
-    # Loads are only paused if the client has reported the first of two failures.
+    # Loads are only paused if the client has reported the first of two slow failures.
     second = pb.ReleaseLeaseRequest(key=key, lease_token=await take_lease(raw, key), error="no database")
     await raw.nodes.at(raw.nodes.targets[0]).cache.ReleaseLease(second)
     with pytest.raises(CallError, match=r"LOAD_FAILED.*no database"):
@@ -166,6 +174,7 @@ async def test_a_load_in_the_background_outlives_its_call(client: Adapter, raw: 
 
 
 async def test_the_failure_of_a_load_in_the_background_counts(client: Adapter, raw: Client, key: str) -> None:
+    key = f"slow:{key}"
     call = client("get_or_load", key=key, background=True)
     await client.next_load()
     await client("cancel", call=call.id)
