@@ -118,7 +118,8 @@ func (c Cache[T]) encoding(loader Loader[T]) Loader[[]byte] {
 func (c Cache[T]) removeUndecodable(ctx context.Context, key string) {
 	if entry, err := c.Lookup(ctx, key); errors.Is(err, ErrUndecodable) {
 		c.client.cluster.log.Warn("cacheservice: replacing an undecodable value", "error", err)
-		c.CompareAndDelete(ctx, key, entry.Version) // If this fails, the caller loads without the cache.
+		// If this fails, the caller loads without the cache.
+		c.client.cluster.discard(ctx, key, entry.Version, pb.DeleteCause_DELETE_CAUSE_UNDECODABLE)
 	}
 }
 

@@ -72,6 +72,13 @@ func (c *cluster) delete(ctx context.Context, key string, version *uint64) (bool
 	return result.GetDelete().GetOutcome() == pb.DeleteOutcome_DELETE_OUTCOME_DELETED, err
 }
 
+// discard makes a deletion that the application has not asked for.
+func (c *cluster) discard(ctx context.Context, key string, version uint64, cause pb.DeleteCause) error {
+	call := deleteCall(key, &version)
+	call.operation.GetDelete().Cause = cause
+	return c.execute(ctx, call)
+}
+
 // release gives up a lease. If that fails, the lease expires.
 func (c *cluster) release(ctx context.Context, key string, token []byte) {
 	c.sendRelease(ctx, &pb.ReleaseLeaseRequest{Key: key, LeaseToken: token})

@@ -53,7 +53,7 @@ func (l load) report(ctx context.Context, lease *pb.LeaseAt, result outcome) out
 	if version := response.GetStaleVersion(); version != 0 {
 		result.refutesEntry = true
 		l.cluster.log.WarnContext(ctx, "cacheservice: a cached value is stale", "key", l.key, "age", duration(response.StaleAgeSeconds))
-		if _, err := l.cluster.delete(ctx, l.key, &version); err != nil {
+		if err := l.cluster.discard(ctx, l.key, version, pb.DeleteCause_DELETE_CAUSE_FOUND_STALE); err != nil {
 			l.cluster.log.WarnContext(ctx, "cacheservice: could not delete a stale value", "key", l.key, "error", err)
 		}
 	}

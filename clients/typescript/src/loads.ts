@@ -278,7 +278,7 @@ export class Loads {
     try {
       const { get } = await this.router.operation(key, { get: pb.GetRequest.create({ key }) }, Effect.None, scope);
       if (!get || !hasValue(get.outcome) || values.tryDecode(get.value) !== undefined) return;
-      const request = pb.DeleteRequest.create({ key, ifVersion: get.version });
+      const request = pb.DeleteRequest.create({ key, ifVersion: get.version, cause: pb.DeleteCause.UNDECODABLE });
       await this.router.operation(key, { delete: request }, Effect.Once, scope);
     } catch (error) {
       if (!isOutage(error)) throw error;

@@ -27,7 +27,11 @@ export async function verify(
   const age = response.staleAgeSeconds.toFixed(1);
   const details = { reason: "STALE_VALUE", metadata: { key, age_seconds: age } };
   onError(new CacheError(`${JSON.stringify(key)} is stale; it was written ${age} s ago`, details));
-  const deletion = pb.DeleteRequest.create({ key, ifVersion: response.staleVersion });
+  const deletion = pb.DeleteRequest.create({
+    key,
+    ifVersion: response.staleVersion,
+    cause: pb.DeleteCause.FOUND_STALE,
+  });
   await router.operation(key, { delete: deletion }, Effect.Once, { traceparent }).catch(onError);
   return loaded;
 }
