@@ -29,3 +29,7 @@ async def until_stored(raw: Client, key: str, outcome: str, value: bytes | None 
         found = await raw.lookup(key)
         if found.outcome.name == outcome and value in (None, found.value):
             break
+
+
+async def cause_of_miss(raw: Client, key: str) -> str:
+    return (await raw.nodes.at(raw.nodes.targets[0]).cache.Explain(pb.ExplainRequest(key=key))).miss.cause

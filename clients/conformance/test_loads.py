@@ -13,7 +13,7 @@ from cacheservice import Client
 from cacheservice.testing import LocalCluster
 from cacheservice.v1 import cache_pb2 as pb
 from clients.conformance.adapter import WAIT_SECONDS, Adapter, CallError, polling
-from clients.conformance.stored import HOUR_MS, ask_for_lease, take_lease, until_stored
+from clients.conformance.stored import HOUR_MS, ask_for_lease, cause_of_miss, take_lease, until_stored
 
 pytestmark = [pytest.mark.e2e, pytest.mark.asyncio(loop_scope="module")]
 
@@ -32,7 +32,9 @@ async def test_languages_share_a_cached_absence(clients: list[Adapter], raw: Cli
 async def test_an_undecodable_value_is_loaded_again(client: Adapter, raw: Client, key: str) -> None:
     await raw.set(key, b"no JSON")
     call = client("get_or_load", key=key)
-    await client.finish_load(value=1)
+    load = await client.next_load()
+    assert await cause_of_miss(raw, key) == "undecodable"
+    await client("loaded", call=load, value=1)
     assert await call == 1
     await until_stored(raw, key, "HIT", b"1")
 
@@ -240,6 +242,5 @@ async def test_a_value_too_large_for_a_message_is_the_cause_of_later_misses(
         await client.finish_load(value=value)
         assert await call == value
         async for _ in polling():
-            explained = await raw.nodes.at(node.addresses[0]).cache.Explain(pb.ExplainRequest(key=key))
-            if explained.miss.cause == "too_large":
+            if await cause_of_miss(raw, key) == "too_large":
                 break

@@ -17,7 +17,7 @@ from cacheservice import Client
 from cacheservice.testing import LocalCluster
 from cacheservice.v1.admin_pb2 import StatsRequest
 from clients.conformance.adapter import WAIT_SECONDS, Adapter, Call, CallError, polling
-from clients.conformance.stored import HOUR_MS, take_lease, until_stored
+from clients.conformance.stored import HOUR_MS, cause_of_miss, take_lease, until_stored
 
 pytestmark = [pytest.mark.e2e, pytest.mark.asyncio(loop_scope="module")]
 
@@ -73,6 +73,7 @@ async def assert_found_stale(client: Adapter, raw: Client, key: str, cached: Any
             break
     assert result == origin
     assert (await raw.lookup(key)).outcome.name == "MISS"
+    assert await cause_of_miss(raw, key) == "found_stale"
     assert await verdicts(raw, key) == {"stale"}
 
 
