@@ -122,7 +122,11 @@ class HashMachine(RuleBasedStateMachine):
             for time in {expires for _, expires in fields.values()}:
                 values = {field: value for field, (value, expires) in fields.items() if expires == time}
                 anew = made(PackedHash(anew, now=self.now).set(expiring(values, time))[0], anew)
-            assert anew == self.value
+            assert anew == self.without_leftovers()
+
+    def without_leftovers(self) -> bytes:
+        """Returns the value without the expired fields that a write may leave: none, in a packed hash."""
+        return self.value
 
 
 @pytest.mark.slow

@@ -107,7 +107,12 @@ class LargeHashMachine(Trees, HashMachine):
         return LargeHash(self.large, UNLIMITED, now=self.now)
 
     def write(self, written: tuple[Edit | None, int], expected: int) -> None:
+        expired = self.held.rows - self.held.size
         super().write((self.as_packed(written[0]), written[1]), expected)
+        assert written[0] is None or self.held.rows - self.held.size <= max(0, expired - 2)
+
+    def without_leftovers(self) -> bytes:
+        return made(PackedHash(now=self.now).set(dict(self.held.items()))[0], b"")
 
     @rule(limit=st.integers(1, 20), max_bytes=st.integers(1, 200))
     def read_by_pages(self, limit: int, max_bytes: int) -> None:
@@ -129,6 +134,17 @@ class LargeHashMachine(Trees, HashMachine):
 )
 def test_beside_naive_ones(machine: Any) -> None:
     run_state_machine_as_test(machine, settings=settings(max_examples=examples(40), stateful_step_count=30))
+
+
+@pytest.mark.usefixtures("tiny")
+def test_a_write_leaves_further_expired_fields_to_later_ones() -> None:
+    state = LargeHashMachine()
+    state.set(dict.fromkeys([b"0", b"1", b"a", b"b"], b"7"), if_absent=False, expires=1)
+    state.wait(1)
+    for rows in (2, 1):
+        state.increment(b"a", 1)
+        state.both_hold_the_same()
+        assert state.held.rows == rows
 
 
 @pytest.mark.usefixtures("tiny")
