@@ -35,7 +35,7 @@ plugins:
         python:
           options:
             docstring_style: null
-            filters: ["!^_", "!^(allows_direct_reads|placement|read_through)$"]
+            filters: ["!^_", "!^(allows_direct_reads|placement)$"]
             inherited_members: true
             line_length: 80
             members_order: source

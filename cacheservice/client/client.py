@@ -22,7 +22,6 @@ from cacheservice.client.batching.batch import (
     LookupBatch,
     NonIdempotentBatch,
     Operation,
-    OperationBatch,
     UpkeepBatch,
 )
 from cacheservice.client.batching.hot_keys import KnownHotKeys
@@ -39,15 +38,18 @@ from cacheservice.client.collections.loading import CollectionBackend
 from cacheservice.client.collections.set import UnsortedSet
 from cacheservice.client.collections.sorted_set import SortedSet
 from cacheservice.client.collections.waiting import wait_for_turn
-from cacheservice.client.commands import MAX_KEYS_IN_FLIGHT, OUTCOMES, Commands, ReadPreference, parts
+from cacheservice.client.commands import MAX_KEYS_IN_FLIGHT, Commands, ReadPreference, parts
 from cacheservice.client.export import ALL_KEYS, Export, Partition, export_request
 from cacheservice.client.host import Host, Pop
 from cacheservice.client.invalidations import WAITED_FOR_REPEAT, FailedInvalidations
 from cacheservice.client.loading.backend import ValueBackend
+from cacheservice.client.loading.circuit_breaker import CacheBreaker
 from cacheservice.client.loading.decorator import Arguments, Cached, cached, result_view
-from cacheservice.client.loading.load import CachingOptions, consume_exception
-from cacheservice.client.loading.read_through import ReadThrough, load_options
+from cacheservice.client.loading.in_tasks import AsyncReadThrough, wait_in_task
+from cacheservice.client.loading.load import CachingOptions, Completion, consume_exception
+from cacheservice.client.loading.read_through import Loader, load_options
 from cacheservice.client.loading.single_flight import SingleFlight
+from cacheservice.client.loading.upkeep import Upkeep, UpkeepRunner
 from cacheservice.client.loading.warming import Warming
 from cacheservice.client.loading.write_behind import WAIT_SECONDS, CacheAccess, UnsavedValues, WriteBehind
 from cacheservice.client.locks import DEFAULT_TTL_SECONDS, Lock
@@ -67,10 +69,8 @@ from cacheservice.client.values.arguments import (
     is_nearest,
 )
 from cacheservice.client.values.codecs import Codec, MsgspecCodec, Value
-from cacheservice.client.values.functions import call_async
 from cacheservice.client.values.keys import checked_key, checked_keys
 from cacheservice.client.values.results import (
-    Outcome,
     Warmed,
 )
 from cacheservice.client.values.typed import codec_for_type
@@ -217,16 +217,8 @@ class Client(Commands[Value]):
         self._opened = None
         self._cancellable = CancellableCalls()
         self._is_closed = False
-        self._telemetry = telemetry = ClientTelemetry(nodes.targets[0])
-        values = ValueBackend(self._read_leased, self._read_many_leased, self._call_primary, self._execute)
-        self.loads = SingleFlight(values, telemetry)
-        host = ClientHost(self)
-        self._read_through = ReadThrough(self.loads, self._values, host, self._unsaved)
-        collections = CollectionBackend(
-            lambda key: self._router().read_leased(key), self._call_primary, self._change
-        )
-        self.collection_loads = SingleFlight(collections, telemetry)
-        self.collection_read_through = ReadThrough(self.collection_loads, Values(None, None), host)
+        self._telemetry = ClientTelemetry(nodes.targets[0])
+        self._set_up_loading(Upkeep(), CacheBreaker())
         self._pops = Pops(self._push_back)
         self._failed_invalidations = FailedInvalidations()
         self._repeating: asyncio.Task[None] | None = None
@@ -234,6 +226,19 @@ class Client(Commands[Value]):
         self._subscriptions: WeakSet[Subscription[Any]] = WeakSet()
         if self._options.has_telemetry:
             sdk.observe(self, Client._start_telemetry)
+
+    def _set_up_loading(self, upkeep: Upkeep, circuit: CacheBreaker) -> None:
+        host = ClientHost(self)
+        self._upkeep = UpkeepRunner(upkeep, host)
+        self._read_through, self._collection_read_through = (
+            AsyncReadThrough(
+                SingleFlight(backend, upkeep, circuit), self._telemetry, unsaved, host.delete_ahead
+            )
+            for backend, unsaved in (
+                (ValueBackend(host), self._unsaved),
+                (CollectionBackend(host), UnsavedValues()),
+            )
+        )
 
     def _start_telemetry(self, instruments: Telemetry) -> None:
         """Starts recording spans and metrics. Called from any thread once an OpenTelemetry SDK is set up."""
@@ -260,8 +265,9 @@ class Client(Commands[Value]):
             return  # The connections were closed with their loop.
         self._bind_loop(running_loop())
         await self._pops.close()
-        await self.collection_read_through.close()
-        await self.read_through.close()
+        await self._collection_read_through.close()
+        await self._read_through.close()
+        await self._upkeep.close()
         if self._near is not None:
             await self._near.watch.close()
         if self._opened is not None:
@@ -287,11 +293,6 @@ class Client(Commands[Value]):
     def undecodable_values(self) -> int:
         """Number of values that this client and its views could not decode. They count as misses."""
         return self._values.counts.undecodable
-
-    @property
-    def read_through(self) -> ReadThrough:
-        """The steps of read-through calls with this client's codec, for SyncClient and the adapters."""
-        return self._read_through.with_values(self._values)
 
     # Views
 
@@ -403,7 +404,7 @@ class Client(Commands[Value]):
             user = await cache.get_or_load("user:1", load_user, ttl=60, stale=30)
 
         Loads are single-flight across the cluster: one caller loads a key, while all others, in any process,
-        wait for its result. With `wait` they wait for at most that many seconds, then raise DeadlineExceeded.
+        wait for its result. After `wait` seconds (by default 60) they raise DeadlineExceeded.
 
         For `stale` seconds after its `ttl`, the old value is served while one caller refreshes it; for
         `stale_if_error` seconds, it is served if loading fails. Values that are slow to load are refreshed
@@ -414,15 +415,16 @@ class Client(Commands[Value]):
         cancelled, so is the loader, and a waiting caller runs its own. With `background`, no caller waits for
         a refresh, and a load outlives a cancelled call: the loader must then use nothing of the request's.
 
-        The result is not cached if the key was invalidated during the load, or if `cache_if` returns false
-        for it. The loader's exceptions propagate to the caller in this process; waiting callers in other
-        processes get LoadFailed. A loader that asks for its own key gets RecursiveLoad. If no node can be
-        reached, each process calls the loader itself, still once at a time for each key.
+        The result is returned but not cached if the key was invalidated during the load, if `cache_if`
+        returns false for it, or if it is too large or cannot be encoded. The loader's exception reaches its
+        own caller. Others get LoadFailed only after two slow failures in a row. A loader that asks for its
+        own key gets RecursiveLoad. If no node can be reached, each process calls the loader itself, still
+        once at a time for each key.
         """
         options = load_options(ttl, stale, stale_if_error, absent_ttl, tags, cache_if, background=background)
-        found: Value | None
-        load = partial(call_async, loader, key)
-        found = await self._loading().get_one(checked_key(key), load, options, checked_wait(wait))
+        found: Value | None = await self._loading().get_one(
+            checked_key(key), loader, (key,), self._values, options, checked_wait(wait)
+        )
         return found
 
     async def get_or_load_many(
@@ -451,7 +453,9 @@ class Client(Commands[Value]):
             wanted = checked_keys(keys)
             span.set_key_count(len(wanted))
             for part in parts(wanted, MAX_KEYS_IN_FLIGHT):
-                found |= await self._loading().get(part, loader, options, checked_wait(wait))
+                found |= await self._loading().get(
+                    part, Loader(loader, None, self._values, options), checked_wait(wait)
+                )
             return {key: value for key, value in found.items() if value is not None}
 
     async def warm(
@@ -487,7 +491,7 @@ class Client(Commands[Value]):
 
         async def load(key: str) -> None:
             try:
-                value = await self._loading().get_one(key, partial(call_async, loader, key), options, None)
+                value = await self._loading().get_one(key, loader, (key,), self._values, options, None)
             except Exception as error:
                 warming.fail(key, error)
             else:
@@ -561,8 +565,8 @@ class Client(Commands[Value]):
 
             async def read(key: str, tags: tuple[str, ...], call: Callable[[], Awaitable[Any]]) -> Any:
                 tagged = replace(options, tags=tags) if tags else options
-                load = partial(call_async, call)
-                return await view()._loading().get_one(checked_key(key), load, tagged, seconds)  # noqa: SLF001
+                values = view()._values  # noqa: SLF001
+                return await self._loading().get_one(checked_key(key), call, (), values, tagged, seconds)
 
             wrapper: Cached[Arguments, Any, Awaitable[bool]]
             wrapper = cached(function, key, tags, ignore, read, lambda key: self.delete(key))
@@ -593,7 +597,9 @@ class Client(Commands[Value]):
         """
         with self._telemetry.parent_span("write_through"), self._cancellable:
             options = load_options(ttl, stale, stale_if_error, 0, tags)
-            await self._loading().write(checked_key(key), value, writer, options)
+            for queue in self._unsaved.queues_with(checked_key(key)):
+                await queue.flush()  # An older queued value must not reach the origin after this write.
+            await self._loading().write(key, value, writer, self._values, options)
 
     def write_behind(
         self,
@@ -718,7 +724,7 @@ class Client(Commands[Value]):
                 self._timeout,
                 self.hot,
                 LeasedReadBatch if self._near is None else LeasedCopyBatch,
-                self.loads.release_lease,
+                self._upkeep.release,
                 nearest=self._nearest,
                 hedges=self._options.hedges,
             )
@@ -729,11 +735,11 @@ class Client(Commands[Value]):
             self._start_watching()
         return self._opened
 
-    def _loading(self) -> ReadThrough:
+    def _loading(self) -> AsyncReadThrough:
         """Binds the client to the running event loop, and returns its ReadThrough for plain values."""
         if (loop := running_loop()) is not self._loop:
             self._bind_loop(loop)
-        return self._read_through.with_values(self._values)
+        return self._read_through
 
     def _bind_loop(self, loop: asyncio.AbstractEventLoop) -> bool:
         """Binds the client to the running event loop. Returns whether it was bound to another one before.
@@ -828,21 +834,6 @@ class Client(Commands[Value]):
             self.nodes.penalize(address)
             self.nodes.probe()
 
-    def _read_leased(self, key: str) -> Awaitable[LeasedRead]:
-        if self._near is not None:
-            return self._near.read_leased(self._router(), key)
-        return self._router().read_leased(key)
-
-    def _read_many_leased(self, keys: builtins.list[str]) -> Awaitable[dict[str, LeasedRead]]:
-        if self._near is not None:
-            return self._near.read_many_leased(self._router(), keys)
-        return self._router().read_many_leased(keys)
-
-    async def _call_primary(
-        self, rpc: Callable[[NodeStubs, float], Awaitable[Any]], key: str, extra_seconds: float
-    ) -> Any:
-        return await self._call(rpc, idempotent=True, first=self._primary(key), extra_seconds=extra_seconds)
-
     def _start_watching(self) -> None:
         sdk.detect()
         if self._options.is_direct:
@@ -921,27 +912,54 @@ class ClientHost(Host[Value]):
             await self._client._pops.wait_for_returns(pop.request.key)
 
     async def find_collection(self, read: Operation) -> Any:
-        self._client._loading()  # Binds the client to the running event loop.
-        return await self._client.collection_loads.try_read(self.perform, read, (read.key,))
+        return await self.loading().loads.try_read(read.key, self.perform, read)
 
     async def load_collection(
         self,
         key: str,
         loader: Callable[[str], Any],
-        encode: Callable[[Any], bytes | None],
+        contents: Values[Any],
         options: CachingOptions,
         wait: float | None,
-    ) -> bytes | None:
-        async def load() -> bytes | None:
-            return encode(await call_async(loader, key))
+    ) -> Any:
+        return await self._client._collection_read_through.get_one(
+            key, loader, (key,), contents, options, wait
+        )
 
-        loaded: bytes | None = await self.collection_loading().get_one(key, load, options, wait)
-        return loaded
+    # LoadHost
+
+    def read_leased(self, key: str) -> Awaitable[LeasedRead]:
+        router, near = self._client._router(), self._client._near
+        return router.read_leased(key) if near is None else near.read_leased(router, key)
+
+    def read_many_leased(self, keys: list[str], in_loader: bool) -> Awaitable[dict[str, LeasedRead]]:
+        router, near = self._client._router(), self._client._near
+        if near is None or in_loader:
+            return router.read_many_leased(keys, in_loader)
+        return near.read_many_leased(router, keys)
+
+    def execute_many(self, operations: Sequence[Operation], extra_seconds: float = 0) -> Awaitable[list[Any]]:
+        return self._client._execute_many(operations, extra_seconds)
+
+    def call_primary(
+        self, rpc: Callable[[NodeStubs, float], Awaitable[Any]], key: str, extra_seconds: float
+    ) -> Awaitable[Any]:
+        return self._client._call_primary(rpc, key, extra_seconds)
+
+    async def wait_for(self, event: Completion, seconds: float) -> None:
+        await wait_in_task(event, seconds)
+
+    def wake_upkeep(self) -> None:
+        if self._client._loop is not None and not self._client._loop.is_closed():
+            self._client._loop.call_soon_threadsafe(self.run_upkeep)
 
     def delete_ahead(self, key: str) -> asyncio.Task[None]:
+        """Deletes the key of a cancelled write-through in the background. Later writes wait for that."""
+
         async def delete() -> None:
             try:
-                await self.change(RpcOperation(UpkeepBatch, key, pb.DeleteRequest(key=key)))
+                request = pb.DeleteRequest(key=key, cause=pb.DELETE_CAUSE_UNSTORED_WRITE)
+                await self.change(RpcOperation(UpkeepBatch, key, request))
             except CacheServiceError as error:
                 _log.warning("could not remove %s after a cancelled write: %s", format_key(key), error)
 
@@ -949,16 +967,6 @@ class ClientHost(Host[Value]):
         if not self._client._is_closed:
             self._client._router().add_cleanup(deletion)
         return deletion
-
-    async def remove_undecodable(self, key: str, values: Values[Any]) -> None:
-        found = await self.execute(RpcOperation(LookupBatch, key, pb.GetRequest(key=key)))
-        outcome = OUTCOMES[found.outcome]
-        is_usable = values.can_decode(found.value) if outcome.has_value else values.allows_absence
-        if is_usable or outcome is Outcome.MISS:
-            return
-        # A cached absence matches no condition.
-        delete = pb.DeleteRequest(key=key, if_version=found.version if outcome.has_value else None)
-        await self.change(RpcOperation(OperationBatch, key, delete))
 
     # What a SyncClient may ask in addition
 
@@ -979,10 +987,17 @@ class ClientHost(Host[Value]):
         """Like `perform`, but always returns a coroutine."""
         return self._client._perform_observed(operation)
 
-    def collection_loading(self) -> ReadThrough:
-        """Binds the client to the running event loop, and returns its ReadThrough for collections."""
-        self._client._loading()
-        return self._client.collection_read_through
+    def loading(self) -> AsyncReadThrough:
+        """Binds the client to the running event loop, and returns its read-through for plain values."""
+        return self._client._loading()
+
+    def share_loading(self, upkeep: Upkeep, circuit: CacheBreaker) -> None:
+        """Makes a new client renew the leases and locks of the calling threads, and use their circuit."""
+        self._client._set_up_loading(upkeep, circuit)
+
+    def run_upkeep(self) -> None:
+        self._client._rebind()
+        self._client._upkeep.run()
 
     async def changed(self, versions: dict[str, int]) -> builtins.list[str]:
         """Returns the keys that have no fresh entry of the given version. Unchanged values are not sent."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from math import inf
@@ -17,6 +17,7 @@ from typing import Any, Generic, Literal, Self, TypeVar, overload
 from cacheservice.client.batching.abandoned import UnansweredWrite
 from cacheservice.client.batching.batch import (
     Deadlines,
+    LoaderReadBatch,
     LookupBatch,
     Operation,
     UpkeepBatch,
@@ -42,6 +43,7 @@ from cacheservice.client.cluster.placement import Placement
 from cacheservice.client.collections.collection import name_of
 from cacheservice.client.collections.list import Pops
 from cacheservice.client.invalidations import FailedInvalidations, Invalidation
+from cacheservice.client.loading.load import ENCLOSING, in_loader
 from cacheservice.client.near_cache.reads import NearReads, read_collection
 from cacheservice.client.telemetry import ClientTelemetry
 from cacheservice.client.values.arguments import (
@@ -161,6 +163,8 @@ class Commands(ABC, Generic[Value]):
         self, key: str, default: Default | None = None, *, read_preference: ReadPreference | None = None
     ) -> Value | Default | None:
         """Returns the value, fresh or stale, or `default` if there is none."""
+        if ENCLOSING.get() and in_loader():
+            return await self._get(key, default, read_preference)
         near = self._near
         if near is not None:
             cached_data: Any = near.copies.get(key)
@@ -195,7 +199,9 @@ class Commands(ABC, Generic[Value]):
             key = checked_key(key)
             nearest = self._nearest if read_preference is None else is_nearest(read_preference)
             router = self._router()
-            if self._near is not None and self._near.covers(key):
+            if in_loader():
+                data = (await router.read_many([key], router.deadlines(), kind=LoaderReadBatch)).get(key)
+            elif self._near is not None and self._near.covers(key):
                 data = await self._near.read(router, key)
             elif nearest is not self._nearest:
                 data = (await router.read_many([key], router.deadlines(), nearest=nearest)).get(key)
@@ -210,7 +216,9 @@ class Commands(ABC, Generic[Value]):
         with self._telemetry.span("lookup") as span:
             request = pb.GetRequest(key=checked_key(key))
             nearest = self._nearest if read_preference is None else is_nearest(read_preference)
-            if nearest:
+            if in_loader():
+                request.in_loader, nearest = True, False
+            elif nearest:
                 request.read_preference = pb.READ_PREFERENCE_NEAREST
             response = await self._execute(RpcOperation(LookupBatch, key, request, nearest=nearest))
             found = _lookup(key, response, self._values)
@@ -337,7 +345,9 @@ class Commands(ABC, Generic[Value]):
             deadlines = router.deadlines()
             for part in parts(wanted, MAX_KEYS_IN_FLIGHT):
                 try:
-                    if self._near is None:
+                    if in_loader():
+                        read = await router.read_many(part, deadlines, kind=LoaderReadBatch)
+                    elif self._near is None:
                         read = await router.read_many(part, deadlines, nearest=nearest)
                     else:
                         read = await self._near.read_many(router, part, deadlines, nearest=nearest)
@@ -686,6 +696,32 @@ class Commands(ABC, Generic[Value]):
         self._router()  # Binds the client to the running event loop, which has its own copies.
         with self._writing((operation.key,)):
             return await self._execute(operation, extra_seconds)
+
+    async def _execute_many(self, operations: Sequence[Operation], extra_seconds: float = 0) -> list[Any]:
+        """Executes operations of one batch type on distinct keys. Returns a result or an error for each."""
+        results: dict[str, Any] = {}
+        batched = [each for each in operations if each.size <= MAX_ON_STREAM] if len(operations) > 1 else []
+        with self._writing([each.key for each in operations if each.is_write] if self._near else ()):
+            try:
+                if batched:
+                    router = self._router()
+                    deadline, failover_at = router.deadlines()
+                    deadlines = deadline + extra_seconds, failover_at + extra_seconds / 2
+                    results = await router.execute_many(batched, deadlines)
+            except CacheServiceError as error:
+                results = {each.key: error for each in batched} | error.failed | error.found
+            for each in operations:
+                try:
+                    if each.key not in results:
+                        results[each.key] = await self._execute(each, extra_seconds)
+                except CacheServiceError as error:
+                    results[each.key] = error
+        return [results[each.key] for each in operations]
+
+    async def _call_primary(
+        self, rpc: Callable[[NodeStubs, float], Awaitable[Any]], key: str, extra_seconds: float
+    ) -> Any:
+        return await self._call(rpc, idempotent=True, first=self._primary(key), extra_seconds=extra_seconds)
 
     async def _execute_unary(self, operation: RequestOperation, extra_seconds: float) -> Any:
         key, kind = operation.key, operation.batch_type

@@ -77,14 +77,14 @@ class CollectionHost(Protocol[Value]):
         self,
         key: str,
         loader: Callable[[str], Any],
-        encode: Callable[[Any], bytes | None],
+        contents: Values[Any],
         options: Any,
         wait: float | None,
-    ) -> bytes | None:
+    ) -> Any:
         """Loads a missing collection once across all processes, and caches it with these CachingOptions.
 
-        Returns the result of `encode`, None for an empty collection, or EXISTS if another process has loaded
-        it.
+        Returns it as encoded by `contents`, None if it is empty, or EXISTS if another process has stored it.
+        If it cannot be encoded, returns the loader's result.
         """
 
 
@@ -108,9 +108,3 @@ class Host(KeyHost, CollectionHost[Value], Protocol[Value]):
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Runs the coroutine in a task that ends with the client at the latest."""
-
-    def delete_ahead(self, key: str) -> asyncio.Task[None]:
-        """Deletes the key of a cancelled write-through in the background. Later writes wait for that."""
-
-    async def remove_undecodable(self, key: str, values: Values[Any]) -> None:
-        """Removes the entry if `values` cannot decode it."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import logging
+import math
 import pickle
 import time
 from collections import deque
@@ -21,9 +22,11 @@ from dogpile.cache.api import (
 )
 
 from cacheservice import SyncClient
-from cacheservice.client.loading.load import Load
+from cacheservice.client.loading.load import Load, enter_loads, next_tick
+from cacheservice.client.loading.waiting import LoadCall
 from cacheservice.client.spelling import shorten
-from cacheservice.contrib.shared_client import SharedClient, claimed_load
+from cacheservice.client.sync.client import SyncClientHost
+from cacheservice.contrib.shared_client import SharedClient
 from cacheservice.errors import CacheServiceError
 from cacheservice.util.interruptions import raise_if_interrupted
 
@@ -115,6 +118,7 @@ class LeaseMutex(CacheMutex):
 
     def __init__(self, shared: SharedClient, key: str) -> None:
         self._shared = shared
+        self._host = SyncClientHost(shared.client)
         self._key = key
         self._holds: deque[Load | None] = deque()
         """One element for each successful `acquire`; None for a caller that went on without the lease.
@@ -125,26 +129,21 @@ class LeaseMutex(CacheMutex):
 
     def acquire(self, wait: bool = True) -> bool:
         """Returns whether the caller may proceed: it holds the lock, or the cache has returned an error."""
-        client = self._shared.client
-        began = time.monotonic()
+        host, began = self._host, time.monotonic()
+        call = LoadCall(host.loads, host.values, next_tick(), math.inf, is_mutex=True)
         try:
-            plan = client.call(lambda cache: cache.read_through.begin([self._key]))
-            load = claimed_load(plan)
-            while load is None and plan.awaited:
-                if not wait:
-                    return False
-                # When the holder releases the lock or dies, one waiter inherits it.
-                inherited = client.call(lambda cache: cache.read_through.wait(plan, None), is_repeatable=True)
-                load = next(iter(inherited), None)
-            if load is None:
-                plan.result()  # Raises the reason why there is neither a lease nor a holder to wait for.
+            host.load(call.try_lock(self._key))
+            if call.awaited and not wait:
+                return False
+            host.load(call.wait())  # When the holder releases the lock or dies, one waiter inherits it.
+            call.result()
         except CacheServiceError as error:
             self._shared.failed(error, began)
-            load = None
-        if load is None:
-            self._holds.appendleft(None)
+        if call.due:
+            enter_loads(call.due)  # The region's creator is a loader.
+            self._holds.append(call.due.pop())
         else:
-            self._holds.append(load)
+            self._holds.appendleft(None)
         return True
 
     def release(self) -> None:
@@ -153,7 +152,7 @@ class LeaseMutex(CacheMutex):
         except IndexError:
             return
         if load is not None:
-            self._shared.client.call(lambda cache: cache.read_through.abort([load], None))
+            self._host.load(self._host.loads.give_back(load))
 
     def locked(self) -> bool:
         if not self._holds and self.acquire(wait=False):

@@ -10,10 +10,10 @@ from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from cacheservice import Client, SyncClient
+from cacheservice.client.client import ClientHost
 from cacheservice.client.commands import Commands
 from cacheservice.client.loading.circuit_breaker import CacheBreaker
-from cacheservice.client.loading.load import CachingOptions, Load, enclosing_loads, running_loads
-from cacheservice.client.loading.read_through import LoadPlan
+from cacheservice.client.loading.load import CachingOptions, Load, enclosing_loads, enter_loads
 from cacheservice.client.sync.client import SyncClientHost
 from cacheservice.client.values.arguments import Duration
 from cacheservice.contrib.failed_writes import FailedWrites
@@ -51,6 +51,8 @@ class Claim(NamedTuple):
     """
     has_waited: bool = False
     """Whether the value was missing, and another caller has made it."""
+    is_outdated: bool = False
+    """Whether the value was invalidated while it was made, so that it serves only this call."""
 
 
 class SharedClient:
@@ -173,8 +175,8 @@ class SharedClient:
     def load(self, key: str, loader: Callable[[str], bytes], ttl: float) -> bytes | None:
         """Returns the value, which one caller in all processes loads (`SyncClient.get_or_load`).
 
-        Returns None if the cache fails, or if the process that loads it does: the caller must then compute
-        the value itself. `loader` must not return an empty value.
+        Returns None if the cache fails: the caller must then compute the value itself. `loader` must not
+        return an empty value.
         """
         began = time.monotonic()
         try:
@@ -188,17 +190,16 @@ class SharedClient:
 
         Returns None if the cache fails.
         """
-        value, load, _ = await self.claim(key)
+        value, load, *_ = await self.claim(key)
         if load is None:
             return value
         try:
-            with running_loads([load]):
-                data = await loader(key)
+            data = await loader(key)
         except Exception as error:
             await self.abort(load, error)
             raise
         except BaseException:
-            del load  # The caller was cancelled. Somebody else loads now, although the traceback lives on.
+            self.abandon(load)
             raise
         await self.fill(load, data, CachingOptions(ttl_ms=max(1, round(ttl * 1_000))))
         return data
@@ -206,32 +207,37 @@ class SharedClient:
     async def claim(self, key: str) -> Claim:
         """Returns the key's value or its lease. Waits while another caller holds the lease.
 
-        Raises that caller's exception if its load fails in this process, and RecursiveLoad if called from the
-        key's own loader.
+        The caller counts as a loader until its load ends. While the key is paused, raises LoadFailed, or the
+        loader's exception if that ran in this process. Raises RecursiveLoad in the key's own loader.
         """
         began = time.monotonic()
         try:
-            plan = await self.client.acall(lambda cache: cache.read_through.begin([key]))
-            load = claimed_load(plan)
-            has_waited = load is None and bool(plan.awaited)
-            if has_waited:
-                inherited = await self.client.acall(
-                    lambda cache: cache.read_through.wait(plan, None), is_repeatable=True
-                )
-                load = inherited[0] if inherited else None
-            return Claim(load=load) if load is not None else Claim(plan.result()[key], None, has_waited)
+            call = await self.client.acall(
+                lambda cache: ClientHost(cache).loading().claim(key, self._host.values), is_repeatable=True
+            )
         except CacheServiceError as error:
             self._not_loaded(error, began)
             return Claim()
+        if not call.due:
+            return Claim(call.found[key], None, call.has_waited, call.is_outdated)
+        enter_loads(call.due)
+        return Claim(load=call.due.pop())
 
     async def fill(self, load: Load, data: bytes, options: CachingOptions) -> None:
         """Caches a loaded value, and passes it to the waiting callers."""
-        await self.client.acall(lambda cache: cache.read_through.complete([load], {load.key: data}, options))
+        encoded = self._host.values.encode(load.key, data)
+        await self.client.acall(lambda cache: ClientHost(cache).loading().complete(load, encoded, options))
 
-    async def abort(self, load: Load, error: Exception) -> bytes | None:
+    async def abort(self, load: Load, error: Exception, tags: tuple[str, ...] = ()) -> bytes | None:
         """Reports a failed load to the waiting callers. Returns a stale value if one may be served."""
-        found = await self.client.acall(lambda cache: cache.read_through.abort([load], error))
+        found = await self.client.acall(
+            lambda cache: ClientHost(cache).loading().fail([load], error, self._host.values, tags)
+        )
         return None if found is None else found.get(load.key)
+
+    def abandon(self, load: Load) -> None:
+        """Gives a load up, so that a waiting caller is next."""
+        self._host.loads.abandon([load])
 
     def _may_call(self) -> bool:
         return self._raises or self._circuit.may_call()
@@ -239,8 +245,10 @@ class SharedClient:
     def _not_loaded(self, error: CacheServiceError, began: float) -> None:
         if isinstance(error, RecursiveLoad):
             raise error
-        if not isinstance(error, LoadFailed):
-            self.failed(error, began)
+        if isinstance(error, LoadFailed):  # If everybody loaded now, the database would not recover.
+            own = error.__cause__ or error
+            raise own from own.__cause__
+        self.failed(error, began)
 
     def failed(self, error: CacheServiceError, began: float) -> None:
         """Records or raises the error of a call that started at `began`, a time of the monotonic clock."""
@@ -267,17 +275,5 @@ async def _write(
 
 
 def _unless_verifying(loader: Callable[[str], bytes], key: str) -> bytes:
-    """Returns an empty value, which is not cached or compared, for a verification; see `claimed_load`."""
+    """Returns an empty value, which is not cached or compared, for a verification."""
     return b"" if enclosing_loads()[-1].verify else loader(key)
-
-
-def claimed_load(plan: LoadPlan) -> Load | None:
-    """Returns the load that the caller of a single-key read has to run, if there is one.
-
-    Adapters verify no hits: what they store has times in it, or is not meant to equal a new result.
-    """
-    load = next(iter((*plan.due, *plan.refreshes)), None)
-    if load is not None and load.verify:
-        load.abandon()
-        return None
-    return load

@@ -9,14 +9,13 @@ every project that merely uses the client.
 from __future__ import annotations
 
 import asyncio
-import threading
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
 import pytest
 
 from cacheservice.client import Client, SyncClient
-from cacheservice.client.sync.locks import LOCK_THREAD, SyncLock
+from cacheservice.client.sync.locks import SyncLock
 from cacheservice.testing.local import LocalCluster
 
 try:
@@ -55,7 +54,7 @@ def cacheservice_cluster(cacheservice_settings: dict[str, Any]) -> Iterator[Loca
 def sync_cache(cacheservice_cluster: LocalCluster) -> Iterator[SyncClient]:
     """A SyncClient connected to the test's own empty cache. Its locks and queues end with the test."""
     client = _TidyClient(cacheservice_cluster.addresses, timeout=_TIMEOUT_SECONDS)
-    client.locks, earlier = [], set(threading.enumerate())
+    client.locks = []
     with client:
         yield client
         for lock in client.locks:
@@ -63,9 +62,6 @@ def sync_cache(cacheservice_cluster: LocalCluster) -> Iterator[SyncClient]:
                 lock.release()
         for queue in client._unsaved.queues():
             queue.close()
-    for thread in set(threading.enumerate()) - earlier:
-        if thread.name == LOCK_THREAD:
-            thread.join(1)  # It may be that of another client.
 
 
 @pytest.fixture

@@ -9,8 +9,11 @@ from __future__ import annotations
 import select
 import sys
 from collections.abc import Callable
+from functools import partial
 from importlib import import_module
 from typing import Any, Protocol
+
+from cacheservice.util.threads import try_start_thread
 
 
 class Gate(Protocol):
@@ -82,6 +85,14 @@ def start_real_thread(work: Callable[[], object]) -> None:
             import_module("gevent").get_hub().destroy()
 
     unpatched("start_new_thread")(run, ())
+
+
+def thread_starter() -> Callable[[Callable[[], object]], object]:
+    """Returns a function by which any thread can start a thread for this one; under gevent, a greenlet."""
+    if not is_patched():
+        return partial(try_start_thread, name="cacheservice callback")
+    gevent = import_module("gevent")
+    return partial(gevent.get_hub().loop.run_callback_threadsafe, gevent.spawn)
 
 
 def unpatched(name: str) -> Any:

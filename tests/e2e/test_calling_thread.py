@@ -22,7 +22,7 @@ import pytest
 import cacheservice
 from cacheservice import JsonCodec, SyncClient
 from cacheservice.client.sync import driver, session
-from cacheservice.errors import LoadFailed, OutcomeUnknown
+from cacheservice.errors import OutcomeUnknown
 from cacheservice.testing import ProcessCluster
 from cacheservice.testing.processes import DEADLINE_SECONDS
 from tests.e2e.test_sync_client import run
@@ -227,11 +227,9 @@ def test_an_interrupted_load_keeps_no_lease_although_its_traceback_lives_on(cach
     for _ in at_each_line(load, ring, step=3):
         pass
     assert len(kept) > 50
+    assert not cache._upkeep.leased
     for key in kept:
-        with suppress(
-            LoadFailed
-        ):  # The exception came from within the loader, which has ended its lease too.
-            assert cache.get_or_load(key, str.encode, wait=30) == key.encode()
+        assert cache.get_or_load(key, str.encode, wait=30) == key.encode()
     kept.clear()
     gc.collect()
 
@@ -392,6 +390,9 @@ each_loop = pytest.mark.parametrize(
 )
 
 NO_THREAD_IS_LEFT = """
+from cacheservice.client.loading import upkeep
+
+upkeep.IDLE_SECONDS = 0
 for call in (
     lambda: cache.set("alone:a", b"1", ttl=60),
     lambda: cache.set("alone:large", bytes(2_000_000), ttl=1),
@@ -400,18 +401,24 @@ for call in (
     lambda: cache.publish("alone", b"1"),
     lambda: list(cache.scan("alone:")),
     lambda: cache.invalidate_prefix("alone:"),
-    lambda: cache.get_or_load("alone:a", lambda _: b"miss", ttl=60),
+    lambda: (cache.get_or_load("alone:a", lambda _: b"miss", ttl=60), cache._background._threads[-1].join()),
     lambda: cache.get_or_load("alone:a", lambda _: b"hit", ttl=60),
 ):
     call()
     print(threading.active_count(), end="")
+
+from cacheservice.client.sync import forking
+
+upkeep.IDLE_SECONDS, forking.uwsgi_will_fork = 3_600, lambda: True
+cache.get_or_load("alone:b", lambda _: b"miss", ttl=60)
+print(threading.active_count(), end="")
 """
 
 
 @each_loop
 def test_no_thread_is_left_after_a_call(shared_cluster: ProcessCluster, loop: str) -> None:
     ended = run(loop + CLIENT + NO_THREAD_IS_LEFT, *shared_cluster.addresses)
-    assert (ended.stdout, ended.stderr) == ("1" * 9, "")
+    assert (ended.stdout, ended.stderr) == ("1" * 10, "")
 
 
 AT_EXIT = """
@@ -433,7 +440,7 @@ class Last:
     def __del__(self):
         for call in (lambda: cache.get_or_load("exit:b", str.encode), cache.lock("exit:lock").acquire):
             try:
-                call()
+                print(call().decode())
             except RuntimeError:
                 print("refused")
         cache.close()
@@ -445,7 +452,7 @@ start, last = threading.Thread.start, Last()
 @each_loop
 def test_calls_work_or_fail_at_once_when_the_program_ends(shared_cluster: ProcessCluster, loop: str) -> None:
     ended = run(loop + CLIENT + AT_EXIT, *shared_cluster.addresses)
-    assert (ended.stdout.split(), ended.stderr) == (["loaded", "refused", "refused"], "")
+    assert (ended.stdout.split(), ended.stderr) == (["loaded", "exit:b", "refused"], "")
 
 
 THREAD_POOL = """

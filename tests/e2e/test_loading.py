@@ -117,7 +117,7 @@ async def test_a_missing_value_is_loaded_once_by_all_processes(
         await cache.delete(key)
 
 
-async def test_when_the_owner_dies_during_the_load_the_lease_survives_and_nobody_hangs(
+async def test_when_the_owner_dies_during_the_load_it_is_repeated_once_and_nobody_hangs(
     cluster: ProcessCluster, callers: Callers, origin: Origin
 ) -> None:
     async with callers.connected(origin, cluster.addresses):
@@ -125,9 +125,10 @@ async def test_when_the_owner_dies_during_the_load_the_lease_survives_and_nobody
         await origin.until_loads(1)
         owner_of("user:1", cluster).kill()
         origin.may_answer.set()
-        assert await outcomes == {"load 1": ALL}
-        assert await callers.want("user:1") == {"load 1": ALL}
-    assert origin.loads == 1
+        found = await outcomes
+        assert (found.total(), set(found)) == (ALL, {"load 1", "load 2"})
+        assert await callers.want("user:1") == {"load 2": ALL}
+    assert origin.loads == 2
 
 
 async def test_what_was_loaded_with_the_lease_of_a_dead_owner_does_not_replace_what_is_newer(
@@ -144,9 +145,9 @@ async def test_what_was_loaded_with_the_lease_of_a_dead_owner_does_not_replace_w
         origin.may_answer.set()
         found = await outcomes
         assert found.total() == ALL
-        assert set(found) <= {"load 1", "newer"}
+        assert set(found) <= {"load 1", "load 2", "newer"}
         assert await callers.want("user:1") == {"newer": ALL}
-    assert origin.loads == 1
+    assert origin.loads <= 2
     for node in cluster.running:
         found_there = read_via(node, ["user:1"])["user:1"]
         assert isinstance(found_there, tuple)

@@ -30,7 +30,7 @@ def never(key):
 def load(key):
     for other in others:
         other.start()
-    while len(cache._background._waits) < 3:
+    while len(cache._read_through.loads.running(key)[0].wakers) < 3:
         pass
     child = os.fork()
     if not child:

@@ -320,6 +320,16 @@ class HotReadBatch(ReadBatch):
     __slots__ = ()
 
 
+class LoaderReadBatch(ReadBatch):
+    """Reads that loaders make; see `in_loader` in cache.proto."""
+
+    __slots__ = ()
+
+    def _fill(self, request: pb.ExchangeRequest) -> None:
+        super()._fill(request)
+        request.get.in_loader = True
+
+
 class WriteBatch(Batch):
     """A batch of unconditional writes. The result of each row is a SetResult."""
 
@@ -472,11 +482,10 @@ class LeasedRead(NamedTuple):
     """Whether the lease was granted within the key's settle window."""
     verify: bool = False
     """Whether the loaded value is to be compared with `value`, and not stored."""
-
-    @property
-    def is_pending(self) -> bool:
-        """Whether to wait, because another caller is loading the value or loads are throttled."""
-        return not (self.is_servable or self.token) and (self.failure is None or self.failure.may_wait)
+    ticket: int = 0
+    """On a miss, what the next read of the same call sends; see cache.proto."""
+    awaited_load: int = 0
+    """An AwaitedLoad of cache.proto."""
 
     @classmethod
     def of(cls, response: pb.GetResponse) -> LeasedRead:
@@ -492,7 +501,14 @@ class LeasedRead(NamedTuple):
             response.lease_ms,
             response.recently_changed,
             response.verify,
+            response.ticket,
+            response.awaited_load,
         )
+
+
+def without_lease(value: bytes | None, is_servable: bool) -> Any:
+    """Returns a LeasedRead, faster than its constructor."""
+    return new_tuple(LeasedRead, (value, is_servable, b"", None, None, 0, False, False, 0, 0))
 
 
 class LeasedSharedRows(SharedRows):
@@ -558,19 +574,7 @@ class LeasedReadBatch(ReadBatch):
         outcomes: list[Any] = columns.outcomes[:]
         check_rows(values, len(outcomes))
         found: list[Any] = [
-            new_tuple(
-                LeasedRead,
-                (
-                    None if outcome in NO_VALUE else values[row],
-                    outcome != _MISS,
-                    b"",
-                    None,
-                    None,
-                    0,
-                    False,
-                    False,
-                ),
-            )
+            without_lease(None if outcome in NO_VALUE else values[row], outcome != _MISS)
             for row, outcome in enumerate(outcomes)
         ]
         for lease in columns.leases[:]:
@@ -580,9 +584,21 @@ class LeasedReadBatch(ReadBatch):
                 recently_changed=lease.recently_changed,
                 verify=lease.verify,
             )
+        for each in columns.tickets[:]:
+            found[each.index] = found[each.index]._replace(ticket=each.ticket)
         for at in columns.load_failures[:]:
             found[at.index] = found[at.index]._replace(failure=at.failure)
         return found
+
+
+class LoaderLeasedBatch(LeasedReadBatch):
+    """A LeasedReadBatch of loaders; see `in_loader` in cache.proto."""
+
+    __slots__ = ()
+
+    def _fill(self, request: pb.ExchangeRequest) -> None:
+        super()._fill(request)
+        request.get.in_loader = True
 
 
 class LeasedCopyBatch(LeasedReadBatch):

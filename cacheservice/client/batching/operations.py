@@ -27,6 +27,7 @@ from cacheservice.client.batching.batch import (
     new_request_id,
     new_tuple,
     window_ms,
+    without_lease,
 )
 from cacheservice.client.batching.callers import Future, SingleKeyCallers
 from cacheservice.client.cluster.channel import NodeStubs
@@ -85,10 +86,16 @@ class GetOrLease(Operation):
 
     def __init__(self, key: str) -> None:
         super().__init__("get", LookupBatch, flat.GET_OR_LEASE, key)
+        self.first = 1
 
     def flat_result(self, response: FlatResponse) -> Any:
-        is_servable = response.outcome != _MISS
-        return new_tuple(LeasedRead, (_value_in(response), is_servable, b"", None, None, 0, False, False))
+        if response.outcome != _MISS:
+            return without_lease(_value_in(response), True)
+        token, is_recent = response.value, response.second > 0
+        return new_tuple(
+            LeasedRead,
+            (None, False, token, None, None, response.first, is_recent, False, response.version, 0),
+        )
 
     def batch(self, future: Future[Any], deadlines: Deadlines, release_lease: ReleaseLease) -> Batch:
         return LeasedReadBatch([self.key], LeasedSharedRows([[future]], release_lease), deadlines)

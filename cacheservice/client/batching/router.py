@@ -17,6 +17,7 @@ from cacheservice.client.batching.batch import (
     LeasedMultiKeyCaller,
     LeasedRead,
     LeasedReadBatch,
+    LoaderLeasedBatch,
     Operation,
     OperationBatch,
     ReadBatch,
@@ -68,6 +69,9 @@ class Operations(Protocol):
     def write_many(
         self, keys: list[str], values: list[bytes], ttl_ms: int, deadlines: Deadlines
     ) -> Awaitable[dict[str, SetResult]]: ...
+    def execute_many(
+        self, operations: list[Operation], deadlines: Deadlines
+    ) -> Awaitable[dict[str, Any]]: ...
     def remove_many(self, keys: list[str], deadlines: Deadlines) -> Awaitable[dict[str, bool]]: ...
 
 
@@ -244,16 +248,17 @@ class Router(Dispatcher):
         """Reads the key, and asks for its lease on a miss."""
         return await_leased_read(self.stream(key).read_leased(key), key, self.release_lease)
 
-    def read_many_leased(self, keys: list[str]) -> Awaitable[dict[str, LeasedRead]]:
+    def read_many_leased(self, keys: list[str], in_loader: bool = False) -> Awaitable[dict[str, LeasedRead]]:
         """Reads distinct keys, and asks for the leases of the misses."""
-        return await_leased_reads(self.start_leased_reads(keys))
+        return await_leased_reads(self.start_leased_reads(keys, in_loader))
 
-    def start_leased_reads(self, keys: list[str]) -> LeasedMultiKeyCaller:
+    def start_leased_reads(self, keys: list[str], in_loader: bool) -> LeasedMultiKeyCaller:
+        kind: type[LeasedReadBatch] = LoaderLeasedBatch if in_loader else self._leased
         deadlines = self.deadlines()
         caller = LeasedMultiKeyCaller(self._new_future(), len(keys), self.release_lease)
         for stream, rows in self._by_stream(keys).items():
             for chunk in _chunks(rows):
-                stream.add(self._leased(_select_rows(keys, chunk), caller, deadlines))
+                stream.add(kind(_select_rows(keys, chunk), caller, deadlines))
         return caller
 
     def write_many(
@@ -277,6 +282,17 @@ class Router(Dispatcher):
         for stream, rows in self._by_stream(keys).items():
             for chunk in _chunks(rows):
                 stream.add(DeleteBatch(_select_rows(keys, chunk), caller, deadlines))
+        return caller.future
+
+    def execute_many(self, operations: list[Operation], deadlines: Deadlines) -> Future[dict[str, Any]]:
+        """Executes operations of one batch type on distinct keys; returns the result of each."""
+        keys, kind = [operation.key for operation in operations], operations[0].batch_type
+        caller = self._caller(keys)
+        for stream, rows in self._by_stream(keys).items():
+            for chunk in _chunks(rows, lambda row: operations[row].size):
+                stream.add(
+                    kind(_select_rows(keys, chunk), _select_rows(operations, chunk), caller, deadlines)
+                )
         return caller.future
 
     def _by_stream(

@@ -92,6 +92,11 @@ class Nodes:
         self._closing: set[asyncio.Task[None]] = set()
         self.is_closed = False
 
+    @property
+    def has_connected(self) -> bool:
+        """Whether any node has been called."""
+        return bool(self._stubs)
+
     def _headers_for(self, address: str) -> bytes:
         return self._cluster_header if address in self._member_addresses else b""
 

@@ -11,8 +11,7 @@ from typing_extensions import TypeVar
 from cacheservice.client.batching.batch import LookupBatch, NonIdempotentBatch
 from cacheservice.client.batching.operations import RpcOperation
 from cacheservice.client.host import CollectionHost
-from cacheservice.client.loading.load import CachingOptions, enclosing_loads
-from cacheservice.client.loading.single_flight import NESTED_WAIT_SECONDS
+from cacheservice.client.loading.load import CachingOptions, in_loader
 from cacheservice.client.values.arguments import (
     Duration,
     checked_int64,
@@ -24,6 +23,7 @@ from cacheservice.client.values.arguments import (
 )
 from cacheservice.client.values.codecs import Value
 from cacheservice.client.values.keys import checked_key
+from cacheservice.client.values.values import Values
 from cacheservice.errors import InvalidArgument, UndecodableValue, format_key
 from cacheservice.limits import MAX_BATCH
 from cacheservice.util.interruptions import raise_if_interrupted
@@ -202,7 +202,25 @@ class LoadOptions(TypedDict, total=False):
     """Time to live in seconds, also of an empty result; 0 for the namespace's default."""
     tags: Iterable[str]
     wait: Duration
-    """Seconds to wait for another caller's load before raising DeadlineExceeded; None for no limit."""
+    """Seconds to wait for another caller's load before raising DeadlineExceeded; by default 60."""
+
+
+class _Contents(Values[Any]):
+    """Encodes a loader's result as the serialized operation that writes it, and an empty one as None."""
+
+    def __init__(self, write: Callable[[Any, str], Any]) -> None:
+        super().__init__(None, None)
+        self._write = write
+
+    def encode(self, key: str, value: Any) -> Any:  # noqa: ARG002
+        return operation_of(self._write(value, _LOADED)).SerializeToString() if value else None
+
+
+@dataclass(frozen=True, slots=True)
+class Unencodable:
+    """A loader's result that cannot be cached, and is returned all the same."""
+
+    contents: Any
 
 
 class Collection(Generic[Value]):
@@ -216,6 +234,8 @@ class Collection(Generic[Value]):
         self.key = checked_key(key)
 
     def _read(self, request: Any) -> Awaitable[Any]:
+        if in_loader():
+            request.in_loader = True
         return self._client.perform(RpcOperation(LookupBatch, self.key, request))
 
     def _write(self, request: Any, options: WriteOptions) -> Awaitable[Any]:
@@ -233,19 +253,19 @@ class Collection(Generic[Value]):
         """Returns the response to the read `request`, or on a miss, the write request of the loaded contents.
 
         `write` builds that request from the loader's result and a description of it for error messages.
+        If the contents cannot be encoded, the result is an Unencodable.
         """
+        request.in_loader = in_loader()
         found = await self._client.find_collection(RpcOperation(LookupBatch, self.key, request))
-        if found is not None and found.size:
-            return found
-
-        def encode(contents: Any) -> bytes | None:
-            return operation_of(write(contents, _LOADED)).SerializeToString() if contents else None
-
-        caching, wait = _load_options(**options)
-        loaded = await self._client.load_collection(self.key, loader, encode, caching, wait)
-        if loaded == EXISTS:
-            return await self._read(request)
-        return write({}, _LOADED) if loaded is None else request_in(KeyOperation.FromString(loaded))
+        while found is None or not found.size:
+            caching, wait = _load_options(**options)
+            loaded = await self._client.load_collection(self.key, loader, _Contents(write), caching, wait)
+            if not isinstance(loaded, bytes):
+                return write({}, _LOADED) if loaded is None else Unencodable(loaded)
+            if loaded != EXISTS:
+                return request_in(KeyOperation.FromString(loaded))
+            found = await self._read(request)  # It may have been deleted again.
+        return found
 
 
 def checked_count(count: int, limit: int = MAX_BATCH) -> int:
@@ -261,9 +281,6 @@ def _load_options(
 ) -> tuple[CachingOptions, float | None]:
     ttl_ms = checked_milliseconds("ttl", ttl)
     caching = CachingOptions(ttl_ms, absent_ttl_ms=ttl_ms, tags=checked_texts("tags", tags, "tag"))
-    if wait is None and enclosing_loads():
-        # The caller is a loader, for which the collection's loader may be waiting in turn.
-        return caching, NESTED_WAIT_SECONDS
     return caching, checked_wait(wait)
 
 

@@ -12,11 +12,13 @@ from cacheservice.client.collections.collection import (
     Incremented,
     LoadOptions,
     MembersWrite,
+    Unencodable,
     WriteOptions,
     added_by,
     removed_by,
     state_of,
 )
+from cacheservice.client.loading.load import in_loader
 from cacheservice.client.values.arguments import (
     Duration,
     check_mapping,
@@ -79,6 +81,8 @@ class Hash(Collection[Value]):
 
     async def get(self, name: str) -> Value | None:
         """Returns the value of a field, or None."""
+        if in_loader():
+            return (await self.get_many([name])).get(name)
         data = await self._client.perform(HashGet(self.key, name))
         return None if data is None else self._client.values.read(name, data, None)
 
@@ -105,7 +109,7 @@ class Hash(Collection[Value]):
         One caller loads the hash, while all others, in any process, wait for it. The limit is 10,000 fields.
         """
         found = await self._read_or_load(pb.HashGetRequest(key=self.key), loader, self._set_request, options)
-        return self._all_fields(found)
+        return dict(found.contents) if isinstance(found, Unencodable) else self._all_fields(found)
 
     async def incr(
         self, name: str, delta: int = 1, *, initial: int = 0, **options: Unpack[WriteOptions]

@@ -18,6 +18,7 @@ from cacheservice.client.collections.collection import (
     CollectionWrite,
     LoadOptions,
     Popped,
+    Unencodable,
     WriteOptions,
     apply_write_options,
     checked_count,
@@ -166,7 +167,10 @@ class ValueList(Collection[Value]):
         elements.
         """
         request = self._positions(first, count)
-        return self._elements(request, await self._read_or_load(request, loader, self._push_request, options))
+        found = await self._read_or_load(request, loader, self._push_request, options)
+        if isinstance(found, Unencodable):
+            return list(found.contents)[first:][:count]
+        return self._elements(request, found)
 
     async def size(self) -> int:
         """Returns the number of elements."""

@@ -2,61 +2,64 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Sequence
+from typing import Any
 
-from cacheservice.client.batching.batch import LeasedRead, OperationBatch
-from cacheservice.client.batching.operations import RpcOperation
+from cacheservice.client.batching.batch import LeasedRead
 from cacheservice.client.collections.collection import EXISTS, request_in
-from cacheservice.client.loading.backend import (
-    CallPrimary,
-    Execute,
-    Fill,
-    FillOutcome,
-    ReadLeased,
-    ValueBackend,
-)
-from cacheservice.errors import WrongKind
+from cacheservice.client.loading.backend import Fill, FillOutcome, ValueBackend
+from cacheservice.errors import CacheServiceError, WrongKind
+from cacheservice.limits import MAX_BATCH
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import collections_pb2
 
+_EXISTING = LeasedRead(EXISTS, is_servable=True)
+
 
 class CollectionBackend(ValueBackend):
-    """Reads and stores collections for SingleFlight.
+    """Reads and stores collections for SingleFlight, one at a time.
 
-    A read only finds out whether the key exists, and then has the value EXISTS. The data of a Fill is the
-    serialized operation that writes the whole collection.
+    A read only finds out whether the key exists, and then has the value EXISTS: nodes raise WrongKind if it
+    holds a collection. A loaded value is the serialized operation that writes the whole collection.
     """
 
-    def __init__(self, read: ReadLeased, call_primary: CallPrimary, execute: Execute) -> None:
-        super().__init__(lambda key: _existence(read(key)), self._read_each, call_primary, execute)
+    async def read(self, key: str) -> LeasedRead:
+        return (await self.read_many([key], in_loader=False))[key]
 
-    async def wait(self, key: str, seconds: float) -> LeasedRead:
-        return await _existence(super().wait(key, seconds))
+    async def read_many(self, keys: list[str], in_loader: bool) -> dict[str, LeasedRead]:
+        [key] = keys
+        try:
+            return {key: _existence((await super().read_many(keys, in_loader))[key])}
+        except WrongKind:
+            return {key: _EXISTING}
 
-    async def store(self, fills: Sequence[Fill], extra_seconds: float) -> list[FillOutcome]:
-        return [await self._store_one(fill, extra_seconds) for fill in fills]
+    def _polled(self, response: pb.GetResponse | CacheServiceError) -> LeasedRead | CacheServiceError:
+        if isinstance(response, CacheServiceError):
+            return _EXISTING if isinstance(response, WrongKind) else response
+        if response.awaited_load == pb.AWAITED_LOAD_COLLECTION:
+            return LeasedRead(response.value, is_servable=True)
+        return _existence(LeasedRead.of(response))
 
-    async def _read_each(self, keys: list[str]) -> dict[str, LeasedRead]:
-        return {key: await self.read(key) for key in keys}
-
-    async def _store_one(self, fill: Fill, extra_seconds: float) -> FillOutcome:
+    def _request(self, fill: Fill) -> Any:
         if fill.data is None:
-            return await super()._store_one(fill, extra_seconds)  # An empty collection is cached as absent.
+            return super()._request(fill)  # An empty collection is cached as absent.
         request = request_in(pb.KeyOperation.FromString(fill.data))
         terms = request.terms
         terms.ttl_seconds = fill.options.ttl_ms / 1_000
         terms.tags.extend(fill.options.tags)
         terms.lease_token = fill.token
-        operation = RpcOperation(OperationBatch, fill.key, request, len(fill.data))
-        response = await self._execute(operation, extra_seconds)
+        return request
+
+    def _outcome(self, response: Any) -> FillOutcome:
+        if isinstance(response, pb.SetResponse):
+            return super()._outcome(response)
         is_void = response.state.outcome == collections_pb2.COLLECTION_OUTCOME_LEASE_VOID
         return FillOutcome.OUTDATED if is_void else FillOutcome.STORED
 
+    def is_too_large(self, fill: Fill, error: CacheServiceError) -> bool:
+        request = self._request(fill)
+        counts = [len(getattr(request, name, ())) for name in ("members", "fields", "elements")]
+        return max(counts) > MAX_BATCH or super().is_too_large(fill, error)
 
-async def _existence(read: Awaitable[LeasedRead]) -> LeasedRead:
-    """Reduces a plain read to whether the key exists. Nodes raise WrongKind if it holds a collection."""
-    try:
-        found = await read
-    except WrongKind:
-        return LeasedRead(EXISTS, is_servable=True)
+
+def _existence(found: LeasedRead) -> LeasedRead:
     return found if found.value is None else found._replace(value=EXISTS)

@@ -14,6 +14,7 @@ from cacheservice.client.collections.collection import (
     Member,
     Members,
     MembersWrite,
+    Unencodable,
     WriteOptions,
     added_by,
     checked_count,
@@ -101,6 +102,8 @@ class UnsortedSet(Collection[Value], Generic[Member, Value]):
             found = await self._read_or_load(
                 pb.SetMembersRequest(key=self.key), loader, self._add_request, options
             )
+            if isinstance(found, Unencodable):
+                return set(found.contents)
             if not (isinstance(found, pb.SetMembersResponse) and found.has_more):
                 return set(self._members.read(found.members))
             if texts := await self._texts_from(found):

@@ -15,6 +15,7 @@ from cacheservice.client.collections.collection import (
     Member,
     Members,
     MembersWrite,
+    Unencodable,
     WriteOptions,
     checked_count,
     removed_by,
@@ -232,6 +233,11 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
         """
         request = self._ranks(first, count, highest_first)
         found = await self._read_or_load(request, loader, self._add_request, options)
+        if isinstance(found, Unencodable):
+            pairs = sorted(
+                found.contents.items(), key=lambda pair: (pair[1], str(pair[0])), reverse=highest_first
+            )
+            return pairs[first:][:count]
         if not isinstance(found, pb.SortedSetAddRequest):
             return self._pairs(found)
         ranked = sorted((each.score, each.member.encode(), each.member) for each in found.members)

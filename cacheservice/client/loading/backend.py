@@ -1,44 +1,51 @@
-"""The calls to nodes that single-flight loading needs: reading with a lease, and storing under it."""
+"""The calls to nodes that loading needs: reading with a lease, waiting, storing, and releasing."""
 
 from __future__ import annotations
 
-import time
-from collections.abc import Awaitable, Callable, Sequence
+import logging
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from enum import Enum, auto
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, Protocol
 
-from cacheservice.client.batching.batch import LeasedRead, OperationBatch
+from cacheservice.client.batching.batch import NO_VALUE, LeasedRead, LookupBatch, Operation, OperationBatch
 from cacheservice.client.batching.operations import RpcOperation
 from cacheservice.client.cluster.channel import NodeStubs
-from cacheservice.client.loading.circuit_breaker import CacheBreaker
-from cacheservice.client.loading.load import CachingOptions
-from cacheservice.errors import CacheServiceError
+from cacheservice.client.loading.load import CachingOptions, Completion
+from cacheservice.client.values.values import Values
+from cacheservice.errors import CacheServiceError, ResourceExhausted
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.wire.status import from_status
 
-T = TypeVar("T")
-ReadLeased = Callable[[str], Awaitable[LeasedRead]]
-"""Reads a key, and takes its lease if its value has to be loaded."""
-ReadManyLeased = Callable[[list[str]], Awaitable[dict[str, LeasedRead]]]
-"""Reads distinct keys, and takes the leases of the values that have to be loaded."""
+_log = logging.getLogger(__name__)
+
 CallPrimary = Callable[[Callable[[NodeStubs, float], Awaitable[Any]], str, float], Awaitable[Any]]
-"""Makes an idempotent call, preferably to a key's primary.
-
-Takes the rpc, the key and extra timeout in seconds.
-"""
-Execute = Callable[[RpcOperation, float], Awaitable[Any]]
-"""Executes an operation. Takes the operation and extra timeout in seconds."""
+"""The type of `LoadHost.call_primary`."""
 
 
-async def guarded(circuit: CacheBreaker, read: Callable[[T], Awaitable[Any]], argument: T) -> Any:
-    """Returns the result of `read(argument)`, which may be partial; None if the cache is unreachable."""
-    began = time.monotonic()
-    try:
-        found = await read(argument)
-    except BaseException as error:
-        return circuit.partial_result(began, error)
-    circuit.succeeded()
-    return found
+class LoadHost(Protocol):
+    """What loading asks of a client. Those of a SyncClient block their thread instead of suspending.
+
+    `extra_seconds` adds to the client's timeout.
+    """
+
+    def read_leased(self, key: str) -> Awaitable[LeasedRead]:
+        """Reads a key, and takes its lease if its value has to be loaded."""
+
+    def read_many_leased(self, keys: list[str], in_loader: bool) -> Awaitable[dict[str, LeasedRead]]:
+        """Like `read_leased`, for distinct keys."""
+
+    def execute_many(self, operations: Sequence[Operation], extra_seconds: float = 0) -> Awaitable[list[Any]]:
+        """Executes operations of one batch type on distinct keys. Returns a result or an error for each."""
+
+    def call_primary(
+        self, rpc: Callable[[NodeStubs, float], Awaitable[Any]], key: str, extra_seconds: float
+    ) -> Awaitable[Any]:
+        """Makes an idempotent unary call, preferably to the key's primary."""
+
+    async def wait_for(self, event: Completion, seconds: float) -> None:
+        """Waits until the event is done, or the time has passed."""
+
+    def wake_upkeep(self) -> None:
+        """Has the client's event loop call `UpkeepRunner.run`."""
 
 
 class Fill(NamedTuple):
@@ -56,88 +63,120 @@ class FillOutcome(Enum):
     STORED = auto()
     NOT_STORED = auto()
     """The lease was still valid, but the loader found no value, and absences are not cached."""
-    UNCONFIRMED = auto()
-    """Not stored, because the node cannot tell whether the key has changed during the load."""
     OUTDATED = auto()
-    """Not stored, because the key was written, deleted or invalidated during the load."""
+    """Not stored, because the key has changed during the load, or the node cannot tell."""
 
 
 class ValueBackend:
-    """Reads and stores plain values for SingleFlight.
+    """Reads and stores plain values for SingleFlight."""
 
-    `extra_seconds` is in seconds, on top of the client's timeout.
-    """
+    def __init__(self, host: LoadHost) -> None:
+        self.host = host
 
-    def __init__(
-        self, read: ReadLeased, read_many: ReadManyLeased, call_primary: CallPrimary, execute: Execute
-    ) -> None:
-        self.read = read
-        self.read_many = read_many
-        self._call_primary = call_primary
-        self._execute = execute
+    def read(self, key: str) -> Awaitable[LeasedRead]:
+        return self.host.read_leased(key)
 
-    async def wait(self, key: str, seconds: float) -> LeasedRead:
-        """Reads the key, and lets the node wait up to `seconds` for another caller's load (long polling)."""
-        options = pb.LeaseOptions(wait_ms=max(1, round(seconds * 1_000)), short_first=True)
-        request = pb.GetRequest(key=key, lease=options)
-        response = await self._call_primary(
-            lambda node, timeout: node.cache.Get(request, timeout=timeout), key, seconds
-        )
-        return LeasedRead.of(response)
+    def read_many(self, keys: list[str], in_loader: bool) -> Awaitable[dict[str, LeasedRead]]:
+        return self.host.read_many_leased(keys, in_loader)
+
+    async def poll(
+        self, tickets: Mapping[str, int], seconds: float, *, in_loader: bool, exclusive: bool = False
+    ) -> list[LeasedRead | CacheServiceError]:
+        """Reads keys with their tickets. For a single key, the node may wait up to `seconds` for its load."""
+        lease = pb.LeaseOptions(wait_ms=round(seconds * 1_000), short_first=True, exclusive=exclusive)
+        requests = [
+            pb.GetRequest(key=key, lease=lease, ticket=ticket, in_loader=in_loader)
+            for key, ticket in tickets.items()
+        ]
+        if not lease.wait_ms:
+            found = await self.host.execute_many(
+                [RpcOperation(LookupBatch, each.key, each) for each in requests]
+            )
+            return list(map(self._polled, found))
+        [request] = requests
+        try:
+            # The first node that is tried gets half of the call's time.
+            response = await self.host.call_primary(
+                lambda node, timeout: node.cache.Get(request, timeout=timeout), request.key, 2 * seconds
+            )
+        except CacheServiceError as error:
+            return [self._polled(error)]
+        return [self._polled(response)]
+
+    def _polled(self, response: pb.GetResponse | CacheServiceError) -> LeasedRead | CacheServiceError:
+        return response if isinstance(response, CacheServiceError) else LeasedRead.of(response)
 
     async def store(
         self, fills: Sequence[Fill], extra_seconds: float
-    ) -> Sequence[FillOutcome | CacheServiceError]:
+    ) -> list[FillOutcome | CacheServiceError]:
         """Stores loaded values, and returns the outcome of each. Safe to retry: a lease works only once."""
-        if len(fills) == 1:
-            return [await self._store_one(fills[0], extra_seconds)]
-        request = pb.BatchSetRequest(requests=map(_set_request, fills))
-        batch = await self._call_primary(
-            lambda node, timeout: node.cache.BatchSet(request, timeout=timeout), fills[0].key, extra_seconds
-        )
-        return [
-            from_status(result.error) if result.HasField("error") else _outcome(result.response)
-            for result in batch.results
+        operations = [
+            RpcOperation(OperationBatch, fill.key, self._request(fill), len(fill.data or b""))
+            for fill in fills
         ]
+        responses = await self.host.execute_many(operations, extra_seconds)
+        return [each if isinstance(each, CacheServiceError) else self._outcome(each) for each in responses]
 
-    async def release(self, request: pb.ReleaseLeaseRequest, extra_seconds: float) -> pb.ReleaseLeaseResponse:
-        response: pb.ReleaseLeaseResponse = await self._execute(
-            RpcOperation(OperationBatch, request.key, request), extra_seconds
-        )
-        return response
+    def _request(self, fill: Fill) -> Any:
+        options = fill.options
+        request = pb.SetRequest(key=fill.key, lease_token=fill.token)
+        if options.tags:
+            request.tags.extend(options.tags)
+        if fill.data is None:
+            request.absent = True
+            request.ttl_seconds = options.absent_ttl_ms / 1_000
+        else:
+            request.value = fill.data
+            request.ttl_seconds = options.ttl_ms / 1_000
+            request.stale_seconds = options.stale_ms / 1_000
+            request.stale_if_error_seconds = options.stale_if_error_ms / 1_000
+            request.load_seconds = fill.load_seconds
+        return request
 
-    async def renew(self, leases: Sequence[tuple[str, bytes]]) -> None:
-        """Renews leases, given as pairs of key and token, in one call."""
-        request = pb.RenewLeasesRequest(
-            leases=[pb.HeldLease(key=key, lease_token=token) for key, token in leases]
-        )
-        await self._call_primary(
-            lambda node, timeout: node.cache.RenewLeases(request, timeout=timeout), leases[0][0], 0
-        )
+    def _outcome(self, response: Any) -> FillOutcome:
+        if response.outcome == pb.SET_OUTCOME_STORED:
+            return FillOutcome.STORED
+        is_valid = response.reason == pb.NOT_STORED_REASON_NO_TTL
+        return FillOutcome.NOT_STORED if is_valid else FillOutcome.OUTDATED
 
-    async def _store_one(self, fill: Fill, extra_seconds: float) -> FillOutcome:
-        operation = RpcOperation(OperationBatch, fill.key, _set_request(fill), len(fill.data or b""))
-        return _outcome(await self._execute(operation, extra_seconds))
+    def is_too_large(self, fill: Fill, error: CacheServiceError) -> bool:  # noqa: ARG002
+        """Whether a node has refused a fill for its size."""
+        return error.metadata.get("field") == "value" or type(error) is ResourceExhausted
 
+    def release(
+        self, requests: Sequence[pb.ReleaseLeaseRequest], extra_seconds: float
+    ) -> Awaitable[list[pb.ReleaseLeaseResponse | CacheServiceError]]:
+        """Releases leases of distinct keys."""
+        operations = [RpcOperation(OperationBatch, each.key, each) for each in requests]
+        return self.host.execute_many(operations, extra_seconds)
 
-def _outcome(response: pb.SetResponse) -> FillOutcome:
-    if response.reason == pb.NOT_STORED_REASON_LEASE_VOID:
-        return FillOutcome.OUTDATED
-    if response.reason == pb.NOT_STORED_REASON_NO_TTL:
-        return FillOutcome.NOT_STORED
-    return FillOutcome.STORED if response.outcome == pb.SET_OUTCOME_STORED else FillOutcome.UNCONFIRMED
+    async def renew(self, leases: Sequence[pb.HeldLease]) -> None:
+        """Renews up to MAX_BATCH leases. If that fails, the next renewal may still come in time."""
+        request = pb.RenewLeasesRequest(leases=leases)
+        try:
+            await self.host.call_primary(
+                lambda node, timeout: node.cache.RenewLeases(request, timeout=timeout), leases[0].key, 0
+            )
+        except CacheServiceError as error:
+            _log.debug("could not renew %d leases: %s", len(leases), error)
 
+    async def remove(self, key: str, cause: pb.DeleteCause, if_version: int | None = None) -> None:
+        """Deletes an entry although the application has not asked for that. Raises the node's error."""
+        request = pb.DeleteRequest(key=key, if_version=if_version, cause=cause)
+        [result] = await self.host.execute_many([RpcOperation(OperationBatch, key, request)])
+        if isinstance(result, CacheServiceError):
+            raise result
 
-def _set_request(fill: Fill) -> pb.SetRequest:
-    options = fill.options
-    request = pb.SetRequest(key=fill.key, lease_token=fill.token, tags=options.tags)
-    if fill.data is None:
-        request.absent = True
-        request.ttl_seconds = options.absent_ttl_ms / 1_000
-    else:
-        request.value = fill.data
-        request.ttl_seconds = options.ttl_ms / 1_000
-        request.stale_seconds = options.stale_ms / 1_000
-        request.stale_if_error_seconds = options.stale_if_error_ms / 1_000
-        request.load_seconds = fill.load_seconds
-    return request
+    async def remove_undecodable(self, keys: list[str], values: Values[Any]) -> None:
+        """Removes the entries that `values` cannot decode, as far as the nodes respond."""
+        reads = [RpcOperation(LookupBatch, key, pb.GetRequest(key=key)) for key in keys]
+        deletions = []
+        for key, found in zip(keys, await self.host.execute_many(reads), strict=True):
+            if isinstance(found, CacheServiceError) or found.outcome == pb.GET_OUTCOME_MISS:
+                continue
+            if not (values.allows_absence if found.outcome in NO_VALUE else values.can_decode(found.value)):
+                request = pb.DeleteRequest(
+                    key=key, if_version=found.version, cause=pb.DELETE_CAUSE_UNDECODABLE
+                )
+                deletions.append(RpcOperation(OperationBatch, key, request))
+        await self.host.execute_many(deletions)

@@ -1,26 +1,28 @@
-"""The state of one load from the origin: its lease, its caching options, and the loads that enclose it."""
+"""One load from the origin: its lease, its caching options, and the loads that enclose it."""
 
 from __future__ import annotations
 
 import asyncio
+import itertools
 import math
-import time
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
-from contextvars import ContextVar
-from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+import os
+from collections.abc import Callable, Iterable
+from contextvars import ContextVar, Token
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Any
 from weakref import ref
 
 from cacheservice.client.batching.batch import LeasedRead
-from cacheservice.errors import LoadFailed
 from cacheservice.limits import SHORT_LEASE_MS
+from cacheservice.rpc.channel import real_time
 
-MAX_RETRY_DELAY_MS = 250
-"""Longest backoff after a failed load that callers wait out. It equals the backoff after one failure."""
 FIRST_RENEWAL_SECONDS = SHORT_LEASE_MS / 4_000
 """Faster loads send no renewal. The pauses then double, so a short lease survives the loss of one."""
 RENEWALS_PER_LEASE = 4
+
+next_tick: Callable[[], int] = itertools.count(1).__next__
+"""Returns a higher number each time. It orders this process's calls and loads, which a clock may not."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,121 +40,126 @@ class CachingOptions:
     """Whether the loader may outlive its call."""
 
 
-class LoadResult(NamedTuple):
-    """Result of a load in this process that did not fail."""
+class Completion:
+    """An event that happens once, and that threads and tasks of any event loop can wait for.
 
-    value: bytes | None
-    """The loaded value; None if the origin has none."""
-    as_of: float
-    """When the value was last known to be current, in monotonic seconds. Later callers read again."""
+    It takes no lock, so finalizers and signal handlers may use it.
+    """
 
-    @property
-    def is_outdated(self) -> bool:
-        """Whether the key changed during the load, so that the value is current for no waiting caller."""
-        return self.as_of == -math.inf
+    def __init__(self) -> None:
+        self.is_done = False
+        self.wakers: dict[Callable[[], object], None] = {}
+        """A waiter adds its function here, and then looks at `is_done`."""
+
+    def complete(self) -> None:
+        self.is_done = True
+        for wake in self.wakers.copy():
+            wake()
 
 
-OnLost = Callable[[str, bytes, "asyncio.Future[LoadResult]"], None]
+class Ending(Enum):
+    """What a load has for the callers that wait in its process."""
+
+    ABANDONED = auto()
+    VALUE = auto()
+    NO_VALUE = auto()
+    """It has failed quickly, or its result cannot be encoded."""
+    SLOW_FAILURE = auto()
 
 
-@dataclass(slots=True, eq=False, weakref_slot=True)
+class Flight(Completion):
+    """A load in progress, as waiting callers and renewals see it. Its own caller has a `Load`."""
+
+    ending = Ending.ABANDONED
+    value: bytes | None = None
+    """With Ending.VALUE, the encoded value; None if the origin has none."""
+    error = ""
+    in_outage = False
+    """Whether it began because no node has responded."""
+    stored_at = 0
+    """The tick at which the value was sent to a node that found its lease valid; 0 if none did."""
+    is_cached = False
+    is_outdated = False
+    """Whether the key has changed during the load, so that nobody may keep the value."""
+    owner: ref[Load] | None = None
+    slot = -1
+    """Its place among the key's running loads in `SingleFlight`; -1 if no caller can wait for it."""
+
+    def __init__(self, key: str, read: LeasedRead, client: object) -> None:
+        """`read` has the lease, if there is one. `client` identifies the client and its views."""
+        super().__init__()
+        self.key = key
+        self.token = read.token
+        """Empty for a load without a lease, whose value is not cached."""
+        self.ticket = read.ticket
+        self.recently_changed = read.recently_changed
+        self.verify = read.verify
+        """Whether the result is to be compared with the cached value, and not stored."""
+        self.client = client
+        self.process = os.getpid()
+        self.tick = next_tick()
+        self.began = real_time()
+        self._longest_pause = read.lease_ms / 1_000 / RENEWALS_PER_LEASE
+        self.renews_at = self.began + min(FIRST_RENEWAL_SECONDS, self._longest_pause)
+        self.awaits: list[Flight] = []
+        """The loads that this one's loader is waiting for, to detect deadlocks."""
+
+    def seconds(self) -> float:
+        """Returns the duration of the load so far."""
+        return real_time() - self.began
+
+    def take_renewal(self, now: float) -> bool:
+        """Returns whether the lease is due for renewal, and if so schedules the next one."""
+        if now < self.renews_at:
+            return False
+        self.renews_at = now + min(self.renews_at - self.began, self._longest_pause)
+        return True
+
+
 class Load:
-    """One caller's obligation to load a key. It ends with `SingleFlight.finish` or `SingleFlight.fail`.
+    """One caller's obligation to load a key. It ends with `SingleFlight.finish`, `fail` or `abandon`.
 
     Only the code that has to load refers to this object. If an exception ends that code's thread at a bad
     moment, the object is garbage collected, which gives the load up, so that nobody waits for it.
     """
 
-    key: str
-    token: bytes
-    """The lease's token. Empty if the cache cannot be reached; the value is then not cached either."""
-    current: LeasedRead | None
-    """The cached entry that may still be served during the load (a refresh); None if there is none."""
-    done: asyncio.Future[LoadResult]
-    lost: OnLost
-    """Called, in any thread, if this object is abandoned or garbage collected before the load ended."""
-    lease_seconds: float = 0
-    recently_changed: bool = False
-    verify: bool = False
-    """Whether the result is to be compared with `current`, and not stored."""
-    began: float = field(default_factory=time.perf_counter)
-    renew_after: float = field(init=False)
-    """The duration of the load, in seconds, at which its lease is renewed next."""
-    awaits: list[str] = field(default_factory=list)
-    """Keys that this load's loader is waiting for, to detect deadlocks."""
-    is_cached: bool = False
-    """Whether a node had stored the value when the load ended."""
-    as_of: float = 0
-    """The `LoadResult.as_of` so far: the start of the load, until a node confirms its lease."""
-    in_outage: bool = False
-    """Whether neither the load's caller nor any that joined it has reached a node."""
+    def __init__(
+        self, flight: Flight, current: LeasedRead | None, end: Callable[[Flight, bool], None]
+    ) -> None:
+        self.key = flight.key
+        self.current = current
+        """The cached entry that may still be served during the load (a refresh); None if there is none."""
+        self._end = end
+        self.flight = flight
+        # Not `__del__`, which would run after each load, and swallow the exceptions of signal handlers.
+        flight.owner = ref(self, lambda _: end(flight, True))
 
-    def __post_init__(self) -> None:
-        self.renew_after = min(FIRST_RENEWAL_SECONDS, self.lease_seconds / RENEWALS_PER_LEASE)
-
-    def seconds(self, clock: Callable[[], float] = time.perf_counter) -> float:
-        """Returns the duration of the load so far, in seconds.
-
-        The default argument binds the real clock, in case the application's tests patch it later.
-        """
-        return clock() - self.began
-
-    def take_renewal(self) -> bool:
-        """Returns whether the lease is due for renewal, and if so schedules the next one."""
-        age, longest = self.seconds(), self.lease_seconds / RENEWALS_PER_LEASE
-        if not self.token or age < self.renew_after:
-            return False
-        self.renew_after = age + min(self.renew_after, longest)
-        return True
-
-    def abandon(self) -> None:
-        """Gives the load up unless it has ended. Thread-safe."""
-        if not self.done.done():
-            self.lost(self.key, self.token, self.done)
-
-    def __del__(self) -> None:
-        self.abandon()
+    def end(self, *, needs_release: bool = False) -> None:
+        """Wakes the waiting callers, unless the load has ended before. Thread-safe."""
+        if self.flight.owner is not None:
+            self._end(self.flight, needs_release)
+            self.flight.owner = None
 
 
-@dataclass(slots=True)
-class Acquired:
-    """The result of reading keys with leases: values found, loads to run, keys to wait for, and failures."""
-
-    found: dict[str, bytes | None] = field(default_factory=dict)
-    loads: list[Load] = field(default_factory=list)
-    awaited: list[str] = field(default_factory=list)
-    """Keys that other callers are loading."""
-    failed: list[LoadFailed] = field(default_factory=list)
+ENCLOSING: ContextVar[tuple[Flight, ...]] = ContextVar("cacheservice_loads_around", default=())
+"""The loads whose loaders this code runs in. Some may have ended, if a loader has started a task."""
 
 
-ENCLOSING: ContextVar[tuple[ref[Load], ...]] = ContextVar("cacheservice_loads_around", default=())
+def enter_loads(loads: Iterable[Load]) -> Token[tuple[Flight, ...]]:
+    """Marks this context as that of the loads' loader, until they end or ENCLOSING is reset."""
+    return ENCLOSING.set((*enclosing_loads(), *[load.flight for load in loads]))
 
 
-def raisable(error: BaseException) -> BaseException:
-    """Returns the error, or instead of StopIteration a RuntimeError, as Python does in coroutines.
-
-    asyncio's futures refuse StopIteration, so their waiters would hang.
-    """
-    if not isinstance(error, StopIteration):
-        return error
-    raised = RuntimeError("the function raised StopIteration, perhaps from next() on an empty iterator")
-    raised.__cause__ = error
-    return raised
+def enclosing_loads() -> list[Flight]:
+    """Returns the running loads, of any client, whose loaders this code runs in."""
+    flights = ENCLOSING.get()
+    return [flight for flight in flights if not flight.is_done] if flights else []
 
 
-@contextmanager
-def running_loads(loads: Iterable[Load]) -> Iterator[None]:
-    """Marks the loads as the ones whose loader runs in this context."""
-    before = ENCLOSING.set((*ENCLOSING.get(), *map(ref, loads)))
-    try:
-        yield
-    finally:
-        ENCLOSING.reset(before)
-
-
-def enclosing_loads() -> list[Load]:
-    """Returns the loads, of any client, whose loaders this code runs in."""
-    return [load for reference in ENCLOSING.get() if (load := reference()) is not None]
+def in_loader() -> bool:
+    """Whether this code runs in a loader, so that its reads need `in_loader` (see cache.proto)."""
+    flights = ENCLOSING.get()
+    return not all(flight.is_done for flight in flights) if flights else False
 
 
 def recently_changed(key: str | None = None) -> bool:
@@ -165,18 +172,16 @@ def recently_changed(key: str | None = None) -> bool:
     return any(load.recently_changed and key in (None, load.key) for load in enclosing_loads())
 
 
-def retry_delay(found: LeasedRead) -> float:
-    """Returns how many seconds to wait after another caller's failed load, or 0 not to wait.
+def raisable(error: BaseException) -> BaseException:
+    """Returns the error, or instead of StopIteration a RuntimeError, as Python does in coroutines.
 
-    Callers wait only if loading is blocked for a short time, as after a single failure. So one error of the
-    origin reaches only the caller that loaded and those that waited for that load. Callers that come later,
-    perhaps the same one again, get another attempt.
+    asyncio's futures refuse StopIteration, so their waiters would hang.
     """
-    if found.is_servable or found.failure is None or found.is_pending:
-        return 0
-    if found.failure.retry_after_ms > MAX_RETRY_DELAY_MS:
-        return 0
-    return max(1, found.failure.retry_after_ms) / 1_000
+    if not isinstance(error, StopIteration):
+        return error
+    raised = RuntimeError("the function raised StopIteration, perhaps from next() on an empty iterator")
+    raised.__cause__ = error
+    return raised
 
 
 def is_cancelled() -> bool:

@@ -333,8 +333,3 @@ class UnsavedValues(Generic[Queue]):
                 found = reader.read_many({key: writer.encode(key, value) for key, value in found.items()})
             unsaved |= found
         return unsaved, [key for key in keys if key not in unsaved]
-
-
-def merged(loaded: Mapping[str, Any], unsaved: dict[str, Any]) -> Mapping[str, Any]:
-    """Adds the unsaved values to a loader's result, unless that is no mapping and has to be refused."""
-    return {**loaded, **unsaved} if unsaved and isinstance(loaded, Mapping) else loaded

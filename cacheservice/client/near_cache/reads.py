@@ -125,7 +125,7 @@ async def read_collection(
     Responses are stored serialized: their size is known, callers cannot change them, and they do not keep
     their whole batch in memory.
     """
-    if not _is_cacheable(request):
+    if not _is_cacheable(request) or request.in_loader:
         return await send(key, request)
     request.for_copy = True
     request_key = _MARKS[type(request)] + request.SerializeToString()

@@ -1,4 +1,4 @@
-"""An event loop with an asyncio client, for loads, subscriptions and the near cache of a SyncClient.
+"""An event loop with an asyncio client, for renewals, subscriptions and the near cache of a SyncClient.
 
 It has a thread only while it has work. In between it is paused, and keeps its connections. Where Python
 refuses a thread, as at exit, the callers take turns to run it.
@@ -21,6 +21,7 @@ from typing import Any, Generic, TypeVar
 from cacheservice.client.batching.abandoned import AbandonedWrites
 from cacheservice.client.client import Client, ClientHost
 from cacheservice.client.invalidations import FailedInvalidations
+from cacheservice.client.loading.upkeep import Upkeep
 from cacheservice.client.sync import forking
 from cacheservice.client.sync.event_loop import new_event_loop
 from cacheservice.rpc.channel import KEEPALIVE_SECONDS, real_time
@@ -163,16 +164,17 @@ async def _raise(error: BaseException) -> None:
 class Background:
     """Runs calls of many threads on one event loop. Calls that arrive while it is busy start together."""
 
-    def __init__(self, client: Client[Any], failed: FailedInvalidations, previous: Background | None) -> None:
-        """Takes over the loads and abandoned writes that this process's threads began with `previous`."""
+    def __init__(
+        self, client: Client[Any], failed: FailedInvalidations, upkeep: Upkeep, previous: Background | None
+    ) -> None:
+        """Takes over the abandoned writes that this process's threads began with `previous`."""
         refuse_eventlet()
         self.client = client
         self._host = ClientHost(client)
         self._failed_invalidations = failed
         self._host.record_failures_in(failed)
         self._process = os.getpid()
-        flights = client.loads, client.collection_loads
-        self._loads = [flight.in_flight for flight in flights]
+        self._upkeep = upkeep
         self.reconnect: Callable[[], object] = lambda: None
         """Has the SyncClient, if it still exists, replace this instance once it has stopped."""
         self._lock = threading.RLock()
@@ -201,8 +203,6 @@ class Background:
         """The abandoned writes on connections that were closed for a fork."""
         if previous is not None and previous._process == self._process:  # noqa: SLF001
             self._carried.update(previous._carried)  # noqa: SLF001
-            for flight, loads in zip(flights, previous._loads, strict=True):  # noqa: SLF001
-                flight.take_over(list(loads.values()), self._loop)
         if self._must_go_on():
             self._wake()
 
@@ -217,15 +217,16 @@ class Background:
     @property
     def has_abandoned(self) -> bool:
         """Whether a write may still be executed although its caller has given up. Thread-safe."""
-        if not (self._waiting or self._running.locked() or self._carried) or self._process != os.getpid():
+        may_have_written = self._running.locked() and (self._in_flight or self._host.router is not None)
+        if not (self._waiting or may_have_written or self._carried) or self._process != os.getpid():
             return False
         calls = [*self._waiting, *self._in_flight.values()]
         return any(call.is_given_up for call in calls) or self._has_abandoned_writes() or bool(self._carried)
 
     @property
     def outlives_callers(self) -> bool:
-        """Whether the thread is running for anything but a load, which ends before its caller returns."""
-        return self._running.locked() and not any(self._loads)
+        """Whether the thread is running for anything but a load or a lock, with which it would end."""
+        return self._running.locked() and not self._upkeep.has_work
 
     def _has_abandoned_writes(self) -> bool:
         router = self._host.router
@@ -238,8 +239,7 @@ class Background:
         """
         if _thread.get_ident() == self._thread_id:
             raise RuntimeError("a SyncClient must not be used within one of its own calls")
-        if not self._running.locked() and real_time() - self._paused_at > KEEPALIVE_SECONDS:
-            self.stop_soon()  # The nodes close connections that leave their PINGs unanswered.
+        self._stop_if_disconnected()
         with self._lock:
             if self.is_stopped:
                 return False
@@ -256,6 +256,20 @@ class Background:
         while self._was_refused_thread and not call.is_finished:
             self._stand_in()
         return True
+
+    def run_upkeep(self) -> bool:
+        """Wakes the thread for the Upkeep. Returns False if this instance has been stopped."""
+        self._stop_if_disconnected()
+        with self._lock:
+            if not self.is_stopped:
+                self._wake()
+            return not self.is_stopped
+
+    def _stop_if_disconnected(self) -> None:
+        """The nodes close connections that leave their PINGs unanswered."""
+        is_paused = not self._running.locked() and real_time() - self._paused_at > KEEPALIVE_SECONDS
+        if is_paused and self.client.nodes.has_connected:
+            self.stop_soon()
 
     def cancel(self, call: ThreadCall[Any]) -> None:
         """Cancels a call that was given up, so that none of its steps follows a later call."""
@@ -282,8 +296,8 @@ class Background:
             self.reconnect()
 
     def _must_go_on(self) -> bool:
-        """Whether there are leases of running loaders to renew, or invalidations to repeat."""
-        return any(self._loads) or bool(self._failed_invalidations)
+        """Whether there are leases or locks to renew, or invalidations to repeat."""
+        return self._upkeep.has_work or bool(self._failed_invalidations)
 
     def stop_soon(self) -> None:
         """Asks the background thread to stop, without waiting for it."""
@@ -311,6 +325,8 @@ class Background:
         self._is_woken = False
         is_stopped = self._is_stopped
         self._host.start_repeats()
+        if not is_stopped and self._upkeep.is_due:
+            self._host.run_upkeep()
         while self._waiting:
             call = self._waiting[0]
             if self._is_cancelling:
@@ -353,7 +369,7 @@ class Background:
             return not self._loop.is_closed()
         if self._waiting or self._in_flight or self._must_go_on() or self._keeps_thread:
             return True
-        if self._host.subscriptions or self._has_abandoned_writes():
+        if self._upkeep.is_active or self._host.subscriptions or self._has_abandoned_writes():
             return True
         return any(task.get_name() != UPKEEP for task in asyncio.all_tasks(self._loop))
 

@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import builtins
 import logging
+import math
+import sys
 import time
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from types import TracebackType
@@ -17,20 +19,24 @@ from cacheservice.client.batching.batch import LeasedRead, Operation
 from cacheservice.client.batching.operations import MAX_ON_STREAM, Get
 from cacheservice.client.client import Client, ClientHost, Routing, with_members
 from cacheservice.client.collections.collection import Member
+from cacheservice.client.collections.loading import CollectionBackend
 from cacheservice.client.commands import MAX_KEYS_IN_FLIGHT, Commands, Default, ReadPreference, parts
 from cacheservice.client.export import ALL_KEYS, Partition, SyncExport, export_request
 from cacheservice.client.host import Pop
 from cacheservice.client.invalidations import FailedInvalidations
+from cacheservice.client.loading.backend import ValueBackend
+from cacheservice.client.loading.circuit_breaker import CacheBreaker
 from cacheservice.client.loading.decorator import Arguments, Cached, cached, result_view
-from cacheservice.client.loading.load import ENCLOSING, CachingOptions, enclosing_loads
-from cacheservice.client.loading.read_through import LoadPlan, ReadThrough, load_options
+from cacheservice.client.loading.load import ENCLOSING, CachingOptions, Completion, in_loader
+from cacheservice.client.loading.read_through import Loader, load_options
+from cacheservice.client.loading.single_flight import SingleFlight
+from cacheservice.client.loading.upkeep import Job, Upkeep
 from cacheservice.client.loading.warming import Warming
-from cacheservice.client.loading.write_behind import WAIT_SECONDS, CacheAccess, UnsavedValues, merged
+from cacheservice.client.loading.write_behind import WAIT_SECONDS, CacheAccess, UnsavedValues
 from cacheservice.client.locks import DEFAULT_TTL_SECONDS
 from cacheservice.client.near_cache.store import NearCache
 from cacheservice.client.scan import SyncScan
 from cacheservice.client.sync import forking
-from cacheservice.client.sync import read_through as sync_read_through
 from cacheservice.client.sync.background import AwaitedCall, Background, Interrupted, ThreadCall
 from cacheservice.client.sync.commands import BlockingCommands
 from cacheservice.client.sync.generated import (
@@ -41,16 +47,16 @@ from cacheservice.client.sync.generated import (
     SyncUnsortedSet,
     SyncValueList,
 )
-from cacheservice.client.sync.leased_reads import LeasedReads
 from cacheservice.client.sync.locks import SyncLock
 from cacheservice.client.sync.nodes import run_to_completion
+from cacheservice.client.sync.read_through import BlockingReadThrough, run_loading, wait_in_thread
 from cacheservice.client.sync.session import Call
 from cacheservice.client.sync.topics import SyncSubscription
 from cacheservice.client.sync.write_behind import SyncWriteBehind
 from cacheservice.client.telemetry import ClientTelemetry
 from cacheservice.client.values.arguments import Duration, checked_texts, checked_wait
 from cacheservice.client.values.codecs import Codec, Value
-from cacheservice.client.values.functions import WrongFunction, call_sync
+from cacheservice.client.values.functions import WrongFunction
 from cacheservice.client.values.keys import checked_key, checked_keys
 from cacheservice.client.values.results import Warmed
 from cacheservice.client.values.typed import codec_for_type
@@ -76,7 +82,7 @@ class SyncClient(SyncCommands[Value]):
 
     Create one instance per process and share it among all threads: their operations are sent in common
     batches. It connects at the first call, and works in the calling threads. A background thread runs only
-    during loads, subscriptions and `call`, and for a near cache.
+    to renew the leases of slow loads and locks, for subscriptions and `call`, and for a near cache.
 
     Parent and child may both go on using it after a fork; the child opens connections of its own.
     """
@@ -133,6 +139,15 @@ class SyncClient(SyncCommands[Value]):
         self._finalizer: finalize[..., SyncClient[Value]] | None = None
         """Ends the background thread if no caller refers to this client any more."""
         self._has_near_cache = near_cache is not None
+        self._upkeep, self._circuit = Upkeep(), CacheBreaker()
+        self._load_host = host = BlockingLoadHost(self)
+        self._read_through, self._collection_read_through = (
+            BlockingReadThrough(SingleFlight(backend, self._upkeep, self._circuit), self._telemetry, unsaved)
+            for backend, unsaved in (
+                (ValueBackend(host), self._unsaved),
+                (CollectionBackend(host), UnsavedValues()),
+            )
+        )
 
     def __reduce__(self) -> tuple[Callable[[], SyncClient[Value]], tuple[()]]:
         """Lets a copy, or a pickled client in another process, connect by itself with the same options."""
@@ -164,6 +179,8 @@ class SyncClient(SyncCommands[Value]):
                 forking.close(background)
         self._commands.close()
         self._failed_invalidations.clear()
+        if background is not None:
+            background.resume()  # Another thread may still hold a lock.
 
     def typed(self, type: TypeForm[T]) -> SyncClient[T]:  # noqa: A002
         """Returns a view of this client whose values have the given type; see `Client.typed`."""
@@ -196,7 +213,10 @@ class SyncClient(SyncCommands[Value]):
         self, key: str, default: Default | None = None, *, read_preference: ReadPreference | None = None
     ) -> Value | Default | None:
         """Returns the value, fresh or stale, or `default` if there is none."""
-        if read_preference is not None or self._telemetry.is_enabled or self._needs_background():
+        is_special = (
+            read_preference is not None or self._telemetry.is_enabled or (ENCLOSING.get() and in_loader())
+        )
+        if is_special or self._needs_background():
             return self._command(lambda cache: cache.get(key, default, read_preference=read_preference))
         data: Any = self._sessions.execute(Get(key, self._nearest))
         if data is None:
@@ -222,8 +242,7 @@ class SyncClient(SyncCommands[Value]):
         served. See `Client.get_or_load` for the options.
         """
         options = load_options(ttl, stale, stale_if_error, absent_ttl, tags, cache_if)
-        load = partial(call_sync, loader, key)
-        found: Value | None = self._load_one(checked_key(key), load, options, checked_wait(wait))
+        found: Value | None = self._load_one(checked_key(key), loader, (key,), options, checked_wait(wait))
         return found
 
     def get_or_load_many(
@@ -242,12 +261,12 @@ class SyncClient(SyncCommands[Value]):
         """Like `get_or_load` for several keys. Calls `loader` once, with all keys that it has to load."""
         with self._telemetry.load_span("get_or_load_many") as span:
             options = load_options(ttl, stale, stale_if_error, absent_ttl, tags, cache_if)
-            load = partial(self._load_saved, partial(self._call_loader, loader))
+            load = Loader(loader, None, self._values, options)
             found: dict[str, Any] = {}
             wanted, seconds = checked_keys(keys), checked_wait(wait)
             span.set_key_count(len(wanted))
             for part in parts(wanted, MAX_KEYS_IN_FLIGHT):
-                found |= self._read_through(part, load, options, seconds)
+                found |= self._load(self._read_through.get(part, load, seconds))
             return {key: value for key, value in found.items() if value is not None}
 
     def warm(
@@ -274,7 +293,7 @@ class SyncClient(SyncCommands[Value]):
             for key in warming.missing(part, self.get_many(part, return_errors=True)):
                 time.sleep(warming.pacer.reserve())
                 try:
-                    warming.load(self._load_one(key, partial(call_sync, loader, key), options, None))
+                    warming.load(self._load_one(key, loader, (key,), options, None))
                 except Exception as error:
                     warming.fail(key, error)
         return warming.result
@@ -308,9 +327,8 @@ class SyncClient(SyncCommands[Value]):
             view = result_view(function, self._values, codec, self._view)
 
             def read(key: str, tags: tuple[str, ...], call: Callable[[], Any]) -> Any:
-                load = partial(call_sync, call)
                 tagged = replace(options, tags=tags) if tags else options
-                return view()._load_one(checked_key(key), load, tagged, seconds)  # noqa: SLF001
+                return view()._load_one(checked_key(key), call, (), tagged, seconds)  # noqa: SLF001
 
             return cached(function, key, tags, ignore, read, self.delete)
 
@@ -333,18 +351,7 @@ class SyncClient(SyncCommands[Value]):
             key = checked_key(key)
             for queue in self._unsaved.queues_with(key):
                 queue.flush()  # An older queued value must not reach the origin after this write.
-            owned = sync_read_through.OwnedLoads()
-            try:
-                load = self._run(lambda cache: owned.begin_write(cache.read_through, key, value))
-                try:
-                    call_sync(writer, key, value)
-                except BaseException:
-                    self._run(lambda cache: cache.read_through.abort_write(load, key))
-                    raise
-                self._run(lambda cache: cache.read_through.end_write(load, key, value, options))
-            except BaseException:
-                owned.give_up()
-                raise
+            self._load(self._read_through.write(key, value, writer, self._values, options))
 
     def write_behind(
         self,
@@ -431,7 +438,7 @@ class SyncClient(SyncCommands[Value]):
         on_lost: Callable[[], object] | None = None,
     ) -> SyncLock:
         """Returns a distributed lock on the key `name`, for a `with` statement; see `Client.lock`."""
-        return SyncLock(self._with_host, self._with_background_host, name, ttl, wait, on_lost)
+        return SyncLock(SyncClientHost(self), name, ttl, wait, on_lost)
 
     def subscribe(self, topic: str, *, timeout: Duration = None) -> SyncSubscription[Value]:
         """Subscribes to a topic; see `Client.subscribe`. `close` ends an iteration in another thread."""
@@ -467,80 +474,29 @@ class SyncClient(SyncCommands[Value]):
                 continue
 
     def _load_one(
-        self, key: str, call: Callable[[], Any], options: CachingOptions, wait: float | None
+        self,
+        key: str,
+        function: Callable[..., Any],
+        arguments: tuple[Any, ...],
+        options: CachingOptions,
+        wait: float | None,
     ) -> Any:
-        with self._telemetry.load_span("get_or_load"):
+        return self._load(self._read_through.get_one(key, function, arguments, self._values, options, wait))
 
-            def load(keys: builtins.list[str]) -> Mapping[str, Any]:
-                return self._load_saved(lambda _: {key: self._call_loader(call)}, keys)
-
-            return self._read_through([key], load, options, wait)[key]
-
-    def _read_through(
-        self,
-        keys: builtins.list[str],
-        loader: Callable[[builtins.list[str]], Mapping[str, Any]],
-        options: CachingOptions,
-        wait: float | None,
-    ) -> dict[str, Any]:
-        """Reads distinct keys, and loads those that need it. Hits need no background thread."""
-        is_recursive = ENCLOSING.get() and any(load.key in keys for load in enclosing_loads())
-        if is_recursive or self._needs_background():
-            return sync_read_through.get(self._step, partial(self._plan, keys, None), loader, options, wait)
-        reads, commands = LeasedReads(keys), self._commands
+    def _load(self, call: Coroutine[Any, Any, T]) -> T:
         try:
-            hits = reads.hits(commands.run_shielded, commands.circuit, self._values)
-            if self._telemetry.is_enabled:
-                absent = sum(reads.found[key].value is None for key in hits)
-                self._telemetry.count_read_through({"hit": len(hits) - absent, "absent": absent})
-            if len(hits) == len(keys):
-                return hits
-            return hits | self._load_rest(
-                reads, [key for key in keys if key not in hits], loader, options, wait
-            )
-        except BaseException:
-            reads.release()
-            raise
+            return run_loading(call)
+        finally:
+            if self._upkeep.must_not_linger:
+                self._end_idle_thread()
 
-    def _load_rest(
-        self,
-        reads: LeasedReads,
-        keys: builtins.list[str],
-        loader: Callable[[builtins.list[str]], Mapping[str, Any]],
-        options: CachingOptions,
-        wait: float | None,
-    ) -> dict[str, Any]:
-        def begin(owned: sync_read_through.OwnedLoads) -> LoadPlan:
-            plan = self._plan(keys, {key: reads.found[key] for key in keys if key in reads.found}, owned)
-            reads.hand_over()
-            return plan
-
-        return sync_read_through.get(self._step, begin, loader, options, wait)
-
-    def _plan(
-        self,
-        keys: builtins.list[str],
-        reads: dict[str, LeasedRead] | None,
-        owned: sync_read_through.OwnedLoads,
-    ) -> LoadPlan:
-        """The background thread keeps track of loads, and detects recursive ones."""
-        return self._step(lambda steps: owned.begin(steps, keys, reads))
-
-    def _call_loader(self, loader: Callable[..., Any], *arguments: Any) -> Any:
-        with self._telemetry.time_loader() as timer:
-            value = call_sync(loader, *arguments)
-            timer.is_absent = value is None
-        return value
-
-    def _load_saved(
-        self, loader: Callable[[builtins.list[str]], Mapping[str, Any]], keys: builtins.list[str]
-    ) -> Mapping[str, Any]:
-        """Calls the loader, except for keys whose newest values are still in a write-behind queue."""
-        unsaved, others = self._unsaved.split(keys, self._values)
-        return merged(loader(others) if others else {}, unsaved)
-
-    def _step(self, step: Callable[[ReadThrough], Coroutine[Any, Any, T]], *, is_wait: bool = False) -> T:
-        return self._run(lambda cache: step(cache.read_through), is_wait=is_wait)
+    def _end_idle_thread(self) -> None:
+        """Waits until the thread that was to renew a lease or lock has ended, because uWSGI may fork next."""
+        upkeep = self._upkeep
+        upkeep.detect_fork()
+        if upkeep.must_not_linger and not upkeep.has_work:
+            upkeep.used_at, upkeep.is_woken, upkeep.must_not_linger = -math.inf, True, False
+            self._run(lambda _: asyncio.sleep(0))
 
     def _needs_background(self) -> bool:
         """Whether commands need the near cache, or must wait for a failed invalidation or abandoned write."""
@@ -606,10 +562,10 @@ class SyncClient(SyncCommands[Value]):
             background = self._background
             if background is None or background.is_stopped:
                 failed = self._failed_invalidations
-                # The coordinator that has failed may be the only target.
-                client = with_members(self._new_client, self._commands.nodes.members if failed else None)
-                client.loads.circuit = client.collection_loads.circuit = self._commands.circuit
-                background = Background(client, failed, background)
+                client = with_members(self._new_client, self._commands.nodes.members)
+                self._upkeep.detect_fork()
+                ClientHost(client).share_loading(self._upkeep, self._circuit)
+                background = Background(client, failed, self._upkeep, background)
                 # In this order: a signal handler may fork the process between any two lines.
                 forking.opened(background)
                 self._background = background
@@ -625,7 +581,7 @@ class SyncClient(SyncCommands[Value]):
 
 # ruff: disable[SLF001]
 class SyncClientHost(SyncCollectionHost[Value]):
-    """What collections and the adapters may ask of a SyncClient or a view."""
+    """What collections, locks and the adapters may ask of a SyncClient or a view."""
 
     def __init__(self, client: SyncClient[Value]) -> None:
         self._client = client
@@ -655,29 +611,83 @@ class SyncClientHost(SyncCollectionHost[Value]):
             self._client._run(lambda cache: ClientHost(cache).undo_pop(pop, wait=wait))
 
     def find_collection(self, read: Operation) -> Any:
-        return self._client._with_host(lambda host: host.find_collection(read))
+        async def perform() -> Any:
+            return self.perform(read)
+
+        return run_to_completion(self.loads.try_read(read.key, perform))
 
     def load_collection(
         self,
         key: str,
         loader: Callable[[str], Any],
-        encode: Callable[[Any], bytes | None],
+        contents: Values[Any],
         options: CachingOptions,
         wait: float | None,
-    ) -> bytes | None:
-        def load(_: object) -> dict[str, bytes | None]:
-            return {key: encode(call_sync(loader, key))}
+    ) -> Any:
+        client = self._client
+        return client._load(
+            client._collection_read_through.get_one(key, loader, (key,), contents, options, wait)
+        )
 
-        def begin(owned: sync_read_through.OwnedLoads) -> LoadPlan:
-            return self._collection_step(lambda steps: owned.begin(steps, [key]))
+    @property
+    def loads(self) -> SingleFlight:
+        """The loads of the calling threads. Their coroutines need `load`."""
+        return self._client._read_through.loads
 
-        loaded: bytes | None = sync_read_through.get(self._collection_step, begin, load, options, wait)[key]
-        return loaded
+    def load(self, call: Coroutine[Any, Any, T]) -> T:
+        return self._client._load(call)
 
-    def _collection_step(
-        self, step: Callable[[ReadThrough], Coroutine[Any, Any, T]], *, is_wait: bool = False
-    ) -> T:
-        return self._client._run(lambda cache: step(ClientHost(cache).collection_loading()), is_wait=is_wait)
+    # LockHost
+
+    @property
+    def upkeep(self) -> Upkeep:
+        return self._client._upkeep
+
+    def schedule(self, name: object, seconds: float, job: Job) -> None:
+        self.upkeep.schedule(name, seconds, job, self._client._load_host)
+
+    def run(self, work: Callable[[Any], Coroutine[Any, Any, T]], *, in_background: bool = False) -> T:
+        client = self._client
+        if in_background or client._needs_background():
+            return client._with_background_host(work)
+        return client._load(work(client._commands))
+
+
+class BlockingLoadHost:
+    """The LoadHost of a SyncClient. It uses the calling thread's connections, like other commands."""
+
+    def __init__(self, client: SyncClient[Any]) -> None:
+        self._client = ref(client)
+        """Weak, so that the client closes with its last reference. It may be dead in a finalizer."""
+        self._commands = client._commands
+        self.call_primary = self._commands.call_primary
+
+    def read_leased(self, key: str) -> Awaitable[LeasedRead]:
+        return self._send(lambda host: host.read_leased(key))
+
+    def read_many_leased(self, keys: list[str], in_loader: bool) -> Awaitable[dict[str, LeasedRead]]:
+        return self._send(lambda host: host.read_many_leased(keys, in_loader))
+
+    def execute_many(self, operations: Sequence[Operation], extra_seconds: float = 0) -> Awaitable[list[Any]]:
+        return self._send(lambda host: host.execute_many(operations, extra_seconds))
+
+    async def wait_for(self, event: Completion, seconds: float) -> None:
+        wait_in_thread(event, seconds)
+
+    def wake_upkeep(self) -> None:
+        if (client := self._client()) is not None and not sys.is_finalizing():
+            client._upkeep.must_not_linger = forking.uwsgi_will_fork()
+            while not client._connect().run_upkeep():
+                pass
+
+    def _send(self, work: Callable[[Any], Awaitable[T]]) -> Awaitable[T]:
+        client = self._client()
+        if client is None or not client._needs_background():
+            return work(self._commands)
+        return self._in_background(client, work)
+
+    async def _in_background(self, client: SyncClient[Any], work: Callable[[Any], Any]) -> Any:
+        return client._with_background_host(work)
 
 
 # ruff: enable[SLF001]

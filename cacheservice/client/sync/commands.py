@@ -16,7 +16,7 @@ from cacheservice.client.batching.batch import (
     ReadBatch,
 )
 from cacheservice.client.batching.hot_keys import KnownHotKeys
-from cacheservice.client.batching.operations import Get, RpcOperation
+from cacheservice.client.batching.operations import Get, GetOrLease, RpcOperation
 from cacheservice.client.batching.router import Router, deadlines_for
 from cacheservice.client.client import ClientHost
 from cacheservice.client.cluster.channel import NodeStubs
@@ -26,8 +26,6 @@ from cacheservice.client.collections.list import Pops
 from cacheservice.client.commands import Commands
 from cacheservice.client.host import Pop
 from cacheservice.client.invalidations import FailedInvalidations
-from cacheservice.client.loading.backend import guarded
-from cacheservice.client.loading.circuit_breaker import CacheBreaker
 from cacheservice.client.sync.driver import BlockingDriver, Result
 from cacheservice.client.sync.nodes import BlockingNodes
 from cacheservice.client.sync.session import Call, call_of
@@ -88,6 +86,9 @@ class BlockingRouter:
     ) -> Any:
         return self.sessions.run(Call(Router.write_many, (keys, values, ttl_ms, deadlines)))
 
+    async def execute_many(self, operations: list[Operation], deadlines: Deadlines) -> Any:
+        return self.sessions.run(Call(Router.execute_many, (operations, deadlines)))
+
     async def remove_many(self, keys: list[str], deadlines: Deadlines) -> Any:
         return self.sessions.run(Call(Router.remove_many, (keys, deadlines)))
 
@@ -111,10 +112,10 @@ class BlockingCommands(Commands[Value]):
         self.sessions = sessions = self._opened.sessions
         self.nodes, self.close, self.abandoned = self._opened.nodes, sessions.close, sessions.abandoned
         self.execute, self.change, self.perform_observed = self._execute, self._change, self._perform_observed
+        self.execute_many, self.call_primary = self._execute_many, self._call_primary
         self._near = None
         self._pops = Pops(self._push_back)
         self._failed_invalidations = failed
-        self.circuit = CacheBreaker()
         if template.options.has_telemetry:
             sdk.observe(self, BlockingCommands._start_telemetry)
 
@@ -182,8 +183,11 @@ class BlockingCommands(Commands[Value]):
             call.session.run(call)
             await self._pops.push_back(pop, call.future)
 
-    async def find_collection(self, read: Operation) -> Any:
-        return None if self.circuit.is_open else await guarded(self.circuit, self._perform, read)
+    async def read_leased(self, key: str) -> Any:
+        return self.sessions.execute(GetOrLease(key))
+
+    async def read_many_leased(self, keys: list[str], in_loader: bool) -> Any:
+        return self.sessions.run(Call(lambda router: router.start_leased_reads(keys, in_loader).future))
 
 
 def _after_fork_in_child() -> None:

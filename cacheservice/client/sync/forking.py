@@ -61,14 +61,19 @@ def refuse_if_finalizing() -> None:
         )
 
 
-def warn_if_uwsgi_will_fork() -> None:
-    """Warns of a thread that stays in a process that uWSGI will fork without the hooks of os.fork."""
+def uwsgi_will_fork() -> bool:
+    """Whether this is a process that uWSGI will fork without the hooks of os.fork."""
     uwsgi: Any = sys.modules.get("uwsgi")  # Only uWSGI has this module, and loads it before the application.
     if not hasattr(uwsgi, "worker_id") or uwsgi.worker_id() or uwsgi.mule_id():
-        return
+        return False
     if uwsgi.masterpid() != os.getpid() and (uwsgi.masterpid() or uwsgi.numproc == 1):
-        return  # A spooler, or a single process without a master.
-    if uwsgi.opt.get(_FORK_HOOKS, b"false") in (b"false", b"off", b"no", b"0"):
+        return False  # A spooler, or a single process without a master.
+    return uwsgi.opt.get(_FORK_HOOKS, b"false") in (b"false", b"off", b"no", b"0")
+
+
+def warn_if_uwsgi_will_fork() -> None:
+    """Warns of a thread that stays in such a process."""
+    if uwsgi_will_fork():
         warnings.warn(
             "a cache thread runs before uWSGI forks its workers, which can then hang at their start: set the"
             f" uWSGI option `{_FORK_HOOKS} = true` or `lazy-apps = true`, or do not use the cache at import",

@@ -40,12 +40,13 @@ from cacheservice.client.collections.collection import (
     Members,
     MembersWrite,
     Popped,
+    Unencodable,
     WriteOptions,
+    _Contents,
     _load_options,
     added_by,
     apply_write_options,
     checked_count,
-    operation_of,
     removed_by,
     request_in,
     state_of,
@@ -55,6 +56,7 @@ from cacheservice.client.collections.list import _BEYOND_THE_END
 from cacheservice.client.collections.sorted_set import _MAX_RANKS, _RULES, OnlyIf, _between, _sliced
 from cacheservice.client.commands import Commands, ReadPreference, T
 from cacheservice.client.host import Pop
+from cacheservice.client.loading.load import in_loader
 from cacheservice.client.values.arguments import (
     Duration,
     check_iterable,
@@ -315,17 +317,12 @@ class SyncCollectionHost(Protocol[Value]):
         """Reads a collection before a possible load. Returns None if the cache is unreachable."""
 
     def load_collection(
-        self,
-        key: str,
-        loader: Callable[[str], Any],
-        encode: Callable[[Any], bytes | None],
-        options: Any,
-        wait: float | None,
-    ) -> bytes | None:
+        self, key: str, loader: Callable[[str], Any], contents: Values[Any], options: Any, wait: float | None
+    ) -> Any:
         """Loads a missing collection once across all processes, and caches it with these CachingOptions.
 
-        Returns the result of `encode`, None for an empty collection, or EXISTS if another process has loaded
-        it.
+        Returns it as encoded by `contents`, None if it is empty, or EXISTS if another process has stored it.
+        If it cannot be encoded, returns the loader's result.
         """
 
 
@@ -340,6 +337,8 @@ class SyncCollection(Generic[Value]):
         self.key = checked_key(key)
 
     def _read(self, request: Any) -> Any:
+        if in_loader():
+            request.in_loader = True
         return self._client.perform(RpcOperation(LookupBatch, self.key, request))
 
     def _write(self, request: Any, options: WriteOptions) -> Any:
@@ -357,19 +356,19 @@ class SyncCollection(Generic[Value]):
         """Returns the response to the read `request`, or on a miss, the write request of the loaded contents.
 
         `write` builds that request from the loader's result and a description of it for error messages.
+        If the contents cannot be encoded, the result is an Unencodable.
         """
+        request.in_loader = in_loader()
         found = self._client.find_collection(RpcOperation(LookupBatch, self.key, request))
-        if found is not None and found.size:
-            return found
-
-        def encode(contents: Any) -> bytes | None:
-            return operation_of(write(contents, _LOADED)).SerializeToString() if contents else None
-
-        caching, wait = _load_options(**options)
-        loaded = self._client.load_collection(self.key, loader, encode, caching, wait)
-        if loaded == EXISTS:
-            return self._read(request)
-        return write({}, _LOADED) if loaded is None else request_in(KeyOperation.FromString(loaded))
+        while found is None or not found.size:
+            caching, wait = _load_options(**options)
+            loaded = self._client.load_collection(self.key, loader, _Contents(write), caching, wait)
+            if not isinstance(loaded, bytes):
+                return write({}, _LOADED) if loaded is None else Unencodable(loaded)
+            if loaded != EXISTS:
+                return request_in(KeyOperation.FromString(loaded))
+            found = self._read(request)
+        return found
 
 
 class SyncSortedSet(SyncCollection[Value], Generic[Member, Value]):
@@ -553,6 +552,11 @@ class SyncSortedSet(SyncCollection[Value], Generic[Member, Value]):
         """
         request = self._ranks(first, count, highest_first)
         found = self._read_or_load(request, loader, self._add_request, options)
+        if isinstance(found, Unencodable):
+            pairs = sorted(
+                found.contents.items(), key=lambda pair: (pair[1], str(pair[0])), reverse=highest_first
+            )
+            return pairs[first:][:count]
         if not isinstance(found, pb.SortedSetAddRequest):
             return self._pairs(found)
         ranked = sorted((each.score, each.member.encode(), each.member) for each in found.members)
@@ -676,6 +680,8 @@ class SyncHash(SyncCollection[Value]):
 
     def get(self, name: str) -> Value | None:
         """Returns the value of a field, or None."""
+        if in_loader():
+            return self.get_many([name]).get(name)
         data = self._client.perform(HashGet(self.key, name))
         return None if data is None else self._client.values.read(name, data, None)
 
@@ -700,7 +706,7 @@ class SyncHash(SyncCollection[Value]):
         One caller loads the hash, while all others, in any process, wait for it. The limit is 10,000 fields.
         """
         found = self._read_or_load(pb.HashGetRequest(key=self.key), loader, self._set_request, options)
-        return self._all_fields(found)
+        return dict(found.contents) if isinstance(found, Unencodable) else self._all_fields(found)
 
     def incr(
         self, name: str, delta: int = 1, *, initial: int = 0, **options: Unpack[WriteOptions]
@@ -859,7 +865,10 @@ class SyncValueList(SyncCollection[Value]):
         elements.
         """
         request = self._positions(first, count)
-        return self._elements(request, self._read_or_load(request, loader, self._push_request, options))
+        found = self._read_or_load(request, loader, self._push_request, options)
+        if isinstance(found, Unencodable):
+            return list(found.contents)[first:][:count]
+        return self._elements(request, found)
 
     def size(self) -> int:
         """Returns the number of elements."""
@@ -978,6 +987,8 @@ class SyncUnsortedSet(SyncCollection[Value], Generic[Member, Value]):
         """
         while True:
             found = self._read_or_load(pb.SetMembersRequest(key=self.key), loader, self._add_request, options)
+            if isinstance(found, Unencodable):
+                return set(found.contents)
             if not (isinstance(found, pb.SetMembersResponse) and found.has_more):
                 return set(self._members.read(found.members))
             if texts := self._texts_from(found):

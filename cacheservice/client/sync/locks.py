@@ -2,42 +2,55 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
-import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
+from functools import partial
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Protocol, Self, TypeVar
 from weakref import ref
 
+from cacheservice.client.loading.upkeep import Job, Upkeep
 from cacheservice.client.locks import BaseLock, Claim
 from cacheservice.client.sync.forking import refuse_if_finalizing
 from cacheservice.client.values.arguments import Duration
+from cacheservice.util.greenlets import thread_starter
 
-LOCK_THREAD = "cacheservice lock"
+T = TypeVar("T")
+
+
+class LockHost(Protocol):
+    """What a lock asks of a SyncClient."""
+
+    @property
+    def upkeep(self) -> Upkeep: ...
+
+    def schedule(self, name: object, seconds: float, job: Job) -> None:
+        """Is `Upkeep.schedule` for a calling thread."""
+
+    def run(self, work: Callable[[Any], Coroutine[Any, Any, T]], *, in_background: bool = False) -> T:
+        """Runs a coroutine with a KeyHost, normally in this thread."""
 
 
 class SyncLock(BaseLock):
-    """Blocking variant of Lock. A thread of its own renews it, and calls `on_lost`.
+    """Blocking variant of Lock. The client's background thread renews it; `on_lost` gets a new thread.
 
     Any thread may release it. After a fork, only the parent holds it.
     """
 
     def __init__(
         self,
-        run: Callable[..., Any],
-        run_in_background: Callable[..., Any],
+        host: LockHost,
         name: str,
         ttl: Duration,
         wait: Duration,
         on_lost: Callable[[], object] | None,
     ) -> None:
-        """Both functions run a coroutine with a KeyHost. Renewals need the timers of an event loop."""
         super().__init__(name, ttl, wait, on_lost)
-        self._run = run
-        self._run_in_background = run_in_background
-        self._released = threading.Event()
-        self._renewing = threading.Lock()
+        self._host = host
+        self._renewal: asyncio.Task[Any] | None = None
+        """The renewal in flight."""
         self._renewed: Claim | None = None
         """The claim to renew. A release clears it before any call, since signal handlers run in calls."""
 
@@ -59,26 +72,20 @@ class SyncLock(BaseLock):
         return self._acquire(lambda: self)
 
     def _acquire(self, reference: Callable[[], SyncLock | None]) -> bool:
-        """Acquires the lock. The renewing thread refers to this object only through `reference`."""
+        """Acquires the lock. The renewals refer to this object only through `reference`."""
         refuse_if_finalizing()
         claim = self._new_claim()
-        released = self._released = threading.Event()
+        self._start_thread = thread_starter()
         try:
-            while pause := self._run(claim.attempt):
+            while pause := self._host.run(claim.attempt):
                 time.sleep(pause)
             if claim.token:
                 self._renewed = claim
-                threading.Thread(
-                    target=self._renew,
-                    args=(reference, claim, released),
-                    name=LOCK_THREAD,
-                    daemon=True,
-                ).start()
+                self._host.schedule(claim, claim.renewal_pause(), partial(self._renew, reference, claim))
                 return True
         except BaseException:
-            released.set()
-            self._claim = None
-            self._run(claim.release)
+            self._renewed = self._claim = None
+            self._host.run(claim.release)
             raise
         self._claim = None
         return False
@@ -86,28 +93,38 @@ class SyncLock(BaseLock):
     def release(self) -> bool:
         """Releases the lock. Returns False if it had been lost, and in a forked child."""
         self._renewed = None
-        released = self._released
         claim = self._end_claim()
         if claim.process != os.getpid():
             return False
-        released.set()
-        with self._renewing:
-            self._run(claim.release)
+        self._host.upkeep.jobs.pop(claim, None)
+        if (renewal := self._renewal) is None:
+            self._host.run(claim.release)
+        else:
+            self._host.run(partial(_release_after, renewal, claim), in_background=True)
         return not claim.is_lost
 
     # ruff: disable[SLF001]
     @staticmethod
-    def _renew(reference: Callable[[], SyncLock | None], claim: Claim, released: threading.Event) -> None:
-        while not released.wait(claim.renewal_pause()):
-            lock = reference()
-            if lock is None or lock._renewed is not claim:
-                return
-            if not claim.remaining():
-                lock._report_loss()
-                return
-            with lock._renewing:
-                if not released.is_set():
-                    lock._run_in_background(claim.renew)
-            del lock
+    async def _renew(reference: Callable[[], SyncLock | None], claim: Claim, host: Any) -> None:
+        """Renews the lock once, and schedules the next renewal, even if a fork cancels this one."""
+        if (lock := reference()) is None or lock._renewed is not claim:
+            return
+        lock._renewal = asyncio.current_task()  # From here on a release sees it, or has cleared `_renewed`.
+        try:
+            if lock._renewed is claim:
+                await claim.renew(host)
+        finally:
+            if lock._renewed is claim and claim.remaining():
+                again = partial(SyncLock._renew, reference, claim)
+                lock._host.upkeep.schedule(claim, claim.renewal_pause(), again, host)
+            elif lock._renewed is claim:
+                lock._start_thread(lock._report_loss)  # It may block, or use the client.
+            lock._renewal = None
 
     # ruff: enable[SLF001]
+
+
+async def _release_after(renewal: asyncio.Task[Any], claim: Claim, host: Any) -> None:
+    if not renewal.done():
+        await asyncio.wait([renewal])
+    await claim.release(host)

@@ -37,6 +37,7 @@ from cacheservice.contrib.response_cache.stored_response import (
     private_reason,
     values_of,
 )
+from cacheservice.errors import LoadFailed
 from cacheservice.util.interruptions import raise_if_interrupted
 
 _log = logging.getLogger(__name__)
@@ -78,6 +79,8 @@ class _Lookup:
     response: StoredResponse | None = None
     """The route's part of the response, if it may be served to other requests."""
     is_from_cache: bool = False
+    is_outdated: bool = False
+    """Whether `response` was invalidated while it was made, so that no browser or proxy may keep it."""
     has_read_body: bool = False
     state_read: Mapping[str, str] = field(default_factory=dict)
     """Digests of the values in `request.state` that the endpoint has read, by name."""
@@ -226,7 +229,10 @@ class Exchange:
             claim = await policy.cache.claim(key)
         except _RouteFailed as failure:
             return self._use(lookup, failure.response, "fwd=miss; collapsed")
-        lookup.load = claim.load
+        except LoadFailed:
+            self._status = _with_detail("fwd=miss", "the route is failing in another process")
+            return False
+        lookup.load, lookup.is_outdated = claim.load, claim.is_outdated
         if claim.load is not None:
             self._status = "fwd=miss" if claim.load.current is None else "fwd=stale"
             return False
@@ -349,7 +355,7 @@ class Exchange:
         load, lookup.load = lookup.load, None
         if load is None:
             return None
-        stale = StoredResponse.from_bytes(await lookup.policy.cache.abort(load, error))
+        stale = StoredResponse.from_bytes(await lookup.policy.cache.abort(load, error, lookup.options.tags))
         return _cached(lookup, stale) if stale is not None and self._use(lookup, stale, status) else None
 
     async def _discard(self, lookup: _Lookup, reason: str) -> None:
@@ -394,6 +400,9 @@ class Exchange:
         if (lookup := self._lookup) is not None:
             if lookup.response is not None and not lookup.is_from_cache:
                 await self._store(lookup, lookup.response, headers)
+            if lookup.is_outdated:
+                lookup.response = None
+                self._status = _with_detail(self._status, "the response was invalidated while it was made")
             if lookup.response is not None and start["status"] in (200, 304):
                 headers = self._with_freshness(lookup, lookup.response, headers)
             self.close()  # Middleware may have responded, after a timeout, while the endpoint still runs.
@@ -407,11 +416,10 @@ class Exchange:
         load, lookup.load = lookup.load, None
         if load is not None:
             await lookup.policy.cache.fill(load, response.to_bytes(), lookup.options)
-            if load.is_cached:
+            if load.flight.is_cached:
                 self._status += "; stored"
-            elif load.done.done() and load.done.result().is_outdated:
-                lookup.response = None
-                self._status = _with_detail(self._status, "the response was invalidated while it was made")
+            elif load.flight.is_outdated:
+                lookup.is_outdated = True
             else:
                 self._status = _with_detail(self._status, "the cache did not store the response")
 
@@ -446,8 +454,8 @@ class Exchange:
 
     def close(self) -> None:
         """Drops the lease if the request has ended without a response, so that another request takes it."""
-        if self._lookup is not None:
-            self._lookup.load = None
+        if self._lookup is not None and self._lookup.load is not None:
+            self._lookup.policy.cache.abandon(self._lookup.load)
 
 
 def _is_changed(lookup: _Lookup, sent: StoredResponse) -> bool:

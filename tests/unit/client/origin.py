@@ -11,6 +11,7 @@ import grpc
 import pytest
 
 from cacheservice.client import Client
+from cacheservice.client.loading.waiting import LoadCall
 from cacheservice.server.config import NamespaceSettings
 from cacheservice.v1.admin_pb2 import StatsRequest, StatsResponse
 from cacheservice.v1.admin_pb2_grpc import AdminServiceStub
@@ -80,6 +81,19 @@ async def all_wait(*tasks: asyncio.Task[Any]) -> None:
     for _ in range(50):
         await asyncio.sleep(0.001)
     assert not any(task.done() for task in tasks)
+
+
+def waiting_calls(monkeypatch: pytest.MonkeyPatch) -> set[LoadCall]:
+    """Returns a set that gets each call, of any client, once it waits for another's load."""
+    calls: set[LoadCall] = set()
+    wait = LoadCall.wait
+
+    async def counted(call: LoadCall) -> None:
+        calls.add(call)
+        await wait(call)
+
+    monkeypatch.setattr(LoadCall, "wait", counted)
+    return calls
 
 
 async def misses(address: str) -> int:

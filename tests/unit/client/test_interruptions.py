@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
@@ -98,16 +97,15 @@ async def test_an_interrupted_thread_loses_nothing(address: str, after_the_answe
 
 
 async def test_an_interrupted_miss_releases_its_lease(address: str, cache: Client) -> None:
+    def load(_: str) -> bytes:
+        raise Alarm
+
     def work() -> None:
-        with SyncClient(address, timeout=20) as blocking:
-            with interrupted(after_the_answer=True):
-                blocking.get_or_load("a", lambda _: b"never")
-            for thread in threading.enumerate():
-                if thread.name == "cacheservice lease release":
-                    thread.join()
+        with SyncClient(address, timeout=20) as blocking, pytest.raises(Alarm):
+            blocking.get_or_load("a", load)
 
     await asyncio.to_thread(work)
-    assert (await cache._read_leased("a")).token
+    assert (await cache._router().read_leased("a")).token
 
 
 async def test_a_subscription_goes_on_after_a_timeout(cache: Client) -> None:

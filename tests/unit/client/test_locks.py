@@ -177,13 +177,12 @@ def test_an_interrupted_release_ends_the_renewals(monkeypatch: pytest.MonkeyPatc
         raise KeyboardInterrupt
 
     monkeypatch.setattr(locks.Claim, "renewal_pause", lambda _: 0.001)
+    monkeypatch.setattr("cacheservice.client.loading.upkeep.IDLE_SECONDS", 0)
     monkeypatch.setattr(SyncLock, method, interrupt)
     with LocalCluster() as cluster, SyncClient(cluster.addresses, timeout=60) as cache:
         before = set(threading.enumerate())
         with suppress(KeyboardInterrupt), cache.lock("a", 3_600) as lock:
-            (renewer,) = (
-                new for new in set(threading.enumerate()) - before if new.name == "cacheservice lock"
-            )
+            (renewer,) = (new for new in set(threading.enumerate()) - before if new.name == "cacheservice")
         if method == "__exit__":
             del lock
         renewer.join(60)

@@ -18,6 +18,8 @@ from cacheservice.errors import InvalidArgument, Unavailable
 from cacheservice.testing import LocalCluster
 from cacheservice.v1.cache_pb2 import GetRequest, SetRequest
 from tests.unit.client.conftest import Connect
+from tests.unit.client.origin import waiting_calls
+from tests.waiting import until
 
 if TYPE_CHECKING:
     from decimal import Decimal
@@ -134,18 +136,12 @@ async def test_the_near_cache_gives_each_reader_its_own_object(address: str, con
 async def test_callers_that_wait_for_a_load_of_another_type_share_a_new_one(
     cache: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    loading, waiting = asyncio.Event(), asyncio.Semaphore(0)
-    wait, loads = cache.loads.wait, []
-
-    async def counted_wait(key: str, *times: float | None) -> Any:
-        waiting.release()
-        return await wait(key, *times)
+    loading, waiting, loads = asyncio.Event(), waiting_calls(monkeypatch), []
 
     @cache.cached("a")
     async def user() -> User:
         loading.set()
-        for _ in range(3):
-            await waiting.acquire()
+        await until(lambda: len(waiting) == 3)
         return ADA
 
     @cache.cached("a")
@@ -153,7 +149,6 @@ async def test_callers_that_wait_for_a_load_of_another_type_share_a_new_one(
         loads.append(REX)
         return REX
 
-    monkeypatch.setattr(cache.loads, "wait", counted_wait)
     first = asyncio.create_task(user())
     await loading.wait()
     assert list(await asyncio.gather(first, pet(), pet(), pet())) == [ADA, REX, REX, REX]
@@ -195,7 +190,9 @@ def test_cached_shares_its_entries_with_a_view(blocking: SyncClient) -> None:
     assert blocking.typed(Pet).get("pet:1") == REX
 
 
-def test_cached_returns_none_only_if_it_is_declared(blocking: SyncClient) -> None:
+def test_cached_stores_none_only_if_it_is_declared(
+    blocking: SyncClient, caplog: pytest.LogCaptureFixture
+) -> None:
     rows: dict[int, Any] = {1: REX, 2: None}
     blocking.get_or_load("pet:1", lambda _: None, absent_ttl=3_600)
 
@@ -205,8 +202,9 @@ def test_cached_returns_none_only_if_it_is_declared(blocking: SyncClient) -> Non
         return row
 
     assert pet(1) == pet(1) == REX
-    with pytest.raises(InvalidArgument, match="return type"):
-        pet(2)
+    assert not pet(2)
+    assert "return type" in caplog.text
+    assert blocking.lookup("pet:2").outcome.value == "miss"
 
 
 def test_cached_keeps_a_codec_that_the_application_chose(blocking: SyncClient) -> None:

@@ -12,7 +12,7 @@ from urllib.parse import unquote
 
 import pytest
 
-from cacheservice.client.loading.single_flight import SingleFlight
+from tests.unit.client.origin import waiting_calls
 from tests.waiting import until
 
 pytest.importorskip("fastapi")
@@ -319,15 +319,10 @@ async def test_an_old_response_instead_of_an_error(shop: Shop, failure: str) -> 
     assert "fwd=stale" in response.headers["cache-status"]
 
 
-async def test_who_waits_gets_the_same_error(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    waiting: list[str] = []
-    wait = SingleFlight.wait
-
-    async def counted(loads: SingleFlight, key: str, *times: float | None) -> object:
-        waiting.append(key)
-        return await wait(loads, key, *times)
-
-    monkeypatch.setattr(SingleFlight, "wait", counted)
+async def test_who_waits_for_a_failing_route_gets_its_error(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    waiting = waiting_calls(monkeypatch)
     async with client_of(shop.app) as client:
         requests = asyncio.gather(*(client.get("/down") for _ in range(CALLERS)))
         await until(lambda: len(waiting) >= CALLERS - 1)
@@ -336,7 +331,7 @@ async def test_who_waits_gets_the_same_error(shop: Shop, monkeypatch: pytest.Mon
     assert [(response.status_code, response.json()) for response in found] == [
         (503, {"detail": "no database"})
     ] * CALLERS
-    assert shop.calls == ["down"]
+    assert shop.calls == ["down"] * CALLERS
 
 
 async def test_an_abandoned_request_leaves_the_response_to_the_next(shop: Shop) -> None:

@@ -13,7 +13,6 @@ import pytest
 
 from cacheservice.client import Client, SyncClient
 from cacheservice.client.loading.load import CachingOptions
-from cacheservice.client.sync.background import ThreadCall
 from cacheservice.testing.relay import Relay
 from cacheservice.util.address import split_address
 from tests.unit.client.batching.test_abandoned import cancel_in_flight
@@ -41,26 +40,17 @@ async def test_a_cancelled_write_through_ends_before_a_later_write(
 async def test_an_interrupted_write_through_ends_before_a_later_write(
     stack: AsyncExitStack, connect: Connect, monkeypatch: pytest.MonkeyPatch, later: str
 ) -> None:
-    address, result = address_of(await started(stack)), ThreadCall.result
+    address = address_of(await started(stack))
 
-    class InterruptedGate:
-        def acquire(self) -> None:
-            raise KeyboardInterrupt
-
-        def release(self) -> None:
-            pass
-
-    def interrupt(call: Any, *arguments: Any) -> Any:
-        monkeypatch.undo()
-        call._finished = InterruptedGate()
-        return result(call, *arguments)
+    def interrupt(_: object) -> Any:
+        raise KeyboardInterrupt
 
     def work() -> None:
         with SyncClient(address, timeout=60) as cache:
 
             def commit(key: str, _: bytes) -> None:
                 cache.set(key, b"old")
-                monkeypatch.setattr(ThreadCall, "result", interrupt)
+                monkeypatch.setattr(cache._read_through.loads.backend, "_outcome", interrupt)
 
             with pytest.raises(KeyboardInterrupt):
                 cache.write_through("k", b"abandoned", commit)
@@ -110,13 +100,11 @@ async def test_nobody_waits_for_a_load_whose_last_step_is_cancelled(
 ) -> None:
     cache = SyncClient(address_of(await started(stack)), timeout=60)
     stack.push_async_callback(asyncio.to_thread, cache.close)
-    loads = (await cache.acall(lambda client: client.read_through.begin(["k"]))).due
+    loads = (await cache.acall(lambda client: client._loading().claim("k", client._values))).due
     if fails:
-        await give_up(cache, lambda client: client.read_through.abort(loads, None))
+        await give_up(cache, lambda client: client._loading().fail(loads, OSError(), client._values, ()))
     else:
-        await give_up(
-            cache, lambda client: client.read_through.complete(loads, {"k": b"v"}, CachingOptions())
-        )
+        await give_up(cache, lambda client: client._loading().complete(loads[0], b"v", CachingOptions()))
     assert await asyncio.to_thread(cache.get_or_load, "k", lambda _: b"v", wait=20) == b"v"
 
 

@@ -2,89 +2,46 @@
 
 from __future__ import annotations
 
-import asyncio
-import gc
+from collections.abc import Sequence
 from typing import Any
 
 import pytest
 
-from cacheservice.client.batching.batch import LeasedRead
-from cacheservice.client.loading import leases, single_flight
-from cacheservice.client.loading.backend import ValueBackend
-from cacheservice.client.loading.load import CachingOptions, Load
-from cacheservice.client.telemetry import ClientTelemetry
+from cacheservice import Client
 from cacheservice.errors import Overloaded
+from cacheservice.v1 import cache_pb2 as pb
+from tests.unit.client.origin import Origin
 from tests.waiting import until
 
 
-class BusyNode:
-    """Refuses calls that it would have to answer soon, and so many of the others."""
+@pytest.fixture
+def accepted(cache: Client, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
+    """Refuses the fills and releases that would have to be answered soon, and two of the others."""
+    execute, refusals, accepted = cache._execute_many, [1, 2], list[Any]()
 
-    def __init__(self, refusals: int) -> None:
-        self.refusals = refusals
-        self.requests: list[Any] = []
+    async def busy(operations: Sequence[Any], extra_seconds: float) -> list[Any]:
+        if not extra_seconds or (refusals and refusals.pop()):
+            return [Overloaded("busy")] * len(operations)
+        accepted.extend(await execute(operations, extra_seconds))
+        return accepted[-len(operations) :]
 
-    async def execute(self, *arguments: Any) -> Any:
-        """See backend.Execute."""
-        operation, longer = arguments
-        if not longer:
-            raise Overloaded("busy")
-        if self.refusals:
-            self.refusals -= 1
-            raise Overloaded("still busy")
-        self.requests.append(operation.request)
-        return operation.rpc.parse_response(b"")
+    monkeypatch.setattr(cache, "_execute_many", busy)
+    for module in ("upkeep", "single_flight"):
+        monkeypatch.setattr(f"cacheservice.client.loading.{module}.RETRY_DELAYS_SECONDS", (0.001,) * 3)
+    return accepted
 
 
-async def never(*_: object) -> Any:
-    """Stands for calls that are not made."""
-    raise AssertionError
-
-
-@pytest.fixture(autouse=True)
-def _are_quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(leases, "RETRY_DELAYS_SECONDS", (0.01, 0.01, 0.01))
-
-
-async def test_a_loaded_value_is_stored_once_the_node_has_time() -> None:
+async def test_a_loaded_value_is_stored_once_the_node_has_time(cache: Client, accepted: list[Any]) -> None:
     """Otherwise everybody who asks for it waits until the lease expires."""
-    node = BusyNode(refusals=2)
-    keeper = leases.LeaseKeeper(ValueBackend(never, never, never, node.execute))
-    load = Load("a", b"token", None, asyncio.get_running_loop().create_future(), lambda *_: None)
-    await keeper.fill([(load, b"value")], CachingOptions())
-    await until(lambda: bool(node.requests))
-    assert [(request.value, request.lease_token) for request in node.requests] == [(b"value", b"token")]
-    await keeper.close()
+    assert await cache.get_or_load("a", Origin(a=b"value").load) == b"value"
+    await until(lambda: accepted)
+    assert await cache.get("a") == b"value"
 
 
-async def test_unwanted_leases_are_released_once_the_node_has_time() -> None:
-    node = BusyNode(refusals=2)
-    keeper = leases.LeaseKeeper(ValueBackend(never, never, never, node.execute))
-    tokens = {f"{number}".encode() for number in range(100)}
-    for token in tokens:
-        keeper.release_lease("a", token)
-    await until(lambda: len(node.requests) == len(tokens))
-    assert {request.lease_token for request in node.requests} == tokens
-    await keeper.close()
-
-
-async def test_an_error_that_nobody_waits_for_any_more_is_no_defect(caplog: pytest.LogCaptureFixture) -> None:
-    gc.collect()  # What earlier tests have left may be logged, too.
-    caplog.clear()
-    refused = asyncio.Event()
-
-    async def refuse(*_: object) -> Any:
-        await refused.wait()
-        raise Overloaded("busy")
-
-    async def read(_: str) -> LeasedRead:
-        return LeasedRead(None, is_servable=False)
-
-    loads = single_flight.SingleFlight(ValueBackend(read, refuse, refuse, refuse), ClientTelemetry(""))
-    await loads.acquire_one("a")
-    assert await loads._wait_for_remote("a", 0.01) is None
-    refused.set()
-    await until(lambda: not loads._waits)
-    gc.collect()
-    assert caplog.records == []
-    await loads.close()
+async def test_leases_are_released_once_the_node_has_time(cache: Client, accepted: list[Any]) -> None:
+    keys, origin = list(map(str, range(100))), Origin()
+    origin.error = OSError("no database")
+    with pytest.raises(OSError, match="no database"):
+        await cache.get_or_load_many(keys, origin.load_many)
+    await until(lambda: accepted)
+    assert [response.outcome for response in accepted] == [pb.RELEASE_LEASE_OUTCOME_RELEASED] * 100

@@ -7,6 +7,7 @@ import inspect
 import sys
 import traceback
 from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import AsyncExitStack
 from types import MethodType
 from typing import Any
 
@@ -14,6 +15,7 @@ import pytest
 
 from cacheservice.client import Client, SyncClient
 from cacheservice.errors import LoadFailed
+from tests.unit.client.conftest import Start
 
 
 async def test_a_function_is_cached_by_its_arguments(cache: Client) -> None:
@@ -164,7 +166,10 @@ def test_what_cannot_be_cached_is_reported_at_the_decorator() -> None:
             cache.cached("rows:{count}")(method)
 
 
-async def test_a_cached_function_raises_its_own_errors_also_while_it_may_not_be_called(cache: Client) -> None:
+async def test_a_cached_function_raises_its_own_errors_also_while_it_may_not_be_called(
+    start: Start, stack: AsyncExitStack
+) -> None:
+    cache = await stack.enter_async_context(Client(await start(slow_failure_seconds=0), timeout=60))
     calls: list[int] = []
 
     @cache.cached("page:{number}", ttl=60)

@@ -1,111 +1,81 @@
 """A caller that waits for a load must not get a value that was replaced before it came."""
 
 import asyncio
-from functools import partial
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock
 
 import pytest
 
 from cacheservice import Client, JsonCodec
-from cacheservice.client.batching.batch import LeasedRead
-from cacheservice.client.loading.backend import FillOutcome, ValueBackend
-from cacheservice.client.loading.load import CachingOptions
-from cacheservice.client.loading.single_flight import SingleFlight
-from cacheservice.errors import EntryTooLarge, Unavailable
-from cacheservice.v1 import cache_pb2 as pb
-from tests.unit.client.conftest import Connect, Start
+from cacheservice.errors import Unavailable
+from tests.unit.client.conftest import Connect
+from tests.unit.client.origin import Origin, waiting_calls
+from tests.waiting import until
 
 
-@pytest.mark.parametrize("delayed", ["poll", "fill"])
-async def test_a_late_waiter_reads_again(delayed: str) -> None:
-    executed, arrives, stored = asyncio.Event(), asyncio.Event(), b"old"
+@pytest.mark.parametrize("delayed", ["poll", "store"])
+async def test_a_late_caller_does_not_share_a_delayed_response(
+    delayed: str, cache: Client, address: str, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    other, origin, waiting = await connect(address), Origin(k=b"old"), waiting_calls(monkeypatch)
+    backend: Any = cache._read_through.loads.backend
+    send, executed, arrives = getattr(backend, delayed), asyncio.Event(), asyncio.Event()
 
-    async def poll(*_: object) -> LeasedRead:
-        found = LeasedRead(stored, True)
+    async def delay(*arguments: Any, **options: Any) -> Any:
+        response = await send(*arguments, **options)
         executed.set()
         await arrives.wait()
-        return found
+        return response
 
-    async def fill(*_: object) -> list[FillOutcome]:
-        await poll()
-        return [FillOutcome.STORED]
-
-    flight = SingleFlight(Mock(wait=poll, store=fill), Mock(is_enabled=False))
+    monkeypatch.setattr(backend, delayed, delay)
+    origin.may_go_on.clear()
     async with asyncio.TaskGroup() as tasks:
-        if delayed == "poll":
-            tasks.create_task(flight.wait("k", None))
-        else:
-            leased = await flight.acquire(["k"], {"k": LeasedRead(None, False, token=b"t", lease_ms=60_000)})
-            tasks.create_task(flight.finish([(leased.loads[0], stored, True)], Mock()))
+        tasks.create_task((other if delayed == "poll" else cache).get_or_load("k", origin.load))
+        await origin.has_been_called(1)
+        # A real node would give the late caller another ticket, which protects it once more.
+        monkeypatch.setattr(backend, "read", AsyncMock(return_value=await backend.read("k")))
+        early = tasks.create_task(cache.get_or_load("k", origin.load))
+        await until(lambda: waiting)
+        origin.may_go_on.set()
         await executed.wait()
-        stored = b"new"
-        late = tasks.create_task(flight.wait("k", None))
+        await other.set("k", b"new")
+        late = tasks.create_task(cache.get_or_load("k", origin.load))
+        await until(lambda: len(waiting) == 2)
         arrives.set()
-    await flight.close()
-    assert late.result() == b"new"
+    assert (early.result(), late.result()) == (b"old", b"new")
 
 
-@pytest.mark.parametrize(
-    ("fill", "expected"),
-    [
-        (pb.SetResponse(outcome=pb.SET_OUTCOME_STORED), b"loaded"),
-        (pb.SetResponse(reason=pb.NOT_STORED_REASON_NO_TTL), b"loaded"),
-        (pb.SetResponse(reason=pb.NOT_STORED_REASON_LEASE_UNKNOWN), b"new"),
-        (Unavailable("no response"), b"new"),
-        (EntryTooLarge("no room"), b"new"),
-        pytest.param(None, b"new", id="begun in an outage"),
-    ],
-)
-async def test_a_waiter_shares_only_a_load_that_a_node_has_confirmed(fill: object, expected: bytes) -> None:
-    poll = AsyncMock(return_value=pb.GetResponse(outcome=pb.GET_OUTCOME_HIT, value=b"new"))
-    execute = AsyncMock(side_effect=[fill, pb.ReleaseLeaseResponse()])
-    flight = SingleFlight(ValueBackend(Mock(), Mock(), poll, execute), Mock(is_enabled=False))
-    reads = {} if fill is None else {"k": LeasedRead(None, False, token=b"t", lease_ms=60_000)}
-    first = await flight.acquire(["k"], reads)
-    assert (await flight.acquire(["k"], {"k": LeasedRead(None, False)})).awaited == ["k"]
-    late, _ = await asyncio.gather(
-        flight.wait("k", None), flight.finish([(first.loads[0], b"loaded", True)], CachingOptions())
-    )
-    await flight.close()
-    assert late == expected
-
-
-@pytest.mark.parametrize("reason", ["rejected", "undecodable"])
+@pytest.mark.parametrize("reason", ["invalidated", "rejected", "undecodable", "unanswered"])
 async def test_a_value_that_is_not_cached_goes_only_to_earlier_callers(
-    reason: str, start: Start, connect: Connect, monkeypatch: pytest.MonkeyPatch
+    reason: str, address: str, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    address = await start()
     cache: Client[Any] = await connect(address, codec=JsonCodec())
-    other = await connect(address)
-    rows, has_read, may_return = ["old", "new"], asyncio.Event(), asyncio.Event()
+    other, waiting, backend = (
+        await connect(address),
+        waiting_calls(monkeypatch),
+        cache._read_through.loads.backend,
+    )
+    rows, may_return = ["old", "new"], asyncio.Event()
 
     async def load(_: str) -> str:
         row = rows.pop(0)
-        has_read.set()
         await may_return.wait()
         return row
 
+    def get() -> asyncio.Task[Any]:
+        return asyncio.create_task(
+            cache.get_or_load("k", load, tags=["t"], cache_if=lambda _: reason != "rejected")
+        )
+
     if reason == "undecodable":
         await other.set("k", b"{old")
-        monkeypatch.setattr(cache.read_through, "_remove", AsyncMock())  # As if it were written again.
-    get = partial(cache.get_or_load, "k", load, tags=["t"], cache_if=lambda _: reason != "rejected")
-    first = asyncio.create_task(get())
-    await has_read.wait()
-    await (other.invalidate_tag("t") if reason == "rejected" else other.set("k", b"{new"))
-    late = await cache.read_through.begin(["k"])
-    assert late.awaited == ["k"]
-    asyncio.get_running_loop().call_soon(may_return.set)  # Once the late caller waits.
-    inherited = await cache.read_through.wait(late, None)
-    assert (await first, late.found, len(inherited)) == ("old", {}, 1)
-
-
-async def test_waiters_send_no_long_poll_to_a_node_that_has_left_a_fill_unanswered() -> None:
-    silent = Mock(wait=AsyncMock(side_effect=Unavailable("")), store=AsyncMock(side_effect=Unavailable("")))
-    flight = SingleFlight(silent, Mock(is_enabled=False))
-    first = await flight.acquire(["k"], {"k": LeasedRead(None, False, token=b"t", lease_ms=60_000)})
-    await asyncio.gather(
-        flight.wait("k", None), flight.finish([(first.loads[0], b"v", True)], CachingOptions())
-    )
-    await flight.close()
-    assert silent.wait.call_args.args[1] < 0.1
+        monkeypatch.setattr(backend, "remove_undecodable", AsyncMock())  # As if it were written again.
+    elif reason == "unanswered":
+        monkeypatch.setattr(backend, "store", AsyncMock(return_value=[Unavailable("no response")]))
+    calls = [get(), get()]
+    await until(lambda: waiting)
+    await other.invalidate_tag("t")
+    calls.append(get())
+    await until(lambda: len(waiting) == 2)
+    may_return.set()
+    assert await asyncio.gather(*calls) == ["old", "old", "new"]

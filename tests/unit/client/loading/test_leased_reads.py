@@ -42,7 +42,11 @@ async def test_one_of_those_who_share_a_row_gets_the_lease() -> None:
     assert not batch.receiver.is_done
     assert batch.complete(answer(b"token", b"")) == ([], [])
     assert [future.result().token for future in others] == [b"token", b""]
-    assert [future.result().is_pending for future in (*others, other)] == [False, True, True]
+    assert [not (future.result().token or future.result().is_servable) for future in (*others, other)] == [
+        False,
+        True,
+        True,
+    ]
     assert returns.leases == []
 
 

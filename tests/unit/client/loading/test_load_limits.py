@@ -3,21 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
-from types import SimpleNamespace
-from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
 from cacheservice.client import SyncClient
-from cacheservice.client.batching.batch import LeasedRead
-from cacheservice.client.loading import single_flight
-from cacheservice.client.loading.backend import ValueBackend
-from cacheservice.client.loading.load import Acquired
-from cacheservice.client.telemetry import ClientTelemetry
+from cacheservice.client.loading import waiting as waits
 from cacheservice.errors import DeadlineExceeded, LoadFailed, Overloaded
 from cacheservice.server.config import NamespaceSettings
-from cacheservice.v1 import cache_pb2 as pb
 from tests.unit.client.conftest import Connect, Start
 from tests.unit.client.origin import Origin
 
@@ -86,38 +81,31 @@ async def test_callers_of_the_same_keys_do_not_wait_for_each_other(address: str,
 
 @pytest.mark.slow
 async def test_nodes_that_are_busy_with_all_who_wait_are_not_bypassed(
+    address: str,
+    connect: Connect,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(single_flight, "THROTTLE_TIMEOUT_SECONDS", 0.5)
-    now = 100.0
-    monkeypatch.setattr(single_flight, "time", SimpleNamespace(monotonic=lambda: now))
-    answers = [LeasedRead(None, is_servable=False, failure=pb.LoadFailure(error="too many", may_wait=True))]
-
-    async def read(_: object) -> Any:
-        if answers:
-            return answers.pop()
-        raise Overloaded("busy")
-
-    loads = single_flight.SingleFlight(
-        ValueBackend(read, read, lambda *_: read(None), lambda *_: read(None)), ClientTelemetry("")
-    )
-    for _ in range(2):
-        acquired = await loads.acquire_one("a")
-        assert isinstance(acquired, Acquired)
-        assert (acquired.loads, acquired.awaited) == ([], ["a"])
+    monkeypatch.setattr(waits, "THROTTLE_TIMEOUT_SECONDS", 0.5)
+    cache, origin = await connect(address), Origin(**{"one:first": b"v", "one:second": b"v"})
+    await cache.get_or_load("one:first", origin.load)
+    with pytest.raises(DeadlineExceeded):
+        await cache.get_or_load("one:second", origin.load, wait=0)
+    loads = cache._read_through.loads
+    assert loads.throttled_until > 0
+    loads.throttled_until = math.inf
+    monkeypatch.setattr(loads.backend, "read", AsyncMock(side_effect=Overloaded("busy")))
+    monkeypatch.setattr(loads.backend, "poll", AsyncMock(return_value=[Overloaded("busy")]))
     with pytest.raises(LoadFailed, match="busy"):
-        await loads.wait("a", None)
-    # Nobody has spoken of a limit for so long that there may be none any more.
-    now += 0.5
-    assert (await loads.acquire(["a"])).awaited == []
-    await loads.close()
+        await cache.get_or_load("one:second", origin.load)
+    loads.throttled_until = 0  # Nobody has spoken of a limit for so long that there may be none any more.
+    assert await cache.get_or_load("one:second", origin.load) == b"v"
 
 
 @pytest.fixture(autouse=True)
 def _are_impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(single_flight, "LONG_POLL_SECONDS", 0.2)
-    monkeypatch.setattr(single_flight, "THROTTLE_TIMEOUT_SECONDS", 60)
-    monkeypatch.setattr(single_flight, "NESTED_WAIT_SECONDS", 60)
+    monkeypatch.setattr(waits, "POLL_SECONDS", 0.2)
+    monkeypatch.setattr(waits, "THROTTLE_TIMEOUT_SECONDS", 60)
+    monkeypatch.setattr(waits, "NESTED_WAIT_SECONDS", 60)
 
 
 @pytest.mark.slow
@@ -125,7 +113,7 @@ def _are_impatient(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_whoever_gets_no_turn_does_not_load(
     address: str, connect: Connect, monkeypatch: pytest.MonkeyPatch, wait: float | None
 ) -> None:
-    monkeypatch.setattr(single_flight, "THROTTLE_TIMEOUT_SECONDS", 0.5)
+    monkeypatch.setattr(waits, "THROTTLE_TIMEOUT_SECONDS", 0.5)
     origin = Origin(**{"one:first": b"v", "one:second": b"v"})
     cache, other = await connect(address), await connect(address)
     assert await cache.get_or_load("one:first", origin.load) == b"v"
@@ -143,8 +131,8 @@ async def test_whoever_gets_no_turn_does_not_load(
 async def test_a_loader_that_gets_no_turn_does_not_load_either(
     address: str, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(single_flight, "THROTTLE_TIMEOUT_SECONDS", 0.5)
-    monkeypatch.setattr(single_flight, "NESTED_WAIT_SECONDS", 0.5)
+    monkeypatch.setattr(waits, "THROTTLE_TIMEOUT_SECONDS", 0.5)
+    monkeypatch.setattr(waits, "NESTED_WAIT_SECONDS", 0.5)
     origin = Origin(**{"one:first": b"v", "one:second": b"v"})
     cache = await connect(address)
     assert await cache.get_or_load("one:first", origin.load) == b"v"

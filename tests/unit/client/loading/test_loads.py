@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 
 from cacheservice import Client, JsonCodec, SyncClient
-from cacheservice.client.loading import circuit_breaker, single_flight
-from cacheservice.errors import CacheServiceError, LoadFailed, RecursiveLoad, Unavailable
+from cacheservice.client.loading import circuit_breaker, waiting
+from cacheservice.errors import CacheServiceError, DeadlineExceeded, LoadFailed, RecursiveLoad, Unavailable
 from cacheservice.server.config import NamespaceSettings
 from tests.steady_time import SteadyTime
 from tests.unit.client.conftest import Connect, Start
@@ -30,19 +30,17 @@ async def address(start: Start) -> str:
 
 
 @pytest.mark.slow
-async def test_a_loader_keeps_its_lease_however_long_it_takes(address: str, connect: Connect) -> None:
-    origin, others = Origin(**{"short:a": b"1", "short:b": b"2"}), Origin()
+async def test_a_loader_keeps_its_lease_beyond_the_first_second(address: str, connect: Connect) -> None:
+    origin, others = Origin(a=b"1", b=b"2"), Origin()
     cache, other = await connect(address), await connect(address)
     origin.may_go_on.clear()
-    loading = asyncio.create_task(cache.get_or_load_many(["short:a", "short:b"], origin.load_many, ttl=60))
+    loading = asyncio.create_task(cache.get_or_load_many(["a", "b"], origin.load_many, ttl=60))
     await origin.has_been_called(1)
-    waiting = [asyncio.create_task(other.get_or_load(key, others.load)) for key in ("short:a", "short:b")]
-    await asyncio.sleep(5 * LEASE_SECONDS)
-    await all_wait(loading, *waiting)
+    with pytest.raises(DeadlineExceeded, match="pass a longer `wait`"):
+        await other.get_or_load_many(["a", "b"], others.load_many, wait=2)
     origin.may_go_on.set()
-    assert await asyncio.gather(*waiting) == [b"1", b"2"]
     assert others.calls == []
-    assert await loading == await other.get_many(["short:a", "short:b"])
+    assert await loading == await other.get_many(["a", "b"])
 
 
 async def test_a_loader_that_blocks_its_loop_is_heard_all_the_same(
@@ -140,10 +138,13 @@ async def test_a_loader_that_asks_for_its_own_key_is_reported_at_once(address: s
 
 async def test_loaders_that_wait_for_each_other_are_reported(address: str, connect: Connect) -> None:
     cache = await connect(address)
+    begun: set[str] = set()
     both = asyncio.Barrier(2)
 
     async def load(key: str) -> bytes | None:
-        await both.wait()
+        if key not in begun:
+            begun.add(key)
+            await both.wait()
         return await cache.get_or_load({"a": "b", "b": "a"}[key], load)
 
     results = await asyncio.gather(*(cache.get_or_load(key, load) for key in "ab"), return_exceptions=True)
@@ -153,7 +154,8 @@ async def test_loaders_that_wait_for_each_other_are_reported(address: str, conne
 async def test_loaders_of_two_processes_that_wait_for_each_other_end(
     address: str, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(single_flight, "NESTED_WAIT_SECONDS", 0.1)
+    monkeypatch.setattr(waiting, "NESTED_WAIT_SECONDS", 0.1)
+    monkeypatch.setattr(waiting, "POLL_SECONDS", 0.1)
     clients = {"a": await connect(address), "b": await connect(address)}
     both = asyncio.Barrier(2)
 
@@ -245,13 +247,14 @@ async def test_while_no_node_responds_callers_do_not_wait_for_it_one_by_one(
     cache = await stack.enter_async_context(Client(f"{host}:{port}", timeout=0.05))
     origin = Origin(a=b"1")
     asked: list[str] = []
-    read = cache.loads._backend.read
+    backend: Any = cache._read_through.loads.backend
+    read = backend.read
 
     def counted(key: str) -> Any:
         asked.append(key)
         return read(key)
 
-    cache.loads._backend.read = counted
+    backend.read = counted
     for _ in range(50):
         assert await cache.get_or_load("a", origin.load) == b"1"
     assert len(asked) == circuit_breaker.FAILURES
@@ -274,7 +277,7 @@ async def test_cancelled_calls_open_the_circuit_and_no_caller_waits_for_a_probe(
         for _ in range(calls):
             with pytest.raises(TimeoutError):
                 await asyncio.wait_for(cache.get_or_load("a", origin.load), 0.001)
-        assert cache.loads.circuit.is_open == is_open
+        assert cache._read_through.loads.circuit.is_open == is_open
     assert [await cache.get_or_load("a", origin.load) for _ in range(3)] == [b"1"] * 3
 
 
@@ -284,16 +287,17 @@ async def test_the_cache_is_used_again_once_it_responds(
     monkeypatch.setattr(circuit_breaker, "OPEN_SECONDS", 0.05)
     cache = await connect(address)
     origin = Origin(a=b"1")
-    read = cache.loads._backend.read
+    backend: Any = cache._read_through.loads.backend
+    read = backend.read
 
     async def fails(_: str) -> Any:
         raise Unavailable("no node")
 
-    cache.loads._backend.read = fails
+    backend.read = fails
     for _ in range(5):
         await cache.get_or_load("a", origin.load)
     assert len(origin.calls) == 5
-    cache.loads._backend.read = read
+    backend.read = read
     async with asyncio.timeout(10):
         while await cache.get("a") is None:
             await cache.get_or_load("a", origin.load)
@@ -318,7 +322,7 @@ async def test_a_load_whose_thread_was_ended_is_given_up(address: str) -> None:
 
     def work() -> None:
         with SyncClient(address, timeout=20) as threads:
-            begun = threads._step(lambda steps: steps.begin(["a"]))
+            begun = threads._load(threads._read_through.claim("a", threads._values))
             assert [load.key for load in begun.due] == ["a"]
             found: list[bytes | None] = []
             waiting = threading.Thread(target=lambda: found.append(threads.get_or_load("a", lambda _: b"1")))

@@ -14,10 +14,9 @@ from typing import Any
 import pytest
 
 from cacheservice.client import Client, SyncClient
-from cacheservice.errors import DeadlineExceeded, InvalidArgument, LoadFailed, Unavailable
+from cacheservice.errors import DeadlineExceeded, InvalidArgument, Unavailable
 from cacheservice.server.app import NodeServer
 from cacheservice.server.config import Settings
-from tests.steady_time import SteadyTime
 from tests.unit.client.conftest import DIRECT, PROXY, Way, in_ways
 from tests.unit.client.origin import (
     Connect,
@@ -113,33 +112,18 @@ def long_pause(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("cacheservice.node.shard.leases.FIRST_PAUSE_MS", 3_000)
 
 
-@pytest.mark.usefixtures("long_pause")
-async def test_a_loaders_error_reaches_its_waiters_and_leaves_nothing_stuck(
-    connect: Connect, steady_time: SteadyTime
-) -> None:
-    origin = Origin(a=b"1")
+async def test_one_error_reaches_one_caller_and_costs_one_more_load(connect: Connect) -> None:
+    failing, origin = Origin(), Origin(a=b"1")
     cache, other = await connect(), await connect()
-    origin.error = OSError("the database is down")
-    origin.may_go_on.clear()
-    here = [asyncio.create_task(cache.get_or_load("a", origin.load)) for _ in range(5)]
-    await origin.has_been_called(1)
-    elsewhere = asyncio.create_task(other.get_or_load("a", origin.load))
-    await all_wait(*here, elsewhere)
-    origin.may_go_on.set()
-    for error in await asyncio.gather(*here, return_exceptions=True):
-        assert repr(error) == repr(origin.error)
-    with pytest.raises(LoadFailed, match="'a' could not be loaded: OSError: the database is down"):
-        await elsewhere
+    failing.error = OSError("the database is down")
+    failing.may_go_on.clear()
+    first = asyncio.create_task(cache.get_or_load("a", failing.load))
+    await failing.has_been_called(1)
+    waiting = [asyncio.create_task(each.get_or_load("a", origin.load)) for each in [cache, other] * 3]
+    await all_wait(*waiting)
+    failing.may_go_on.set()
+    assert await asyncio.gather(first, *waiting, return_exceptions=True) == [failing.error] + [b"1"] * 6
     assert len(origin.calls) == 1
-    origin.error = None
-    steady_time.advance(3)
-    async with asyncio.timeout(10):
-        while True:
-            try:
-                assert await cache.get_or_load("a", origin.load) == b"1"
-                break
-            except LoadFailed:
-                await asyncio.sleep(0.01)
 
 
 @pytest.mark.usefixtures("long_pause")

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
-
 import pytest
 
-from cacheservice.client.loading.load import Load
+from cacheservice.client.batching.batch import LeasedRead
+from cacheservice.client.loading.load import Flight
 
 
 @pytest.mark.parametrize(
@@ -16,10 +15,7 @@ from cacheservice.client.loading.load import Load
 async def test_renewals_spare_fast_loads_and_come_twice_within_a_short_lease(
     monkeypatch: pytest.MonkeyPatch, lease_seconds: float, expected: list[float]
 ) -> None:
-    load = Load("a", b"token", None, asyncio.Future(), lambda *_: None, lease_seconds)
-    renewals = []
-    for step in range(64):
-        monkeypatch.setattr(Load, "seconds", lambda _, age=step / 8: age)
-        if load.take_renewal():
-            renewals.append(step / 8)
+    monkeypatch.setattr("cacheservice.client.loading.load.real_time", lambda: 0.0)
+    flight = Flight("a", LeasedRead(None, False, b"token", lease_ms=int(lease_seconds * 1_000)), None)
+    renewals = [step / 8 for step in range(64) if flight.take_renewal(step / 8)]
     assert renewals[:6] == expected

@@ -17,11 +17,17 @@ from pydantic import TypeAdapter
 from cacheservice.client import Client, SyncClient
 from cacheservice.errors import Unavailable
 from cacheservice.util.error_copies import copy_error, detached
-from tests.unit.client.origin import all_wait
+from tests.unit.client.conftest import Start
+from tests.unit.client.origin import all_wait, waiting_calls
 from tests.waiting import until
 
 CALLERS = 100
 MAX_FRAMES = 25
+
+
+@pytest.fixture
+async def address(start: Start) -> str:
+    return await start(slow_failure_seconds=3_600)
 
 
 class QueryFailed(OSError):
@@ -112,8 +118,8 @@ async def test_callers_of_a_failed_load(cache: Client, is_collection: bool) -> N
 
 
 @pytest.mark.slow
-async def test_threads_of_a_failed_load(address: str) -> None:
-    may_fail = threading.Event()
+async def test_threads_of_a_failed_load(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    may_fail, waiting = threading.Event(), waiting_calls(monkeypatch)
 
     def query(_: str) -> bytes:
         may_fail.wait()
@@ -122,7 +128,7 @@ async def test_threads_of_a_failed_load(address: str) -> None:
     cache: Any = SyncClient(address, timeout=60)
     with ThreadPoolExecutor(CALLERS) as pool:
         calls = [asyncio.wrap_future(pool.submit(cache.get_or_load, "a", query)) for _ in range(CALLERS)]
-        await until(lambda: len(cache._background._waits) == CALLERS - 1 if cache._background else False)
+        await until(lambda: len(waiting) == CALLERS - 1)
         await all_wait()
         may_fail.set()
         assert_separate(await asyncio.gather(*calls, return_exceptions=True), QueryFailed)

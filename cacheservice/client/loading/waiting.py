@@ -1,0 +1,333 @@
+"""One read-through call: it finds out for each key whether to use a value, to load it, or to wait.
+
+The key's primary decides that (docs/design/loading.md). This module adds what a node cannot do: callers in
+one process share their reads, and their loads without a lease (docs/reference/client-protocol.md).
+"""
+
+from __future__ import annotations
+
+import time
+from itertools import islice
+from typing import Any, Final
+
+from cacheservice.client.batching.batch import LeasedRead
+from cacheservice.client.cluster.channel import Backoff
+from cacheservice.client.loading.circuit_breaker import NO_CACHE
+from cacheservice.client.loading.load import Completion, Ending, Flight, Load, enclosing_loads, next_tick
+from cacheservice.client.loading.single_flight import SingleFlight, raise_recursive
+from cacheservice.client.values.values import Values
+from cacheservice.errors import CacheServiceError, DeadlineExceeded, Unavailable, format_key
+from cacheservice.rpc.channel import real_time
+from cacheservice.v1 import cache_pb2 as pb
+
+WAIT_SECONDS = 60.0
+"""How long a caller waits for others' loads, unless it says otherwise."""
+POLL_SECONDS = 1.0
+"""Longest time for which a waiting caller does not ask the node."""
+FIRST_PAUSE_SECONDS = 0.02
+"""Pause after a node has refused to wait, because too many callers do. It doubles up to POLL_SECONDS."""
+THROTTLE_TIMEOUT_SECONDS = 10.0
+"""How long a nested load, or a caller without `wait`, waits while nodes throttle loads."""
+MAX_THROTTLED_KEYS = 50
+"""Number of keys of one call that ask for their turn at a time."""
+NESTED_WAIT_SECONDS = 10.0
+"""Time after which a loader stops waiting for another process, which may be waiting for this one."""
+OVERDUE_SECONDS = 10.0
+"""Takes the place of the setting lease_seconds for loads without a lease."""
+
+UNDECODABLE: Final = object()
+
+
+def decode(values: Values[Any], key: str, data: bytes | None) -> Any:
+    """Returns the value, None for an absence, or UNDECODABLE."""
+    if data is None:
+        return None if values.allows_absence else UNDECODABLE
+    return values.read(key, data, UNDECODABLE)
+
+
+class _Wait:
+    """The wait of one call for one key."""
+
+    ticket = 0
+    flight: Flight | None = None
+    """The load in this process that it waits for."""
+    loads = 0
+    """Number of loads that it has waited for in vain, as far as this process knows."""
+    slow_failures = 0
+    last_error = ""
+    needs_no_lease = False
+    """Whether it has stopped asking the node until its `flight` ends."""
+    in_outage = False
+    is_decided = False
+    """Whether the node has told it to load without a lease."""
+    throttled: pb.LoadFailure | None = None
+    has_asked = True
+    """Whether the node has been asked since the last load in this process ended."""
+
+    def __init__(self, key: str) -> None:
+        self.key = key
+
+
+class _Poll(Completion):
+    """A read that one waiting caller makes for all that have its key and ticket."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.tick = next_tick()
+        self.began = real_time()
+        self.result: LeasedRead | CacheServiceError | None = None
+        self.flight: Flight | None = None
+        """The load that its caller has begun as a result."""
+
+
+class LoadCall:
+    """The keys of one call, each of which is in `found`, `due` or `awaited`, or has added to `errors`."""
+
+    has_waited = False
+    is_outdated = False
+    """Whether a value in `found` comes from a load that was invalidated, so that nobody may keep it."""
+
+    def __init__(
+        self, loads: SingleFlight, values: Values[Any], tick: int, wait: float | None, is_mutex: bool = False
+    ) -> None:
+        """`tick` is from the beginning of the call. With `is_mutex`, it never loads beside another caller."""
+        loads.detect_fork()
+        self.found: dict[str, Any] = {}
+        """Values by key, None for keys without one. Includes current values that are being refreshed."""
+        self.due: list[Load] = []
+        """The loads that this caller has to run before it waits, or two callers may deadlock."""
+        self.awaited: dict[str, _Wait] = {}
+        self.errors: list[CacheServiceError] = []
+        self._loads = loads
+        self._values = values
+        self._tick = tick
+        self._limit = wait
+        self._is_mutex = is_mutex
+        self._enclosing = [] if is_mutex else enclosing_loads()
+        self._waited = 0.0
+
+    def result(self) -> dict[str, Any]:
+        """Returns the values. Raises the first error if there was any."""
+        if self.errors:
+            raise self.errors[0]
+        return self.found
+
+    def use(self, key: str, data: bytes | None) -> bool:
+        """Decodes a value into `found`. Returns False if it cannot be decoded."""
+        value = decode(self._values, key, data)
+        if value is not UNDECODABLE:
+            self.found[key] = value
+        return value is not UNDECODABLE
+
+    def act_on(self, key: str, read: LeasedRead | CacheServiceError | None) -> None:
+        """Takes the next step for a key after a read with a lease; None if no node was reached."""
+        wait = self.awaited.pop(key, None) or _Wait(key)
+        wait.has_asked, wait.needs_no_lease, wait.in_outage, wait.throttled = True, False, False, None
+        if read is None or isinstance(read, NO_CACHE):
+            self._do_without_cache(wait, read)
+        elif isinstance(read, CacheServiceError):
+            self.errors.append(read.copy())
+        elif read.token:
+            load = self._loads.begin(key, self.due, read)
+            if read.is_servable and not self.use(key, read.value):
+                load.current, load.flight.verify = None, False
+        elif read.is_servable:
+            self.is_outdated |= read.awaited_load > 0
+            if not self.use(key, read.value):  # For instance, an older version of the service writes it.
+                self._load_without_lease(wait)
+        elif read.awaited_load == pb.AWAITED_LOAD_FAILED:
+            self._loads.begin(key, self.due)
+        elif read.awaited_load:
+            wait.is_decided, wait.loads = True, max(1, wait.loads)
+            self._load_without_lease(wait)
+        elif read.failure is not None and not read.failure.may_wait:
+            self.errors.append(self._loads.errors.failed(key, read.failure))
+        else:
+            self._go_on_waiting(wait, read)
+
+    def _go_on_waiting(self, wait: _Wait, read: LeasedRead) -> None:
+        self.awaited[wait.key] = wait
+        wait.ticket, wait.throttled = read.ticket, read.failure
+        if read.failure is not None:
+            self._loads.throttled_until = real_time() + THROTTLE_TIMEOUT_SECONDS
+        for flight in self._loads.running(wait.key):
+            if flight.token and flight.ticket == read.ticket:
+                wait.flight = wait.flight or flight
+
+    def _do_without_cache(self, wait: _Wait, error: CacheServiceError | None) -> None:
+        if real_time() < self._loads.throttled_until:  # The nodes may only be overloaded by waiting callers.
+            wait.throttled = pb.LoadFailure(
+                error=error.message if error else "the cache is busy", may_wait=True
+            )
+            self.awaited[wait.key] = wait
+        else:
+            wait.in_outage = True
+            self._load_without_lease(wait)
+
+    def _load_without_lease(self, wait: _Wait) -> None:
+        """Begins a load, or waits for one in this process: the node's rules, for one process."""
+
+        def will_do(other: Flight) -> bool:
+            is_overdue = other.seconds() >= OVERDUE_SECONDS * 2**other.slot and not self._is_mutex
+            return not is_overdue and (other.tick > self._tick or not wait.is_decided)
+
+        loads, key = self._loads, wait.key
+        if wait.slow_failures > 1:
+            self.errors.append(loads.errors.failed(key, pb.LoadFailure(error=wait.last_error)))
+            return
+        load = loads.begin(key, self.due)
+        if wait.loads > 1:
+            return
+        load.flight.in_outage = wait.in_outage
+        flight = next(filter(will_do, loads.running(key)), None) or loads.share(load.flight, will_do)
+        if flight is not load.flight:
+            self.due.pop().end()
+            wait.flight, wait.needs_no_lease = flight, True
+            self.awaited[key] = wait
+
+    async def wait(self) -> None:
+        """Waits for other callers' loads, until no key is awaited or this caller has a load `due`.
+
+        Raises DeadlineExceeded when the call's time to wait is over, and RecursiveLoad instead of a deadlock.
+        """
+        self.has_waited = True
+        pauses = Backoff(FIRST_PAUSE_SECONDS, POLL_SECONDS)
+        limit = WAIT_SECONDS if self._limit is None else self._limit
+        while self.awaited and not (self.due or self.errors):
+            first, began = next(iter(self.awaited.values())), real_time()
+            if not self._waited < limit:
+                raise DeadlineExceeded(
+                    f"{format_key(first.key)} was still being loaded by another caller after"
+                    f" {round(limit, 3):g} s: give its query a timeout, or pass a longer `wait`"
+                )
+            await self._wait_for(first, min(POLL_SECONDS, limit - self._waited), pauses)
+            await self._look_at_others(first)
+            self._waited += real_time() - began
+            self._end_long_waits()
+
+    async def _wait_for(self, wait: _Wait, seconds: float, pauses: Backoff) -> None:
+        if wait.flight is not None:
+            await self._wait_for_flight(wait.flight, seconds)
+        if self._must_ask(wait):
+            await self._poll(wait, seconds if wait.flight is None and wait.has_asked else 0, seconds, pauses)
+
+    async def _look_at_others(self, first: _Wait) -> None:
+        """Reads the other keys without waiting. A lease must not lie idle while the node waits."""
+        others = [wait for wait in list(self.awaited.values()) if wait is not first and self._must_ask(wait)]
+        tickets = {wait.key: wait.ticket for wait in islice(others, first.throttled and MAX_THROTTLED_KEYS)}
+        if tickets:
+            for key, read in zip(tickets, await self._read(tickets, 0), strict=True):
+                self.act_on(key, read)
+
+    def _must_ask(self, wait: _Wait) -> bool:
+        """Takes what the awaited load in this process has to offer. Returns whether to ask the node."""
+        flight, key = wait.flight, wait.key
+        if self._loads.is_closed:
+            raise Unavailable("the client was closed")
+        if flight is None or not flight.is_done:
+            if wait.needs_no_lease:
+                self._load_without_lease(self.awaited.pop(key))
+            return not wait.needs_no_lease
+        if flight.ending is Ending.VALUE and self._is_recent(flight, wait) and self.use(key, flight.value):
+            self.is_outdated |= flight.is_outdated
+            del self.awaited[key]
+            return False
+        wait.flight, wait.has_asked, wait.needs_no_lease = None, False, False
+        if flight.ending is not Ending.ABANDONED:
+            wait.loads, wait.last_error = wait.loads + 1, flight.error
+            wait.slow_failures = wait.slow_failures + 1 if flight.ending is Ending.SLOW_FAILURE else 0
+        return True
+
+    def _is_recent(self, flight: Flight, wait: _Wait) -> bool:
+        """Whether a loaded value was current at some time during this call, or no node can tell."""
+        # For a loader that is not enough: a gradual flush may be about to remove a stored value.
+        was_stored_since = flight.stored_at > self._tick and not self._enclosing
+        return flight.tick > self._tick or was_stored_since or (flight.in_outage and wait.in_outage)
+
+    async def _wait_for_flight(self, flight: Flight, seconds: float) -> None:
+        try:
+            for outer in self._enclosing:
+                outer.awaits.append(flight)
+            self._refuse_cycle(flight)
+            await self._loads.backend.host.wait_for(flight, seconds)
+        finally:
+            for outer in self._enclosing:
+                if flight in outer.awaits:
+                    outer.awaits.remove(flight)
+
+    def _refuse_cycle(self, awaited: Flight) -> None:
+        """Raises RecursiveLoad if the load waits, even indirectly, for one that encloses this call."""
+        seen, ahead = {awaited}, [awaited]
+        while self._enclosing and ahead:
+            flight = ahead.pop()
+            if flight in self._enclosing:
+                raise_recursive(flight.key)
+            new = set() if flight.is_done else set(flight.awaits) - seen
+            seen |= new
+            ahead += new
+
+    async def _poll(self, wait: _Wait, node_seconds: float, seconds: float, pauses: Backoff) -> None:
+        """Asks the node, which may wait for `node_seconds`; or waits for another caller that does."""
+        polls, host, key = self._loads.polls, self._loads.backend.host, wait.key
+        name, own = (key, wait.ticket, bool(self._enclosing)), _Poll()
+        try:
+            poll = polls.setdefault(name, own)
+            if poll is own:
+                [own.result] = await self._read({key: wait.ticket}, node_seconds if wait.ticket else 0)
+                self.act_on(key, own.result)
+                own.flight = self.due[-1].flight if self.due and self.due[-1].flight.slot >= 0 else None
+                if key in self.awaited and wait.flight is None and real_time() < own.began + node_seconds / 2:
+                    await host.wait_for(own, min(pauses.next(), seconds))
+                return
+        finally:
+            if polls.get(name) is own:
+                polls.pop(name, None)
+            own.complete()
+        await host.wait_for(poll, seconds)
+        if not poll.is_done and real_time() > poll.began + OVERDUE_SECONDS:
+            polls.pop(name, None)  # An interruption has kept its caller from doing so.
+        # A read that was sent before this call may have found a value that was deleted since.
+        if poll.is_done and poll.result is not None and poll.tick > self._tick:
+            await self._follow(wait, poll.result, poll.flight)
+
+    async def _follow(self, wait: _Wait, read: LeasedRead | CacheServiceError, flight: Flight | None) -> None:
+        """Acts on the response to another caller's read, after which that caller has begun `flight`."""
+        if isinstance(read, CacheServiceError):
+            self.act_on(wait.key, read)
+        elif read.token:
+            wait.flight, wait.ticket, wait.throttled = flight, read.ticket, None
+        elif flight is not None and wait.loads < 2:
+            wait.flight, wait.needs_no_lease, wait.is_decided, wait.loads = flight, True, True, 1
+        elif read.awaited_load and not read.is_servable:
+            # The node counts each caller that may load towards max_loads_per_second.
+            self.act_on(wait.key, *await self._read({wait.key: wait.ticket}, 0))
+        else:
+            self.act_on(wait.key, read)
+
+    async def _read(self, tickets: dict[str, int], seconds: float) -> list[LeasedRead | CacheServiceError]:
+        loads = self._loads
+        if loads.circuit.is_open:
+            loads.probe(next(iter(tickets)))
+            return [Unavailable("no node responds")] * len(tickets)
+        began, in_loader = time.monotonic(), bool(self._enclosing)
+        reads = await loads.backend.poll(tickets, seconds, in_loader=in_loader, exclusive=self._is_mutex)
+        if loads.is_closed:
+            raise Unavailable("the client was closed")
+        if isinstance(reads[0], NO_CACHE):
+            loads.circuit.failed(began, reads[0])
+        else:
+            loads.circuit.succeeded()
+        return reads
+
+    async def try_lock(self, key: str) -> None:
+        """Makes the first read of a call with `is_mutex`."""
+        self.act_on(key, *await self._read({key: 0}, 0))
+
+    def _end_long_waits(self) -> None:
+        is_impatient = self._limit is None or bool(self._enclosing)
+        for key, wait in list(self.awaited.items()):
+            if wait.throttled is not None:
+                if is_impatient and self._waited >= THROTTLE_TIMEOUT_SECONDS:
+                    self.errors.append(self._loads.errors.failed(key, wait.throttled))
+            elif self._enclosing and wait.flight is None and self._waited >= NESTED_WAIT_SECONDS:
+                self._load_without_lease(self.awaited.pop(key))
