@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any
 
 from cacheservice import Client, TopicGap
+from cacheservice.client.loading.load import enclosing_loads
 from cacheservice.errors import CacheServiceError, Overloaded, ResourceExhausted
 from tests.faults.history import ABSENT, DAMAGED, History, Operation
 
@@ -277,8 +278,7 @@ class Loading(Workload):
 
     async def _query(self, client: int, key: str) -> bytes | None:
         # A client that reaches no node loads without a lease, and the public API does not tell the loader.
-        load = self.clients[client]._loading()._loads.in_flight.get(key)
-        action = "query" if load and load.token else "unleased query"
+        action = "query" if enclosing_loads()[-1].token else "unleased query"
         with self.record(action, key, client, self._rows[key]) as op:
             await asyncio.sleep(random.uniform(0.02, 0.25))
         return encode(op.value) if op.value % 3 else None
