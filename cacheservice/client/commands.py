@@ -20,7 +20,9 @@ from cacheservice.client.batching.batch import (
     LoaderReadBatch,
     LookupBatch,
     Operation,
+    OperationBatch,
     UpkeepBatch,
+    is_too_large,
 )
 from cacheservice.client.batching.operations import (
     MAX_ON_STREAM,
@@ -770,6 +772,22 @@ class Commands(ABC, Generic[Value]):
 
     def _invalidating(self) -> AbstractContextManager[None]:
         return _NO_COPIES if self._near is None else self._near.copies.invalidating()
+
+
+async def delete_unstored(
+    cache: Commands[Any], failed: Mapping[str, CacheServiceError | None]
+) -> ErrorsByKey:
+    """Deletes the old values of writes that have failed with these errors. Returns the deletions' errors."""
+    errors: ErrorsByKey = {}
+    deletions = []
+    for key in valid_keys(failed, errors):
+        cause = pb.DELETE_CAUSE_TOO_LARGE if is_too_large(failed[key]) else pb.DELETE_CAUSE_UNSTORED_WRITE
+        deletions.append(RpcOperation(OperationBatch, key, pb.DeleteRequest(key=key, cause=cause)))
+    results = await cache._execute_many(deletions)  # noqa: SLF001
+    for deletion, result in zip(deletions, results, strict=True):
+        if isinstance(result, CacheServiceError):
+            errors[deletion.key] = result
+    return errors
 
 
 def parts(items: list[Item], size: int) -> list[list[Item]]:

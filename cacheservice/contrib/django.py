@@ -16,7 +16,7 @@ from django.core.cache.backends.base import (
 )
 from django.utils.module_loading import import_string
 
-from cacheservice.client.commands import Commands
+from cacheservice.client.commands import Commands, delete_unstored
 from cacheservice.client.spelling import shorten
 from cacheservice.client.values.arguments import checked_seconds
 from cacheservice.contrib.shared_client import REFUSED, SharedClient, Work
@@ -346,8 +346,8 @@ def _move(source: str, target: str) -> Work[bool]:
             if await cache.delete(source, if_version=found.version):
                 try:
                     await cache.set(target, found.value, found.ttl or MAX_TTL_SECONDS)
-                except REFUSED:
-                    await cache.delete(target)
+                except REFUSED as error:
+                    await delete_unstored(cache, {target: error})
                     raise
                 return True
         raise FailedPrecondition(

@@ -14,9 +14,10 @@ from dataclasses import dataclass
 from typing import Final, Literal
 
 from cacheservice import SyncClient
-from cacheservice.client.commands import parts
+from cacheservice.client.commands import delete_unstored, parts
 from cacheservice.client.loading.circuit_breaker import CacheBreaker
 from cacheservice.client.sync import forking
+from cacheservice.client.sync.client import SyncClientHost
 from cacheservice.errors import CacheServiceError, InvalidArgument, PermissionDenied
 from cacheservice.limits import MAX_INVALIDATED_TAGS
 from cacheservice.util.threads import try_start_thread
@@ -170,7 +171,8 @@ class FailedWrites:
         """Returns the result or the error for each name."""
         try:
             if kind == "key":
-                return self._client.delete_many(names, return_errors=True)
+                keys = dict.fromkeys(names)
+                return keys | SyncClientHost(self._client).command(lambda cache: delete_unstored(cache, keys))
             if kind == "tag":
                 return dict.fromkeys(names, self._client.invalidate_tag(*names))
             return dict.fromkeys(names, self._client.invalidate_prefix(*names))

@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from cacheservice import Client, SyncClient
 from cacheservice.client.client import ClientHost
-from cacheservice.client.commands import Commands
+from cacheservice.client.commands import Commands, delete_unstored
 from cacheservice.client.loading.circuit_breaker import CacheBreaker
 from cacheservice.client.loading.load import CachingOptions, Load, enclosing_loads, enter_loads
 from cacheservice.client.sync.client import SyncClientHost
@@ -107,9 +107,9 @@ class SharedClient:
         async def work(cache: Commands[bytes]) -> bool:
             errors = await _write(cache, values, ttl)
             outdated.intersection_update(errors)
-            if refused := [key for key, error in errors.items() if isinstance(error, REFUSED)]:
-                await cache.delete_many(refused)
-                outdated.difference_update(refused)
+            if refused := {key: error for key, error in errors.items() if isinstance(error, REFUSED)}:
+                left = await delete_unstored(cache, refused)
+                outdated.difference_update(refused.keys() - left.keys())
             if errors:
                 raise next(iter(errors.values()))
             return True

@@ -28,6 +28,7 @@ from cacheservice.errors import (
     NoOwnerReachable,
     NotReady,
     OutcomeUnknown,
+    ResourceExhausted,
     Unavailable,
     WrongOwner,
 )
@@ -723,3 +724,8 @@ class Operation(FlatRequest):
 
     def result(self, message: pb.KeyResult) -> Any:
         raise NotImplementedError
+
+
+def is_too_large(error: CacheServiceError | None) -> bool:
+    """Whether a write was refused for the size of its value."""
+    return error is not None and (error.metadata.get("field") == "value" or type(error) is ResourceExhausted)

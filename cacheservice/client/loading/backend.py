@@ -7,12 +7,19 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from enum import Enum, auto
 from typing import Any, NamedTuple, Protocol
 
-from cacheservice.client.batching.batch import NO_VALUE, LeasedRead, LookupBatch, Operation, OperationBatch
+from cacheservice.client.batching.batch import (
+    NO_VALUE,
+    LeasedRead,
+    LookupBatch,
+    Operation,
+    OperationBatch,
+    is_too_large,
+)
 from cacheservice.client.batching.operations import RpcOperation
 from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.client.loading.load import CachingOptions, Completion
 from cacheservice.client.values.values import Values
-from cacheservice.errors import CacheServiceError, ResourceExhausted
+from cacheservice.errors import CacheServiceError
 from cacheservice.v1 import cache_pb2 as pb
 
 _log = logging.getLogger(__name__)
@@ -141,7 +148,7 @@ class ValueBackend:
 
     def is_too_large(self, fill: Fill, error: CacheServiceError) -> bool:  # noqa: ARG002
         """Whether a node has refused a fill for its size."""
-        return error.metadata.get("field") == "value" or type(error) is ResourceExhausted
+        return is_too_large(error)
 
     def release(
         self, requests: Sequence[pb.ReleaseLeaseRequest], extra_seconds: float

@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from typing import Any
 
+import grpc
 import pytest
 
 pytest.importorskip("django")
@@ -20,12 +21,20 @@ from django.utils.functional import SimpleLazyObject
 from cacheservice import SyncClient
 from cacheservice.contrib.django import CacheServiceCache
 from cacheservice.errors import RecursiveLoad, Unavailable
+from cacheservice.v1.cache_pb2 import ExplainRequest
+from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from tests.e2e.test_sync_client import run
 from tests.unit.contrib.conftest import NOBODY
 
 
 def cache_at(address: str, prefix: str = "", **options: Any) -> CacheServiceCache:
     return CacheServiceCache(address, {"KEY_PREFIX": prefix, "OPTIONS": {"timeout": 10, **options}})
+
+
+def miss_cause(address: str, cache: CacheServiceCache, key: str) -> str:
+    with grpc.insecure_channel(address) as channel:
+        request = ExplainRequest(key=f"django:{cache.make_key(key)}")
+        return CacheServiceStub(channel).Explain(request).miss.cause
 
 
 @pytest.mark.slow
@@ -316,10 +325,12 @@ def test_a_value_that_is_too_large_takes_the_old_one_away(
         cache.set("page", b"old", 60)
         set_one("page", large, 60)
         assert cache.get("page") is None
+        assert miss_cause(node, cache, "page") == "too_large"
     for set_many in (cache.set_many, lambda data: asyncio.run(cache.aset_many(data))):
         cache.set_many({"page": b"old", "other": 0})
         assert set_many({"page": large, "other": 1}) == ["page", "other"]
         assert cache.get_many(["page", "other"]) == {"other": 1}
+        assert miss_cause(node, cache, "page") == "too_large"
     calls = []
 
     def make() -> bytes:
