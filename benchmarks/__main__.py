@@ -15,7 +15,8 @@ BENCHMARKS = {
     "cluster": "abuse blocking_pops failover follow follow_race full_pods goodput handoff job_queues"
     " leaderboard leaderboard_faults membership proxies regions sql strict telemetry transports workers",
     "persistence": "formats imports snapshots",
-    "demos": "django_stampede feed feed_cluster flush fresh fresh_race restart savings staleness stampede",
+    "demos": "django_stampede feed feed_cluster flush fresh fresh_race loading restart savings staleness"
+    " stampede",
 }
 """By folder. The other modules in these folders, and those in `harness`, are their parts."""
 MODULES = {
