@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 from collections import deque
 from dataclasses import dataclass
@@ -11,7 +12,6 @@ from typing import Any, Final, Generic, Self
 
 from cacheservice.client.cluster.channel import Backoff
 from cacheservice.client.host import Host
-from cacheservice.client.loading.load import timeout_or_none
 from cacheservice.client.values.arguments import Duration, checked_seconds
 from cacheservice.client.values.codecs import Value
 from cacheservice.errors import (
@@ -210,7 +210,7 @@ def checked_timeout(timeout: Duration) -> float | None:
     seconds = checked_seconds("timeout", timeout)
     if not seconds >= 0:
         raise InvalidArgument.of("timeout", "0 or more seconds, or None", f"{seconds:g}")
-    return timeout_or_none(seconds)
+    return None if seconds == math.inf else seconds
 
 
 def no_message(topic: str, seconds: float | None) -> DeadlineExceeded:

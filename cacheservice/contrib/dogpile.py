@@ -137,10 +137,13 @@ class LeaseMutex(CacheMutex):
                 return False
             host.load(call.wait())  # When the holder releases the lock or dies, one waiter inherits it.
             call.result()
+            enter_loads(call.due)  # The region's creator is a loader.
         except CacheServiceError as error:
             self._shared.failed(error, began)
+        except BaseException:
+            host.loads.abandon(call.due)
+            raise
         if call.due:
-            enter_loads(call.due)  # The region's creator is a loader.
             self._holds.append(call.due.pop())
         else:
             self._holds.appendleft(None)

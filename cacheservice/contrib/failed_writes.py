@@ -120,7 +120,7 @@ class FailedWrites:
     def _start(self) -> None:
         self._detect_fork()
         with self._lock:
-            if self and self._thread is None:
+            if self and (self._thread is None or not self._thread.is_alive()):
                 atexit.unregister(self.close)
                 atexit.register(self.close)
                 self._thread = try_start_thread(self._retry, "cacheservice failed writes")

@@ -176,7 +176,7 @@ class SharedClient:
         """Returns the value, which one caller in all processes loads (`SyncClient.get_or_load`).
 
         Returns None if the cache fails: the caller must then compute the value itself. `loader` must not
-        return an empty value.
+        return an empty value. Raises like `claim` while the key is paused.
         """
         began = time.monotonic()
         try:

@@ -34,7 +34,8 @@ def load(key):
         pass
     child = os.fork()
     if not child:
-        os._exit(0 if cache.get("fork:b", b"none") == b"none" else 1)
+        from cacheservice.client.loading.load import in_loader
+        os._exit(0 if cache.get("fork:b", b"none") == b"none" and not in_loader() else 1)
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
     return b"made by helpers"
 

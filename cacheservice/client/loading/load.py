@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import math
 import os
 from collections.abc import Callable, Iterable
 from contextvars import ContextVar, Token
@@ -76,7 +75,7 @@ class Flight(Completion):
     error = ""
     in_outage = False
     """Whether it began because no node has responded."""
-    stored_at = 0
+    stored_tick = 0
     """The tick at which the value was sent to a node that found its lease valid; 0 if none did."""
     is_cached = False
     is_outdated = False
@@ -142,7 +141,7 @@ class Load:
 
 
 ENCLOSING: ContextVar[tuple[Flight, ...]] = ContextVar("cacheservice_loads_around", default=())
-"""The loads whose loaders this code runs in. Some may have ended, if a loader has started a task."""
+"""The loads whose loaders this code runs in. A task or process that a loader starts may outlive them."""
 
 
 def enter_loads(loads: Iterable[Load]) -> Token[tuple[Flight, ...]]:
@@ -153,13 +152,16 @@ def enter_loads(loads: Iterable[Load]) -> Token[tuple[Flight, ...]]:
 def enclosing_loads() -> list[Flight]:
     """Returns the running loads, of any client, whose loaders this code runs in."""
     flights = ENCLOSING.get()
-    return [flight for flight in flights if not flight.is_done] if flights else []
+    return (
+        [flight for flight in flights if not flight.is_done and flight.process == os.getpid()]
+        if flights
+        else []
+    )
 
 
 def in_loader() -> bool:
     """Whether this code runs in a loader, so that its reads need `in_loader` (see cache.proto)."""
-    flights = ENCLOSING.get()
-    return not all(flight.is_done for flight in flights) if flights else False
+    return bool(ENCLOSING.get() and enclosing_loads())
 
 
 def recently_changed(key: str | None = None) -> bool:
@@ -172,18 +174,6 @@ def recently_changed(key: str | None = None) -> bool:
     return any(load.recently_changed and key in (None, load.key) for load in enclosing_loads())
 
 
-def raisable(error: BaseException) -> BaseException:
-    """Returns the error, or instead of StopIteration a RuntimeError, as Python does in coroutines.
-
-    asyncio's futures refuse StopIteration, so their waiters would hang.
-    """
-    if not isinstance(error, StopIteration):
-        return error
-    raised = RuntimeError("the function raised StopIteration, perhaps from next() on an empty iterator")
-    raised.__cause__ = error
-    return raised
-
-
 def is_cancelled() -> bool:
     """Whether the CancelledError being handled was meant for the current task, not for one it waited for."""
     task = asyncio.current_task()
@@ -194,8 +184,3 @@ def consume_exception(task: asyncio.Task[Any]) -> None:
     """Marks the task's exception as retrieved, so that asyncio does not log it if no caller is left."""
     if not task.cancelled():
         task.exception()
-
-
-def timeout_or_none(seconds: float) -> float | None:
-    """Converts an infinite timeout to None, as asyncio expects."""
-    return None if seconds == math.inf else seconds

@@ -121,16 +121,14 @@ class ReadThrough(ABC):
             loads, tick, reads = self.loads, next_tick(), None
             if not in_loader():
                 read: LeasedRead | None = await loads.try_read(key, loads.backend.read, key)
-                is_hit = read is not None and read.is_servable and not read.token
-                if (
-                    read is not None
-                    and is_hit
-                    and (value := decode(values, key, read.value)) is not UNDECODABLE
-                ):
+                if read is None or read.token or not read.is_servable:
+                    reads = {} if read is None else {key: read}
+                elif (value := decode(values, key, read.value)) is UNDECODABLE:
+                    reads = await self._replace([key], values)
+                else:  # A hit needs no LoadCall.
                     if self._telemetry.is_enabled:
                         self._telemetry.count_read_through({"absent" if read.value is None else "hit": 1})
                     return value
-                reads = await self._replace([key], values) if is_hit else {} if read is None else {key: read}
             call = LoadCall(loads, values, tick, wait)
             return (await self._get(call, [key], Loader(function, arguments, values, options), reads))[key]
 

@@ -32,7 +32,7 @@ from cacheservice.errors import (
 )
 from cacheservice.limits import MAX_TAG_BYTES, MAX_TAGS
 from cacheservice.util.error_copies import detached
-from cacheservice.util.interruptions import raise_if_interrupted
+from cacheservice.util.interruptions import interruption_in, raise_if_interrupted
 from cacheservice.v1 import cache_pb2 as pb
 
 _log = logging.getLogger(__name__)
@@ -44,6 +44,10 @@ SLOW_FAILURE_SECONDS = 0.5
 MAX_ERROR_BYTES = 1_024
 NO_LEASE = LeasedRead(None, is_servable=False)
 _RETRIED = (Unavailable, DeadlineExceeded, Overloaded)
+
+
+class Stopped(Exception):
+    """Carries a function's StopIteration through coroutines, which would turn it into a RuntimeError."""
 
 
 class SingleFlight:
@@ -124,16 +128,17 @@ class SingleFlight:
             self._upkeep.renew(flight, self.backend.host)
         return load
 
-    def share(self, flight: Flight, will_do: Callable[[Flight], bool]) -> Flight:
-        """Lets others wait for the load, unless another thread has just begun one that `will_do`.
+    def share(self, flight: Flight, can_join: Callable[[Flight], bool]) -> Flight:
+        """Lets others wait for the load, unless another thread has just begun one that it `can_join`.
 
         Returns the one of them that counts.
         """
         for slot in range(SLOTS):
             flight.slot = slot
             other = self._running.setdefault((flight.key, slot), flight)
-            if other is flight or will_do(other):
+            if other is flight or can_join(other):
                 return other
+        flight.slot = -1
         return flight
 
     # Ending
@@ -166,7 +171,7 @@ class SingleFlight:
             if isinstance(outcome, FillOutcome):
                 flight.is_cached = outcome is FillOutcome.STORED
                 flight.is_outdated = outcome is FillOutcome.OUTDATED
-                flight.stored_at = 0 if flight.is_outdated else sent
+                flight.stored_tick = 0 if flight.is_outdated else sent
             elif isinstance(outcome, _RETRIED):
                 unanswered.append(fill)
             else:
@@ -207,7 +212,8 @@ class SingleFlight:
         text = describe_error(error)
         valid_tags = [tag for tag in tags if 0 < len(tag.encode()) <= MAX_TAG_BYTES and "\0" not in tag]
         is_slow = loads[0].flight.seconds() >= SLOW_FAILURE_SECONDS
-        kept = detached(error)
+        # One task's time limit must not be raised in another.
+        kept = None if isinstance(error, Stopped) or interruption_in(error) else detached(error)
         for load in loads:
             load.flight.ending, load.flight.error = Ending.SLOW_FAILURE if is_slow else Ending.NO_VALUE, text
             self.errors.remember(load.key, kept)
@@ -228,10 +234,9 @@ class SingleFlight:
 
     async def give_back(self, load: Load, found: pb.Verification | None = None) -> pb.ReleaseLeaseResponse:
         """Ends a load without a value, perhaps with a verification's result. A waiting caller is next."""
+        is_ours = load.flight.token and load.flight.process == os.getpid()
         try:
-            responses = await self.release(
-                [_release(load.flight, verification=found)] if load.flight.token else []
-            )
+            responses = await self.release([_release(load.flight, verification=found)] if is_ours else [])
             load.end()
         finally:
             self.abandon([load])

@@ -1,7 +1,7 @@
 """The work of a client that no caller waits for: renewing leases and locks, and repeating failed calls.
 
 Callers in any thread only put it on a list. The client's event loop looks at the lists four times a second
-while it has had work lately, so a short load wakes nobody.
+while it has had work lately, so only the first load after a quiet time wakes it.
 """
 
 from __future__ import annotations
@@ -58,6 +58,8 @@ class Upkeep:
         self.runs_at = math.inf
         """When the lists are looked at next, at the latest."""
         self.is_woken = False
+        self.lacks_thread = False
+        """Whether the last attempt to start the event loop's thread has failed."""
         self.process = os.getpid()
 
     def detect_fork(self) -> None:
@@ -83,7 +85,7 @@ class Upkeep:
         """Has the lease renewed for as long as it is in `leased`."""
         self.leased[flight] = None
         self.used_at = flight.began
-        if flight.renews_at < self.runs_at:
+        if flight.renews_at < self.runs_at or self.lacks_thread:
             self.wake(host)
 
     def schedule(self, name: object, seconds: float, job: Job, host: LoadHost) -> None:
@@ -91,14 +93,14 @@ class Upkeep:
         self.detect_fork()
         self.used_at = now = real_time()
         self.jobs[name] = now + seconds, job
-        if now + seconds < self.runs_at:
+        if now + seconds < self.runs_at or self.lacks_thread:
             self.wake(host)
 
     def wake(self, host: LoadHost) -> None:
         """Has the lists looked at now."""
         try:
-            if not self.is_woken:
-                self.is_woken = True
+            if self.lacks_thread or not self.is_woken:
+                self.is_woken, self.lacks_thread = True, False
                 host.wake_upkeep()
         except BaseException:
             self.is_woken = False

@@ -7,7 +7,6 @@ one process share their reads, and their loads without a lease (docs/reference/c
 from __future__ import annotations
 
 import time
-from itertools import islice
 from typing import Any, Final
 
 from cacheservice.client.batching.batch import LeasedRead
@@ -51,11 +50,11 @@ class _Wait:
     ticket = 0
     flight: Flight | None = None
     """The load in this process that it waits for."""
-    loads = 0
+    fruitless_loads = 0
     """Number of loads that it has waited for in vain, as far as this process knows."""
     slow_failures = 0
     last_error = ""
-    needs_no_lease = False
+    waits_locally = False
     """Whether it has stopped asking the node until its `flight` ends."""
     in_outage = False
     is_decided = False
@@ -90,7 +89,7 @@ class LoadCall:
     def __init__(
         self, loads: SingleFlight, values: Values[Any], tick: int, wait: float | None, is_mutex: bool = False
     ) -> None:
-        """`tick` is from the beginning of the call. With `is_mutex`, it never loads beside another caller."""
+        """`tick` is from the beginning of the call. With `is_mutex`, its lease is exclusive."""
         loads.detect_fork()
         self.found: dict[str, Any] = {}
         """Values by key, None for keys without one. Includes current values that are being refreshed."""
@@ -122,7 +121,7 @@ class LoadCall:
     def act_on(self, key: str, read: LeasedRead | CacheServiceError | None) -> None:
         """Takes the next step for a key after a read with a lease; None if no node was reached."""
         wait = self.awaited.pop(key, None) or _Wait(key)
-        wait.has_asked, wait.needs_no_lease, wait.in_outage, wait.throttled = True, False, False, None
+        wait.has_asked, wait.waits_locally, wait.in_outage, wait.throttled = True, False, False, None
         if read is None or isinstance(read, NO_CACHE):
             self._do_without_cache(wait, read)
         elif isinstance(read, CacheServiceError):
@@ -138,7 +137,7 @@ class LoadCall:
         elif read.awaited_load == pb.AWAITED_LOAD_FAILED:
             self._loads.begin(key, self.due)
         elif read.awaited_load:
-            wait.is_decided, wait.loads = True, max(1, wait.loads)
+            wait.is_decided, wait.fruitless_loads = True, max(1, wait.fruitless_loads)
             self._load_without_lease(wait)
         elif read.failure is not None and not read.failure.may_wait:
             self.errors.append(self._loads.errors.failed(key, read.failure))
@@ -151,7 +150,8 @@ class LoadCall:
         if read.failure is not None:
             self._loads.throttled_until = real_time() + THROTTLE_TIMEOUT_SECONDS
         for flight in self._loads.running(wait.key):
-            if flight.token and flight.ticket == read.ticket:
+            # A loader joins any load, so that a cycle shows.
+            if flight.token and (flight.ticket == read.ticket or self._enclosing):
                 wait.flight = wait.flight or flight
 
     def _do_without_cache(self, wait: _Wait, error: CacheServiceError | None) -> None:
@@ -167,7 +167,7 @@ class LoadCall:
     def _load_without_lease(self, wait: _Wait) -> None:
         """Begins a load, or waits for one in this process: the node's rules, for one process."""
 
-        def will_do(other: Flight) -> bool:
+        def can_join(other: Flight) -> bool:
             is_overdue = other.seconds() >= OVERDUE_SECONDS * 2**other.slot and not self._is_mutex
             return not is_overdue and (other.tick > self._tick or not wait.is_decided)
 
@@ -176,13 +176,13 @@ class LoadCall:
             self.errors.append(loads.errors.failed(key, pb.LoadFailure(error=wait.last_error)))
             return
         load = loads.begin(key, self.due)
-        if wait.loads > 1:
+        if wait.fruitless_loads > 1:
             return
         load.flight.in_outage = wait.in_outage
-        flight = next(filter(will_do, loads.running(key)), None) or loads.share(load.flight, will_do)
+        flight = next(filter(can_join, loads.running(key)), None) or loads.share(load.flight, can_join)
         if flight is not load.flight:
             self.due.pop().end()
-            wait.flight, wait.needs_no_lease = flight, True
+            wait.flight, wait.waits_locally = flight, True
             self.awaited[key] = wait
 
     async def wait(self) -> None:
@@ -208,40 +208,44 @@ class LoadCall:
     async def _wait_for(self, wait: _Wait, seconds: float, pauses: Backoff) -> None:
         if wait.flight is not None:
             await self._wait_for_flight(wait.flight, seconds)
-        if self._must_ask(wait):
+        if self._advance(wait):
             await self._poll(wait, seconds if wait.flight is None and wait.has_asked else 0, seconds, pauses)
 
     async def _look_at_others(self, first: _Wait) -> None:
         """Reads the other keys without waiting. A lease must not lie idle while the node waits."""
-        others = [wait for wait in list(self.awaited.values()) if wait is not first and self._must_ask(wait)]
-        tickets = {wait.key: wait.ticket for wait in islice(others, first.throttled and MAX_THROTTLED_KEYS)}
+        others = [wait for wait in list(self.awaited.values()) if wait is not first and self._advance(wait)]
+        if first.throttled is not None:
+            del others[MAX_THROTTLED_KEYS:]
+        tickets = {wait.key: wait.ticket for wait in others}
         if tickets:
             for key, read in zip(tickets, await self._read(tickets, 0), strict=True):
                 self.act_on(key, read)
 
-    def _must_ask(self, wait: _Wait) -> bool:
+    def _advance(self, wait: _Wait) -> bool:
         """Takes what the awaited load in this process has to offer. Returns whether to ask the node."""
         flight, key = wait.flight, wait.key
         if self._loads.is_closed:
             raise Unavailable("the client was closed")
         if flight is None or not flight.is_done:
-            if wait.needs_no_lease:
+            if self._is_mutex:  # The holder's lease may be unknown to the node, as after a failover.
+                return flight is None
+            if wait.waits_locally:
                 self._load_without_lease(self.awaited.pop(key))
-            return not wait.needs_no_lease
+            return not wait.waits_locally
         if flight.ending is Ending.VALUE and self._is_recent(flight, wait) and self.use(key, flight.value):
             self.is_outdated |= flight.is_outdated
             del self.awaited[key]
             return False
-        wait.flight, wait.has_asked, wait.needs_no_lease = None, False, False
+        wait.flight, wait.has_asked, wait.waits_locally = None, False, False
         if flight.ending is not Ending.ABANDONED:
-            wait.loads, wait.last_error = wait.loads + 1, flight.error
+            wait.fruitless_loads, wait.last_error = wait.fruitless_loads + 1, flight.error
             wait.slow_failures = wait.slow_failures + 1 if flight.ending is Ending.SLOW_FAILURE else 0
         return True
 
     def _is_recent(self, flight: Flight, wait: _Wait) -> bool:
         """Whether a loaded value was current at some time during this call, or no node can tell."""
         # For a loader that is not enough: a gradual flush may be about to remove a stored value.
-        was_stored_since = flight.stored_at > self._tick and not self._enclosing
+        was_stored_since = flight.stored_tick > self._tick and not self._enclosing
         return flight.tick > self._tick or was_stored_since or (flight.in_outage and wait.in_outage)
 
     async def _wait_for_flight(self, flight: Flight, seconds: float) -> None:
@@ -277,7 +281,7 @@ class LoadCall:
                 self.act_on(key, own.result)
                 own.flight = self.due[-1].flight if self.due and self.due[-1].flight.slot >= 0 else None
                 if key in self.awaited and wait.flight is None and real_time() < own.began + node_seconds / 2:
-                    await host.wait_for(own, min(pauses.next(), seconds))
+                    await host.wait_for(Completion(), min(pauses.next(), seconds))  # A pause.
                 return
         finally:
             if polls.get(name) is own:
@@ -296,8 +300,8 @@ class LoadCall:
             self.act_on(wait.key, read)
         elif read.token:
             wait.flight, wait.ticket, wait.throttled = flight, read.ticket, None
-        elif flight is not None and wait.loads < 2:
-            wait.flight, wait.needs_no_lease, wait.is_decided, wait.loads = flight, True, True, 1
+        elif flight is not None and wait.fruitless_loads < 2:
+            wait.flight, wait.waits_locally, wait.is_decided, wait.fruitless_loads = flight, True, True, 1
         elif read.awaited_load and not read.is_servable:
             # The node counts each caller that may load towards max_loads_per_second.
             self.act_on(wait.key, *await self._read({wait.key: wait.ticket}, 0))
@@ -321,7 +325,11 @@ class LoadCall:
 
     async def try_lock(self, key: str) -> None:
         """Makes the first read of a call with `is_mutex`."""
-        self.act_on(key, *await self._read({key: 0}, 0))
+        if holders := self._loads.running(key):
+            self.awaited[key] = _Wait(key)
+            self.awaited[key].flight = holders[0]
+        else:
+            self.act_on(key, *await self._read({key: 0}, 0))
 
     def _end_long_waits(self) -> None:
         is_impatient = self._limit is None or bool(self._enclosing)

@@ -320,6 +320,7 @@ class Background:
             self._threads = [*filter(threading.Thread.is_alive, self._threads), thread]
         else:
             self._was_refused_thread = True
+            self._upkeep.lacks_thread = True
 
     def _begin_waiting(self) -> None:
         self._is_woken = False

@@ -82,7 +82,7 @@ class SyncClient(SyncCommands[Value]):
 
     Create one instance per process and share it among all threads: their operations are sent in common
     batches. It connects at the first call, and works in the calling threads. A background thread runs only
-    to renew the leases of slow loads and locks, for subscriptions and `call`, and for a near cache.
+    for subscriptions, `call` and a near cache, and to renew leases and locks, until 3 s after the last.
 
     Parent and child may both go on using it after a fork; the child opens connections of its own.
     """

@@ -82,9 +82,12 @@ class SyncLock(BaseLock):
             if claim.token:
                 self._renewed = claim
                 self._host.schedule(claim, claim.renewal_pause(), partial(self._renew, reference, claim))
+                if self._host.upkeep.lacks_thread:
+                    raise RuntimeError("Python has refused to start the thread that would renew the lock")
                 return True
         except BaseException:
             self._renewed = self._claim = None
+            self._host.upkeep.jobs.pop(claim, None)
             self._host.run(claim.release)
             raise
         self._claim = None

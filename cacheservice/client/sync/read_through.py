@@ -8,15 +8,12 @@ from typing import Any, TypeVar
 
 from cacheservice.client.loading.load import Completion
 from cacheservice.client.loading.read_through import ReadThrough
+from cacheservice.client.loading.single_flight import Stopped
 from cacheservice.client.sync.nodes import run_to_completion
 from cacheservice.client.values.functions import call_sync
 from cacheservice.errors import CacheServiceError
 
 T = TypeVar("T")
-
-
-class _Stopped(Exception):
-    """Carries a function's StopIteration through coroutines, which would turn it into a RuntimeError."""
 
 
 class BlockingReadThrough(ReadThrough):
@@ -26,7 +23,7 @@ class BlockingReadThrough(ReadThrough):
         try:
             return call_sync(function, *arguments)
         except StopIteration as error:
-            raise _Stopped(error) from None
+            raise Stopped(error) from None
 
     async def _end_write(self, key: str, last_step: Awaitable[None]) -> None:
         try:
@@ -42,7 +39,7 @@ def run_loading(call: Coroutine[Any, Any, T]) -> T:
     """Returns the result of one of BlockingReadThrough's coroutines."""
     try:
         return run_to_completion(call)
-    except _Stopped as stopped:
+    except Stopped as stopped:
         raise stopped.args[0] from stopped.args[0].__cause__
 
 

@@ -16,7 +16,6 @@ from queue import SimpleQueue
 from types import TracebackType
 from typing import Any
 
-from cacheservice.client.loading.load import raisable
 from cacheservice.client.loading.write_behind import CacheAccess, WriteBehind
 from cacheservice.client.sync.forking import refuse_if_finalizing, warn_if_uwsgi_will_fork
 from cacheservice.client.values.arguments import Duration
@@ -53,7 +52,7 @@ class _CallingThread(threading.Thread):
         try:
             done.set_result(call_sync(self._function, *arguments))
         except BaseException as error:
-            done.set_exception(raisable(error))
+            done.set_exception(_raisable(error))
 
 
 class SyncWriteBehind:
@@ -167,3 +166,15 @@ class SyncWriteBehind:
         finally:
             self._worker.stop()
             self._loop.close()
+
+
+def _raisable(error: BaseException) -> BaseException:
+    """Returns the error, or instead of StopIteration a RuntimeError, as Python does in coroutines.
+
+    asyncio's futures refuse StopIteration, so their waiters would hang.
+    """
+    if not isinstance(error, StopIteration):
+        return error
+    raised = RuntimeError("the function raised StopIteration, perhaps from next() on an empty iterator")
+    raised.__cause__ = error
+    return raised

@@ -229,9 +229,9 @@ class Exchange:
             claim = await policy.cache.claim(key)
         except _RouteFailed as failure:
             return self._use(lookup, failure.response, "fwd=miss; collapsed")
-        except LoadFailed:
-            self._status = _with_detail("fwd=miss", "the route is failing in another process")
-            return False
+        except LoadFailed:  # If all requests called the route now, the database would not recover.
+            status = _with_detail("fwd=miss; collapsed", "the route keeps failing, or loads are throttled")
+            return self._use(lookup, StoredResponse(503, [(b"content-length", b"0")], b"", False), status)
         lookup.load, lookup.is_outdated = claim.load, claim.is_outdated
         if claim.load is not None:
             self._status = "fwd=miss" if claim.load.current is None else "fwd=stale"

@@ -114,6 +114,7 @@ class _KeyLoads:
 
     def __init__(self) -> None:
         self.loads: list[_Load] = []
+        self.granted_at = 0
         self.changed: asyncio.Event | None = None
         """Wakes the waiting callers. Created for the first, because it is larger than the other fields."""
 
@@ -242,8 +243,9 @@ class Leases:
         if is_extra:
             self._extra.append(load)
             self.stats.extra += 1
-        if expired_at is not None:
+        if expired_at is not None and expired_at > held.granted_at:
             self.stats.failed += 1
+        held.granted_at = now
         self.stats.granted += 1
         return Lease(load.token, lease_ms)
 

@@ -196,3 +196,16 @@ def test_a_lock_acquired_without_a_block_needs_no_reference(monkeypatch: pytest.
         cache.lock("a", 3_600, on_lost=lost.set).acquire()
         cache.delete("a")
         assert lost.wait(60)
+
+
+def test_a_lock_is_refused_while_no_thread_can_renew_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(locks.Claim, "renewal_pause", lambda _: 0.001)
+    lost = threading.Event()
+    with LocalCluster() as cluster, SyncClient(cluster.addresses, timeout=60) as cache:
+        with monkeypatch.context() as patch:
+            patch.setattr("cacheservice.client.sync.background.try_start_thread", lambda *_: None)
+            with pytest.raises(RuntimeError, match="refused to start the thread"):
+                cache.lock("a", 3_600).acquire()
+        assert cache.lock("a", 3_600, wait=0, on_lost=lost.set).acquire()
+        cache.delete("a")
+        assert lost.wait(60)

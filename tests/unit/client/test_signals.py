@@ -19,6 +19,9 @@ from cacheservice.client.loading.warming import Warming
 from cacheservice.client.values.values import Values
 from cacheservice.contrib.django import CacheServiceCache
 from cacheservice.contrib.dogpile import unpickled
+from cacheservice.errors import LoadFailed
+from cacheservice.testing import LocalCluster
+from tests.steady_time import SteadyTime
 
 
 class TimeLimit(ValueError):
@@ -121,3 +124,15 @@ def test_a_time_limit_is_no_socket_error(call: str, monkeypatch: pytest.MonkeyPa
         cache = SyncClient(f"127.0.0.1:{server.getsockname()[1]}", timeout=20)
         with cache, pytest.raises(TimeoutError, match="time limit"):
             cache.get("k")
+
+
+def test_a_time_limit_in_a_loader_ends_its_own_call_and_no_other(steady_time: SteadyTime) -> None:
+    with LocalCluster(slow_failure_seconds=0) as cluster, SyncClient(cluster.addresses, timeout=60) as cache:
+        report = cache.cached("report")(lambda: strike())
+        for expected in (TimeLimit, TimeLimit, LoadFailed):
+            with pytest.raises(expected):
+                report()
+        cache.set("stale", b"old", ttl=0.001, stale=60)
+        steady_time.advance(0.01)
+        with pytest.raises(TimeLimit):
+            cache.get_or_load("stale", strike)

@@ -24,7 +24,10 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """The address of a node for tests that have keys of their own. Leases in `short` end soon."""
     folder = tmp_path_factory.mktemp("node")
     settings = folder / "node.toml"
-    settings.write_text("[namespaces.short]\nlease_seconds = 1\n")
+    settings.write_text(
+        "[namespaces.short]\nlease_seconds = 1\n[namespaces.slow]\nslow_failure_seconds = 0\n"
+        "[namespaces.quick]\nslow_failure_seconds = 3600\n"
+    )
     process = NodeProcess(folder, "n1", "--config", str(settings))
     yield process.address
     assert process.stop() == 0

@@ -44,10 +44,11 @@ def test_a_holder_that_lost_its_lock_does_not_release_the_next_one(node: str) ->
     elsewhere: Any = region_at(node, namespace="lost", timeout=9).backend.get_mutex("a")
     assert mutex.acquire()
     backend.delete("lock:a")  # Ends the lease, as the restart of a node does.
-    assert mutex.acquire(wait=False)
+    assert not mutex.acquire(wait=False)
+    assert elsewhere.acquire(wait=False)
     mutex.release()
-    assert elsewhere.locked()
-    mutex.release()
+    assert mutex.locked()
+    elsewhere.release()
     assert not elsewhere.locked()
 
 

@@ -320,9 +320,9 @@ async def test_an_old_response_instead_of_an_error(shop: Shop, failure: str) -> 
 
 
 async def test_who_waits_for_a_failing_route_gets_its_error(
-    shop: Shop, monkeypatch: pytest.MonkeyPatch
+    node: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    waiting = waiting_calls(monkeypatch)
+    shop, waiting = Shop(ResponseCache(node, namespace="quick", timeout=10)), waiting_calls(monkeypatch)
     async with client_of(shop.app) as client:
         requests = asyncio.gather(*(client.get("/down") for _ in range(CALLERS)))
         await until(lambda: len(waiting) >= CALLERS - 1)
@@ -332,6 +332,15 @@ async def test_who_waits_for_a_failing_route_gets_its_error(
         (503, {"detail": "no database"})
     ] * CALLERS
     assert shop.calls == ["down"] * CALLERS
+
+
+async def test_no_process_calls_a_route_that_keeps_failing_slowly(node: str) -> None:
+    shops = [Shop(ResponseCache(node, namespace="slow", timeout=timeout)) for timeout in (10, 11)]
+    for shop in shops:
+        shop.may_go_on.set()
+        async with client_of(shop.app) as client:
+            assert [(await client.get("/down")).status_code for _ in range(3)] == [503] * 3
+    assert [shop.calls for shop in shops] == [["down"] * 2, []]
 
 
 async def test_an_abandoned_request_leaves_the_response_to_the_next(shop: Shop) -> None:
