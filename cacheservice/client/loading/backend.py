@@ -167,7 +167,7 @@ class ValueBackend:
         except CacheServiceError as error:
             _log.debug("could not renew %d leases: %s", len(leases), error)
 
-    async def remove(self, key: str, cause: pb.DeleteCause, if_version: int | None = None) -> None:
+    async def remove(self, key: str, cause: pb.DeleteCause.ValueType, if_version: int | None = None) -> None:
         """Deletes an entry although the application has not asked for that. Raises the node's error."""
         request = pb.DeleteRequest(key=key, if_version=if_version, cause=cause)
         [result] = await self.host.execute_many([RpcOperation(OperationBatch, key, request)])

@@ -66,7 +66,8 @@ class AsyncReadThrough(ReadThrough):
                 self._spawn(self._refreshing, call, refreshes, loader)
                 loads = [load for load in loads if load.current is None]
             if loads:
-                call.found |= await shield_quietly(self._spawn(self._loading, call, loads, loader))
+                loaded = await shield_quietly(self._spawn(self._loading, call, loads, loader))
+                call.found |= loaded
         except asyncio.CancelledError:
             if is_cancelled() or not self.loads.is_closed:
                 raise  # Perhaps the loader has waited for something else that was cancelled.

@@ -300,7 +300,7 @@ class ReadThrough(ABC):
                 _log.warning("could not delete %s: %s", format_key(key), error)
         return response.stale_version > 0
 
-    async def _remove(self, key: str, cause: DeleteCause, if_version: int | None = None) -> None:
+    async def _remove(self, key: str, cause: DeleteCause.ValueType, if_version: int | None = None) -> None:
         with self._telemetry.span("delete"):
             await self._backend.remove(key, cause, if_version)
 
