@@ -6,7 +6,6 @@ import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
-from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from cacheservice import Client, SyncClient
@@ -178,10 +177,19 @@ class SharedClient:
         Returns None if the cache fails: the caller must then compute the value itself. `loader` must not
         return an empty value. Raises like `claim` while the key is paused.
         """
-        began = time.monotonic()
+        began, has_loaded = time.monotonic(), False
+
+        def load(key: str) -> bytes:
+            nonlocal has_loaded
+            has_loaded = True
+            # Adapters verify no hits. An empty value is not cached or compared.
+            return b"" if enclosing_loads()[-1].verify else loader(key)
+
         try:
-            return self.client.get_or_load(key, partial(_unless_verifying, loader), ttl=ttl, cache_if=bool)
+            return self.client.get_or_load(key, load, ttl=ttl, cache_if=bool)
         except CacheServiceError as error:
+            if has_loaded:
+                raise  # The loader's own error.
             self._not_loaded(error, began)
             return None
 
@@ -272,8 +280,3 @@ async def _write(
     except CacheServiceError as error:
         return {key: error}
     return {}
-
-
-def _unless_verifying(loader: Callable[[str], bytes], key: str) -> bytes:
-    """Returns an empty value, which is not cached or compared, for a verification."""
-    return b"" if enclosing_loads()[-1].verify else loader(key)

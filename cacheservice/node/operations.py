@@ -255,6 +255,8 @@ class Release:
     """Any other reason for which a loaded value is not stored."""
     tags: tuple[str, ...] = ()
     """With `error`, the tags that the value would have had."""
+    waited_ms: int = 0
+    """With `error`, the part of the load's time in which its loader has waited for other loads."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -29,6 +29,11 @@ def is_patched() -> bool:
     return monkey is not None and monkey.is_object_patched("threading", "Thread")
 
 
+def is_gevent_timeout(error: BaseException) -> bool:
+    """Whether this is the usual timeout of a query under gevent, which is no Exception."""
+    return isinstance(error, getattr(sys.modules.get("gevent"), "Timeout", ()))
+
+
 def refuse_eventlet() -> None:
     """Raises RuntimeError if eventlet has replaced threads: calls would wait for one that never runs."""
     patcher = sys.modules.get("eventlet.patcher")

@@ -908,6 +908,7 @@ class ReleaseLeaseRequest(_message.Message):
     TOO_LARGE_FIELD_NUMBER: _builtins.int
     NOT_CACHEABLE_FIELD_NUMBER: _builtins.int
     TAGS_FIELD_NUMBER: _builtins.int
+    WAITED_MS_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key, 1 to 3,072 bytes."""
     lease_token: _builtins.bytes
@@ -921,6 +922,8 @@ class ReleaseLeaseRequest(_message.Message):
     """True: the value could not be stored, because it is too large. lease_token may be empty then."""
     not_cacheable: _builtins.str
     """Not empty: the value was loaded, but is not cached for this other reason, 1 to 1,024 bytes, which Explain shows."""
+    waited_ms: _builtins.int
+    """With `error`: milliseconds for which the loader has waited for other loads. They do not make a failure slow."""
     @_builtins.property
     def verification(self) -> Global___Verification:
         """Under a lease with `verify`: what the load has found."""
@@ -939,10 +942,11 @@ class ReleaseLeaseRequest(_message.Message):
         too_large: _builtins.bool = ...,
         not_cacheable: _builtins.str = ...,
         tags: _abc.Iterable[_builtins.str] | None = ...,
+        waited_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["verification", b"verification"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "key", b"key", "lease_token", b"lease_token", "not_cacheable", b"not_cacheable", "tags", b"tags", "too_large", b"too_large", "verification", b"verification"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "key", b"key", "lease_token", b"lease_token", "not_cacheable", b"not_cacheable", "tags", b"tags", "too_large", b"too_large", "verification", b"verification", "waited_ms", b"waited_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -12,8 +12,9 @@ import pytest
 import pytest_asyncio
 
 from cacheservice import Client
+from cacheservice.node.shard.leases import Leases
 from cacheservice.testing import LocalCluster
-from cacheservice.v1 import admin_pb2
+from cacheservice.v1 import admin_pb2, cache_pb2
 from clients.conformance.adapter import WAIT_SECONDS, Adapter, Call, CallError, polling, started
 from clients.conformance.stored import HOUR_MS, take_lease
 
@@ -205,3 +206,33 @@ async def test_only_a_loader_misses_what_a_gradual_flush_will_remove(
     price, *_ = await client("get_many", keys=prices)
     await client("loaded", call=call.id, value="new", nested=price, read=read)
     assert await call == page
+
+
+async def test_a_failed_loader_says_how_long_it_has_waited_for_other_loads(
+    client: Adapter, raw: Client, key: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node, inner, fail, waited = raw.nodes.at(raw.nodes.targets[0]), f"slow:{key}", Leases.fail, {}
+
+    def observed(leases: Leases, release: Any, policy: Any) -> bool:
+        waited[release.key] = release.waited_ms
+        return fail(leases, release, policy)
+
+    async def fail_inner(token: bytes) -> None:
+        await node.cache.ReleaseLease(
+            cache_pb2.ReleaseLeaseRequest(key=inner, lease_token=token, error="down")
+        )
+
+    monkeypatch.setattr(Leases, "fail", observed)
+    await fail_inner(await take_lease(raw, inner))
+    token, call = await take_lease(raw, inner), client("get_or_load", key=key)
+    await client.next_load()
+    await client("loaded", call=call.id, value=1, nested=inner)
+    times_seen_waiting = 0
+    async for _ in polling():
+        times_seen_waiting += (await node.admin.Stats(admin_pb2.StatsRequest())).waiting > 0
+        if times_seen_waiting == 2:
+            break
+    await fail_inner(token)
+    with pytest.raises(CallError, match="down"):
+        await call
+    assert waited[key] > 0

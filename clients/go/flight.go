@@ -77,6 +77,24 @@ func outcomeOf(found pb.GetOutcome, data []byte) outcome {
 	return outcome{data: data, err: missingValue(found)}
 }
 
+// waitTime is how long a loader has waited for other loads.
+type waitTime struct {
+	outer *waitTime // Of the enclosing loader, or nil.
+	total atomic.Int64
+	until atomic.Pointer[time.Time]
+}
+
+// add counts a wait that lasts until now, also for the enclosing loaders. Waits at the same time count once.
+func (w *waitTime) add(began time.Time) {
+	for now := time.Now(); w != nil; w = w.outer {
+		took := now.Sub(began)
+		if until := w.until.Swap(&now); until != nil {
+			took = max(0, min(took, now.Sub(*until)))
+		}
+		w.total.Add(int64(took))
+	}
+}
+
 type pollKey struct {
 	key      string
 	ticket   uint64

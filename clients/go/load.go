@@ -72,6 +72,8 @@ func (c Cache[T]) GetOrLoad(ctx context.Context, key string, loader Loader[T], o
 		return value, kind(codes.FailedPrecondition, "RECURSIVE_LOAD", "a loader reads the key that it is loading")
 	}
 	job := load{loads: flights, key: strings.Clone(key), options: o, loader: c.encoding(loader), values: c, inLoader: isInLoader(ctx)}
+	job.waited = new(waitTime)
+	job.waited.outer, _ = ctx.Value(loading{}).(*waitTime)
 	for round := 0; ; round++ {
 		var result outcome
 		if round < 2 {
@@ -131,7 +133,7 @@ func (c *cluster) patience(ctx context.Context) time.Duration {
 	return c.timeout
 }
 
-// loading marks the context of a key's loader. Its zero value marks that of any loader.
+// loading marks the context of a key's loader. Its zero value marks that of any loader, and has its waitTime.
 type loading struct {
 	loads *loads
 	key   string
@@ -149,6 +151,7 @@ type load struct {
 	inLoader bool
 	calledAt uint64 // By loads.clock.
 	waitEnds time.Time
+	waited   *waitTime
 
 	verification *pb.Verification // Under a lease for that, the loader fills it in.
 }
@@ -175,17 +178,19 @@ func (l load) get(ctx context.Context) outcome {
 		l.waitEnds = time.Now().Add(min(l.timeout, maxNestedWait))
 	}
 	found, err := l.read(ctx)
-	for round := 0; err == nil && found.mustWait(); round++ {
+	for round, began := 0, time.Now(); err == nil && found.mustWait(); round++ {
 		l.noteThrottling(found.failure)
 		// All who wait for a flight ask the node at the same moments, and so share that read.
 		if f := l.leased(l.key); f != nil && l.await(ctx, f.done, leaseWait-time.Since(f.began)%leaseWait) &&
 			f.isLoaded() && (l.calledAt < f.beganAt || l.calledAt < f.storedAt && !l.inLoader) {
+			l.waited.outer.add(began)
 			return f.shared()
 		}
 		if !l.mayWait(ctx) {
 			return l.stopWaiting(ctx)
 		}
 		found, err = l.poll(ctx, found.ticket, round)
+		l.waited.outer.add(began)
 	}
 	switch l.noteThrottling(found.failure); {
 	case err != nil && (ctx.Err() != nil || !isOutage(err)):
@@ -422,7 +427,7 @@ func detached(ctx context.Context) context.Context {
 }
 
 func (l load) loaderContext(ctx context.Context, lease *pb.LeaseAt) (context.Context, context.CancelFunc) {
-	ctx = context.WithValue(context.WithValue(ctx, loading{}, true), loading{l.loads, l.key}, true)
+	ctx = context.WithValue(context.WithValue(ctx, loading{}, l.waited), loading{l.loads, l.key}, true)
 	if lease.GetRecentlyChanged() {
 		ctx = context.WithValue(ctx, recentlyChanged{}, true)
 	} else {
@@ -474,6 +479,7 @@ func (l load) end(ctx context.Context, lease *pb.LeaseAt, result outcome, took t
 	case !result.isLoaded():
 		l.cluster.log.WarnContext(ctx, "cacheservice: a loader failed", "error", result.err)
 		failure := &pb.ReleaseLeaseRequest{Key: l.key, LeaseToken: lease.Token, Error: describe(result.err), Tags: l.options.tags}
+		failure.WaitedMs = uint32(time.Duration(l.waited.total.Load()).Milliseconds())
 		if old := l.cluster.sendRelease(ctx, failure).GetFallback(); old != nil {
 			return outcomeOf(old.Outcome, old.Value)
 		}

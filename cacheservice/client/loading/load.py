@@ -81,6 +81,9 @@ class Flight(Completion):
     is_outdated = False
     """Whether the key has changed during the load, so that nobody may keep the value."""
     owner: ref[Load] | None = None
+    waited = 0.0
+    """Seconds for which its loader has waited for other loads."""
+    _waited_until = 0.0
     slot = -1
     """Its place among the key's running loads in `SingleFlight`; -1 if no caller can wait for it."""
 
@@ -106,6 +109,11 @@ class Flight(Completion):
     def seconds(self) -> float:
         """Returns the duration of the load so far."""
         return real_time() - self.began
+
+    def add_wait(self, began: float, ended: float) -> None:
+        """Adds a wait that has just ended. Waits at the same time count once."""
+        self.waited += max(0.0, ended - max(began, self._waited_until))
+        self._waited_until = ended
 
     def take_renewal(self, now: float) -> bool:
         """Returns whether the lease is due for renewal, and if so schedules the next one."""

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache
 from inspect import iscoroutinefunction
@@ -29,13 +29,16 @@ from cacheservice.client.loading.waiting import UNDECODABLE, LoadCall, decode
 from cacheservice.client.loading.write_behind import UnsavedValues
 from cacheservice.client.telemetry import ClientTelemetry
 from cacheservice.client.values.arguments import Duration, check_iterable, checked_milliseconds, checked_texts
+from cacheservice.client.values.typed import has_iterator
 from cacheservice.client.values.values import Values
 from cacheservice.errors import CacheServiceError, InvalidArgument, format_key
+from cacheservice.util.greenlets import is_gevent_timeout
 from cacheservice.util.interruptions import raise_if_interrupted
 from cacheservice.v1.cache_pb2 import DELETE_CAUSE_FOUND_STALE, DELETE_CAUSE_UNSTORED_WRITE, DeleteCause
 
 _log = logging.getLogger(__name__)
 
+_NO_ITERATOR = "a list or another container"
 OPTIONS_CACHE_SIZE = 1_000
 """Size of the cache of checked options. Most callers use the same ones again and again."""
 
@@ -234,6 +237,10 @@ class ReadThrough(ABC):
             if stale is None:
                 raise
             return stale
+        except BaseException as error:
+            if is_gevent_timeout(error):
+                await self.loads.fail(loads, error, loader.options.tags)
+            raise
         if loads[0].flight.verify:
             return {
                 load.key: found[load.key]
@@ -279,6 +286,11 @@ class ReadThrough(ABC):
                 flight.value, found[key] = _encoded(values, key, value)
                 flight.ending = Ending.ABANDONED if flight.verify else Ending.VALUE
             except InvalidArgument as error:
+                if error.metadata.get("bound") != _NO_ITERATOR and has_iterator(value):
+                    raise TypeError(
+                        f"the value for {format_key(key)} contains an iterator, which the codec may have"
+                        " used up: return a list in its place"
+                    ) from error
                 flight.ending = Ending.NO_VALUE
                 if key not in reasons:
                     log_not_cached(key, error)
@@ -380,6 +392,8 @@ def _encoded(values: Values[Any], key: str, value: Any) -> tuple[bytes | None, A
     """Returns a value as it is stored, and as it is read again. Raises InvalidArgument if either fails."""
     if value is None and not values.allows_absence:
         raise InvalidArgument.of("value", "of the function's return type", f"None for {format_key(key)}")
+    if values.codec is not None and isinstance(value, Iterator):  # A codec would use it up, even if it fails.
+        raise InvalidArgument.of("value", _NO_ITERATOR, f"an iterator for {format_key(key)}")
     data = None if value is None else values.encode(key, value)
     decoded = decode(values, key, data)
     if decoded is UNDECODABLE:

@@ -32,6 +32,7 @@ from cacheservice.errors import (
 )
 from cacheservice.limits import MAX_TAG_BYTES, MAX_TAGS
 from cacheservice.util.error_copies import detached
+from cacheservice.util.greenlets import is_gevent_timeout
 from cacheservice.util.interruptions import interruption_in, raise_if_interrupted
 from cacheservice.v1 import cache_pb2 as pb
 
@@ -206,20 +207,22 @@ class SingleFlight:
         return request
 
     async def fail(
-        self, loads: Sequence[Load], error: Exception, tags: Sequence[str]
+        self, loads: Sequence[Load], error: BaseException, tags: Sequence[str]
     ) -> dict[str, bytes | None]:
         """Ends loads whose loader has raised. Returns the cached values that may be served instead."""
         text = describe_error(error)
         valid_tags = [tag for tag in tags if 0 < len(tag.encode()) <= MAX_TAG_BYTES and "\0" not in tag]
-        is_slow = loads[0].flight.seconds() >= SLOW_FAILURE_SECONDS
+        waited = loads[0].flight.waited
+        is_slow = loads[0].flight.seconds() - waited >= SLOW_FAILURE_SECONDS
         # One task's time limit must not be raised in another.
-        kept = None if isinstance(error, Stopped) or interruption_in(error) else detached(error)
+        is_private = isinstance(error, Stopped) or is_gevent_timeout(error) or interruption_in(error)
+        kept = None if is_private else detached(error)
         for load in loads:
             load.flight.ending, load.flight.error = Ending.SLOW_FAILURE if is_slow else Ending.NO_VALUE, text
             self.errors.remember(load.key, kept)
         responses = await self.release(
             [
-                _release(load.flight, error=text, tags=valid_tags[:MAX_TAGS])
+                _release(load.flight, error=text, tags=valid_tags[:MAX_TAGS], waited_ms=int(waited * 1_000))
                 for load in loads
                 if load.flight.token
             ]

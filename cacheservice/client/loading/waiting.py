@@ -203,6 +203,8 @@ class LoadCall:
             await self._wait_for(first, min(POLL_SECONDS, limit - self._waited), pauses)
             await self._look_at_others(first)
             self._waited += real_time() - began
+            for outer in self._enclosing:
+                outer.add_wait(began, real_time())
             self._end_long_waits()
 
     async def _wait_for(self, wait: _Wait, seconds: float, pauses: Backoff) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copyreg
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import MISSING, fields, is_dataclass
 from datetime import date, datetime
 from decimal import Decimal
@@ -129,6 +129,20 @@ def _fingerprint(kind: Any) -> str:
     schema = _adapter(kind).json_schema(by_alias=False, schema_generator=Structure)
     schema = json.loads(json.dumps(schema), object_hook=without_docstring)
     return sha256(json.dumps(schema, sort_keys=True).encode()).hexdigest()[:16]
+
+
+def has_iterator(value: Any) -> bool:
+    """Whether the value is an iterator, or has one among its elements and fields."""
+    seen: dict[int, Any] = {}
+    ahead = [value]
+    while ahead:
+        part = ahead.pop()
+        if isinstance(part, Iterator):
+            return True
+        if id(part) not in seen:
+            seen[id(part)] = part
+            ahead += (_parts(part) or {}).values()
+    return False
 
 
 def _check_unchanged(written: Any, read: Any, path: str) -> None:

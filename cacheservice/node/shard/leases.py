@@ -31,6 +31,7 @@ from cacheservice.node.operations import (
     GetResult,
     Lease,
     LoadFailure,
+    Release,
     Value,
 )
 from cacheservice.node.shard.load_limits import LoadLimit
@@ -63,6 +64,8 @@ MAX_EXTRA_LOADS: Final = 2
 """Number of loads that a node allows beside overdue ones. Those that are overdue in turn do not count."""
 MAX_TOKENS: Final = 5
 """Maximum number of tokens per key that may still store a value."""
+RESERVED_MS: Final = 250
+"""How long a lease is kept for a new caller, after one that had waited for it has run out of time."""
 SHARED_MS: Final = 2_000
 """How long a loaded value is kept for waiting callers, which ask at least once a second."""
 LATE_MS = 600_000
@@ -103,6 +106,8 @@ class _Load:
         self.expires_at = expires_at
         self.overdue_at = overdue_at
         self.is_exclusive = False
+        self.is_inherited = False
+        """Whether its caller had waited before it got the lease."""
         self.is_awaited = False
         """Whether there is a sign of callers that were waiting when it began."""
         self.is_void = False
@@ -139,6 +144,8 @@ class UnstoredLoads:
         self.slow_failures = 0
         self.failed_number = 0
         """That of the latest load, if it has failed."""
+        self.reserved_until = 0
+        """Until then, only a caller that has not waited gets a lease."""
         self.paused_until = 0
         self.version = 0
         """That of the failed load's lease. A later invalidation of the key or its `tags` ends the pause."""
@@ -219,6 +226,9 @@ class Leases:
         now = self._clock.now_ms()
         if pause := self.pause_of(key, has_entry):
             return pause
+        has_waited = ticket > BLANK_TICKET
+        if has_waited and (past := self._unstored.rows.get(key)) and now < past.reserved_until:
+            return None
         held = self._held.get(key) or _KeyLoads()
         running = held.running(now)
         for each in running:
@@ -234,7 +244,7 @@ class Leases:
         expires_at = now + (min(lease_ms, SHORT_LEASE_MS) if is_short else lease_ms)
         self._last_number += 1
         load = _Load(self._new_token(), self._last_number, now, expires_at, now + (lease_ms << len(running)))
-        load.is_exclusive = wanted & EXCLUSIVE > 0
+        load.is_exclusive, load.is_inherited = wanted & EXCLUSIVE > 0, has_waited
         load.is_awaited = ticket > 0 or bool(held.loads) or key in self._unstored.rows
         if len(held.loads) == MAX_TOKENS:
             held.loads.remove(min(held.loads, key=_expiry))
@@ -373,7 +383,13 @@ class Leases:
 
     def release(self, key: str, token: bytes) -> bool:
         """Ends a load that was given up, and decides nothing. Returns False if the token is unknown."""
-        return self._end(key, token) is not None
+        load = self._end(key, token)
+        if load is not None and load.is_inherited:
+            # The other waiting callers have used up their time too, and would inherit the lease for ever.
+            past = self._unstored.rows.get(key) or UnstoredLoads()
+            self._record(key, past, load, past.reason if past.failures else "its caller gave up", None)
+            past.reserved_until = self._clock.now_ms() + RESERVED_MS
+        return load is not None
 
     def end_unstored(self, key: str, token: bytes, reason: str) -> bool:
         """Ends a load whose value is not stored. Returns False if the token is unknown."""
@@ -384,18 +400,18 @@ class Leases:
             self._record(key, past, load, reason, AwaitedLoad.NOT_CACHEABLE)
         return load is not None
 
-    def fail(
-        self, key: str, token: bytes, error: str, tags: tuple[str, ...], policy: NamespacePolicy
-    ) -> bool:
+    def fail(self, release: Release, policy: NamespacePolicy) -> bool:
         """Ends a load that has failed. Returns False if the token is unknown."""
+        key, token, error = release.key, release.lease_token, release.error
         load, now = self._end(key, token), self._clock.now_ms()
         if load is None or load.is_exclusive:
             return load is not None
         past = self._unstored.rows.get(key) or UnstoredLoads()
         past.failures, past.failed_number = past.failures + 1, load.number
-        past.slow_failures = past.slow_failures + 1 if now - load.began >= policy.slow_failure_ms else 0
+        is_slow = max(0, now - load.began - release.waited_ms) >= policy.slow_failure_ms
+        past.slow_failures = past.slow_failures + 1 if is_slow else 0
         pause_ms = 0 if load.is_void else FIRST_PAUSE_MS if past.failures == 1 else policy.retry_ms
-        past.paused_until, past.version, past.tags = now + pause_ms, version_in(token), tags
+        past.paused_until, past.version, past.tags = now + pause_ms, version_in(token), release.tags
         if past.slow_failures > 1:
             self._record(key, past, load, error, LoadFailure(error, pause_ms))
         else:  # After the first slow failure, one waiting caller tries again.
@@ -411,7 +427,7 @@ class Leases:
         reason: str,
         decision: AwaitedLoad | LoadFailure | None,
     ) -> None:
-        past.reason, past.ended_at = reason, self._clock.now_ms()
+        past.reason, past.ended_at, past.reserved_until = reason, self._clock.now_ms(), 0
         if decision is not None and load.number > past.number:
             past.number, past.decision = load.number, decision
         error = past.decision.error if isinstance(past.decision, LoadFailure) else ""

@@ -305,7 +305,7 @@ def _end_load(shard: Shard, operation: Release) -> bool:
     if shard.verifier.has_granted(key, token) or not (operation.error or reason):
         return leases.release(key, token)
     if operation.error:
-        return leases.fail(key, token, operation.error, operation.tags, shard.namespaces.of(key))
+        return leases.fail(operation, shard.namespaces.of(key))
     is_known = leases.end_unstored(key, token, reason)
     leases.stats.not_cacheable += is_known
     return is_known

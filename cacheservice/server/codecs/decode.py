@@ -241,7 +241,14 @@ def release(request: pb.ReleaseLeaseRequest) -> Release:
     sent = request.verification
     verification = Verification(sent.differs, sent.digest) if request.HasField("verification") else None
     return Release(
-        key, token, request.error, verification, too_large, request.not_cacheable, tags(request.tags)
+        key,
+        token,
+        request.error,
+        verification,
+        too_large,
+        request.not_cacheable,
+        tags(request.tags),
+        request.waited_ms,
     )
 
 

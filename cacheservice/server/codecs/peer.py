@@ -136,11 +136,12 @@ def fill_operation(message: peer_pb2.Operation, operation: Operation) -> None:
                     key=key, limit=limit, period_seconds=period_ms / 1_000, burst=burst, cost=cost
                 )
             )
-        case Release(key, lease_token, error, verification, too_large, not_cacheable, tags):
+        case Release(key, lease_token, error, verification, too_large, not_cacheable, tags, waited_ms):
             release = message.release
             release.key, release.lease_token, release.error = key, lease_token, error
             release.too_large, release.not_cacheable = too_large, not_cacheable
             release.tags.extend(tags)
+            release.waited_ms = waited_ms
             if verification is not None:
                 release.verification.SetInParent()
                 release.verification.differs = verification.differs

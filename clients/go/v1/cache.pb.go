@@ -1581,7 +1581,9 @@ type ReleaseLeaseRequest struct {
 	// Not empty: the value was loaded, but is not cached for this other reason, 1 to 1,024 bytes, which Explain shows.
 	NotCacheable string `protobuf:"bytes,6,opt,name=not_cacheable,json=notCacheable,proto3" json:"not_cacheable,omitempty"`
 	// With `error`: the tags that the value would have had, as in SetRequest. Invalidating one ends the pause.
-	Tags          []string `protobuf:"bytes,7,rep,name=tags,proto3" json:"tags,omitempty"`
+	Tags []string `protobuf:"bytes,7,rep,name=tags,proto3" json:"tags,omitempty"`
+	// With `error`: milliseconds for which the loader has waited for other loads. They do not make a failure slow.
+	WaitedMs      uint32 `protobuf:"varint,8,opt,name=waited_ms,json=waitedMs,proto3" json:"waited_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1663,6 +1665,13 @@ func (x *ReleaseLeaseRequest) GetTags() []string {
 		return x.Tags
 	}
 	return nil
+}
+
+func (x *ReleaseLeaseRequest) GetWaitedMs() uint32 {
+	if x != nil {
+		return x.WaitedMs
+	}
+	return 0
 }
 
 // The comparison of a cached value with the one that its origin has now.
@@ -7060,7 +7069,7 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\breplicas\x18\x03 \x01(\rR\breplicas\x128\n" +
 	"\x06reason\x18\x04 \x01(\x0e2 .cacheservice.v1.NotStoredReasonR\x06reason\x12\x1d\n" +
 	"\n" +
-	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\xf7\x01\n" +
+	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\x94\x02\n" +
 	"\x13ReleaseLeaseRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x1f\n" +
 	"\vlease_token\x18\x02 \x01(\fR\n" +
@@ -7069,7 +7078,8 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\fverification\x18\x04 \x01(\v2\x1d.cacheservice.v1.VerificationR\fverification\x12\x1b\n" +
 	"\ttoo_large\x18\x05 \x01(\bR\btooLarge\x12#\n" +
 	"\rnot_cacheable\x18\x06 \x01(\tR\fnotCacheable\x12\x12\n" +
-	"\x04tags\x18\a \x03(\tR\x04tags\"@\n" +
+	"\x04tags\x18\a \x03(\tR\x04tags\x12\x1b\n" +
+	"\twaited_ms\x18\b \x01(\rR\bwaitedMs\"@\n" +
 	"\fVerification\x12\x18\n" +
 	"\adiffers\x18\x01 \x01(\bR\adiffers\x12\x16\n" +
 	"\x06digest\x18\x02 \x01(\x06R\x06digest\"\x80\x02\n" +

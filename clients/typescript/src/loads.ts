@@ -67,6 +67,8 @@ export interface Job<T> {
   inLoader: boolean;
   /** By `performance.now()`, like all times here. */
   began: number;
+  /** How long its loader has waited for other loads, and until when. */
+  waited?: { ms: number; until: number };
   /** The loader's result, from before it is stored. */
   loaded?: Loaded;
   /** The cached entry, if the load only verifies it. No other caller shares such a load. */
@@ -99,6 +101,15 @@ const calling = new Map<Job<unknown>, Loads>();
 
 function enclosingJobs(): Job<unknown>[] {
   return enclosing.getStore()?.filter((job) => calling.has(job)) ?? [];
+}
+
+/** Counts the time towards `waited` of the enclosing jobs. Waits at the same time count once. */
+async function asWait<T>(wait: Promise<T>): Promise<T> {
+  const [began, result, until] = [performance.now(), await wait, performance.now()];
+  for (const job of enclosingJobs()) {
+    job.waited = { ms: (job.waited?.ms ?? 0) + until - Math.max(began, job.waited?.until ?? 0), until };
+  }
+  return result;
 }
 
 export function isInLoader(): boolean {
@@ -146,7 +157,7 @@ export class Loads {
       else if (read.awaited) return this.#withoutLease(job, false);
       else if (!mustWait(read)) throw loadFailed(read.failure!);
       else if (waitLeft(job) <= 0) return this.#stopWaiting(job);
-      else read = await this.#waitForOthers(job, read.ticket, round);
+      else read = await asWait(this.#waitForOthers(job, read.ticket, round));
     }
     return this.#withoutLease(job, true);
   }
@@ -421,6 +432,7 @@ export class Loads {
     else if (lease) {
       const { tags } = job.entry;
       const release = pb.ReleaseLeaseRequest.create({ key, leaseToken: lease.token, error: describe(error), tags });
+      release.waitedMs = Math.floor(job.waited?.ms ?? 0);
       const result = await this.router.operation(key, { release }, Effect.None).catch(() => undefined);
       const fallback = verified ? undefined : result?.release?.fallback;
       const read = fallback && leasedRead(fallback.outcome, fallback.value);

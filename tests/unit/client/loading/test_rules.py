@@ -152,3 +152,33 @@ async def test_a_blocking_miss_stays_in_its_thread(address: str, monkeypatch: py
                 cache.get_or_load("d", lambda _: next(iter(())))
 
     await asyncio.to_thread(work)
+
+
+async def test_an_iterator_is_never_returned_used_up(cache: Client) -> None:
+    @cache.cached("numbers")
+    async def numbers() -> list[int]:
+        return map(int, "123")  # type: ignore[return-value]
+
+    @cache.cached("page")
+    async def page() -> dict[str, Any]:
+        return {"rows": map(int, "123")}
+
+    assert list(await numbers()) == [1, 2, 3]
+    with pytest.raises(TypeError, match="return a list"):
+        await page()
+
+
+@pytest.mark.slow
+async def test_a_timeout_of_gevent_is_a_failure(start: Start) -> None:
+    gevent, address = pytest.importorskip("gevent"), await start(slow_failure_seconds=0)
+
+    def query(_: str) -> bytes:
+        raise gevent.Timeout
+
+    def work() -> None:
+        with SyncClient(address, timeout=60) as cache:
+            for expected in (gevent.Timeout, gevent.Timeout, LoadFailed):
+                with pytest.raises(expected):
+                    cache.get_or_load("a", query)
+
+    await asyncio.to_thread(work)

@@ -294,3 +294,23 @@ async def test_a_loader_misses_what_awaits_the_last_sweep_of_a_flush(at: Fixture
     at.shard.running_sweeps[sweep] = list(at.shard.range_tombstones)
     assert [reading.get(at.shard, Get("a", in_loader=each)).value for each in (False, True)] == [b"v", b""]
     await sweep
+
+
+@pytest.mark.parametrize("has_newcomer", [True, False])
+def test_a_new_caller_is_next_after_a_waiting_one_has_given_up(at: Fixture, has_newcomer: bool) -> None:
+    first, ticket = at.token(), at.read().ticket
+    at.release(first)
+    inherited = at.read(ticket=ticket).lease
+    assert inherited is not None
+    at.release(inherited.token)
+    assert at.read(ticket=ticket).is_awaited
+    if not has_newcomer:
+        at.clock.advance(leases.RESERVED_MS)
+    assert at.read(ticket=0 if has_newcomer else ticket).lease is not None
+
+
+def test_waiting_for_other_loads_makes_no_failure_slow(at: Fixture) -> None:
+    for _ in range(3):
+        token = at.token()
+        at.clock.advance(2 * SLOW_MS)
+        at.do(Release("a", token, "not found", waited_ms=SLOW_MS + 1))

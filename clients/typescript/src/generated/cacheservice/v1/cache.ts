@@ -201,6 +201,7 @@ export interface ReleaseLeaseRequest {
   tooLarge: boolean;
   notCacheable: string;
   tags: string[];
+  waitedMs: number;
 }
 
 export interface Verification {
@@ -1759,6 +1760,7 @@ function createBaseReleaseLeaseRequest(): ReleaseLeaseRequest {
     tooLarge: false,
     notCacheable: "",
     tags: [],
+    waitedMs: 0,
   };
 }
 
@@ -1784,6 +1786,9 @@ export const ReleaseLeaseRequest: MessageFns<ReleaseLeaseRequest> = {
     }
     for (const v of message.tags) {
       writer.uint32(58).string(v!);
+    }
+    if (message.waitedMs !== 0) {
+      writer.uint32(64).uint32(message.waitedMs);
     }
     return writer;
   },
@@ -1857,6 +1862,14 @@ export const ReleaseLeaseRequest: MessageFns<ReleaseLeaseRequest> = {
             message.tags.push(reader.string());
             continue;
           }
+          case 8: {
+            if (tag !== 64) {
+              break;
+            }
+
+            message.waitedMs = reader.uint32();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1883,6 +1896,7 @@ export const ReleaseLeaseRequest: MessageFns<ReleaseLeaseRequest> = {
     message.tooLarge = object.tooLarge ?? false;
     message.notCacheable = object.notCacheable ?? "";
     message.tags = object.tags?.map((e) => e) || [];
+    message.waitedMs = object.waitedMs ?? 0;
     return message;
   },
 };
