@@ -38,7 +38,7 @@ from cacheservice.client.collections.loading import CollectionBackend
 from cacheservice.client.collections.set import UnsortedSet
 from cacheservice.client.collections.sorted_set import SortedSet
 from cacheservice.client.collections.waiting import wait_for_turn
-from cacheservice.client.commands import MAX_KEYS_IN_FLIGHT, Commands, ReadPreference, parts
+from cacheservice.client.commands import MAX_KEYS_IN_FLIGHT, Commands, ReadPreference, delete_unstored, parts
 from cacheservice.client.export import ALL_KEYS, Export, Partition, export_request
 from cacheservice.client.host import Host, Pop
 from cacheservice.client.invalidations import WAITED_FOR_REPEAT, FailedInvalidations
@@ -616,7 +616,9 @@ class Client(Commands[Value]):
             await behind.set("counter:1", b"17")
         """
         cache = CacheAccess(
-            lambda key, value: self.set(key, value, ttl), ClientHost(self).changed, self.delete_many
+            lambda key, value: self.set(key, value, ttl),
+            ClientHost(self).changed,
+            ClientHost(self).delete_outdated,
         )
         return self._unsaved.add(WriteBehind(cache, writer, max_pending, max_batch, wait), self._values)
 
@@ -1017,6 +1019,11 @@ class ClientHost(Host[Value]):
             if isinstance(error, BaseException):
                 raise error
         return [key for key, is_same in zip(versions, current, strict=True) if not is_same]
+
+    async def delete_outdated(self, keys: builtins.list[str]) -> None:
+        """Deletes entries that differ from what write-behind saves. Raises the first error."""
+        for error in (await delete_unstored(self._client, dict.fromkeys(keys))).values():
+            raise error
 
     def take_over(self, abandoned: AbandonedWrites) -> None:
         """Makes later writes wait for those that were abandoned on other connections."""

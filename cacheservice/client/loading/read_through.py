@@ -178,8 +178,10 @@ class ReadThrough(ABC):
         """Reads the keys, unless `reads` has their results, and takes the first step for each."""
         if reads is None:
             reads = await self._read(keys)
-            hits = [key for key, read in reads.items() if read.is_servable and not read.token]
-            if undecodable := [key for key in hits if not call.use(key, reads[key].value)]:
+            hits = {key: read.value for key, read in reads.items() if read.is_servable and not read.token}
+            if values.is_plain and values.allows_absence:
+                call.found |= hits
+            elif undecodable := [key for key, data in hits.items() if not call.use(key, data)]:
                 reads |= await self._replace(undecodable, values)
         for key in keys:
             if key not in call.found:

@@ -366,7 +366,7 @@ class SyncClient(SyncCommands[Value]):
         access = CacheAccess(
             lambda key, value: self.acall(lambda cache: cache.set(key, value, ttl)),
             lambda versions: self.acall(lambda cache: ClientHost(cache).changed(versions)),
-            lambda keys: self.acall(lambda cache: cache.delete_many(keys)),
+            lambda keys: self.acall(lambda cache: ClientHost(cache).delete_outdated(keys)),
         )
         return self._unsaved.add(SyncWriteBehind(access, writer, max_pending, max_batch, wait), self._values)
 

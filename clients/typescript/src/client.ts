@@ -159,6 +159,12 @@ export class Cache<T = unknown> {
     );
   }
 
+  /** @internal Deletes the old value of a write that has failed, which is not the application's deletion. */
+  async deleteUnstored(key: string): Promise<void> {
+    const request = pb.DeleteRequest.create({ key, cause: pb.DeleteCause.UNSTORED_WRITE });
+    await this.#execute("delete", request, Effect.Idempotent, {});
+  }
+
   /** Gives the entry a new time to live, counted from now. Returns whether it exists. */
   touch(key: string, ttlMs: number, options: CallOptions = {}, ...surplus: []): Promise<boolean> {
     return this.#call("touch", FIELDS.call, options, surplus, async (scope) => {

@@ -88,7 +88,7 @@ export class FailedWrites {
   async #send(key: string, failure: Failure): Promise<void> {
     const { count } = failure;
     try {
-      await (key === ALL ? this.client.invalidatePrefix(this.scope()) : this.client.delete(key));
+      await (key === ALL ? this.client.invalidatePrefix(this.scope()) : this.client.deleteUnstored(key));
     } catch (error) {
       if (!(error instanceof InvalidArgumentError || error instanceof PermissionDeniedError)) throw error;
       this.#report(error.message);
