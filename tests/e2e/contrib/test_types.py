@@ -26,7 +26,6 @@ INTERNAL = {
     "scan_page",
     "export_page",
     "placement",
-    "read_through",
     "node_addresses",
     "deserializer",
     "validate_key",

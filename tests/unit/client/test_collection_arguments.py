@@ -66,10 +66,6 @@ WRONG_TYPES: list[tuple[str, Callable[[Any], Any]]] = [
 ]
 WRONG_VALUES: list[tuple[str, Callable[[Any], Any]]] = [
     ("a score must be a number, got NaN", lambda c: c.sorted_set("k").add({"a": math.nan})),
-    (
-        "a score must be a number, got NaN",
-        lambda c: c.sorted_set("k").get_or_load(giving(c, {"a": math.nan})),
-    ),
     ("delta must be a number that fits a float", lambda c: c.sorted_set("k").incr("a", 10**400)),
     ("a score must be .* without rounding", lambda c: c.sorted_set("k").add({"a": 2**53 + 1})),
     ("a score must be .* without rounding", lambda c: c.sorted_set("k").add({"a": Fraction(1, 3)})),

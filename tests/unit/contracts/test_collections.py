@@ -23,6 +23,7 @@ from cacheservice.errors import (
     InvalidArgument,
     LoadFailed,
     NotACounter,
+    RecursiveLoad,
     UndecodableValue,
     WrongKind,
 )
@@ -406,11 +407,8 @@ async def test_a_loader_in_a_thread_may_close_the_client(stack: AsyncExitStack) 
     assert await asyncio.to_thread(use) == [b"a"]
 
 
-async def test_loaders_that_wait_for_each_other_end(
-    stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_loaders_that_wait_for_each_other_end(stack: AsyncExitStack) -> None:
     """One of a value, one of a collection."""
-    monkeypatch.setattr("cacheservice.client.collections.collection.NESTED_WAIT_SECONDS", 0.1)
     address = address_of(await started(stack, node_id="n1"))
     cache = await stack.enter_async_context(Client(address, timeout=20))
     feed, begun = cache.sorted_set("feed"), (asyncio.Event(), asyncio.Event())
@@ -427,7 +425,14 @@ async def test_loaders_that_wait_for_each_other_end(
 
     calls = cache.get_or_load("value", load_value), feed.get_or_load(load_feed)
     errors = await asyncio.gather(*calls, return_exceptions=True)
-    assert list(map(type, errors)) == [DeadlineExceeded, DeadlineExceeded]
+    assert list(map(type, errors)) == [RecursiveLoad, RecursiveLoad]
+
+
+async def test_contents_that_cannot_be_stored_are_returned(stack: AsyncExitStack) -> None:
+    cache = await stack.enter_async_context(Client(address_of(await started(stack)), timeout=20))
+    feed = cache.sorted_set("feed")
+    assert await feed.get_or_load(lambda _: asyncio.sleep(0, {"a": math.nan})) == [("a", math.nan)]
+    assert await feed.range() == []
 
 
 @pytest.mark.slow
