@@ -44,10 +44,10 @@ for key in ("exit:a", "exit:b"):
 @pytest.mark.parametrize(
     "call",
     [
-        "lambda key, _, cache=cache: cache.get_or_load(key + ':late', str.encode)",
+        "lambda key, _, cache=cache: cache.lock(key + ':late').acquire()",
         "cache.write_behind(print).set",
     ],
-    ids=["load", "write_behind"],
+    ids=["lock", "write_behind"],
 )
 def test_a_call_after_the_end_of_all_threads_is_refused(
     shared_cluster: ProcessCluster, before: str, call: str

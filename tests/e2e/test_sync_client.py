@@ -221,8 +221,10 @@ def test_next_of_nothing_hangs_nobody(cache: SyncClient) -> None:
     begun = threading.Event()
 
     def load(_: str) -> bytes:
-        begun.set()
-        wait_until(lambda: bool(cache._background and cache._background._waits), "another caller to wait")
+        if not begun.is_set():
+            [flight] = cache._read_through.loads.running("sync:stop")
+            begun.set()
+            wait_until(lambda: bool(flight.wakers), "another caller to wait")
         return next(iter([]))
 
     with ThreadPoolExecutor(2) as pool:
@@ -230,8 +232,7 @@ def test_next_of_nothing_hangs_nobody(cache: SyncClient) -> None:
         assert begun.wait(10)
         second = pool.submit(cache.get_or_load, "sync:stop", load)
         assert isinstance(first.exception(10), StopIteration)
-        with pytest.raises(RuntimeError, match="raised StopIteration"):
-            second.result(10)
+        assert isinstance(second.exception(10), StopIteration)
 
     stored: list[object] = []
 

@@ -238,7 +238,7 @@ def test_nodes_that_start_together_found_one_cluster() -> None:
 
 
 @pytest.mark.slow
-def test_a_lease_outlasts_a_term_without_a_majority() -> None:
+def test_a_lease_ends_with_a_term_in_which_its_key_has_no_primary() -> None:
     async def story(world: World) -> None:
         key, ownership = key_of(world, "n3"), world.nodes["n3"].node.ownership
         isolate(world, "n4", "n5")
@@ -247,8 +247,9 @@ def test_a_lease_outlasts_a_term_without_a_majority() -> None:
         await world.stand_still(world.nodes["n1"], 3)
         assert ownership.joined
         assert "no majority" in ownership.holders(key).refusal
-        assert (await call(world, "n3", Get(key, lease=TO_LOAD))).lease is None
-        assert (await call(world, "n3", Set(key, b"loaded", lease_token=lease.token))).stored
+        again = (await call(world, "n3", Get(key, lease=TO_LOAD))).lease
+        assert not (await call(world, "n3", Set(key, b"old", lease_token=lease.token))).stored
+        assert (await call(world, "n3", Set(key, b"loaded", lease_token=again.token))).stored
 
     simulate(5, story, Namespaces(NamespacePolicy(is_strict=True)))
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, Generic, TypedDict, cast
 
@@ -212,8 +212,15 @@ class _Contents(Values[Any]):
         super().__init__(None, None)
         self._write = write
 
-    def encode(self, key: str, value: Any) -> Any:  # noqa: ARG002
-        return operation_of(self._write(value, _LOADED)).SerializeToString() if value else None
+    def encode(self, key: str, value: Any) -> Any:
+        try:
+            return operation_of(self._write(value, _LOADED)).SerializeToString() if value else None
+        except TypeError as error:
+            raise_if_interrupted(error)
+            if isinstance(value, str | bytes) or not isinstance(value, Iterable):
+                raise
+            self._write({} if isinstance(value, Mapping) else [], _LOADED)  # Raises for a wrong container.
+            raise InvalidArgument(f"an element of {format_key(key)} cannot be stored: {error}") from error
 
 
 @dataclass(frozen=True, slots=True)

@@ -235,7 +235,9 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
         found = await self._read_or_load(request, loader, self._add_request, options)
         if isinstance(found, Unencodable):
             pairs = sorted(
-                found.contents.items(), key=lambda pair: (pair[1], str(pair[0])), reverse=highest_first
+                found.contents.items(),
+                key=lambda pair: (-math.inf if pair[1] is None else pair[1], str(pair[0])),
+                reverse=highest_first,
             )
             return pairs[first:][:count]
         if not isinstance(found, pb.SortedSetAddRequest):

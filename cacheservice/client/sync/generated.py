@@ -554,7 +554,9 @@ class SyncSortedSet(SyncCollection[Value], Generic[Member, Value]):
         found = self._read_or_load(request, loader, self._add_request, options)
         if isinstance(found, Unencodable):
             pairs = sorted(
-                found.contents.items(), key=lambda pair: (pair[1], str(pair[0])), reverse=highest_first
+                found.contents.items(),
+                key=lambda pair: (-math.inf if pair[1] is None else pair[1], str(pair[0])),
+                reverse=highest_first,
             )
             return pairs[first:][:count]
         if not isinstance(found, pb.SortedSetAddRequest):

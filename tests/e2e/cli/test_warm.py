@@ -112,11 +112,13 @@ def test_errors_of_the_loader_are_named_and_end_nothing(address: str, module: st
     assert done.stdout.startswith("loaded 2 keys in ")
 
 
-def test_a_key_that_is_not_tried_again_yet_is_no_new_error(address: str, module: str) -> None:
+def test_a_key_that_is_not_tried_again_yet_is_no_new_error(module: str) -> None:
     Path("access.csv").write_text("again\n")
-    for _ in range(2):
-        assert "LoadFailed" not in warm(address, "access.csv", f"{module}:down").stderr
-    done = warm(address, "access.csv", f"{module}:plain")
+    with local_cluster(1, slow_failure_seconds=0, retry_seconds=3_600) as cluster:
+        [address] = cluster.addresses
+        for _ in range(2):
+            assert "LoadFailed" not in warm(address, "access.csv", f"{module}:down").stderr
+        done = warm(address, "access.csv", f"{module}:plain")
     assert done.exit_code == 1
     assert (
         "the loader was not called: earlier loads failed, or there were too many. Try again in "

@@ -432,6 +432,8 @@ async def test_contents_that_cannot_be_stored_are_returned(stack: AsyncExitStack
     cache = await stack.enter_async_context(Client(address_of(await started(stack)), timeout=20))
     feed = cache.sorted_set("feed")
     assert await feed.get_or_load(lambda _: asyncio.sleep(0, {"a": math.nan})) == [("a", math.nan)]
+    scores: Any = {"a": 1, "b": None}
+    assert await feed.get_or_load(lambda _: asyncio.sleep(0, scores)) == [("b", scores["b"]), ("a", 1)]
     assert await feed.range() == []
 
 
