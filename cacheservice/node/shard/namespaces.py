@@ -83,9 +83,16 @@ class NamespacePolicy:
     """Whether values are compressed with a dictionary if that saves enough."""
     is_strict: bool = False
     """Whether all operations on a key are linearizable, and entries are never evicted."""
+    is_noeviction: bool = False
+    """Whether writes are refused when the namespace's memory is full, so that entries are never evicted."""
     regions: RegionMode = RegionMode.LOCAL
     nx_is_fill: bool = False
     """Whether SET NX takes no locks here, and so may travel to other regions."""
+
+    @property
+    def evicts(self) -> bool:
+        """Whether entries may be removed for lack of memory."""
+        return not (self.is_strict or self.is_noeviction)
 
     @property
     def guarantee(self) -> Guarantee:
