@@ -19,7 +19,7 @@
     ├── ResourceExhausted
     │   ├── Overloaded          too many requests in flight; retry after retry_after_ms
     │   ├── NotOnDisk           a durable write could not be journaled
-    │   ├── NamespaceFull       a strict namespace has no room, and never evicts
+    │   ├── NamespaceFull       a namespace has no room, and never evicts
     │   ├── EntryTooLarge       the entry would not fit in an empty store
     │   ├── CollectionTooLarge  too much of a collection for one operation; use pages
     │   ├── Postponed           between nodes: a transaction has to wait for its turn
@@ -227,7 +227,7 @@ class NotOnDisk(ResourceExhausted):
 
 
 class NamespaceFull(ResourceExhausted):
-    """A strict namespace has no room for a write, or a collection would outgrow its namespace's memory."""
+    """A strict or noeviction namespace is full, or a collection would outgrow its namespace's memory."""
 
     reason = "NAMESPACE_FULL"
 

@@ -55,6 +55,8 @@ class ClusterStatus:
     verdicts: tuple[Verdict, ...]
     """The worst first. Kinds of keys that fare alike share one."""
     warnings: tuple[Finding, ...]
+    under_replicated_entries: int = 0
+    """About how many entries lack a copy. In a full cache, the coldest do."""
 
     @property
     def is_served(self) -> bool:
@@ -70,7 +72,8 @@ class ClusterStatus:
             for verdict in self.verdicts
             for kind in verdict.kinds
         }
-        return {"keys": keys, "warnings": [each.as_json() for each in self.warnings]}
+        warnings = [each.as_json() for each in self.warnings]
+        return {"keys": keys, "warnings": warnings, "under_replicated_entries": self.under_replicated_entries}
 
 
 def headline(kinds: Sequence[str], served: pb.Served.ValueType) -> str:
@@ -100,7 +103,11 @@ def merge_statuses(statuses: Collection[pb.StatusResponse]) -> ClusterStatus:
     warnings = [(status.node_id, problem) for status in running for problem in status.warnings]
     if running:
         warnings += [(status.node_id, status.keys[0].problem) for status in ordered if status.is_starting]
-    return ClusterStatus(tuple(sorted(verdicts, key=lambda each: each.served)), _merged(warnings, names))
+    return ClusterStatus(
+        tuple(sorted(verdicts, key=lambda each: each.served)),
+        _merged(warnings, names),
+        sum(status.under_replicated_entries for status in running),
+    )
 
 
 def _verdict(

@@ -28,7 +28,10 @@ HOST = "127.0.0.1"
 
 _COLOCATED_DATABASE = 15
 """The last one, because caches tend to use the first ones, and should be spread over the nodes."""
-_NAMESPACES = {f"@db{_COLOCATED_DATABASE}": {"colocate": True}, "demo": {"verify": 0.01}}
+_NAMESPACES = {
+    f"@db{_COLOCATED_DATABASE}": {"colocate": True, "share": 0.2, "policy": "noeviction"},
+    "demo": {"verify": 0.01},
+}
 _HTTP_PORT_OFFSET = 10
 _SLOW_SECONDS = 30.0
 _READY_SECONDS = 600.0

@@ -8,7 +8,16 @@ from collections.abc import Awaitable, Iterator, Sequence
 import typer
 
 from cacheservice.cli.connecting import TIMEOUT_SECONDS, Admin, open_client, with_tls_flags
-from cacheservice.cli.output import DEFAULT_TARGET, Json, Target, print_json, printable, run, split_targets
+from cacheservice.cli.output import (
+    DEFAULT_TARGET,
+    Json,
+    Target,
+    pluralize,
+    print_json,
+    printable,
+    run,
+    split_targets,
+)
 from cacheservice.client import Client
 from cacheservice.errors import format_names
 from cacheservice.rpc.channel import CallFailed
@@ -79,6 +88,8 @@ def _screen(merged: ClusterStatus) -> Iterator[str]:
 
     for verdict in merged.verdicts:
         yield from ("", verdict.headline, *lines("  why:   ", verdict.findings))
+    if count := merged.under_replicated_entries:
+        yield f"about {pluralize(count, 'entry has', 'entries have')} too few copies, for lack of memory"
     if merged.warnings:
         yield from ("", *lines("warning: ", merged.warnings))
 

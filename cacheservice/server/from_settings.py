@@ -89,20 +89,25 @@ def persistence_config(settings: Settings) -> PersistenceConfig:
 
 def store_of(settings: Settings) -> Store | PartitionedStore:
     by_namespace = {
-        name: Store(int(settings.max_memory * share), settings.namespace(name).policy)
+        name: _store(int(settings.max_memory * share), settings.namespace(name).policy)
         for name, share in settings.shares.items()
     }
     shared = settings.max_memory - sum(store.max_bytes for store in by_namespace.values())
-    default = Store(shared, settings.policy)
+    default = _store(shared, settings.namespace().policy)
     return PartitionedStore(default, by_namespace) if by_namespace else default
 
 
+def _store(max_bytes: int, policy: str) -> Store:
+    """Entries that are never evicted still have an order, in which they are handed off and restored."""
+    return Store(max_bytes, "lru" if policy == "noeviction" else policy)
+
+
 def namespaces_of(settings: Settings) -> Namespaces:
-    by_name = {name: _policy(settings, name) for name in settings.namespaces}
+    default, by_name = _policy(settings, ""), {name: _policy(settings, name) for name in settings.namespaces}
     if settings.regions_default != "local":
-        follower = by_name.get(FOLLOWER_NAMESPACE, NamespacePolicy())
+        follower = by_name.get(FOLLOWER_NAMESPACE, NamespacePolicy(is_noeviction=not default.evicts))
         by_name[FOLLOWER_NAMESPACE] = replace(follower, regions=RegionMode.LOCAL)
-    return Namespaces(_policy(settings, ""), by_name)
+    return Namespaces(default, by_name)
 
 
 def log_strict_requirements(settings: Settings) -> None:
@@ -155,6 +160,7 @@ def _policy(node: Settings, namespace: str) -> NamespacePolicy:
         journal=JournalMode[journal.upper()],
         is_compressed=settings.compression == "dictionary",
         is_strict=is_strict,
+        is_noeviction=settings.policy == "noeviction",
         regions=RegionMode[settings.regions.upper()],
     )
 

@@ -12,6 +12,7 @@ from cacheservice.node.cluster.agreement import HEARTBEAT_MS
 from cacheservice.node.cluster.availability import (
     DEBOUNCE_MS,
     KINDS,
+    NEARLY_FULL,
     Availability,
     Cause,
     Debouncer,
@@ -40,6 +41,7 @@ def facts_of(node: Node, starting: str | None = None, name_of: Callable[[str], s
     """Returns what the node knows now. `name_of` gives the name of the node at a seed's address."""
     ownership, agreement = node.ownership, node.agreement
     own_disk = [node.node_id] if node.progress().has_failing_disk else []
+    kept = {name: part for name, part in node.shard.store.parts.items() if not part.evicts}
     return Facts(
         node.node_id,
         node.shard.namespaces.guarantees,
@@ -60,6 +62,10 @@ def facts_of(node: Node, starting: str | None = None, name_of: Callable[[str], s
         is_flushing_after_merge=any(
             not each.request and each.elapsed_ms < each.over_ms for each in node.progress().flushes
         ),
+        nearly_full=frozenset(
+            name for name, part in kept.items() if part.bytes > NEARLY_FULL * part.write_limit
+        ),
+        under_replicated=frozenset(name for name in kept if node.anti_entropy.under_replicated[name]),
     )
 
 
@@ -105,6 +111,7 @@ class NodeStatus:
             is_starting=found.is_starting,
             addresses={each.node_id: each.address for each in members},
             other_seeds=sorted(seeds),
+            under_replicated_entries=sum(node.anti_entropy.under_replicated.values()),
             ring_epoch=node.ring_epoch(),
         )
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from mypy_extensions import i64
+from librt.vecs import vec
+from mypy_extensions import i64, u8
 
 from cacheservice.store.entry import FLAGS, contents_bytes, tags_of
 from cacheservice.store.expiry import ExpiryIndex
@@ -17,6 +18,8 @@ MAX_ENTRIES = 1_280
 """Maximum number of entries in a segment; a larger one is split."""
 
 HASH_BITS: Final = 64
+_READ_BYTES: Final = 256
+"""Size of a segment's bitmap of reads: a power of two, with a bit for each slot up to MAX_ENTRIES."""
 
 
 class Segment:
@@ -26,7 +29,7 @@ class Segment:
     `key_hash` is `hash(key)`, and `cost` is the result of the cost function for the entry.
     """
 
-    __slots__ = ("_cost", "bytes", "contents_bytes", "depth", "expiry", "policy", "table", "tags")
+    __slots__ = ("_cost", "_read", "bytes", "contents_bytes", "depth", "expiry", "policy", "table", "tags")
 
     def __init__(self, policy: EvictionPolicy, cost: Callable[[str, bytes], int], depth: int = 0) -> None:
         self.table = Table()
@@ -39,6 +42,7 @@ class Segment:
         self.contents_bytes = 0
         """The part of `bytes` that the contents of large entries take."""
         self._cost = cost
+        self._read = vec[u8]([0] * _READ_BYTES)
 
     @property
     def count(self) -> int:
@@ -50,11 +54,31 @@ class Segment:
         return self.bytes - self.contents_bytes << self.depth
 
     def get(self, key: str, key_hash: i64) -> bytes | None:
-        """Returns the entry, and counts this as a use."""
+        """Returns the entry, and counts this as a read."""
         slot, packed = self.table.lookup(key, key_hash)
         if slot:
-            self.policy.use(slot)
+            self.count_read(slot)
         return packed
+
+    def count_read(self, slot: int) -> None:
+        """Tells the policy that the entry was used, and notes it for `take_reads`."""
+        self.policy.use(slot)
+        index = slot >> 3 & _READ_BYTES - 1
+        bits: int = self._read[index]
+        self._read[index] = bits | 1 << (slot & 7)
+
+    def take_reads(self) -> list[str]:
+        """Returns the keys that were read since the last call, or since the slots were renumbered."""
+        slots: list[int] = []
+        for index in range(_READ_BYTES):
+            bits: int = self._read[index]
+            if bits:
+                self._read[index] = 0
+                slots += [(index << 3) + bit for bit in range(8) if bits >> bit & 1]
+        return self.keys([slot for slot in slots if slot >= FIRST_SLOT and self.table.holds(slot)])
+
+    def forget_reads(self) -> None:
+        self._read = vec[u8]([0] * _READ_BYTES)
 
     def peek(self, key: str, key_hash: i64) -> bytes | None:
         """Returns the entry without counting a use."""
@@ -150,6 +174,7 @@ class Segment:
         self.policy = source.policy.copy(renumbering)
         self.expiry = source.expiry.copy(slots)
         self.tags = source.tags.copy(renumbering)
+        self.forget_reads()
 
     def _release(self, slot: int, key: str, packed: bytes) -> int:
         """Removes an entry from the table and the indexes, after the policy has dropped it. Returns its

@@ -221,6 +221,7 @@ class StatusResponse(_message.Message):
     IS_STARTING_FIELD_NUMBER: _builtins.int
     ADDRESSES_FIELD_NUMBER: _builtins.int
     OTHER_SEEDS_FIELD_NUMBER: _builtins.int
+    UNDER_REPLICATED_ENTRIES_FIELD_NUMBER: _builtins.int
     RING_EPOCH_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """The node."""
@@ -228,6 +229,8 @@ class StatusResponse(_message.Message):
     """The name of its cluster."""
     is_starting: _builtins.bool
     """Whether it has not begun to serve yet. The problem in `keys` says what it waits for."""
+    under_replicated_entries: _builtins.int
+    """About how many of the entries whose primary it is lack a copy, because a replica has no room."""
     ring_epoch: _builtins.int
     """The called node's ring epoch."""
     @_builtins.property
@@ -256,11 +259,12 @@ class StatusResponse(_message.Message):
         is_starting: _builtins.bool = ...,
         addresses: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         other_seeds: _abc.Iterable[_builtins.str] | None = ...,
+        under_replicated_entries: _builtins.int = ...,
         ring_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "cluster_id", b"cluster_id", "is_starting", b"is_starting", "keys", b"keys", "node_id", b"node_id", "other_seeds", b"other_seeds", "ring_epoch", b"ring_epoch", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "cluster_id", b"cluster_id", "is_starting", b"is_starting", "keys", b"keys", "node_id", b"node_id", "other_seeds", b"other_seeds", "ring_epoch", b"ring_epoch", "under_replicated_entries", b"under_replicated_entries", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

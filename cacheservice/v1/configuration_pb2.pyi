@@ -581,6 +581,8 @@ class NodeStatus(_message.Message):
     HAS_FAILING_DISK_FIELD_NUMBER: _builtins.int
     UNSENT_TO_FIELD_NUMBER: _builtins.int
     ACCUSED_FIELD_NUMBER: _builtins.int
+    LACKS_ROOM_FIELD_NUMBER: _builtins.int
+    DROPPED_FOR_ROOM_FIELD_NUMBER: _builtins.int
     process: _builtins.int
     """Its MemberRecord.process."""
     disk: _builtins.int
@@ -615,6 +617,10 @@ class NodeStatus(_message.Message):
     """Downtime that it has deducted from restored entries, and that only its wall clock measured."""
     has_failing_disk: _builtins.bool
     """True if it asks to be excluded: its journal fails, and it has no writes left to offer."""
+    lacks_room: _builtins.bool
+    """True if a new owner had no room for one of its journaled noeviction entries in the latest handoff."""
+    dropped_for_room: _builtins.int
+    """The number of entries that it has evicted, dropped or refused for lack of memory."""
     @_builtins.property
     def ring_member(self) -> Global___RingMember:
         """How it asks to be in the ring; absent while it starts or leaves."""
@@ -675,10 +681,12 @@ class NodeStatus(_message.Message):
         has_failing_disk: _builtins.bool = ...,
         unsent_to: _abc.Iterable[_builtins.str] | None = ...,
         accused: _abc.Iterable[_builtins.str] | None = ...,
+        lacks_room: _builtins.bool = ...,
+        dropped_for_room: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["ring_member", b"ring_member", "vote", b"vote"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accused", b"accused", "completions_lost_ms", b"completions_lost_ms", "disk", b"disk", "dropped_forked_keys", b"dropped_forked_keys", "dropped_hints", b"dropped_hints", "entries", b"entries", "flushes", b"flushes", "guarantees", b"guarantees", "guarantees_digest", b"guarantees_digest", "handed_off", b"handed_off", "has_failing_disk", b"has_failing_disk", "has_journal_gap", b"has_journal_gap", "is_caught_up", b"is_caught_up", "is_leaving", b"is_leaving", "is_new", b"is_new", "is_vote_saved", b"is_vote_saved", "lifelines", b"lifelines", "process", b"process", "restored", b"restored", "ring_member", b"ring_member", "uncertain_ms", b"uncertain_ms", "unreachable", b"unreachable", "unsent_to", b"unsent_to", "version", b"version", "vote", b"vote"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accused", b"accused", "completions_lost_ms", b"completions_lost_ms", "disk", b"disk", "dropped_for_room", b"dropped_for_room", "dropped_forked_keys", b"dropped_forked_keys", "dropped_hints", b"dropped_hints", "entries", b"entries", "flushes", b"flushes", "guarantees", b"guarantees", "guarantees_digest", b"guarantees_digest", "handed_off", b"handed_off", "has_failing_disk", b"has_failing_disk", "has_journal_gap", b"has_journal_gap", "is_caught_up", b"is_caught_up", "is_leaving", b"is_leaving", "is_new", b"is_new", "is_vote_saved", b"is_vote_saved", "lacks_room", b"lacks_room", "lifelines", b"lifelines", "process", b"process", "restored", b"restored", "ring_member", b"ring_member", "uncertain_ms", b"uncertain_ms", "unreachable", b"unreachable", "unsent_to", b"unsent_to", "version", b"version", "vote", b"vote"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

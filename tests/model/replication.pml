@@ -229,7 +229,7 @@ proctype serve(byte me) {
         fi
     }
     /* Handoff._send_all and Transfer._send_batches. Writes may overtake the batch. The next primary may get it
-     * although it is in sync, as it does from HotReplicas. IS_DELIVERED does not rely on that copy. */
+     * although it is in sync, as it does from AntiEntropy. IS_DELIVERED does not rely on that copy. */
 #define MAY_SEND (is_moving && !is_lagging && me == primary && IS_CURRENT(me) && !HAS(unverified, me) && !is_sent)
     :: d_step {
         MAY_SEND;

@@ -19,6 +19,7 @@ import pytest
 
 from cacheservice.node.cluster import flushes
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
+from tests.simulation.full_memory import FullMemory, full_namespaces, full_shares
 from tests.simulation.history import (
     UNKNOWN,
     Call,
@@ -53,6 +54,8 @@ class Story:
     def __init__(self, kind: Kind, seed: int) -> None:
         self._kind = kind
         self._random = random = Random(f"{kind.round.__name__} {seed}")
+        policy = NamespacePolicy(is_strict=kind.is_strict, journal=kind.journal)
+        is_full = kind.is_full if kind.is_full is not None else seed % 3 == 1 and not kind.is_strict
         self.world = World(
             seed,
             0,
@@ -60,18 +63,20 @@ class Story:
             max_skew_ms=random.choice((0, 500, 5_000, 3_600_000)),
             max_bytes=kind.max_bytes,
             has_disks=kind.has_disks,
-            namespaces=Namespaces(NamespacePolicy(is_strict=kind.is_strict, journal=kind.journal)),
+            namespaces=full_namespaces(policy) if is_full else Namespaces(policy),
+            shares=full_shares(policy) if is_full else None,
         )
         self.world.network.max_delay_ms = random.choice((1, 5, 30))
         self.world.replication_factor = random.choice((2, 2, 3))
         # These few entries take seconds to hand off, and overflow the hints, only under tight limits.
-        self.world.handoff_bytes_per_second = random.choice((2_000, 1 << 20))
+        self.world.handoff_bytes_per_second = random.choice((500_000 if is_full else 2_000, 1 << 20))
         max_hint_bytes = random.choice((500, 1 << 20, 1 << 20))
         for number in range(min(max(NODES[seed % len(NODES)], kind.min_nodes), kind.max_nodes)):
             self.world.start(f"n{number + 1}").node.replicator.hints._max_bytes = max_hint_bytes
         self._lost_sides: list[tuple[float, float, list[str]]] = []
         self._nemesis = Nemesis(self.world, Random(random.random()))
         self._workload = kind.workload(self.world, Random(random.random()))
+        self._memory = FullMemory(self.world, Random(random.random())) if is_full else None
 
     async def stalls(self) -> None:
         """Short stalls around the timeouts of the nodes, as of a throttled process."""
@@ -232,10 +237,19 @@ class Story:
         await asyncio.sleep(1)
         await self._require_service(list(self.world.nodes.values()))
 
+    async def _full(self, memory: FullMemory) -> None:
+        await memory.fill()
+        load = asyncio.create_task(memory.run())
+        try:
+            await self._rounds()
+        finally:
+            assert load.cancel(), load.exception()
+        await memory.check(may_lose=not (self._kind.is_exact or self._kind.journal))
+
     async def violations(self) -> list[BaseException]:
         """Runs the story. Returns the broken promises, and the unexpected exceptions of nodes."""
         await self.world.until_whole(RECOVERY_SECONDS)
-        rounds = asyncio.create_task(self._rounds())
+        rounds = asyncio.create_task(self._rounds() if self._memory is None else self._full(self._memory))
         audit = asyncio.create_task(self._workload.audit())
         await self._workload.run_until(rounds.done)
         assert audit.cancel(), audit.exception()
@@ -278,6 +292,8 @@ class Kind:
     journal: JournalMode = JournalMode.NONE
     has_disks: bool = False
     max_bytes: int = 1 << 20
+    is_full: bool | None = None
+    """Whether the nodes' memory is full; see full_memory.py. By default in every third story."""
     min_nodes: int = 3
     max_nodes: int = max(NODES)
     workload: type[Workload] = Workload
@@ -287,7 +303,9 @@ KINDS = {
     "stalls": Kind(Story.stalls),
     "links": Kind(Story.links),
     "ring": Kind(Story.ring),
-    "evictions": Kind(Story.ring, is_exact=False, min_nodes=2, max_bytes=3_000),
+    "evictions": Kind(Story.ring, is_exact=False, min_nodes=2, max_bytes=3_000, is_full=False),
+    "full": Kind(Story.ring, is_full=True),
+    "full-journaled": Kind(Story.overlap, journal=JournalMode.WRITE, has_disks=True, is_full=True),
     "overlap": Kind(Story.overlap, is_exact=False, min_nodes=2),
     "split": Kind(Story.split, is_exact=False, min_nodes=2),
     "short-split": Kind(Story.short_split, max_nodes=3),

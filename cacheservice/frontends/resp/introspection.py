@@ -123,14 +123,14 @@ def _configuration(connection: Connection) -> Mapping[str, object]:
     settings = connection.port.settings
     namespace = settings.namespace(namespace_of(prefix_of(connection.database)))
     is_strict, has_disk = namespace.consistency == "strict", settings.data_dir is not None
-    eviction = "allkeys-lfu" if namespace.policy == "lfu" else "allkeys-lru"
+    eviction = {"lfu": "allkeys-lfu", "noeviction": "noeviction"}.get(namespace.policy, "allkeys-lru")
     return {
         "appendonly": "yes" if has_disk and (is_strict or namespace.journal != "none") else "no",
         "cluster-enabled": "no",
         "databases": DATABASES,
         "maxclients": connection.port.clients.limit,
         "maxmemory": int(settings.max_memory),
-        "maxmemory-policy": "noeviction" if is_strict else eviction,
+        "maxmemory-policy": eviction,
         "notify-keyspace-events": "",
         "proto-max-bulk-len": int(settings.max_value_bytes),
         "save": f"{ceil(settings.snapshot_seconds)} 1" if has_disk and settings.snapshot_seconds else "",

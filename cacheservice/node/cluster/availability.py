@@ -21,6 +21,7 @@ from cacheservice.ring import shared_ring
 DEBOUNCE_MS = 1_000
 """Time for which a problem must last before it is shown. Requests wait out an ordinary change of the term."""
 RECOMMENDED_NODES = 3
+NEARLY_FULL = 0.8
 KINDS = {Guarantee.VOLATILE: "default", Guarantee.DURABLE: "journaled", Guarantee.STRICT: "strict"}
 """What the documentation calls the keys of each guarantee."""
 
@@ -37,6 +38,8 @@ class Cause(StrEnum):
     MINORITY = "a-minority-serves"
     DOWN = "a-node-is-down"
     EXCLUDED = "a-node-is-excluded"
+    NAMESPACE_FULL = "a-namespace-is-full"
+    NO_ROOM_FOR_COPIES = "replicas-have-no-room"
     MISSING_REPLICAS = "entries-have-too-few-copies"
     FEW_NODES = "fewer-than-three-nodes"
     DRAINING = "a-node-is-draining"
@@ -113,6 +116,10 @@ class Facts:
     missing_pods: frozenset[str] = frozenset()
     """Pods that the StatefulSet must have, and gossip has not met. DNS omits one that is Pending."""
     is_flushing_after_merge: bool = False
+    nearly_full: frozenset[str] = frozenset()
+    """The namespaces that never evict, and have used NEARLY_FULL of what clients may write here."""
+    under_replicated: frozenset[str] = frozenset()
+    """The namespaces that never evict, and have entries here for which a replica has no room."""
 
 
 def assess(facts: Facts) -> Availability:
@@ -329,6 +336,7 @@ def _warnings(facts: Facts, blamed: set[str]) -> Iterator[Problem]:
         yield _failing_disks(failing)
     if excluded := in_ring - current.members - down - facts.failing_disks:
         yield _excluded(excluded, excluded & facts.slow_nodes)
+    yield from _short_of_memory(facts)
     if facts.node_id in in_ring:
         yield from _too_small(facts, absent)
     else:
@@ -339,6 +347,22 @@ def _warnings(facts: Facts, blamed: set[str]) -> Iterator[Problem]:
             else f"{facts.node_id} has left the cluster",
             f"nothing: {facts.node_id} can be stopped once it has left",
         )
+
+
+def _short_of_memory(facts: Facts) -> Iterator[Problem]:
+    action = "delete entries, add nodes, or raise the namespace's share or max_memory"
+    if facts.nearly_full:
+        reason = (
+            f"{_namespaces(facts.nearly_full)}: over {NEARLY_FULL:.0%} full, and writes are refused at 100%"
+        )
+        yield Problem(Cause.NAMESPACE_FULL, reason, action)
+    if facts.under_replicated:
+        reason = f"{_namespaces(facts.under_replicated)}: entries have too few copies, for lack of memory"
+        yield Problem(Cause.NO_ROOM_FOR_COPIES, reason, action)
+
+
+def _namespaces(names: Collection[str]) -> str:
+    return f"the namespace{'s' * (len(names) > 1)} {format_names([name or '(default)' for name in names])}"
 
 
 def _minority(facts: Facts, missed: frozenset[str]) -> Problem:

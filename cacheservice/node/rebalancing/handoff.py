@@ -20,6 +20,7 @@ from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Change
 from cacheservice.node.rebalancing.plan import ByNode, add_receivers, sort_unverified
 from cacheservice.node.rebalancing.transfer import TIMEOUT_MS, Transfer, prefetched
+from cacheservice.node.replication.refusals import Refusals
 from cacheservice.node.shard import merging
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
@@ -72,7 +73,7 @@ class _Interrupted(Exception):
 
 
 class _NoRoom(Exception):
-    """The node that the argument names has refused journaled or strict entries."""
+    """The node that the argument names has refused entries that must not be lost."""
 
 
 class Handoff:
@@ -84,6 +85,7 @@ class Handoff:
         shard: Shard,
         ownership: Ownership,
         transfer: Transfer,
+        refusals: Refusals,
         is_paused: Callable[[], bool],
         on_progress: Callable[[], None],
     ) -> None:
@@ -102,6 +104,7 @@ class Handoff:
         self._shard = shard
         self._ownership = ownership
         self._transfer = transfer
+        self._refusals = refusals
         self._is_paused = is_paused
         self._on_progress = on_progress
         self._passes_done = 0
@@ -114,7 +117,7 @@ class Handoff:
 
     @property
     def handed_off(self) -> int:
-        """Number of entries sent to other nodes, including copies of hot entries."""
+        """Number of entries sent to other nodes, including restored copies."""
         return self._transfer.accepted
 
     def term_began(self, before: Configuration) -> None:
@@ -161,7 +164,7 @@ class Handoff:
                 continue
             except _NoRoom as full:
                 _log.warning(
-                    "the handoff waits, because %s has no room for journaled or strict entries: "
+                    "the handoff waits, because %s has no room for entries that would be lost: "
                     "add nodes, delete entries, or raise max_memory",
                     full,
                 )
@@ -180,6 +183,7 @@ class Handoff:
         if not current.is_moving:
             if self.has_unowned:
                 await self._purge(current.term, verifies=False)
+                self._on_progress()
             return
         if self.completed == current.handoff:
             return
@@ -292,16 +296,22 @@ class Handoff:
         ):
             if isinstance(outcome, BaseException):
                 raise outcome
-            is_final = pass_ is _LAST_PASS  # Until then, the other entries go first.
-            if is_final and any(
-                self._shard.namespaces.of(key).guarantee is not Guarantee.VOLATILE for key in outcome
-            ):
-                raise _NoRoom(node_id)
+            for key in outcome if pass_ is _LAST_PASS else ():  # Until then, the other entries go first.
+                self._refused(node_id, key)
             refusals.update(outcome)
         if pass_ is _LAST_PASS:
             self.refused += sum(
                 count == len(self._ownership.holders(key).targets) for key, count in refusals.items()
             )
+
+    def _refused(self, node_id: str, key: str) -> None:
+        """Raises _NoRoom unless the handoff may end although the node lacks the key's entry."""
+        if self._refusals.apply_to(key):
+            if self._refusals.is_last_copy(node_id, key):
+                raise _NoRoom(node_id)
+            self._refusals.record(node_id, key)
+        elif self._shard.namespaces.of(key).guarantee is not Guarantee.VOLATILE:
+            raise _NoRoom(node_id)
 
 
 def _slices(changes: Sequence[Change]) -> Iterator[Sequence[Change]]:

@@ -22,6 +22,7 @@ from cacheservice.node.collections.parts import Progress
 from cacheservice.node.collections.stored import summary_start
 from cacheservice.node.operations import ABSENCE, Change
 from cacheservice.node.rebalancing.pacer import Pacer
+from cacheservice.node.replication.refusals import Refusals
 from cacheservice.node.shard import large, merging
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
@@ -74,6 +75,7 @@ class LargeCopies:
         transport: Transport,
         ownership: Ownership,
         pacer: Pacer,
+        refusals: Refusals,
         add_hint: Callable[[str], None],
         replicate: Callable[[Sequence[Change], int], Awaitable[object]],
     ) -> None:
@@ -86,6 +88,7 @@ class LargeCopies:
         self._transport = transport
         self._ownership = ownership
         self._pacer = pacer
+        self._refusals = refusals
         self._add_hint = add_hint
         self._copies: dict[_Copy, asyncio.Task[None]] = {}
         self._turns = asyncio.Semaphore(COPIES_AT_ONCE)
@@ -161,6 +164,8 @@ class LargeCopies:
         """Whether writes are acknowledged without the node, as if it had evicted the collection."""
         if copy.state in (_State.ASKING, _State.INSTALLING):
             return False
+        if copy.state is _State.REFUSED and self._refusals.apply_to(copy.key):
+            return self._refusals.may_lack(copy.node_id, copy.key, has_older=copy.has_older)
         guarantee = self._shard.namespaces.of(copy.key).guarantee
         return (
             (guarantee is Guarantee.VOLATILE and not copy.has_older)
@@ -174,7 +179,8 @@ class LargeCopies:
 
     def _copy(self, node_id: str, key: str, *, if_room: bool) -> _Copy:
         copy = earlier = self.lacking.get((node_id, key))
-        if copy is None or copy.state is _State.INSTALLING:
+        may_evict_now = copy is not None and copy.state is _State.REFUSED and copy.if_room and not if_room
+        if copy is None or copy.state is _State.INSTALLING or may_evict_now:
             copy = self.lacking[node_id, key] = _Copy(node_id, key, if_room=if_room)
             copy.base = 0 if earlier is None else earlier.base
             self._copies[copy] = asyncio.create_task(self._run(copy))
@@ -223,6 +229,8 @@ class LargeCopies:
             if copy.state is not _State.REFUSED and not copy.if_room:
                 _log.warning("%s has no room for a copy of %s", copy.node_id, format_key(copy.key))
             copy.state = _State.REFUSED
+            if self._refusals.apply_to(copy.key):
+                self._refusals.record(copy.node_id, copy.key)
             self._wake(copy)
             await asyncio.sleep(FULL_RETRY_SECONDS)
         return base

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from cacheservice.node.cluster.ownership import Ownership
-from cacheservice.node.operations import Change
+from cacheservice.node.operations import NO_BASE, Change
 
 ByNode = dict[str, list[Change]]
 """Entries and tombstones by the node that may lack them."""
@@ -23,6 +23,17 @@ def add_receivers(node_id: str, ownership: Ownership, changes: Sequence[Change],
             for target in holders.targets:
                 if target != node_id and (target not in holders.in_sync or target == holders.targets[0]):
                     by_node.setdefault(target, []).append(change)
+
+
+def keys_by_replica(node_id: str, ownership: Ownership, keys: Sequence[str]) -> dict[str, list[str]]:
+    """Returns the keys of which node `node_id` is the primary, by each of their replicas."""
+    by_replica: dict[str, list[str]] = {}
+    for key in keys:
+        holders = ownership.holders(key)
+        if holders.primary == node_id:
+            for replica in holders.replicas:
+                by_replica.setdefault(replica, []).append(key)
+    return by_replica
 
 
 def sort_unverified(
@@ -42,6 +53,11 @@ def sort_unverified(
             else:
                 unowned.append(change)
     return unowned, by_primary
+
+
+def refused_keys(changes: Sequence[Change], held: Sequence[int]) -> list[str]:
+    """Returns the keys of the changes that a node has not stored. `held` is its response."""
+    return [each.key for row, each in enumerate(changes) if each.version > held[row] != NO_BASE]
 
 
 MAX_BATCH_KEYS: Final = 512

@@ -12,7 +12,11 @@ DROP_DIVISOR = 4
 So all segments contribute equally.
 """
 MAX_SEGMENTS = 8
-"""Maximum number of segments that are searched to make room for one entry."""
+"""Maximum number of segments that are searched to make room for a small entry."""
+BYTES_PER_SEGMENT = 8_192
+"""A larger entry may search one more segment for each multiple of this, so that size is no disadvantage."""
+HOT_DIVISOR = 4
+"""Divisor for the share of a segment whose spare replicas go only after all others: the hottest quarter."""
 SCANNED_PER_ENTRY = 16
 """Maximum number of entries that are looked at for each entry that needs room, on average.
 
@@ -62,13 +66,19 @@ class SpareReplicas:
             return
         namespace = store.part_of(key)
         pause = self._pauses.get(namespace, 0)
-        if pause:
+        if pause and size < BYTES_PER_SEGMENT:
             self._pauses[namespace] = pause - 1
             return
         before, scanned = self.dropped, 0
-        for _ in range(MAX_SEGMENTS):
+        part = store.parts[namespace]
+        if size > part.limit + part.credit:
+            return
+        idle = 0
+        for _ in range(MAX_SEGMENTS + size // BYTES_PER_SEGMENT):
+            dropped = self.dropped
             scanned += self._drop_some(namespace)
-            if store.has_room(key, size):
+            idle = 0 if self.dropped > dropped else idle + 1
+            if store.has_room(key, size) or idle == MAX_SEGMENTS:
                 break
         self._pauses[namespace] = max(0, scanned // SCANNED_PER_ENTRY - (self.dropped - before))
 
@@ -83,6 +93,9 @@ class SpareReplicas:
             self._running_out.add(namespace)
         if namespace in self._running_out:
             count = len(spare)
-        for key in spare[::-1][:count]:
-            self.dropped += self._shard.drop(key, self._shard.version(key))
+        hot = {key for key, _ in found[: len(found) // HOT_DIVISOR]}
+        coldest = [key for key in spare if key not in hot] or spare
+        dropped = sum([self._shard.drop(key, self._shard.version(key)) for key in coldest[::-1][:count]])
+        self.dropped += dropped
+        self._shard.copies_dropped += dropped
         return len(found)

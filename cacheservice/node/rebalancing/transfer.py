@@ -9,7 +9,6 @@ from typing import TypeVar
 
 from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.in_flight import Delivery, InFlight
-from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import timeout_for_size_ms
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.collections.large import large_in, with_deltas
@@ -18,7 +17,7 @@ from cacheservice.node.collections.stored import summary_start
 from cacheservice.node.operations import NO_BASE, Change, contents_in
 from cacheservice.node.rebalancing.large_copies import LargeCopies
 from cacheservice.node.rebalancing.pacer import Pacer
-from cacheservice.node.rebalancing.plan import batches
+from cacheservice.node.rebalancing.plan import batches, refused_keys
 from cacheservice.node.shard import merging
 from cacheservice.node.shard.disk.disk import NOT_DURABLE
 from cacheservice.node.shard.shard import Shard
@@ -96,30 +95,41 @@ class Transfer:
         return refused
 
     async def send_missing(
-        self, node_id: str, changes: Sequence[Change], term: int, *, if_room: bool, are_used: bool = False
+        self, node_id: str, changes: Sequence[Change], term: int, *, if_room: bool
     ) -> list[str]:
-        """Like `send`, but compares versions first. With `are_used`, the node marks the keys as used."""
+        """Like `send`, but compares versions first."""
         refused: list[str] = []
         starts = iter(range(0, len(changes), KEYS_PER_COMPARISON))
 
         async def compare() -> None:
             for start in starts:
                 group = changes[start : start + KEYS_PER_COMPARISON]
-                if missing := await self.differing(node_id, group, term, are_used=are_used):
+                if missing := await self.differing(node_id, group, term):
                     refused.extend(await self.send(node_id, missing, term, if_room=if_room))
 
         await asyncio.gather(*(compare() for _ in range(BATCHES_IN_FLIGHT)))
         return refused
 
-    async def differing(
-        self, node_id: str, changes: Sequence[Change], term: int, *, are_used: bool = False
-    ) -> list[Change]:
+    async def differing(self, node_id: str, changes: Sequence[Change], term: int) -> list[Change]:
         """Returns the entries of which the node has another version, or none."""
-        keys = [change.key for change in changes]
+        held = await self._held(node_id, [change.key for change in changes], term, are_used=False)
+        return [change for change, theirs in zip(changes, held, strict=True) if theirs != change.version]
+
+    async def lacking(self, node_id: str, keys: Sequence[str], term: int, *, are_used: bool) -> list[str]:
+        """Returns the keys of which the node has an older version, or none. `are_used` is as for `held`."""
+        versions = self._shard.versions(keys)
+        held: list[int] = []
+        for start in range(0, len(keys), KEYS_PER_COMPARISON):
+            held += await self._held(
+                node_id, keys[start : start + KEYS_PER_COMPARISON], term, are_used=are_used
+            )
+        return [key for key, ours, theirs in zip(keys, versions, held, strict=True) if theirs < ours]
+
+    async def _held(self, node_id: str, keys: Sequence[str], term: int, *, are_used: bool) -> list[int]:
         held = await self._transport.held(node_id, keys, term=term, are_used=are_used, timeout_ms=TIMEOUT_MS)
         _check_durable(node_id, held)
         await self._pace(COMPARISON_BYTES * len(keys))
-        return [change for change, theirs in zip(changes, held, strict=True) if theirs != change.version]
+        return held
 
     async def _send_batches(
         self,
@@ -147,9 +157,9 @@ class Transfer:
                         self._add_hint(change.key)
             if any(held):
                 self._agreement.lateness.handed_off(node_id, is_taken=True)
-            self.accepted += len(held) - held.count(0)
-            if 0 in held:
-                refused += [change.key for change, version in zip(batch, held, strict=True) if not version]
+            without_room = refused_keys(batch, held)
+            self.accepted += len(held) - len(without_room)
+            refused += without_room
             await self._pace(size)
 
     async def _hand_over(
@@ -208,74 +218,6 @@ def _with_contents(change: Change) -> Change:
 def _check_durable(node_id: str, versions: list[int]) -> None:
     if NOT_DURABLE in versions:
         raise PeerUnreachable(node_id, "cannot write its journal", maybe_executed=False)
-
-
-HOT_PART = 4
-"""Divisor that defines the hot entries: the hottest quarter.
-
-The more entries are kept twice, the less room remains for those with a single copy. A quarter lowers the hit
-ratio of a full cluster by up to one percentage point. In return, a node that dies costs 3 points instead of
-14 (tests/simulation/test_full_cluster.py has the load).
-"""
-TURNOVER = 4
-"""Divisor for the share of entries that must have been evicted here before the replicas are updated again.
-
-A quarter is early enough, and the cost stays in proportion to the writes that cause evictions. A store with
-free memory costs nothing.
-"""
-PAUSE_SECONDS = 1.0
-
-
-class HotReplicas:
-    """Keeps replicas from evicting the entries that are read often on their primary.
-
-    Reads go to the primary, so a full replica would evict hot entries as early as any others, and they would
-    be lost if the primary died. `run` must run in the background all the time.
-    """
-
-    def __init__(self, node_id: str, shard: Shard, ownership: Ownership, transfer: Transfer) -> None:
-        self._shard = shard
-        self._node_id = node_id
-        self._ownership = ownership
-        self._transfer = transfer
-        self._evictions = 0
-        """Number of evictions when the replicas were last updated."""
-
-    async def run(self) -> None:
-        while True:
-            await asyncio.sleep(PAUSE_SECONDS)
-            evictions = sum(part.stats.evictions for part in self._shard.store.parts.values())
-            if (evictions - self._evictions) * TURNOVER <= len(self._shard.store):
-                continue
-            self._evictions = evictions
-            try:
-                await self.refresh()
-            except PeerUnreachable:
-                # Gossip will detect the failure of that node, and the next attempt follows soon.
-                continue
-
-    async def refresh(self) -> None:
-        """Marks this primary's hot entries as used on their replicas, and resends any evicted there.
-
-        Raises PeerUnreachable if a replica does not respond.
-        """
-        by_node: dict[str, list[Change]] = {}
-        term = self._ownership.term
-        for _, found in self._shard.store.walk(end=1 / HOT_PART):
-            if not self._ownership.is_stable:
-                return
-            for change in merging.changes_in(self._shard, found):
-                holders = self._ownership.holders(change.key)
-                if holders.primary == self._node_id:
-                    for node_id in holders.replicas:
-                        by_node.setdefault(node_id, []).append(change)
-            for node_id, hot in by_node.items():
-                if len(hot) >= KEYS_PER_COMPARISON:
-                    by_node[node_id] = []
-                    await self._transfer.send_missing(node_id, hot, term, if_room=False, are_used=True)
-            await asyncio.sleep(0)
-        for node_id, hot in by_node.items():
-            await self._transfer.send_missing(node_id, hot, term, if_room=False, are_used=True)
 
 
 Item = TypeVar("Item")

@@ -69,7 +69,7 @@ class Replica:
                 # Otherwise these writes would evict the entries that this node is about to serve.
                 size = 2 * bytes_in(changes)
                 for key in keys:
-                    self._spare_replicas.make_room(key, size)
+                    self._make_room(key, size, is_hot=True)
         if self._replicator.forked.is_listing:
             self._replicator.forked.received(changes)
         self.observer.received(sender, changes)
@@ -190,6 +190,7 @@ class Replica:
         """Stores entries from another node's handoff; returns each key's version afterwards, 0 if refused.
 
         With `if_room`, or if this node will not be the key's primary, an entry evicts only spare replicas.
+        Outside a handoff, it evicts nothing with `if_room`, and otherwise the coldest entries.
         The store prepares for `sender_entries` entries.
         """
         self._agreement.admit(sender, term)
@@ -200,21 +201,33 @@ class Replica:
             return [NOT_DURABLE] * len(keys)
         self._shard.store.reserve(sender_entries)
         changes = self._discard_unacknowledged(changes)
-        is_drain = not self._ownership.configuration.is_in_target(sender)
-        versions = self.restore(changes, if_room=if_room, is_drain=is_drain)
+        current = self._ownership.configuration
+        if current.is_moving:
+            versions = self.restore(changes, if_room=if_room, is_drain=not current.is_in_target(sender))
+        else:  # See anti_entropy.py.
+            versions = self.restore_if_room(changes) if if_room else merging.merge_many(self._shard, changes)
+        self._shard.copies_dropped += versions.count(0)
         return self._shard.disk.when_durable(keys, versions, timeout_ms, _reject_not_durable, is_handoff=True)
 
     def stage(self, key: str, part: bytes, sender: str, *, size: int, if_room: bool) -> list[int] | None:
         """Stages a part of a large collection; see `Transport.stage`. Raises InvalidArgument."""
+        current, evicts = self._ownership.configuration, not if_room
+        if current.is_moving and self._shard.namespaces.awaits_disk(key):
+            evicts = self._may_evict_for_durable(key, is_drain=not current.is_in_target(sender))
         is_first = bool(part) and self._shard.staging.get(key, sender) is None
-        if is_first and if_room and self._ownership.holders(key).targets[:1] == [self._node_id]:
+        if is_first and current.is_moving:
+            self._make_room(key, size, is_hot=evicts)
+        revisions = large.stage(self._shard, key, sender, part, size, evicts=evicts)
+        self._shard.copies_dropped += revisions is None
+        return revisions
+
+    def _make_room(self, key: str, size: int, *, is_hot: bool) -> None:
+        """Drops spare replicas for an entry that this node is about to serve, or for a hotter replica."""
+        if (is_hot and self._shard.part(key).evicts) or self._is_next_primary(key):
             self._spare_replicas.make_room(key, size)
-        evicts = not if_room
-        if self._shard.namespaces.awaits_disk(key):
-            evicts = self._may_evict_for_durable(
-                key, is_drain=not self._ownership.configuration.is_in_target(sender)
-            )
-        return large.stage(self._shard, key, sender, part, size, evicts=evicts)
+
+    def _is_next_primary(self, key: str) -> bool:
+        return self._ownership.holders(key).targets[:1] == [self._node_id]
 
     def restore(
         self, changes: Sequence[Change], *, if_room: bool = True, is_drain: bool = False
@@ -228,7 +241,7 @@ class Replica:
         return merging.merge_many(self._shard, changes, cold=if_room)
 
     def restore_if_room(self, changes: Sequence[Change]) -> list[int]:
-        """Stores snapshot entries while the node serves; new keys take only free memory. Returns versions."""
+        """Stores entries while the node serves; new keys take only free memory. Returns their versions."""
         shard = self._shard
         if self._has_room(changes):
             return merging.merge_many(shard, changes, cold=True)
@@ -258,11 +271,10 @@ class Replica:
             return merging.accept_handoff(self._shard, change, if_room=if_room)
         # Even if the change is refused, a restore must not bring back an older entry of the key.
         self._shard.tombstones.written(key, change.version)
-        is_primary = self._ownership.holders(key).targets[:1] == [self._node_id]
+        is_primary = self._is_next_primary(key)
         if not is_primary and self._spare_replicas.are_refused(key):
             return 0
-        if is_primary or not if_room:
-            self._spare_replicas.make_room(key, len(packed))
+        self._make_room(key, len(packed) + contents_in((change,)), is_hot=not if_room)
         return merging.accept_handoff(self._shard, change, if_room=if_room or not is_primary, cold=if_room)
 
 

@@ -24,6 +24,7 @@ from cacheservice.node.rebalancing.large_copies import LargeCopies
 from cacheservice.node.rebalancing.pacer import Pacer
 from cacheservice.node.replication.forked_writes import ForkedWrites
 from cacheservice.node.replication.hints import Hints
+from cacheservice.node.replication.refusals import Refusals
 from cacheservice.node.replication.schedule import Schedule
 from cacheservice.node.shard import merging
 from cacheservice.node.shard.disk.disk import NOT_DURABLE
@@ -105,7 +106,10 @@ class Replicator:
         """Keys on which the owners may disagree: one was excluded, or a write was not acknowledged."""
         self.forked = ForkedWrites(shard, clock, ownership)
         self.in_flight = InFlight()
-        self.copies = LargeCopies(shard, transport, ownership, pacer, self.hints.add, self.replicate)
+        self.refusals = Refusals(shard, ownership, self.hints)
+        self.copies = LargeCopies(
+            shard, transport, ownership, pacer, self.refusals, self.hints.add, self.replicate
+        )
         self._lacking: dict[Any, Any] = self.copies.lacking
         self._bytes_in_flight = 0
         self._shard = shard
@@ -396,6 +400,8 @@ class Replicator:
                 again.append(row)
             elif self._ownership.is_strict(change.key):
                 self._refused_strict(write, row, node_id)
+            elif self.refusals.apply_to(change.key):
+                self._refused(write, row, node_id, has_older=version > 0)
             else:
                 # The replica has dropped its older entry, as if it had evicted the new one.
                 self.failures += 1
@@ -449,13 +455,23 @@ class Replicator:
         if not is_needed and node_id not in self._ownership.holders(key).in_sync:
             self.hints.add(key)
         else:
-            reason = f"{node_id} has no room for {format_key(key)}: delete entries, or raise max_memory"
-            self._fail(write, row, TooFewReplicas(reason))
+            self._fail(write, row, _no_room(node_id, key))
+
+    def _refused(self, write: _Write, row: int, node_id: str, *, has_older: bool) -> None:
+        """Handles a change of a noeviction key for which a replica has no room; see refusals.py."""
+        key = write.changes[row].key
+        self.refusals.record(node_id, key)
+        if self.refusals.may_lack(node_id, key, has_older=has_older):
+            self.failures += 1
+        else:
+            self._fail(write, row, _no_room(node_id, key))
 
     def _fail(self, write: _Write, row: int, error: CacheServiceError) -> None:
         write.acks[row] = error
         self.failures += 1
-        self.hints.add(write.changes[row].key)
+        key = write.changes[row].key
+        is_refused = isinstance(error, TooFewReplicas) and self.refusals.apply_to(key)
+        (self.refusals.failed if is_refused else self.hints).add(key)
 
     def _finish(self, write: _Write) -> None:
         del self._writes[write]
@@ -499,6 +515,10 @@ class Replicator:
             else:
                 due = write.late_at if write.late_at > now else now + self._timeout_ms
                 self._check_at(max(now + MIN_CHECK_MS, min(due, write.deadline)), now)
+
+
+def _no_room(node_id: str, key: str) -> TooFewReplicas:
+    return TooFewReplicas(f"{node_id} has no room for {format_key(key)}: delete entries, or raise max_memory")
 
 
 def _message(write: _Write, rows: list[int]) -> list[Change]:

@@ -45,9 +45,9 @@ def merge(shard: Shard, change: Change, *, cold: bool = False) -> int:
     """Applies a change made on another node, unless this one has a newer version.
 
     Returns the version held afterwards: that of the change, a higher one, or 0 if the entry does not fit
-    or, unless it is strict, was invalidated. The order in which changes arrive is irrelevant: the higher
-    version wins; if equal, a removal wins, then the larger value. With `cold`, an entry whose key is new
-    here is the next to be evicted. If a strict entry does not fit, the previous one stays.
+    or was invalidated. The order in which changes arrive is irrelevant: the higher version wins; if equal, a
+    removal wins, then the larger value. With `cold`, an entry whose key is new here is the next victim.
+    In a namespace that never evicts, a lower version always means "no room", and the previous entry stays.
     The result is NO_BASE, and nothing changes, if the base of a large collection is missing.
     """
     return merge_many(shard, (change,), cold=cold)[0]
@@ -135,8 +135,8 @@ def _merge(shard: Shard, change: Change, now: int, has_range_tombstones: bool, c
             shard.remove(key, version, Deleter.PEER)
         shard.tombstones.written(key, version)
         shard.outdate_on_disk(key)
-        # The range tombstone stands for the key's. For a strict key, 0 would fail the request as "no room".
-        return version if packed is None or shard.namespaces.of(key).is_strict else 0
+        # The range tombstone stands for the key's. Without eviction, 0 would mean "no room".
+        return 0 if packed is not None and shard.namespaces.of(key).evicts else version
     tombstones = shard.tombstones
     removed_at = tombstones.version(key) if tombstones.may_exist or tombstones.is_retaining else 0
     if removed_at >= version:
@@ -177,7 +177,7 @@ def _store(shard: Shard, change: Change, packed: Packed, cold: bool, contents: L
         else:
             large.put(shard, key, packed, contents, "", cold)
     except NamespaceFull:
-        return 0
+        return shard.stored_version(key)
     except ResourceExhausted:
         # The older entry must not be served once the newer one is acknowledged elsewhere.
         shard.tombstones.written(key, version)

@@ -37,11 +37,11 @@ def make_room(shard: Shard, entries: dict[str, Packed]) -> None:
 
 
 def check_headroom(shard: Shard, key: str, packed: Packed, pending: int = 0) -> int:
-    """Raises NamespaceFull if a client's write would grow a strict namespace that is nearly full.
+    """Raises NamespaceFull if a client's write would grow a nearly full namespace that never evicts.
 
     Returns that growth in bytes. `pending` is the growth by other writes that are not stored yet.
     """
-    if shard.has_strict and not (part := shard.part(key)).evicts:
+    if shard.has_noeviction and not (part := shard.part(key)).evicts:
         current = part.peek(key, shard.clock.now_ms())
         replaced = None if current is None else shard.compression.decompress(current)
         return part.check_headroom(key, packed, replaced, pending)

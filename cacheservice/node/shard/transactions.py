@@ -82,13 +82,13 @@ def execute(
 def merge(shard: Shard, group: list[Change]) -> list[int]:
     """Merges the changes of a group on a replica like `merging.merge_many`, but all or none.
 
-    Outside strict namespaces, an entry that does not fit counts as stored and then evicted. Large
+    In a namespace that evicts, an entry that does not fit counts as stored and then evicted. Large
     collections must have their contents; see `resolved`.
     """
     if any(each.kind == UNRESOLVED for each in group):
         return [NO_BASE if each.kind == UNRESOLVED else NOT_APPLIED for each in group]
-    if shard.namespaces.of(group[0].key).is_strict and not _fits(shard, group):
-        return [0] * len(group)
+    if shard.has_noeviction and not _fits(shard, group):
+        return [min(shard.stored_version(each.key), each.version - 1) for each in group]
     versions = merging.merge_many(shard, group)
     shard.disk.keep_together([each.key for each in group])
     return versions
@@ -112,7 +112,11 @@ def resolved(shard: Shard, group: list[Change]) -> list[Change]:
 
 
 def _fits(shard: Shard, changes: list[Change]) -> bool:
-    entries = [(each.key, each.packed) for each in changes if not shard.holds(each.key, each.version)]
+    entries = [
+        (each.key, each.packed)
+        for each in changes
+        if not (shard.part(each.key).evicts or shard.holds(each.key, each.version))
+    ]
     try:
         room.make_room(shard, {key: packed for key, packed in dict(entries).items() if packed is not None})
     except ResourceExhausted:

@@ -14,7 +14,7 @@ def store_part(namespace: str, store: Store) -> pb.StorePart:
     hit_ratio = stats.hits / stats.reads if stats.reads else 0.0
     return pb.StorePart(
         namespace=namespace,
-        policy=store.policy,
+        policy=store.policy if store.evicts else "noeviction",
         entries=len(store),
         bytes=store.bytes,
         max_bytes=store.max_bytes,

@@ -93,7 +93,7 @@ class AdminServicer:
             entries=sum(map(len, stores)),
             bytes=sum(store.bytes for store in stores),
             max_bytes=sum(store.max_bytes for store in stores),
-            policy=parts[""].policy,
+            policy=parts[""].policy if parts[""].evicts else "noeviction",
             hits=sum(store.stats.hits for store in stores),
             misses=sum(store.stats.misses for store in stores),
             sets=sum(store.stats.sets for store in stores),

@@ -309,6 +309,19 @@ class NodeMetrics:
             "Current memory limit for entries.",
             each(lambda part: part.limit),
         )
+        series.gauge(
+            "cacheservice.store.write_limit",
+            "By",
+            "Memory from which a namespace that never evicts refuses writes.",
+            by(PART, {name: store.write_limit for name, store in parts.items() if not store.evicts}),
+        )
+        under_replicated = self._node.anti_entropy.under_replicated
+        series.gauge(
+            "cacheservice.store.under_replicated",
+            "{entry}",
+            "About how many entries of this primary lack a copy, because a replica has no room.",
+            by(PART, {name or SHARED: count for name, count in under_replicated.items()}),
+        )
         series.counter(
             "cacheservice.store.evictions",
             "{entry}",
@@ -318,7 +331,7 @@ class NodeMetrics:
         series.counter(
             "cacheservice.store.refusals",
             "{write}",
-            "Writes and replicas refused because a strict namespace was full.",
+            "Writes and replicas refused because a namespace that never evicts was full.",
             each(lambda part: part.stats.refusals),
         )
         series.counter(
@@ -462,7 +475,7 @@ class NodeMetrics:
         series.counter(
             "cacheservice.handoff.sent",
             "{entry}",
-            "Entries sent to new owners, and hot ones to replicas that had evicted them.",
+            "Entries sent to new owners, and to replicas that had dropped them.",
             handoff.handed_off,
         )
         series.counter(

@@ -120,9 +120,12 @@ networkPolicy:
 # networkPolicy.clients as gRPC.
 redis:
   enabled: false
-  # Databases in which any command, transaction or script works on any keys, as job queues need it. Each has the memory
-  # and the core of one pod. Scripts also need settings.redis_scripts=true.
-  colocatedDatabases: [15]
+  # Databases in which any command, transaction or script works on any keys. Each has the memory and the core of one pod.
+  # Scripts also need settings.redis_scripts=true.
+  colocatedDatabases: []
+  # Colocated databases for job queues. Each has a fifth of maxMemory to itself, and refuses writes instead of evicting jobs.
+  # To change that fraction, set settings.namespaces.@db15.share.
+  queueDatabases: [15]
   # A password for this port without TLS, as inside a service mesh: the name of an existing Secret, and the key in it
   # (docs/operations/security.md). The gRPC port asks for none, so networkPolicy.clients then reach only port 6379.
   passwordSecret:

@@ -6,6 +6,7 @@ import json
 import os
 import re
 import subprocess
+import tomllib
 from collections.abc import Callable, Sequence
 from functools import cache
 from pathlib import Path
@@ -101,7 +102,7 @@ def the_pod(objects: Sequence[Object]) -> tuple[Object, Object]:
 
 def variables(objects: Sequence[Object], **facts: str) -> dict[str, str]:
     """What the container of a pod finds in its environment, with these facts of the pod by their field."""
-    [config] = of_kind(objects, "ConfigMap")
+    config = of_kind(objects, "ConfigMap")[0]
     [stateful_set] = of_kind(objects, "StatefulSet")
     template, container = the_pod(objects)
     assert container["envFrom"] == [{"configMapRef": {"name": config["metadata"]["name"]}}]
@@ -148,6 +149,9 @@ def settings(objects: Sequence[Object], **facts: str) -> Settings:
         and value
         and not name.startswith((f"{prefix}TLS_", f"{prefix}ACCESS_FILE"))
     }
+    for each in of_kind(objects, "ConfigMap") if chosen.pop("config", "") else ():
+        for name, value in tomllib.loads(each["data"].get("settings.toml", "")).items():
+            chosen[name] = json.dumps(value)
     return Settings(
         **{name: json.loads(value) if name in TABLES else value for name, value in chosen.items()}
     )

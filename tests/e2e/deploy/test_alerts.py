@@ -94,8 +94,10 @@ SCENARIOS = {
     "a minority goes on": Scenario({"cacheservice_cluster_minority": "0x9 1x50"}, "NoMajority"),
     "all holders are away": Scenario({"cacheservice_keys_unavailable": "0x9 1x50"}, "KeysUnavailable"),
     "a node flaps": Scenario({"cacheservice_cluster_terms_total": "0+6x60"}, "TermsChangeOften"),
-    "a strict namespace is full": Scenario(
-        {"cacheservice_store_refusals_total": "0x9 1+1x50"}, "StrictNamespaceFull"
+    "a namespace is full": Scenario({"cacheservice_store_refusals_total": "0x9 1+1x50"}, "NamespaceFull"),
+    "a namespace fills up": Scenario(
+        {"cacheservice_store_size_bytes": "70+1x60", "cacheservice_store_write_limit_bytes": "100x60"},
+        "NamespaceNearlyFull",
     ),
     "one node has a long restore": Scenario(
         up("1x60", "1x60") | of_nodes(SERVING, "0x9 1x50") | {NODE_READY: "0x9 1x50", UNAVAILABLE: "1x9 0x50"}

@@ -35,6 +35,8 @@ def test_the_port_is_closed_unless_it_is_asked_for(tool: Tool, tmp_path: Path) -
     (tmp_path / "kustomization.yaml").write_text(json.dumps(overlay))
     for made in (charted(tool, "--set", "redis.enabled=true"), kustomized(tool, tmp_path)):
         assert settings(made).redis_listen == "[::]:6379"
+        queues = settings(made).namespace("@db15")
+        assert (queues.colocate, queues.share, queues.policy) == (True, 0.2, "noeviction")
         assert {"name": "redis", "containerPort": 6379} in the_pod(made)[1]["ports"]
         for holders in (rules(made, "ingress"), [each["spec"] for each in of_kind(made, "Service")]):
             assert [{port["port"] for port in each["ports"]} for each in holders].count({6379, 7700}) == 1

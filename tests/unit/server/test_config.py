@@ -140,6 +140,8 @@ def test_impossible_combinations_are_refused() -> None:
     with pytest.raises(ValidationError, match="share must be 0 or at least"):
         Settings(namespaces={"a": {"share": 1e-7}})
     with pytest.raises(ValidationError, match="needs a share"):
+        Settings(namespaces={"a": {"policy": "noeviction"}})
+    with pytest.raises(ValidationError, match="needs a share"):
         Settings(namespaces={"a": {"policy": "lfu"}})
     with pytest.raises(ValidationError, match=r"at most 0\.95 together"):
         Settings(namespaces={"a": {"share": 0.5}, "b": {"share": 0.5}})
@@ -179,3 +181,16 @@ def test_addresses(address: str) -> None:
 def test_an_url_is_no_address() -> None:
     with pytest.raises(ValueError, match=r"is not HOST:PORT \(leave out http://\)"):
         split_address("http://localhost:7700")
+
+
+def test_a_journal_and_a_share_mean_noeviction_unless_the_namespace_has_a_policy(tmp_path: Path) -> None:
+    durable = {"journal": "write", "share": 0.1}
+    namespaces = {
+        "jobs": durable,
+        "rows": durable | {"policy": "lfu"},
+        "carts": {"journal": "write"},
+        "pages": {"journal": "second", "share": 0.1},
+    }
+    settings = Settings(data_dir=tmp_path, policy="adaptive", namespaces=namespaces)
+    policies = [settings.namespace(name).policy for name in namespaces]
+    assert policies == ["noeviction", "lfu", "adaptive", "adaptive"]

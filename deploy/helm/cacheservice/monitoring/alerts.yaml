@@ -135,14 +135,25 @@ groups:
           description: Unless an update is rolling out, a node stalls or loses packets, and is excluded repeatedly.
           runbook_url: docs/operations/runbook.md#the-nodes-keep-changing-terms
 
-      - alert: CacheserviceStrictNamespaceFull
+      - alert: CacheserviceNamespaceNearlyFull
+        expr: >
+          cacheservice_store_size_bytes{job=~".*cacheservice.*"}
+          / cacheservice_store_write_limit_bytes{job=~".*cacheservice.*"} > 0.8
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.cacheservice_store_part }} is {{ $value | humanizePercentage }} full on {{ $labels.instance }}"
+          description: It never evicts, and will refuse writes. Delete entries, or give the namespace more memory.
+          runbook_url: docs/operations/runbook.md#a-namespace-is-full
+
+      - alert: CacheserviceNamespaceFull
         expr: rate(cacheservice_store_refusals_total{job=~".*cacheservice.*"}[5m]) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} refuses writes to {{ $labels.cacheservice_store_part }}"
-          description: Strict entries are never evicted. Delete some, or give the namespace more memory.
-          runbook_url: docs/operations/runbook.md#a-strict-namespace-is-full
+          description: It never evicts. Delete entries, or give the namespace more memory.
+          runbook_url: docs/operations/runbook.md#a-namespace-is-full
 
       - alert: CacheserviceRefusesRequests
         expr: rate(cacheservice_request_refused_total{job=~".*cacheservice.*"}[5m]) > 0

@@ -88,6 +88,10 @@ Allows a full pod under load 4 MiB a second to clean up after the previous hando
   {{- range .Values.redis.colocatedDatabases -}}
     {{- $_ := dict "namespaces" (dict (printf "@db%d" (int .)) (dict "colocate" true)) | mergeOverwrite $derived -}}
   {{- end -}}
+  {{- range .Values.redis.queueDatabases -}}
+    {{- $queue := dict "colocate" true "share" 0.2 "policy" "noeviction" -}}
+    {{- $_ := dict "namespaces" (dict (printf "@db%d" (int .)) $queue) | mergeOverwrite $derived -}}
+  {{- end -}}
 {{- end -}}
 {{- $settings := mergeOverwrite $derived (deepCopy .Values.settings) -}}
 {{- with $settings.initial_pods }}{{ $_ := set $settings "initial_pods" (join "," .) }}{{ end -}}

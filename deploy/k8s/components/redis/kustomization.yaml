@@ -2,6 +2,10 @@
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 
+configMapGenerator:
+  - name: cacheservice-redis
+    files: [settings.toml]
+
 patches:
   - path: ports.yaml
   # Admits the same clients as the gRPC port, if the overlay has this policy.

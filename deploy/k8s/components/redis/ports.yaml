@@ -10,9 +10,19 @@ spec:
           env:
             - name: CACHESERVICE_REDIS_LISTEN
               value: "[::]:6379"
+            - name: CACHESERVICE_CONFIG
+              value: /redis/settings.toml
           ports:
             - name: redis
               containerPort: 6379
+          volumeMounts:
+            - name: redis
+              mountPath: /redis
+              readOnly: true
+      volumes:
+        - name: redis
+          configMap:
+            name: cacheservice-redis
 ---
 apiVersion: v1
 kind: Service

@@ -23,7 +23,7 @@ async def send_old_value(cluster: Cluster, carrier: str, delay_ms: int) -> async
         cluster.nodes["n3"].shard.store.drop(KEY)
     cluster.delays_ms = {"hand_over" if carrier == "handoff" else "replicate": delay_ms}
     sending: asyncio.Task[object] = asyncio.create_task(
-        cluster.nodes["n2"].hot_replicas.refresh()
+        cluster.nodes["n2"].anti_entropy.follow_reads()
         if carrier == "handoff"
         else cluster.one("n2", Set(KEY, b"old"))
     )

@@ -1,0 +1,187 @@
+"""Restores the copies that replicas have dropped for lack of memory, and counts those that are still missing.
+
+Reads go to the primary alone, so a full replica evicts an entry however often it is read, and a handoff
+between full nodes drops second copies. Without repair, the next crash would lose these entries.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from itertools import chain, islice
+from math import inf
+
+from cacheservice.node.cluster.agreement import Agreement
+from cacheservice.node.cluster.ownership import Ownership
+from cacheservice.node.cluster.transport import PeerUnreachable
+from cacheservice.node.operations import Change, contents_in
+from cacheservice.node.rebalancing.plan import batches, keys_by_replica
+from cacheservice.node.rebalancing.transfer import KEYS_PER_COMPARISON, Transfer
+from cacheservice.node.replication.refusals import Refusals
+from cacheservice.node.shard import merging
+from cacheservice.node.shard.shard import Shard
+from cacheservice.store import Store
+
+PAUSE_SECONDS = 1.0
+READ_KEYS_PER_SECOND = 5_000
+"""Rate at which replicas learn of the keys that were read. Each eviction here allows one more key."""
+SWEPT_KEYS_PER_SECOND = 500
+"""Average rate at which a node looks for missing copies of the other entries."""
+MAX_PAUSE_SECONDS = 60.0
+
+
+class _Interrupted(Exception):
+    """The term has ended, or the entries are moving."""
+
+
+class AntiEntropy:
+    """Compares this primary's entries with its replicas'. `run` must run in the background all the time.
+
+    It does nothing until some member has run out of memory.
+    """
+
+    def __init__(
+        self,
+        shard: Shard,
+        ownership: Ownership,
+        agreement: Agreement,
+        transfer: Transfer,
+        refusals: Refusals,
+        is_paused: Callable[[], bool],
+    ) -> None:
+        self.under_replicated = dict.fromkeys(shard.store.parts, 0)
+        """By store partition: about how many entries of this primary lack a copy."""
+        self._shard = shard
+        self._ownership = ownership
+        self._agreement = agreement
+        self._transfer = transfer
+        self._refusals = refusals
+        self._is_paused = is_paused
+        self._positions = dict.fromkeys(shard.store.parts, 0)
+        """By store partition: where the next sweep begins."""
+        self._swept_handoff = 0
+
+    async def run(self) -> None:
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._keep_following_reads())
+            tasks.create_task(self._keep_sweeping())
+
+    def _dropped(self) -> int:
+        """Returns a number that changes whenever a member drops or refuses an entry for lack of memory."""
+        return self._shard.dropped_for_room + sum(self._agreement.dropped_for_room.values())
+
+    async def _keep_following_reads(self) -> None:
+        dropped, was_needed = 0, False
+        while True:
+            await asyncio.sleep(PAUSE_SECONDS)
+            is_needed = dropped != self._dropped() or any(self.under_replicated.values())
+            dropped = self._dropped()
+            if is_needed and was_needed:
+                with suppress(PeerUnreachable, _Interrupted):
+                    await self.follow_reads()
+            elif is_needed:  # These reads may be days old.
+                for part in self._shard.store.parts.values():
+                    part.forget_reads()
+            was_needed = is_needed
+
+    async def follow_reads(self) -> None:
+        """Has the replicas count the reads since the last call, and resends the entries that they lack.
+
+        These take the place of the replicas' coldest entries. Raises PeerUnreachable or _Interrupted.
+        """
+        term = self._ownership.term
+        self._check(term)
+        for part in self._shard.store.parts.values():
+            evictions = part.stats.evictions
+            for keys in _grouped(part.take_reads()) if part.evicts else ():
+                await self._repair(keys, term, are_read=True)
+                unpaid, evictions = len(keys) - (part.stats.evictions - evictions), part.stats.evictions
+                await asyncio.sleep(max(0, unpaid) / READ_KEYS_PER_SECOND)
+
+    async def _keep_sweeping(self) -> None:
+        dropped, pause_until = 0, 0
+        while True:
+            await asyncio.sleep(PAUSE_SECONDS)
+            handoff, now = self._ownership.configuration.handoff, self._shard.clock.now_ms()
+            has_moved = handoff != self._swept_handoff and self._dropped() > 0
+            is_short = any(self.under_replicated.values()) or self._refusals.lacks_room
+            if has_moved or (now >= pause_until and (is_short or dropped != self._dropped())):
+                seen = self._dropped()
+                with suppress(PeerUnreachable, _Interrupted):
+                    seconds = await self._sweep(is_thorough=has_moved) / SWEPT_KEYS_PER_SECOND
+                    pause_until = self._shard.clock.now_ms() + int(min(seconds, MAX_PAUSE_SECONDS) * 1_000)
+                    dropped, self._swept_handoff = seen, handoff
+
+    async def _sweep(self, *, is_thorough: bool) -> int:
+        """Restores missing copies into the replicas' free memory. Returns the number of keys looked at."""
+        term, parts, seen = self._ownership.term, self._shard.store.parts, 0
+        self._check(term)
+        is_thorough = is_thorough or self._refusals.lacks_room
+        for name, part in parts.items():
+            seen += await self._sweep_part(name, part, term, is_thorough=is_thorough)
+        if not any(count for name, count in self.under_replicated.items() if not parts[name].evicts):
+            self._refusals.lacks_room = False
+        return seen
+
+    async def _sweep_part(self, name: str, part: Store, term: int, *, is_thorough: bool) -> int:
+        """Repairs segments until a replica is full. Unless `is_thorough`, a flawless first one is enough."""
+        is_thorough = is_thorough or self.under_replicated[name] > 0
+        seen = missing = 0
+        for position, keys in part.ranked_keys_around(self._positions[name]):
+            self._positions[name] = position
+            lacked, missing = await self._repair(keys, term, are_read=False)
+            seen += len(keys)
+            is_thorough = is_thorough or lacked > 0
+            if missing or not is_thorough:
+                break
+        self.under_replicated[name] = missing and max(missing, missing * len(part) // seen)
+        return seen
+
+    async def _repair(self, keys: Sequence[str], term: int, *, are_read: bool) -> tuple[int, int]:
+        """Sends the replicas the entries that they lack. Returns how many they lacked before, and now."""
+        lacked, missing = 0, set[str]()
+        for node_id, own in keys_by_replica(self._shard.node_id, self._ownership, keys).items():
+            lacking = await self._transfer.lacking(node_id, own, term, are_used=are_read)
+            self._check(term)
+            lacked += len(lacking)
+            missing |= await self._send(node_id, lacking, term, if_room=not are_read)
+        await asyncio.sleep(0)
+        self._check(term)
+        return lacked, len(missing)
+
+    async def _send(self, node_id: str, keys: Sequence[str], term: int, *, if_room: bool) -> set[str]:
+        """Returns the keys that the node still lacks. After a refusal, only smaller entries are tried."""
+        missing: set[str] = set()
+        refused_size = inf
+
+        def fitting() -> Iterator[Change]:
+            for key in keys:
+                change = merging.state_of(self._shard, key) if self._shard.holds(key) else None
+                if change is not None and _size(change) < refused_size:
+                    yield change
+                elif change is not None:
+                    missing.add(key)
+
+        for batch, _ in batches(fitting()):
+            missing.update(await self._transfer.send(node_id, batch, term, if_room=if_room))
+            self._check(term)
+            refused_size = min([refused_size, *(_size(each) for each in batch if each.key in missing)])
+        return missing
+
+    def _check(self, term: int) -> None:
+        current = self._ownership.configuration
+        is_settled = self._ownership.joined and not (current.is_moving or current.is_lagging)
+        if term != current.term or not is_settled or self._is_paused():
+            raise _Interrupted
+
+
+def _size(change: Change) -> int:
+    return change.size + contents_in((change,))
+
+
+def _grouped(lists: Iterator[list[str]]) -> Iterator[list[str]]:
+    """Regroups the keys into full comparisons."""
+    keys = chain.from_iterable(lists)
+    while group := list(islice(keys, KEYS_PER_COMPARISON)):
+        yield group

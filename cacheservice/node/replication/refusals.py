@@ -1,0 +1,70 @@
+"""Decides what follows when a replica has no room for an entry of a noeviction namespace.
+
+A replica that evicts simply drops the key. One that does not keeps its older entry, and would serve that
+after a failover. So the write fails, unless the replica is known not to count for the key.
+"""
+
+from __future__ import annotations
+
+from cacheservice.node.cluster.ownership import Ownership
+from cacheservice.node.replication.hints import Hints
+from cacheservice.node.shard.namespaces import Guarantee
+from cacheservice.node.shard.shard import Shard
+
+
+class Refusals:
+    """The copies that other nodes have refused this primary. Only for noeviction keys that are not strict."""
+
+    def __init__(self, shard: Shard, ownership: Ownership, hints: Hints) -> None:
+        self.lacks_room = False
+        """`Progress.lacks_room`."""
+        self.failed = Hints()
+        """Keys of the writes that have failed for it. As hints, they would hold up every handoff."""
+        self._shard = shard
+        self._ownership = ownership
+        self._hints = hints
+
+    def apply_to(self, key: str) -> bool:
+        policy = self._shard.namespaces.of(key)
+        return policy.is_noeviction and not policy.is_strict
+
+    def record(self, node_id: str, key: str) -> None:
+        """Keeps a node that has refused the key's state from taking the key over later."""
+        holders = self._ownership.holders(key)
+        if node_id in holders.in_sync or node_id not in holders.owners:
+            return
+        if self._ownership.configuration.is_lagging:
+            self._hints.record_gap()  # Hints cannot bring it up to date, so a handoff must begin.
+        if self._is_journaled(key):
+            self.lacks_room = True
+        elif self.is_last_copy(node_id, key):
+            self._hints.add(key)
+
+    def is_last_copy(self, node_id: str, key: str) -> bool:
+        """Whether the entry would be lost if the handoff ended without the node's copy."""
+        holders = self._ownership.holders(key)
+        return holders.is_merging if self._is_journaled(key) else holders.targets[:1] == [node_id]
+
+    def may_lack(self, node_id: str, key: str, *, has_older: bool) -> bool:
+        """Whether a write is acknowledged although the node has refused it."""
+        holders = self._ownership.holders(key)
+        is_in_sync = node_id in holders.in_sync
+        if self._is_journaled(key) or node_id not in holders.owners:
+            return not is_in_sync
+        if has_older or self.is_last_copy(node_id, key):
+            return False
+        # A full primary accepts only writes that need no memory, such as the pops that end the shortage.
+        part = self._shard.part(key)
+        return not is_in_sync or part.bytes > part.write_limit
+
+    def term_began(self, *, is_new_handoff: bool) -> None:
+        """Sends the failed writes once more, since a key's owners must agree when its primary changes."""
+        self.lacks_room = self.lacks_room and not is_new_handoff
+        for key in self.failed.keys:
+            self._hints.add(key)
+        if self.failed.has_gap:
+            self._hints.record_gap()
+        self.failed.clear()
+
+    def _is_journaled(self, key: str) -> bool:
+        return self._shard.namespaces.of(key).guarantee is Guarantee.DURABLE

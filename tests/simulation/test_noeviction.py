@@ -1,0 +1,192 @@
+"""Namespaces that never evict, while nodes come and go."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from itertools import count
+
+import pytest
+
+from cacheservice.errors import NamespaceFull, NoOwnerReachable, TooFewReplicas
+from cacheservice.node.cluster.availability import Cause, assess
+from cacheservice.node.operations import Delete, Get, GetResult, Operation, Result, Set, SetResult
+from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
+from cacheservice.server.status import facts_of
+from tests.simulation.test_partitions import call
+from tests.simulation.test_repair import until
+from tests.simulation.virtual_time import run
+from tests.simulation.world import World
+
+VALUE = bytes(4_000)
+JOURNALS = pytest.mark.parametrize(
+    "journal", [JournalMode.NONE, JournalMode.WRITE], ids=["volatile", "journaled"]
+)
+
+
+def simulate(story: Callable[[World], Awaitable[None]], journal: JournalMode, share: float) -> None:
+    """With a share of 0.95, two nodes cannot hold twice what three have accepted."""
+
+    async def once() -> None:
+        namespaces = Namespaces(by_name={"s": NamespacePolicy(is_noeviction=True, journal=journal)})
+        world = World(
+            0,
+            3,
+            64,
+            max_bytes=int(200_000 / share),
+            namespaces=namespaces,
+            has_disks=True,
+            shares={"s": share},
+        )
+        try:
+            await world.until_whole(30)
+            await story(world)
+            assert not world.bugs
+        finally:
+            print(*world.trace, sep="\n")
+            world.stop()
+
+    run(once())
+
+
+async def attempt(world: World, operation: Operation) -> Result:
+    node = next(each for each in world.nodes.values() if each.is_open)
+    return (await node.spawn(node.serve(operation, 2_000)))[0]
+
+
+async def fill(world: World) -> list[str]:
+    """Writes until all nodes refuse. Returns the acknowledged keys."""
+    results = {f"s:{number}": await attempt(world, Set(f"s:{number}", VALUE)) for number in range(100)}
+    assert isinstance(results["s:99"], NamespaceFull)
+    return [key for key, result in results.items() if isinstance(result, SetResult)]
+
+
+async def missing(world: World, keys: list[str]) -> list[str]:
+    return [key for key in keys if (await call(world, next(iter(world.nodes)), Get(key))).value != VALUE]
+
+
+def single_copies(world: World, keys: list[str]) -> list[str]:
+    return [key for key in keys if sum(each.node.shard.holds(key) for each in world.nodes.values()) == 1]
+
+
+def under_replicated(world: World) -> int:
+    return sum(each.node.anti_entropy.under_replicated["s"] for each in world.nodes.values())
+
+
+def key_on(world: World, *owners: str) -> str:
+    ring = world.nodes["n1"].ring
+    return next(key for number in count() if ring.owners(key := f"s:new{number}", 2) == owners)
+
+
+@JOURNALS
+@pytest.mark.slow
+def test_a_rolling_update_loses_nothing_though_copies_do_not_fit(journal: JournalMode) -> None:
+    async def story(world: World) -> None:
+        keys = await fill(world)
+        for name in ("n3", "n2", "n1"):
+            async with asyncio.timeout(10):
+                await world.drain(world.nodes[name])
+            await world.until_whole(10)
+            await asyncio.sleep(3)
+            assert under_replicated(world) == len(single_copies(world, keys)) > 0
+            assert any(
+                assess(facts_of(each.node)).warns_of(Cause.NO_ROOM_FOR_COPIES)
+                for each in world.nodes.values()
+            )
+            assert not await missing(world, keys)
+            for key in single_copies(world, keys):
+                assert isinstance(await attempt(world, Set(key, VALUE)), SetResult)
+            world.start(name)
+            await world.until_whole(30)
+            await asyncio.sleep(3)
+            assert (single_copies(world, keys), under_replicated(world)) == ([], 0)
+
+    simulate(story, journal, 0.95)
+
+
+@JOURNALS
+@pytest.mark.slow
+def test_copies_return_once_entries_are_deleted(journal: JournalMode) -> None:
+    async def story(world: World) -> None:
+        keys = await fill(world)
+        world.crash("n3")
+        await world.until_whole(60)
+        single = single_copies(world, keys)
+        assert single
+        for key in sorted(set(keys) - set(single))[:25]:
+            await call(world, "n1", Delete(key))
+        await until(lambda: not single_copies(world, keys) and world.nodes["n2"].node.ownership.is_stable)
+        world.crash("n1")
+        assert not await missing(world, single)
+
+    simulate(story, journal, 0.95)
+
+
+@pytest.mark.slow
+def test_a_journaled_key_with_one_copy_is_refused_until_its_node_is_back() -> None:
+    async def story(world: World) -> None:
+        keys = await fill(world)
+        world.crash("n3")
+        await world.until_whole(60)
+        key = single_copies(world, keys)[0]
+        holder = next(name for name, each in world.nodes.items() if each.node.shard.holds(key))
+        world.crash(holder)
+        for _ in range(10):
+            await asyncio.sleep(2)
+            assert isinstance(await attempt(world, Get(key)), NoOwnerReachable)
+        world.start(holder)
+        await world.until_whole(60)
+        assert not await missing(world, keys)
+
+    simulate(story, JournalMode.WRITE, 0.95)
+
+
+@JOURNALS
+@pytest.mark.slow
+def test_clients_keep_their_room_while_a_node_is_away(journal: JournalMode) -> None:
+    async def story(world: World) -> None:
+        keys = await fill(world)
+        for key in keys[-12:]:
+            await call(world, "n1", Delete(key))
+        await world.drain(world.nodes["n3"])
+        for step in range(40):
+            if step == 10:
+                world.start("n3")
+            assert isinstance(await attempt(world, Set(keys[-1], VALUE)), SetResult)
+            await call(world, "n1", Delete(keys[-1]))
+            await asyncio.sleep(0.1)
+        await world.until_whole(30)
+        assert not single_copies(world, keys)
+        assert not await missing(world, keys[:-12])
+        assert all(each.node.shard.part("s:").takeover_factor == 1 for each in world.nodes.values())
+
+    simulate(story, journal, 0.2)
+
+
+@JOURNALS
+@pytest.mark.slow
+def test_a_replica_without_room_fails_the_write_and_holds_up_no_handoff(journal: JournalMode) -> None:
+    async def story(world: World) -> None:
+        key = key_on(world, "n1", "n2")
+        await call(world, "n1", Set(key, b"old"))
+        world.nodes["n2"].node.shard.part(key).set_aside(205_000)
+        assert isinstance(await attempt(world, Set(key, VALUE * 4)), TooFewReplicas)
+        world.start("n4")
+        await world.until_whole(30)
+        found = await attempt(world, Get(key))
+        assert isinstance(found, GetResult)
+        assert found.value in (b"old", VALUE * 4)
+
+    simulate(story, journal, 0.95)
+
+
+def test_status_warns_before_the_namespace_is_full() -> None:
+    async def story(world: World) -> None:
+        for number in count():
+            if assess(facts_of(world.nodes["n1"].node)).warns_of(Cause.NAMESPACE_FULL):
+                break
+            assert isinstance(
+                await attempt(world, Set(f"s:{{{key_on(world, 'n1', 'n2')}}}{number}", VALUE)), SetResult
+            )
+
+    simulate(story, JournalMode.NONE, 0.2)
