@@ -80,7 +80,7 @@ class Run:
             await asyncio.sleep(SETTLING_SECONDS)
             await self._preload(cluster)
             clients = await self._connect(cluster, stack)
-            kinds = REDIS_WORKLOADS if self.redis else WORKLOADS + [Filler] * self.scenario.is_full
+            kinds = REDIS_WORKLOADS if self.redis else WORKLOADS + [Filler] * self.scenario.has_filler
             mixed = clients if self.redis else [clients[0], self._blocking(clients[1], stack), *clients[2:]]
             workloads = [kind(history, mixed if kind in BLOCKING_WORKLOADS else clients) for kind in kinds]
             for workload in workloads:

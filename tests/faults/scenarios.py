@@ -6,6 +6,7 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
 from signal import SIGCONT, SIGKILL, SIGSTOP, SIGTERM, Signals
 
 from tests.e2e.network import OBSERVER
@@ -139,7 +140,7 @@ class Scenario:
     ballast: int = 0
     """Number of unused entries, which make a handoff take a while."""
     is_full: bool = False
-    """Whether a client keeps the memory of the nodes full."""
+    """Whether a client keeps the memory of the nodes full, so that any key may be evicted."""
     has_volumes: bool = False
     """Whether each node has a file system of its own, which a fault can fill."""
     is_partition: bool = False
@@ -157,6 +158,10 @@ class Scenario:
     @property
     def has_journal(self) -> bool:
         return "--journal" in self.flags
+
+    @property
+    def has_filler(self) -> bool:
+        return self.is_full or "--config" in self.flags
 
     @property
     def has_halves(self) -> bool:
@@ -183,25 +188,26 @@ SNAPSHOTS = ("--data-dir", "data", *COMPRESSION)
 JOURNAL = (*SNAPSHOTS, "--journal", "write", "--snapshot-seconds", "5")
 VOLUMES = ("--journal", "write", "--snapshot-seconds", "5", "--warmup-timeout-seconds", "5")
 """A node that starts with a full disk reports ready only after the warmup timeout."""
+FULL_CACHE = ("--config", str(Path(__file__).with_name("full_cache.toml")))
 SKEW = {1: 20, 2: -20}
 
 SCENARIOS = {
     "none": Scenario(None),
     "kill": Scenario(restart(SIGKILL)),
-    "kill-long": Scenario(restart(SIGKILL, 10)),
-    "term": Scenario(restart(SIGTERM)),
+    "kill-long": Scenario(restart(SIGKILL, 10), flags=FULL_CACHE),
+    "term": Scenario(restart(SIGTERM), flags=FULL_CACHE),
     "term-large": Scenario(restart(SIGTERM), 10, ballast=150_000),
-    "join-leave": Scenario(join_and_leave),
+    "join-leave": Scenario(join_and_leave, flags=FULL_CACHE),
     "pause-0.8": Scenario(pause(0.8), 3, cuts_off=True),
     "pause-3": Scenario(pause(3), 4, cuts_off=True),
-    "pause-12": Scenario(pause(12), 6, cuts_off=True),
+    "pause-12": Scenario(pause(12), 6, FULL_CACHE, cuts_off=True),
     "pause-60": Scenario(pause(60), 10, hosts=5, cuts_off=True),
     "unplug-2": Scenario(drop_packets(unplug, 2), 4, cuts_off=True),
-    "unplug-12": Scenario(drop_packets(unplug, 12), 8, cuts_off=True),
+    "unplug-12": Scenario(drop_packets(unplug, 12), 8, FULL_CACHE, cuts_off=True),
     "unplug-45": Scenario(drop_packets(unplug, 45), 15, has_sides=True, cuts_off=True),
     "partition-4": Scenario(drop_packets(partition, 4), 6, is_partition=True),
     "partition": Scenario(drop_packets(partition, 12), 8, is_partition=True),
-    "partition-45": Scenario(drop_packets(partition, 45), 15, is_partition=True),
+    "partition-45": Scenario(drop_packets(partition, 45), 15, FULL_CACHE, is_partition=True),
     "partition-minority": Scenario(drop_packets(partition, 30), 15, is_partition=True, has_sides=True),
     "partition-min2": Scenario(
         drop_packets(partition, 30), 15, ("--min-members", "2"), is_partition=True, has_sides=True
@@ -213,17 +219,19 @@ SCENARIOS = {
     "start-behind-partition": Scenario(
         start_behind_partition(25), 15, is_partition=True, has_sides=True, minority_seconds=5
     ),
-    "one-link": Scenario(drop_packets(one_link, 10), 5, cuts_off=True),
+    "one-link": Scenario(drop_packets(one_link, 10), 5, FULL_CACHE, cuts_off=True),
     "one-way": Scenario(drop_packets(one_way, 10), 6, cuts_off=True),
     "skew": Scenario(None, clock_offsets=SKEW),
     "skew-kill": Scenario(restart(SIGKILL), clock_offsets=SKEW),
-    "kill-journal": Scenario(restart(SIGKILL), flags=JOURNAL),
-    "two-kill-journal": Scenario(restart_all(SIGKILL, one_survives=True), 5, JOURNAL, keeps_majority=False),
+    "kill-journal": Scenario(restart(SIGKILL), flags=JOURNAL + FULL_CACHE),
+    "two-kill-journal": Scenario(
+        restart_all(SIGKILL, one_survives=True), 5, JOURNAL + FULL_CACHE, keeps_majority=False
+    ),
     "all-kill-journal": Scenario(restart_all(SIGKILL), 5, JOURNAL, keeps_majority=False),
     "all-kill-journal-waiting": Scenario(
         restart_all(SIGKILL, clients_wait=True), 8, JOURNAL, keeps_majority=False
     ),
-    "all-term-snapshot": Scenario(restart_all(SIGTERM), 5, SNAPSHOTS, keeps_majority=False),
+    "all-term-snapshot": Scenario(restart_all(SIGTERM), 5, SNAPSHOTS + FULL_CACHE, keeps_majority=False),
     "all-kill-snapshot": Scenario(
         restart_all(SIGKILL),
         8,
