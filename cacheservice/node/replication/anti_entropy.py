@@ -29,6 +29,8 @@ READ_KEYS_PER_SECOND = 5_000
 SWEPT_KEYS_PER_SECOND = 500
 """Average rate at which a node looks for missing copies of the other entries."""
 MAX_PAUSE_SECONDS = 60.0
+HOT_DIVISOR = 4
+"""Divisor for the share of the entries that count as read after a handoff: the hottest quarter."""
 
 
 class _Interrupted(Exception):
@@ -109,16 +111,19 @@ class AntiEntropy:
             if has_moved or (now >= pause_until and (is_short or dropped != self._dropped())):
                 seen = self._dropped()
                 with suppress(PeerUnreachable, _Interrupted):
-                    seconds = await self._sweep(is_thorough=has_moved) / SWEPT_KEYS_PER_SECOND
+                    seconds = await self._sweep(has_moved=has_moved) / SWEPT_KEYS_PER_SECOND
                     pause_until = self._shard.clock.now_ms() + int(min(seconds, MAX_PAUSE_SECONDS) * 1_000)
                     dropped, self._swept_handoff = seen, handoff
 
-    async def _sweep(self, *, is_thorough: bool) -> int:
+    async def _sweep(self, *, has_moved: bool) -> int:
         """Restores missing copies into the replicas' free memory. Returns the number of keys looked at."""
         term, parts, seen = self._ownership.term, self._shard.store.parts, 0
         self._check(term)
-        is_thorough = is_thorough or self._refusals.lacks_room
+        is_thorough = has_moved or self._refusals.lacks_room
         for name, part in parts.items():
+            hottest = (keys[: -(-len(keys) // HOT_DIVISOR)] for keys in part.ranked_keys())
+            for keys in _grouped(hottest) if has_moved and part.evicts else ():
+                await self._repair(keys, term, are_read=True)
             seen += await self._sweep_part(name, part, term, is_thorough=is_thorough)
         if not any(count for name, count in self.under_replicated.items() if not parts[name].evicts):
             self._refusals.lacks_room = False
