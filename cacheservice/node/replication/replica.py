@@ -257,10 +257,13 @@ class Replica:
         return len(store.parts) == 1 and store.has_room("", size)
 
     def _may_evict_for_durable(self, key: str, *, is_drain: bool) -> bool:
-        """It evicts like a write. But a drain must not evict durable entries: all nodes may be stopping."""
+        """Whether a journaled entry from a handoff may evict others, as a write does.
+
+        A drain must not be the first to evict journaled entries, because all nodes may be stopping in turn.
+        """
         shard = self._shard
         is_shared = not shard.namespaces.awaits_disk(f"{shard.store.part_of(key)}:")
-        return not is_drain or is_shared or shard.holds(key)
+        return not is_drain or is_shared or shard.holds(key) or shard.part(key).stats.evictions > 0
 
     def _accept_one(self, change: Change, *, if_room: bool, is_drain: bool) -> int:
         key, packed, shard = change.key, change.packed, self._shard
