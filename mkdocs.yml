@@ -148,4 +148,5 @@ nav:
       - Accidents: benchmarks/accidents.md
       - Cache stampedes: benchmarks/stampede.md
       - Hit ratio: benchmarks/hit-ratio.md
+      - Memory of an old node: benchmarks/memory.md
       - Snapshots: benchmarks/snapshots.md

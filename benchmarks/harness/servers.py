@@ -114,7 +114,7 @@ def nutcracker(*servers: str) -> Iterator[tuple[str, int]]:
 
 
 @contextmanager
-def memcached() -> Iterator[str]:
+def memcached(mib: int = 512) -> Iterator[str]:
     [port] = free_ports(1)
     command = [
         program("memcached"),
@@ -123,7 +123,7 @@ def memcached() -> Iterator[str]:
         "-l",
         "127.0.0.1",
         "-m",
-        "512",
+        str(mib),
         "-t",
         "1",
         "-u",

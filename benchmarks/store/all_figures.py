@@ -1,14 +1,14 @@
 """The store beside its peers, all figures in one run: `python -m benchmarks all_figures [part...]`.
 
 Needs a redis-server on the PATH and the packages of the extra `benchmark`. The parts: speed, memory, hits
-(half an hour), stalls, churn. Nothing else should run on the machine meanwhile.
+(half an hour), stalls. Nothing else should run on the machine meanwhile.
 """
 
 from __future__ import annotations
 
 import sys
 
-from benchmarks.store import churn, hit_ratio
+from benchmarks.store import hit_ratio
 from benchmarks.store import memory as store_memory
 from benchmarks.store import speed as store_speed
 from benchmarks.store import stalls as store_stalls
@@ -18,7 +18,6 @@ PARTS = {
     "memory": store_memory.main,
     "hits": hit_ratio.main,
     "stalls": store_stalls.main,
-    "churn": churn.main,
 }
 
 

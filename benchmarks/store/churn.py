@@ -1,135 +1,285 @@
-"""Whether a process stays within its memory whatever is written: `python -m benchmarks churn [MiB...]`.
+"""Whether an old node keeps its memory limit and its hit ratio: `python -m benchmarks churn [MiB]`.
 
-For each mix of value sizes a process of its own, with the allocator, the collector and the memory keeper of
-a real node, writes the whole of `max_memory` many times over, in random order, and reads in between.
-Printed are the largest resident size beside the promise of max_memory x 1.15 + 64 MiB, and how much of
-max_memory the keeper left to the entries, at the least and at the end.
+A server is overwritten with values of 100 B, 100 kB, 1 kB, 10 kB and again 100 B. From the second size on,
+the writes are mixed with deletions, invalidations of tags, locks and large hashes, as far as it has them.
+Printed are its peak resident memory, the least share of its memory that entries had, and its hit ratio
+afterwards beside that of a new server, under Zipf reads of four times as many values as fit.
+
+Before those reads, our node's clock skips the ten minutes for which it remembers deletions. Needs
+valkey-server and memcached.
 """
 
 from __future__ import annotations
 
-import subprocess
-import sys
-from collections.abc import Callable, Iterator
+import argparse
+import asyncio
+import socket
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from itertools import count, islice
+from pathlib import Path
 from random import Random
+from tempfile import TemporaryDirectory
 
-import cacheservice.server.app  # noqa: F401  (a node's own memory is part of the promise)
-from cacheservice.server.process.memory import (
-    MemoryLimiter,
-    configure_allocator,
-    configure_gc,
-    resident_bytes,
-)
-from cacheservice.store import Entry, Store, pack
+import redis
+
+from benchmarks.harness import servers
+from benchmarks.store import churn_node
+from cacheservice import Client
+from cacheservice.cli.serve import process_bytes
+from cacheservice.server.config import Settings
+from cacheservice.testing import NodeProcess
+from cacheservice.tools.loadgen.zipf import zipf
 
 MiB = 1 << 20
-MAX_MEMORY = (256,)
-TURNOVERS = 20
-CHECK_EVERY = 200
-HOT_SHARE = 0.2
-PROMISE = 1.15
-SLACK_BYTES = 64 * MiB
+SIZES = (100, 100_000, 1_000, 10_000, 100)
+TURNOVER = 1.25
+"""Multiple of the memory that is written in each size."""
+ROUNDS = 50
+"""Parts of each size's writes. After each, the other operations follow, and the entries are measured."""
+OVERHEAD = 70
+BYTES_PER_DELETION, BYTES_PER_TAG, BYTES_PER_LOCK = 4_000, 8_000, 100_000
+"""Bytes written for each of these operations. Together they overflow our tables before the last size."""
+HASH_PART = 500
+"""Each round writes a hash of one part in so many of the memory."""
+BATCH_BYTES = 500_000
+BATCH_KEYS = 1_000
+READ_SIZES = (1_000, 4_000, 16_000, 43_000)
+WARMING_READS, MEASURED_READS = 6, 4
+"""Reads for each value that fits."""
+ALPHA = 0.9
+LEAST_SHARE, HIT_RATIO_POINTS = 0.7, 1.0
 
-Sizes = Iterator[int]
-
-
-def _fixed(size: int) -> Callable[[Random, Callable[[], float]], Sizes]:
-    def sizes(_random: Random, _progress: Callable[[], float]) -> Sizes:
-        while True:
-            yield size
-
-    return sizes
-
-
-def _lognormal(random: Random, _progress: Callable[[], float]) -> Sizes:
-    while True:
-        yield min(MiB, 1 + int(random.lognormvariate(5.7, 1.5)))
+Rows = Sequence[tuple[str, bytes]]
 
 
-def _uniform(random: Random, _progress: Callable[[], float]) -> Sizes:
-    while True:
-        yield random.randrange(1, 64 << 10)
+class Server:
+    """A running server. It ignores the operations that it does not have."""
+
+    process: int
+
+    def set(self, rows: Rows) -> None:
+        raise NotImplementedError
+
+    def read(self, keys: Sequence[str]) -> list[bool]:
+        """Returns whether each key was a hit."""
+        raise NotImplementedError
+
+    def delete(self, keys: Sequence[str]) -> None:
+        raise NotImplementedError
+
+    def entry_bytes(self) -> int:
+        """Returns the memory of the entries with their overhead, by the server's own count."""
+        raise NotImplementedError
+
+    def invalidate(self, tags: Sequence[str]) -> None: ...
+
+    def lock(self, names: Sequence[str]) -> None:
+        """Takes and releases locks."""
+
+    def add_fields(self, key: str, rows: Rows) -> None: ...
+
+    def rest(self) -> None:
+        """Lets ten minutes pass."""
 
 
-def _two_kinds(random: Random, _progress: Callable[[], float]) -> Sizes:
-    while True:
-        yield 100 if random.random() < 0.9 else random.randrange(100_000, MiB)
+class Valkey(Server):
+    def __init__(self, url: str) -> None:
+        self._redis = redis.Redis.from_url(url, socket_timeout=60)
+        self.process = self._redis.info("server")["process_id"]
+
+    def set(self, rows: Rows) -> None:
+        self._redis.mset(dict(rows))
+
+    def read(self, keys: Sequence[str]) -> list[bool]:
+        return [value is not None for value in self._redis.mget(keys)]
+
+    def delete(self, keys: Sequence[str]) -> None:
+        self._redis.delete(*keys)
+
+    def entry_bytes(self) -> int:
+        memory = self._redis.info("memory")
+        return int(memory["used_memory"] - memory["used_memory_startup"] - memory["mem_clients_normal"])
+
+    def lock(self, names: Sequence[str]) -> None:
+        pipeline = self._redis.pipeline(transaction=False)
+        for name in names:
+            pipeline.set(name, b"owner", nx=True, ex=30).delete(name)
+        pipeline.execute()
+
+    def add_fields(self, key: str, rows: Rows) -> None:
+        self._redis.hset(key, mapping=dict(rows))
 
 
-def _phases(*phases: int) -> Callable[[Random, Callable[[], float]], Sizes]:
-    """Values that change their size when a part of the run is over."""
+class Ours(Valkey):
+    def __init__(self, node: NodeProcess, runner: asyncio.Runner, client: Client) -> None:
+        super().__init__(node.redis_url)
+        self._node = node
+        self._run = runner.run
+        self._client = client
 
-    def sizes(_random: Random, progress: Callable[[], float]) -> Sizes:
-        while True:
-            yield phases[min(len(phases) - 1, int(progress() * len(phases)))]
+    def entry_bytes(self) -> int:
+        return int(self._redis.info("memory")["used_memory"])
 
-    return sizes
+    def invalidate(self, tags: Sequence[str]) -> None:
+        self._run(self._client.invalidate_tag(*tags))
+
+    def lock(self, names: Sequence[str]) -> None:
+        async def hold(name: str) -> None:
+            async with self._client.lock(name):
+                pass
+
+        async def hold_all() -> None:
+            await asyncio.gather(*map(hold, names))
+
+        self._run(hold_all())
+
+    def rest(self) -> None:
+        self._node.signal(churn_node.SKIP)
 
 
-MIXES: dict[str, Callable[[Random, Callable[[], float]], Sizes]] = {
-    "100 B": _fixed(100),
-    "2 KiB": _fixed(2_048),
-    "67 KB": _fixed(67_000),
-    "lognormal, median 300 B": _lognormal,
-    "uniform to 64 KiB": _uniform,
-    "9 in 10 100 B, else to 1 MiB": _two_kinds,
-    "growing 100 B to 67 KB, and back": _phases(100, 180, 700, 5_000, 67_000, 100),
-    "to and fro": _phases(100, 5_000, 100, 67_000, 700, 180),
+class Memcached(Server):
+    def __init__(self, connection: socket.socket) -> None:
+        self._connection = connection
+        self.process = self._stat(b"pid")
+
+    def _ask(self, commands: Sequence[bytes]) -> list[bytes]:
+        self._connection.sendall(b"".join([*commands, b"mn\r\n"]))
+        reply = b""
+        while not reply.endswith(b"MN\r\n"):
+            reply += self._connection.recv(MiB)
+        return reply.split(b"\r\n")[:-2]
+
+    def _stat(self, name: bytes) -> int:
+        return next(int(line.split()[2]) for line in self._ask([b"stats\r\n"]) if line.split()[1] == name)
+
+    def set(self, rows: Rows) -> None:
+        self._ask([b"ms %b %d q\r\n%b\r\n" % (key.encode(), len(value), value) for key, value in rows])
+
+    def read(self, keys: Sequence[str]) -> list[bool]:
+        return [line != b"EN" for line in self._ask([b"mg %b\r\n" % key.encode() for key in keys])]
+
+    def delete(self, keys: Sequence[str]) -> None:
+        self._ask([b"md %b q\r\n" % key.encode() for key in keys])
+
+    def entry_bytes(self) -> int:
+        return self._stat(b"bytes")
+
+
+@contextmanager
+def ours(mib: int) -> Iterator[Server]:
+    with TemporaryDirectory() as folder, asyncio.Runner() as runner:
+        flags = ("--max-memory", f"{mib}MiB", "--redis-listen", "127.0.0.1:0")
+        patient = ("--default-timeout-seconds", "60")
+        node = NodeProcess(
+            Path(folder),
+            "n1",
+            *flags,
+            *patient,
+            variables=servers.AS_IN_THE_IMAGE,
+            module=churn_node.__name__,
+        )
+        try:
+            client = runner.run(Client(node.address, timeout=60).__aenter__())
+            yield Ours(node, runner, client)
+            runner.run(client.close())
+        finally:
+            node.kill()
+
+
+@contextmanager
+def valkey(mib: int) -> Iterator[Server]:
+    options = ("--maxmemory", f"{mib}mb", "--maxmemory-policy", "allkeys-lru")
+    with servers.redis(name="valkey-server", options=options) as address:
+        yield Valkey(f"redis://{address}")
+
+
+@contextmanager
+def memcached(mib: int) -> Iterator[Server]:
+    with servers.memcached(mib) as address:
+        host, port = address.split(":")
+        with socket.create_connection((host, int(port)), timeout=60) as connection:
+            yield Memcached(connection)
+
+
+SERVERS: dict[str, Callable[[int], AbstractContextManager[Server]]] = {
+    "cacheservice": ours,
+    "valkey": valkey,
+    "memcached": memcached,
 }
 
 
-def measure(mix: str, max_memory: int, policy: str) -> None:
-    """Prints largest resident bytes, least share, last share, bytes in use at the end, entries."""
-    configure_allocator()
-    configure_gc()
-    random = Random(1)
-    store = Store(max_memory, policy)
-    keeper = MemoryLimiter(store)
-    to_write = TURNOVERS * max_memory
-    sizes = MIXES[mix](random, lambda: store.stats.written / to_write)
-    largest, least, number, checked = 0, 1.0, 0, 0
-    while store.stats.written < to_write:
-        for _ in range(CHECK_EVERY):
-            # Half of the writes are of new keys, the others renew keys that may still be there.
-            number += random.random() < 0.5
-            picked = (
-                number
-                if random.random() < HOT_SHARE
-                else random.randrange(max(0, number - 500_000), number + 1)
-            )
-            key = f"user:{picked:010d}"
-            store.get(key, 0)
-            store.set(key, pack(Entry(bytes(next(sizes)), 1, 0, 3_600_000)))
-            if store.stats.written >= checked + max_memory / 50:
-                break
-        checked = store.stats.written
-        resident = resident_bytes()
-        largest = max(largest, resident)
-        keeper.check(resident_bytes)
-        while store.maintain(0) or keeper.compact():
-            pass
-        least = min(least, keeper.share)
-    print(largest, least, keeper.share, store.bytes, len(store))
+def age(server: Server, memory: int) -> float:
+    """Returns the least share of `memory` that the entries had once the server was full."""
+    numbers, least = count(), 1.0
+
+    def names(kind: str, total: int, size: int = 1) -> Iterator[list[str]]:
+        step = min(BATCH_KEYS, BATCH_BYTES // size)
+        for start in range(0, total, step):
+            yield [f"{kind}:{number:012}" for number in islice(numbers, min(step, total - start))]
+
+    written = int(memory * TURNOVER / ROUNDS)
+    for phase, size in enumerate(SIZES):
+        value, field = Random(1).randbytes(size), Random(1).randbytes(200)
+        for _ in range(ROUNDS):
+            for keys in names("item", 1 + written // (size + OVERHEAD), size):
+                server.set([(key, value) for key in keys])
+            if not phase:
+                continue
+            for keys in names("session", written // BYTES_PER_DELETION):
+                server.delete(keys)
+            for tags in names("product", written // BYTES_PER_TAG):
+                server.invalidate(tags)
+            for locks in names("lock", written // BYTES_PER_LOCK):
+                server.lock(locks)
+            key = f"hash:{next(numbers)}"
+            for fields in names("field", memory // HASH_PART // (len(field) + OVERHEAD)):
+                server.add_fields(key, [(name, field) for name in fields])
+            least = min(least, server.entry_bytes() / memory)
+    return least
+
+
+def hit_ratio(server: Server, memory: int) -> float:
+    """Reads keys, and writes those that miss. Returns the percentage of hits after a warm-up."""
+    values = [Random(1).randbytes(size) for size in READ_SIZES]
+    fitting = memory * len(values) // sum(READ_SIZES)
+    draw, step, hits = zipf(4 * fitting, ALPHA, Random(1)), 100, 0
+    for first in range(-WARMING_READS * fitting // step, MEASURED_READS * fitting // step):
+        numbers = [draw() for _ in range(step)]
+        found = server.read([f"page:{number}" for number in numbers])
+        hits += sum(found) if first >= 0 else 0
+        if missed := [number for number, is_hit in zip(numbers, found, strict=True) if not is_hit]:
+            server.set([(f"page:{number}", values[number % len(values)]) for number in missed])
+    return 100 * hits / (MEASURED_READS * fitting // step * step)
 
 
 def main() -> None:
-    sizes = [int(text) for text in sys.argv[1:]] or list(MAX_MEMORY)
-    print(
-        f"{'':34}{'max_memory':>11}{'largest':>9}{'promised':>10}{'':>7}{'least share':>12}{'last share':>11}"
-    )
-    for size in sizes:
-        max_memory = size * MiB
-        promised = max_memory * PROMISE + SLACK_BYTES
-        for mix in MIXES:
-            row = f"from benchmarks.store.churn import measure; measure({mix!r}, {max_memory}, 'lru')"
-            done = subprocess.run([sys.executable, "-c", row], check=True, capture_output=True, text=True)
-            largest, least, last, _used, _entries = map(float, done.stdout.split())
-            verdict = "PASS" if largest <= promised else "FAIL"
-            print(
-                f"{mix:34}{size:8} MiB{largest / MiB:9.0f}{promised / MiB:10.0f}{verdict:>7}"
-                f"{least:12.2f}{last:11.2f}",
-                flush=True,
-            )
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("mib", nargs="?", type=int, default=256, help="memory of each server (default: 256)")
+    parser.add_argument("--only", choices=SERVERS, help="run only this server")
+    options = parser.parse_args()
+    memory = options.mib * MiB
+    limit = process_bytes(Settings(max_memory=memory)) / MiB
+    print(f"| {options.mib:,} MiB | peak resident memory | least share of entries | hit ratio: old | new |")
+    print("|---|---:|---:|---:|---:|")
+    is_met = True
+    for name in [options.only] if options.only else SERVERS:
+        with SERVERS[name](options.mib) as server:
+            least = age(server, memory)
+            server.rest()
+            old, peak = hit_ratio(server, memory), servers.peak_mib(server.process)
+        with SERVERS[name](options.mib) as server:
+            new = hit_ratio(server, memory)
+        bound = ""
+        if name == "cacheservice":
+            bound = f" of {limit:,.0f}"
+            is_met = peak <= limit and least >= LEAST_SHARE and old >= new - HIT_RATIO_POINTS
+        print(
+            f"| {name} | {peak:,.0f}{bound} MiB | {100 * least:.0f} % | {old:.1f} % | {new:.1f} % |",
+            flush=True,
+        )
+    if not is_met:
+        raise SystemExit("cacheservice has missed a goal")
 
 
 if __name__ == "__main__":

@@ -43,6 +43,8 @@ _log = logging.getLogger(__name__)
 
 ENTRIES_FACTOR = 1.15
 """Upper bound of the resident memory for entries, as a multiple of max_memory (docs/operations/memory.md)."""
+LUA_BYTES = 96 * MiB
+"""Memory of the process that runs a worker's Lua scripts; see resp/lua/worker.py."""
 KERNEL_FACTOR = 1.1
 """A container's memory use as a multiple of its process's: kernel socket buffers are charged to it, too."""
 _DEFAULT_BUFFERS = 1 / 8
@@ -165,16 +167,21 @@ def machine_memory() -> int:
     return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGESIZE")
 
 
+def _fixed_bytes(settings: Settings) -> int:
+    """Returns the memory of each worker that does not depend on max_memory."""
+    return SLACK_BYTES + settings.region_bytes + (LUA_BYTES if settings.redis_scripts else 0)
+
+
 def process_bytes(settings: Settings) -> int:
     """Returns an upper bound of the memory that the node uses, summed over its workers."""
     worker = settings.model_copy(update={"max_memory": ByteSize(settings.max_memory // settings.workers)})
-    each = worker.max_memory * ENTRIES_FACTOR + SLACK_BYTES + worker.buffer_bytes + worker.region_bytes
+    each = worker.max_memory * ENTRIES_FACTOR + worker.buffer_bytes + _fixed_bytes(settings)
     return round(each * settings.workers)
 
 
 def max_memory_for_limit(settings: Settings, limit: int) -> int:
     """The highest max_memory for a container with this limit, in whole MiB; 0 or less if there is none."""
-    rest = limit / KERNEL_FACTOR / settings.workers - SLACK_BYTES - settings.region_bytes
+    rest = limit / KERNEL_FACTOR / settings.workers - _fixed_bytes(settings)
     if settings.max_buffer_memory is not None:
         each = (rest - settings.max_buffer_memory) / ENTRIES_FACTOR
     else:

@@ -1,8 +1,9 @@
 """Bounds the memory that callers share on a node, and charges each byte to an account.
 
-Each kind of shared state has a `Budget`. State that a caller holds open (a stream, a wait, a queue) is
-refused beyond `Budget.room`. State that outlives a call (a tombstone, a lease) is kept in a
-`BudgetedTable`, which evicts from the largest account. Either way one application cannot displace the others.
+Each kind of shared state has a `Budget`, which counts towards max_memory through the `MemoryAccount`. State
+that a caller holds open (a stream, a wait, a queue) is refused beyond `Budget.room`. State that outlives a
+call (a tombstone, a lease) is kept in tables, which share one limit and evict from the largest account.
+Either way one application cannot displace the others.
 """
 
 from __future__ import annotations
@@ -13,9 +14,14 @@ from contextlib import contextmanager
 from typing import Final, Generic, TypeVar
 
 from cacheservice.errors import Overloaded
+from cacheservice.store.account import MemoryAccount
 
 UNRESTRICTED: Final = ""
 """The account of operators and nodes, and of all callers if there is no access file."""
+MAX_TABLE_BYTES = 64 << 20
+"""Limit for a single table on a large node, so that growing or listing it does not hold up the node."""
+_STEP_SHIFT: Final = 10
+"""Tables evict 1/1024 of their common limit at a time, because choosing a victim costs more than a row."""
 
 Key = TypeVar("Key")
 Value = TypeVar("Value")
@@ -53,14 +59,23 @@ class Budget:
     """A memory limit for one resource, and the bytes that each application's account uses of it."""
 
     def __init__(
-        self, resource: str, limit: int, on_refusal: Callable[[str, str], None] | None = None
+        self,
+        resource: str,
+        limit: int,
+        on_refusal: Callable[[str, str], None] | None = None,
+        on_charge: Callable[[int], None] | None = None,
     ) -> None:
         self.resource = resource
         self.limit = limit
         self.total = 0
         self.held: dict[str, int] = {}
         """Bytes in use by account. Accounts that use none are left out."""
+        self.evict: Callable[[str], bool] | None = None
+        """Evicts an account's oldest row, if the resource has rows. Returns False if that one must stay."""
+        self.is_exempt = False
+        """Whether the table keeps all its rows for now, and they displace no others."""
         self._on_refusal = on_refusal
+        self._on_charge = on_charge
 
     def room(self, account: str) -> int:
         """Returns how many more bytes the account may take; negative if it holds too many.
@@ -82,6 +97,12 @@ class Budget:
             self.held[account] = held
         else:
             self.held.pop(account, None)
+        if self._on_charge is not None:
+            self._on_charge(size)
+
+    def resize(self, total: int) -> None:
+        """Sets the bytes of a resource that only the node itself uses."""
+        self.charge(UNRESTRICTED, total - self.total)
 
     def take(self, account: str, size: int) -> None:
         """Charges `size` bytes to the account. Raises Overloaded if they exceed its share."""
@@ -118,32 +139,104 @@ class Budget:
 
 
 class Budgets:
-    """All memory budgets of a node, by resource."""
+    """All memory budgets of a node, by resource. A resource's name appears in errors and metrics."""
 
     def __init__(self, on_refusal: Callable[[str, str], None] | None = None) -> None:
         """`on_refusal` is called with the application and the resource for which it had no room."""
         self.accounts = Accounts({})
         """Replaced when the access file changes. Bytes stay with the account that was charged for them."""
+        self.memory = MemoryAccount()
+        """The shard replaces it with that of its store, before anything is counted."""
         self.by_resource: dict[str, Budget] = {}
+        self._tables: dict[str, Budget] = {}
         self._on_refusal = on_refusal
 
-    def add(self, resource: str, limit: int) -> Budget:
-        """Returns a new budget of `limit` bytes. `resource` names it in errors and metrics."""
-        budget = self.by_resource[resource] = Budget(resource, limit, self._on_refusal)
+    def add(self, resource: str, limit: int, on_charge: Callable[[int], None] | None = None) -> Budget:
+        """Returns a new budget of `limit` bytes. It counts towards max_memory only through `on_charge`."""
+        budget = self.by_resource[resource] = Budget(resource, limit, self._on_refusal, on_charge)
         return budget
+
+    def add_held(self, resource: str, limit: int) -> Budget:
+        """Returns a new budget for held state, of `limit` bytes, or less on a small node."""
+        return self.add(resource, min(limit, self.memory.max_held_bytes), self.memory.charge_held)
+
+    def add_table(
+        self, resource: str, evict: Callable[[str], bool] | None, limit: int = MAX_TABLE_BYTES
+    ) -> Budget:
+        """Returns a new budget for a table, which must call `trim` when it has grown. See `Budget.evict`."""
+        limit = min(limit, MAX_TABLE_BYTES, self.memory.max_table_bytes)
+        budget = self.add(resource, limit, self.memory.charge_tables)
+        budget.evict, self._tables[resource] = evict, budget
+        return budget
+
+    def trim(self, grown: Budget | None = None) -> None:
+        """Evicts rows until `grown` is within its own limit, and all tables are within their common one.
+
+        The account with the most bytes loses the oldest rows of its largest table. So among N accounts, one
+        that holds at most 1/N of the limit never loses a row, and likewise among its tables.
+        """
+        if grown is not None:
+            while grown.total > grown.limit and _evict(grown, grown.largest(), 1):
+                pass
+        if self.memory.tables <= self.memory.table_limit:
+            return
+        tables = [table for table in self._tables.values() if not table.is_exempt]
+        pinned: set[tuple[str, str]] = set()
+        while sum([table.total for table in tables]) > self.memory.table_limit:
+            victim = _victim(tables, pinned)
+            if victim is None:
+                return
+            table, account = victim
+            if not _evict(table, account, self.memory.table_limit >> _STEP_SHIFT):
+                pinned.add((table.resource, account))
+
+
+def _victim(tables: list[Budget], pinned: set[tuple[str, str]]) -> tuple[Budget, str] | None:
+    """Returns the largest account, with its largest table. The `pinned` resources and accounts are spared."""
+    totals: dict[str, int] = {}
+    for table in tables:
+        for account, held in table.held.items():
+            totals[account] = totals.get(account, 0) + held
+    victim, most = None, (0, 0)
+    for table in tables:
+        for account, held in table.held.items():
+            if (totals[account], held) > most and (table.resource, account) not in pinned:
+                victim, most = (table, account), (totals[account], held)
+    return victim
+
+
+def _evict(table: Budget, account: str, size: int) -> bool:
+    """Evicts the account's rows of about `size` bytes, and at least one. Returns False if one must stay."""
+    left = max(0, table.held[account] - max(1, size))
+    while table.held.get(account, 0) > left:
+        if table.is_exempt or table.evict is None or not table.evict(account):
+            return False
+    return True
 
 
 class BudgetedTable(Generic[Key, Value]):
-    """A mapping whose rows are charged to accounts. Its user removes `victim()` while it `is_overdrawn`.
+    """A mapping whose rows are charged to accounts. Its user calls `trim` after adding some."""
 
-    So among N accounts, one that holds at most 1/N of the limit never loses a row.
-    """
+    def __init__(
+        self,
+        budgets: Budgets,
+        resource: str,
+        limit: int = MAX_TABLE_BYTES,
+        on_evict: Callable[[Key], None] | None = None,
+        is_held: bool = False,
+    ) -> None:
+        """`on_evict` is called in place of `remove` for a row that has to go, and must remove it.
 
-    def __init__(self, budgets: Budgets, resource: str, limit: int) -> None:
+        With `is_held`, the rows are held state, and only this table's own `trim` evicts them.
+        """
         self.rows: OrderedDict[Key, Value] = OrderedDict()
         """The rows, oldest first; read-only. A plain dict is slow to find its first row after removals."""
         self._budgets = budgets
-        self._budget = budgets.add(resource, limit)
+        self._budget = (
+            budgets.add_held(resource, limit) if is_held else budgets.add_table(resource, None, limit)
+        )
+        self._budget.evict = self._evict_oldest
+        self._on_evict = on_evict
         self._sizes: dict[str, OrderedDict[Key, int]] = {}
         """The sizes of the rows by account, the oldest first."""
 
@@ -172,19 +265,18 @@ class BudgetedTable(Generic[Key, Value]):
                     del self._sizes[account]
                 return
 
-    @property
-    def size(self) -> int:
-        """Bytes in all rows."""
-        return self._budget.total
-
-    def is_overdrawn(self) -> bool:
-        return self._budget.total > self._budget.limit
-
-    def victim(self) -> Key:
-        """Returns the key of the oldest row of the largest account. There must be a row."""
-        return next(iter(self._sizes[self._budget.largest()]))
+    def can_hold(self, size: int) -> bool:
+        """Whether a row of that size is within the table's limit."""
+        return size <= self._budget.limit
 
     def trim(self) -> None:
-        """Evicts rows until the rest is within the budget."""
-        while self.is_overdrawn():
-            self.remove(self.victim())
+        """Evicts rows, perhaps of other tables; see `Budgets.trim`."""
+        self._budgets.trim(self._budget)
+
+    def _evict_oldest(self, account: str) -> bool:
+        key = next(iter(self._sizes[account]))
+        if self._on_evict is None:
+            self.remove(key)
+        else:
+            self._on_evict(key)
+        return True

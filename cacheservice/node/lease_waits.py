@@ -59,7 +59,7 @@ class LeaseWaits:
         self._execute = execute
         self._shard = shard
         self._clock = clock
-        self._budget = shard.budgets.add("lease waiters", max_lease_waiters * WAITER_BYTES)
+        self._budget = shard.budgets.add_held("lease waiters", max_lease_waiters * WAITER_BYTES)
         self._polls: dict[tuple[str, int, int, bool], _Poll] = {}
         self._polls_started = 0
 

@@ -14,7 +14,6 @@ import pytest
 
 from cacheservice import Client
 from cacheservice.errors import Overloaded
-from cacheservice.node.shard.leases import LEASE_BYTES, LOAD_BYTES, MAX_LEASE_BYTES
 from cacheservice.rpc.http2.connection import Stream
 from cacheservice.rpc.http2.headers import request_head
 from cacheservice.rpc.http2.messages import MESSAGE_HEADER_BYTES
@@ -108,9 +107,9 @@ async def test_a_large_write_is_refused_with_a_delay_while_others_take_all_memor
 
 
 async def test_leases_that_nobody_fills_leave_the_entries_their_room(tmp_path: Path) -> None:
-    """As many as a node keeps, and then entries that take four fifths of the default memory."""
+    """Some 25 MiB of them, and then entries that take four fifths of the default memory."""
     node = NodeProcess(tmp_path, "n1", "--max-memory", "256MiB", "--lease-seconds", "1", *PATIENT)
-    leases = (MAX_LEASE_BYTES // (LEASE_BYTES + LOAD_BYTES) // 1_000 + 1) * 1_000
+    leases = 30_000
     batches, value = 210, Random(1).randbytes(10_000)
     try:
         async with grpc.aio.insecure_channel(node.address) as channel:

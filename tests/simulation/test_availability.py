@@ -281,7 +281,7 @@ def test_an_outage_stays_shown_while_its_cause_changes() -> None:
 
 def test_a_flush_after_a_merge_is_shown_until_it_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     async def story(world: World) -> None:
-        world.nodes["n1"].node.replicator.forked._max_bytes = 0
+        world.nodes["n1"].node.shard.budgets.by_resource["writes without a majority"].limit = 0
         isolate(world, "n1")
         await call(world, "n1", Increment("volatile:0", 1))
         await heal(world)

@@ -72,7 +72,7 @@ class Story:
         self.world.handoff_bytes_per_second = random.choice((500_000 if is_full else 2_000, 1 << 20))
         max_hint_bytes = random.choice((500, 1 << 20, 1 << 20))
         for number in range(min(max(NODES[seed % len(NODES)], kind.min_nodes), kind.max_nodes)):
-            self.world.start(f"n{number + 1}").node.replicator.hints._max_bytes = max_hint_bytes
+            self.world.start(f"n{number + 1}").node.shard.budgets.by_resource["hints"].limit = max_hint_bytes
         self._lost_sides: list[tuple[float, float, list[str]]] = []
         self._nemesis = Nemesis(self.world, Random(random.random()))
         self._workload = kind.workload(self.world, Random(random.random()))

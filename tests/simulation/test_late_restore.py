@@ -310,9 +310,9 @@ async def delete_too_much(world: World) -> None:
 @pytest.mark.parametrize(
     ("bound", "value", "exceed"),
     [
-        ("MAX_RETAINED_BYTES", 1_000, write_too_much),
-        ("MAX_RANGE_TOMBSTONE_BYTES", 3 * tombstones.RANGE_TOMBSTONE_BYTES, invalidate_too_much),
-        ("MAX_TOMBSTONE_BYTES", 1_000, delete_too_much),
+        ("shard.tombstones.MAX_RETAINED_BYTES", 1_000, write_too_much),
+        ("budgets.MAX_TABLE_BYTES", 3 * tombstones.RANGE_TOMBSTONE_BYTES, invalidate_too_much),
+        ("budgets.MAX_TABLE_BYTES", 1_000, delete_too_much),
     ],
 )
 def test_nothing_comes_back_if_more_happens_than_a_node_remembers(
@@ -323,5 +323,5 @@ def test_nothing_comes_back_if_more_happens_than_a_node_remembers(
         await exceed(world)
         await never_old(world, KEYS)
 
-    monkeypatch.setattr(tombstones, bound, value)
+    monkeypatch.setattr(f"cacheservice.node.{bound}", value)
     simulate(0, 2, story)

@@ -105,7 +105,7 @@ class Story:
     async def short_lists(self) -> None:
         """The nodes have room to list only a few written keys."""
         for host in self.world.nodes.values():
-            host.node.replicator.forked._max_bytes = 1_000
+            host.node.shard.budgets.by_resource["writes without a majority"].limit = 1_000
 
     # Clients. Each command begins with the node that is asked.
 

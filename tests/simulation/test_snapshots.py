@@ -11,7 +11,6 @@ import pytest
 from cacheservice.clock import Clock
 from cacheservice.node.node import Node
 from cacheservice.node.operations import Delete, Get, GetOutcome, GetResult, Increment, Set, SetResult
-from cacheservice.node.shard import tombstones
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.tombstones import RangeKind
 from tests.simulation.marks import in_simulation
@@ -338,7 +337,7 @@ def test_nodes_that_went_one_after_the_other_bring_nothing_back(
     seed: int, crashes: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Neither what was replaced by values that have expired, nor what was deleted if tombstones were many."""
-    monkeypatch.setattr(tombstones, "MAX_TOMBSTONE_BYTES", 5 * tombstones.TOMBSTONE_BYTES)
+    monkeypatch.setattr("cacheservice.node.budgets.MAX_TABLE_BYTES", 1_000)
 
     async def story(world: World) -> None:
         await write(world, KEYS, b"old")

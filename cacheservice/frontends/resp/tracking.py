@@ -45,7 +45,11 @@ class TrackingTable:
 
     def __init__(self, port: Port) -> None:
         self.timers: BudgetedTable[tuple[Tracking, str], asyncio.TimerHandle | None] = BudgetedTable(
-            port.gateway.budgets, "tracked keys", MAX_TRACKED_BYTES
+            port.gateway.budgets,
+            "tracked keys",
+            MAX_TRACKED_BYTES,
+            lambda row: row[0].invalidate(row[1]),
+            is_held=True,
         )
         """By client and key, the timer for the key's expiry."""
         self.groups: dict[Caller, _Group] = {}
@@ -151,8 +155,7 @@ class Tracking:
                 self._keys.add(key)
                 group.readers.setdefault(key, set()).add(self)
                 self._set_timer(key, None)
-        while self._table.timers.is_overdrawn():
-            Tracking.invalidate(*self._table.timers.victim())
+        self._table.timers.trim()
         try:
             await self._schedule_expiry(list(keys & self._keys))
         except CacheServiceError:

@@ -149,7 +149,7 @@ class Waiters:
         self._ownership = ownership
         self._transport = transport
         self._start_task = spawn
-        self._budget = shard.budgets.add("pop waiters", MAX_WAITER_BYTES)
+        self._budget = shard.budgets.add_held("pop waiters", MAX_WAITER_BYTES)
         self._numbers = count(process)
         self._links: dict[str, _Link] = {}
         self._tasks: set[asyncio.Future[None]] = set()

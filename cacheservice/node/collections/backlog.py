@@ -6,6 +6,7 @@ from collections import OrderedDict
 from collections.abc import Collection, Sequence
 from typing import Final
 
+from cacheservice.node.budgets import UNRESTRICTED, Budgets
 from cacheservice.node.collections.large import Delta
 
 MAX_BACKLOG_BYTES = 8 << 20
@@ -19,18 +20,22 @@ class Backlog:
     A revision names its contents, so no delta is ever outdated, and none needs its key.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, budgets: Budgets) -> None:
         self._deltas: OrderedDict[int, Delta] = OrderedDict()
-        self._bytes = 0
+        self._budgets = budgets
+        self._budget = budgets.add_table("deltas", self._evict, MAX_BACKLOG_BYTES)
 
     def add(self, deltas: Sequence[Delta]) -> None:
         for delta in deltas:
-            if delta.revision not in self._deltas and _size(delta) <= MAX_BACKLOG_BYTES // 2:
+            if delta.revision not in self._deltas and _size(delta) <= self._budget.limit // 2:
                 own = self._deltas[delta.revision] = Delta(delta.base, delta.revision, delta.splices)
                 own.undo = delta.undo
-                self._bytes += _size(own)
-        while self._bytes > MAX_BACKLOG_BYTES:
-            self._bytes -= _size(self._deltas.popitem(last=False)[1])
+                self._budget.charge(UNRESTRICTED, _size(own))
+        self._budgets.trim(self._budget)
+
+    def _evict(self, account: str) -> bool:
+        self._budget.charge(account, -_size(self._deltas.popitem(last=False)[1]))
+        return True
 
     def since(self, bases: Collection[int], revision: int, limit: int = 0) -> list[Delta] | None:
         """Returns the deltas to `revision` from its latest ancestor in `bases`.

@@ -15,6 +15,7 @@ from math import inf
 
 from cacheservice.clock import Clock
 from cacheservice.errors import NotReady, ResourceExhausted, format_key
+from cacheservice.node.budgets import UNRESTRICTED, Budgets
 from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.configuration import Flush
 from cacheservice.node.cluster.flushes import MAX_FLUSHES, MAX_PATTERN_BYTES, estimated, fits, is_carried
@@ -43,36 +44,37 @@ _SEPARATOR = b"\xff"  # Not in UTF-8.
 class Schedule:
     """Keys by the slot of their moment. The store cannot list them so: its hash differs in each process."""
 
-    def __init__(self) -> None:
+    def __init__(self, budgets: Budgets) -> None:
         self.horizon = inf
         """The keys of this slot and all later ones were left out for lack of memory."""
         self._slots: dict[int, bytearray] = {}
-        self._size = 0
+        self._budget = budgets.add_held("flush schedule", MAX_SCHEDULE_BYTES)
         self._next = 0
 
     def restart(self, now: int) -> None:
-        self.horizon, self._slots, self._size, self._next = inf, {}, 0, now // SLOT_MS
+        self.horizon, self._slots, self._next = inf, {}, now // SLOT_MS
+        self._budget.resize(0)
 
     def add(self, key: str, moment: int) -> None:
         slot = max(moment // SLOT_MS, self._next)
         if slot < self.horizon:
             row = key.encode(errors="surrogatepass") + _SEPARATOR
             self._slots.setdefault(slot, bytearray()).extend(row)
-            self._size += len(row)
-            if self._size > MAX_SCHEDULE_BYTES:
+            self._budget.charge(UNRESTRICTED, len(row))
+            if self._budget.total > self._budget.limit:
                 self._shorten()
 
     def _shorten(self) -> None:
         for slot in sorted(self._slots, reverse=True)[:-1]:
-            if self._size > MAX_SCHEDULE_BYTES * 7 // 8:
-                self._size -= len(self._slots.pop(slot))
+            if self._budget.total > self._budget.limit * 7 // 8:
+                self._budget.charge(UNRESTRICTED, -len(self._slots.pop(slot)))
                 self.horizon = slot
 
     def take(self, now: int) -> Iterator[str]:
         """Yields and forgets the keys of the slots that have ended."""
         for slot in range(self._next, now // SLOT_MS):
             rows, self._next = self._slots.pop(slot, bytearray()), slot + 1
-            self._size -= len(rows)
+            self._budget.charge(UNRESTRICTED, -len(rows))
             for row in rows.split(_SEPARATOR)[:-1]:
                 yield row.decode(errors="surrogatepass")
 
@@ -98,7 +100,7 @@ class Flusher:
         self._began: dict[Flush, int] = {}
         """When each agreed flush began, by `Clock.now_ms`. The keys have no `elapsed_ms`."""
         self._running: dict[Flush, None] = {}
-        self._schedule = Schedule()
+        self._schedule = Schedule(shard.budgets)
         self._must_search = asyncio.Event()
         self._has_overdue = False
         # These ramps only keep a restore from adding entries. The first term replaces them.
@@ -223,7 +225,7 @@ class Flusher:
                 self._shard.changes.listeners.remove(self)
             self._must_search.clear()
             self._has_overdue = False
-            self._schedule = Schedule()
+            self._schedule.restart(self._clock.now_ms())
 
     async def _search(self) -> None:
         """Schedules all covered entries, one segment of the store at a time."""

@@ -27,6 +27,7 @@ from cacheservice.node.shard.tombstones import (
     RangeTombstones,
     range_tombstone_bytes,
 )
+from cacheservice.store.account import MemoryAccount
 
 TOMBSTONES_PER_REQUEST = 1_000
 RELAYED_TOMBSTONES = 16_000
@@ -65,6 +66,7 @@ class RangeTombstoneSender:
     def __init__(
         self,
         table: RangeTombstones,
+        memory: MemoryAccount,
         transport: Transport,
         peers: Peers,
         ownership: Ownership,
@@ -73,6 +75,8 @@ class RangeTombstoneSender:
     ) -> None:
         """Calls `on_gap` if a node will never get a range tombstone, so all entries must be compared."""
         self._table = table
+        self._memory = memory
+        self._charged = 0
         self._transport = transport
         self._peers = peers
         self._ownership = ownership
@@ -138,6 +142,13 @@ class RangeTombstoneSender:
         peers = self.processes().items()
         tombstones = list(self._table) if peers - self._backlogs.keys() else []
         self._backlogs = {peer: self._backlogs.get(peer) or _Backlog(tombstones) for peer in peers}
+        self._charge()
+
+    def _charge(self) -> None:
+        """Backlogs share their range tombstones, so the largest one counts."""
+        size = max((backlog.size for backlog in self._backlogs.values()), default=0)
+        self._memory.charge_held(size - self._charged)
+        self._charged = size
 
     def _queue(self, peer: tuple[str, int], tombstones: Sequence[RangeTombstone]) -> None:
         """A backlog that grows to twice the bytes of the table is replaced by the table."""
@@ -148,6 +159,7 @@ class RangeTombstoneSender:
             has_record = peer[1] > 0
             if has_record and any(each.version <= self._table.forgotten for each in backlog.tombstones):
                 self._on_gap()
+        self._charge()
 
     async def _drain(self, node_id: str, backlog: _Backlog, timeout_ms: int) -> None:
         for _ in range(0, len(backlog.tombstones), TOMBSTONES_PER_REQUEST):

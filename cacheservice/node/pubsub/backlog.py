@@ -73,7 +73,7 @@ class DeliveryMemory:
 
     def __init__(self, budgets: Budgets, limit: int = MAX_WAITING_BYTES) -> None:
         self.budgets = budgets
-        self.budget = budgets.add("topic messages", limit)
+        self.budget = budgets.add_held("topic messages", limit)
         self.dropped = 0
         """Number of messages dropped so far for lack of memory."""
 

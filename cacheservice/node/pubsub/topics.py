@@ -70,7 +70,7 @@ class Topics:
         self._tasks: asyncio.TaskGroup | None = None
         self._ring = peers.view.ring
         budgets = budgets or Budgets()
-        self._subscribers = budgets.add("subscribers", MAX_SUBSCRIBER_BYTES)
+        self._subscribers = budgets.add_held("subscribers", MAX_SUBSCRIBER_BYTES)
         self.memory = memory = DeliveryMemory(budgets)
         self.subscriptions = Subscriptions(
             peers, clock, memory, self._subscribe, self._spawn, random.getrandbits(32)

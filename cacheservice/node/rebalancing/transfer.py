@@ -190,6 +190,9 @@ class Transfer:
 
     def _unchanged(self, changes: list[Change]) -> list[Change]:
         """Leaves out the entries that were replaced after they were read. Those writes went to all owners."""
+        if self._shard.running_sweeps:  # The receiver may have evicted the range tombstone already.
+            for change in changes:
+                self._shard.sweep_key(change.key, self._shard.clock.now_ms())
         versions = self._shard.versions([change.key for change in changes])
         return [
             change for change, version in zip(changes, versions, strict=True) if change.version == version

@@ -11,7 +11,7 @@ from typing import Final
 
 from cacheservice.clock import Clock
 from cacheservice.errors import NotReady
-from cacheservice.node.budgets import text_bytes
+from cacheservice.node.budgets import UNRESTRICTED, text_bytes
 from cacheservice.node.cluster.ownership import Layout, Ownership
 from cacheservice.node.operations import WRITE, Change, Transaction
 from cacheservice.node.shard.namespaces import Guarantee
@@ -41,12 +41,11 @@ class ForkedWrites:
         self.is_listing = False
         """Whether default keys are listed in this term; see `Configuration.listed_since`."""
         self.has_gap = False
-        """Whether more keys were written than fit into MAX_FORKED_BYTES."""
+        """Whether more keys were written than fit into the budget."""
         self.keys: dict[str, Listed] = {}
         self._first_layout: Layout | None = None
         """That of the first term without a majority, if this node has received all its keys' writes since."""
-        self._max_bytes = MAX_FORKED_BYTES
-        self._bytes = 0
+        self._budget = shard.budgets.add_held("writes without a majority", MAX_FORKED_BYTES)
         self._shard = shard
         self._clock = clock
         self._ownership = ownership
@@ -64,7 +63,8 @@ class ForkedWrites:
     def take(self) -> dict[str, Listed]:
         """Returns the list, and begins an empty one."""
         keys, self.keys = self.keys, {}
-        self._bytes, self.has_gap, self._first_layout = 0, False, None
+        self.has_gap, self._first_layout = False, None
+        self._budget.resize(0)
         return keys
 
     def lists(self, key: str) -> bool:
@@ -122,10 +122,10 @@ class ForkedWrites:
         listed = self.keys.get(key)
         if listed is None:
             size = LISTED_BYTES + text_bytes(key)
-            if self._bytes + size > self._max_bytes:
+            if size > self._budget.room(UNRESTRICTED):
                 self.has_gap = True
                 return None
-            self._bytes += size
+            self._budget.charge(UNRESTRICTED, size)
             listed = self.keys[key] = Listed(self._shard.version(key))
         return listed
 

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from itertools import islice
 from typing import Final
 
-from cacheservice.node.budgets import text_bytes
+from cacheservice.node.budgets import UNRESTRICTED, Budgets, text_bytes
 
 MAX_HINT_BYTES = 8 << 20
 HINT_BYTES: Final = 120
@@ -19,24 +19,23 @@ HINT_BYTES: Final = 120
 class Hints:
     """Keys, the oldest first. The value is looked up when it is sent.
 
-    Keys beyond `max_bytes` are counted in `dropped`, and set `has_gap` until `clear` is called.
+    Keys beyond the budget are counted in `dropped`, and set `has_gap` until `clear` is called.
     """
 
-    def __init__(self, max_bytes: int = MAX_HINT_BYTES) -> None:
+    def __init__(self, budgets: Budgets, resource: str) -> None:
         self.dropped = 0
         self.has_gap = False
         self.keys: dict[str, None] = {}
-        self._max_bytes = max_bytes
-        self._bytes = 0
+        self._budget = budgets.add_held(resource, MAX_HINT_BYTES)
 
     def add(self, key: str) -> None:
         if key not in self.keys:
             size = HINT_BYTES + text_bytes(key)
-            if self._bytes + size > self._max_bytes:
+            if size > self._budget.room(UNRESTRICTED):
                 self.dropped += 1
                 self.has_gap = True
                 return
-            self._bytes += size
+            self._budget.charge(UNRESTRICTED, size)
         self.keys[key] = None
 
     def record_gap(self) -> None:
@@ -50,10 +49,11 @@ class Hints:
         for key in keys:
             if key in self.keys:
                 del self.keys[key]
-                self._bytes -= HINT_BYTES + text_bytes(key)
+                self._budget.charge(UNRESTRICTED, -HINT_BYTES - text_bytes(key))
 
     def clear(self) -> None:
-        self.keys, self._bytes, self.has_gap = {}, 0, False
+        self.keys, self.has_gap = {}, False
+        self._budget.resize(0)
 
     def __len__(self) -> int:
         return len(self.keys)

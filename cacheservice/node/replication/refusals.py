@@ -18,7 +18,7 @@ class Refusals:
     def __init__(self, shard: Shard, ownership: Ownership, hints: Hints) -> None:
         self.lacks_room = False
         """`Progress.lacks_room`."""
-        self.failed = Hints()
+        self.failed = Hints(shard.budgets, "refused writes")
         """Keys of the writes that have failed for it. As hints, they would hold up every handoff."""
         self._shard = shard
         self._ownership = ownership

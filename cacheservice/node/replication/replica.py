@@ -10,12 +10,13 @@ from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.deferred import MaybeDeferred
 from cacheservice.node.observer import CommitObserver
-from cacheservice.node.operations import CHECK, UNRESOLVED, WRITE, Change, bytes_in, contents_in
+from cacheservice.node.operations import ABSENCE, CHECK, UNRESOLVED, WRITE, Change, bytes_in, contents_in
 from cacheservice.node.rebalancing.spare_replicas import SpareReplicas
 from cacheservice.node.replication.hints import Hints
 from cacheservice.node.replication.replicator import Replicator
 from cacheservice.node.shard import large, merging, transactions
 from cacheservice.node.shard.disk.disk import NOT_DURABLE
+from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import source_version_of
 
@@ -40,7 +41,7 @@ class Replica:
         replicator: Replicator,
     ) -> None:
         """`has_offers` returns `Reconciliation.is_pending`."""
-        self.borrowed = Hints()
+        self.borrowed = Hints(shard.budgets, "fallback keys")
         """Keys that this node has stored as the fallback for an excluded owner."""
         self.observer = CommitObserver()
         self._node_id = node_id
@@ -59,6 +60,7 @@ class Replica:
         A change that must be durable, but is not within the sender's `timeout_ms`, counts as not stored.
         """
         self._agreement.admit(sender, term)
+        changes = self._without_doubts(changes)
         ownership, disk = self._ownership, self._shard.disk
         keys = [change.key for change in changes]
         if not ownership.is_stable:
@@ -81,6 +83,29 @@ class Replica:
             merged = iter(self._merge_all(others, sender))
             return [NOT_DURABLE if awaits_disk(key) else next(merged) for key in keys]
         return disk.when_durable(keys, self._merge_all(changes, sender), timeout_ms, _reject_not_durable)
+
+    def _without_doubts(self, changes: Sequence[Change]) -> Sequence[Change]:
+        """Replaces by absences the entries that an evicted range tombstone may cover.
+
+        Raises NotReady for one that must not be lost. The sender then tries again, if it still has the entry.
+        """
+        shard = self._shard
+        if not shard.range_tombstones.has_doubts():
+            return changes
+        certain = list(changes)
+        for row, change in enumerate(changes):
+            key, packed = change.key, change.packed
+            if (
+                packed
+                and shard.range_tombstones.is_in_doubt(key, packed)
+                and not shard.holds(key, change.version)
+            ):
+                policy = shard.namespaces.of(key)
+                if policy.journal or not policy.evicts or policy.guarantee is not Guarantee.VOLATILE:
+                    raise NotReady("this node gets more invalidations than it can remember; raise max_memory")
+                certain[row] = change.with_entry(None)
+                certain[row].kind = ABSENCE
+        return certain
 
     def _merge_all(self, changes: Sequence[Change], sender: str) -> list[int]:
         if any(change.group is not None for change in changes):
@@ -200,7 +225,7 @@ class Replica:
         if self._shard.disk.refuses(keys):
             return [NOT_DURABLE] * len(keys)
         self._shard.store.reserve(sender_entries)
-        changes = self._discard_unacknowledged(changes)
+        changes = self._discard_unacknowledged(self._without_doubts(changes))
         current = self._ownership.configuration
         if current.is_moving:
             versions = self.restore(changes, if_room=if_room, is_drain=not current.is_in_target(sender))

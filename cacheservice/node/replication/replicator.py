@@ -102,7 +102,7 @@ class Replicator:
         """A replica is late after `timeout_ms`, or after half of the caller's time."""
         self.failures = 0
         """Number of changes that a replica has missed or refused."""
-        self.hints = Hints()
+        self.hints = Hints(shard.budgets, "hints")
         """Keys on which the owners may disagree: one was excluded, or a write was not acknowledged."""
         self.forked = ForkedWrites(shard, clock, ownership)
         self.in_flight = InFlight()

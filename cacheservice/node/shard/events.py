@@ -171,8 +171,8 @@ class Events:
         self._ring_epoch = ring_epoch
         self._watchers: dict[tuple[str, ...], list[Backlog]] = {}
         """Watchers by the key prefixes that they watch."""
-        self._budget = shard.budgets.add("watchers", MAX_WATCHER_BYTES)
-        self._backlogs = shard.budgets.add("watch events", MAX_BACKLOG_BYTES)
+        self._budget = shard.budgets.add_held("watchers", MAX_WATCHER_BYTES)
+        self._backlogs = shard.budgets.add_held("watch events", MAX_BACKLOG_BYTES)
         self._queued: dict[str, BacklogAccount] = {}
         """Memory accounting of the queued messages, by account name."""
 

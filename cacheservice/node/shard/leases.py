@@ -38,9 +38,6 @@ from cacheservice.node.shard.load_limits import LoadLimit
 from cacheservice.node.shard.namespaces import NamespacePolicy
 from cacheservice.node.shard.tombstones import RangeTombstones
 
-MAX_LEASE_BYTES = 24 << 20
-"""Maximum size of all leases. Beyond it, the oldest of the largest account are dropped, and their tokens no
-longer store anything."""
 MAX_FAILURE_BYTES = 4 << 20
 """Memory limit in bytes for each of the tables of unstored and of rate-limited loads."""
 MAX_SHARED_BYTES = 12 << 20
@@ -191,7 +188,8 @@ class Leases:
         self._random = random
         self._next_version = next_version
         self._range_tombstones = range_tombstones
-        self._table: BudgetedTable[str, _KeyLoads] = BudgetedTable(budgets, "leases", MAX_LEASE_BYTES)
+        self._table: BudgetedTable[str, _KeyLoads] = BudgetedTable(budgets, "leases", on_evict=self._forget)
+        """The tokens of an evicted row no longer store anything."""
         self._held = self._table.rows
         """In the order in which the keys' leases were last granted or renewed."""
         self._unstored: BudgetedTable[str, UnstoredLoads] = BudgetedTable(
@@ -376,7 +374,7 @@ class Leases:
             return
         known = self._shared.rows.get(key)
         size = LEASE_BYTES + text_bytes(key) + (0 if value is None else len(value))
-        if size <= MAX_SHARED_BYTES and (known is None or known.number < load.number):
+        if self._shared.can_hold(size) and (known is None or known.number < load.number):
             kept = None if value is None else bytes(value)
             self._shared.put(key, _SharedValue(load.number, kind, kept, self._clock.now_ms()), key, size)
             self._shared.trim()
@@ -538,8 +536,7 @@ class Leases:
     def _put(self, key: str, held: _KeyLoads) -> None:
         self._table.put(key, held, key, LEASE_BYTES + text_bytes(key) + LOAD_BYTES * len(held.loads))
         self.may_exist = True
-        while self._table.is_overdrawn():
-            self._forget(self._table.victim())
+        self._table.trim()
 
     def _end(self, key: str, token: bytes) -> _Load | None:
         load = self._find(key, token)

@@ -15,12 +15,16 @@ from xxhash import xxh3_64_intdigest
 
 from cacheservice.clock import Clock
 from cacheservice.keys import is_in_database_0, namespace_of
+from cacheservice.node.budgets import Budgets
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.tombstones import DATABASE_0_KINDS, RangeKind, RangeTombstone, plain_kind
 from cacheservice.store import Entry, Packed, is_collection, is_provisional, ttl_of, unpack, value_start
 
 SLOT_BITS: Final = 18
-"""A table has 2**18 slots, or 2 MiB. With 20,000 names in a window, about 1 % of the others seem changed."""
+"""A table has up to 2**18 slots. With 20,000 names in a window, about 1 % of the others then seem changed."""
+SLOT_BYTES: Final = 8
+TABLES_PART: Final = 3
+"""These tables together take at most one part in so many of the memory for all tables."""
 MAX_TERMS: Final = 16
 """Number of past terms for which a node remembers which keys it held."""
 LONG_AGO: Final = -(1 << 50)
@@ -33,20 +37,19 @@ class ChangeTimes:
     A Bloom filter with times for bits: Boldi and Vigna, "Compact Approximation of Lattice Functions" (2003).
     """
 
-    def __init__(self) -> None:
-        self._slots = array("q", [LONG_AGO]) * (1 << SLOT_BITS)
+    def __init__(self, slots: int = 1 << SLOT_BITS) -> None:
+        self._slots = array("q", [LONG_AGO]) * slots
 
     def record(self, name: str, time: int) -> None:
-        for slot in _slots_of(name):
+        for slot in self._slots_of(name):
             self._slots[slot] = max(self._slots[slot], time)
 
     def latest(self, name: str) -> int:
-        return min([self._slots[slot] for slot in _slots_of(name)])
+        return min([self._slots[slot] for slot in self._slots_of(name)])
 
-
-def _slots_of(name: str) -> list[int]:
-    digest = xxh3_64_intdigest(name.encode(errors="surrogatepass"))
-    return [(digest >> (part * SLOT_BITS)) % (1 << SLOT_BITS) for part in range(3)]
+    def _slots_of(self, name: str) -> list[int]:
+        digest = xxh3_64_intdigest(name.encode(errors="surrogatepass"))
+        return [(digest >> (part * SLOT_BITS)) % len(self._slots) for part in range(3)]
 
 
 class Terms:
@@ -76,16 +79,22 @@ class Terms:
 class Settling:
     """Knows which keys have recently changed, and shortens the lives of their new entries."""
 
-    def __init__(self, clock: Clock, namespaces: Namespaces) -> None:
+    def __init__(self, clock: Clock, namespaces: Namespaces, budgets: Budgets) -> None:
         policies = {"": namespaces.default, **namespaces.by_name}
-        self._keys = {name: ChangeTimes() for name, policy in policies.items() if policy.settle_ms}
+        names = [name for name, policy in policies.items() if policy.settle_ms]
+        kinds = [RangeKind.TAG, RangeKind.PREFIX] if names else []
+        budget = budgets.add_table("settle windows", None, budgets.memory.max_table_bytes // TABLES_PART)
+        tables = len(names) + len(kinds)
+        slots = max(1, min(1 << SLOT_BITS, budget.limit // SLOT_BYTES // max(1, tables)))
+        budget.resize(tables * slots * SLOT_BYTES)
+        self._keys = {name: ChangeTimes(slots) for name in names}
         """A table per namespace, so that the deletions of one application do not affect another."""
         self.is_on = bool(self._keys)
         self.provisional = 0
         """Number of entries whose life was limited to a window."""
         self._clock = clock
         self._namespaces = namespaces
-        self._patterns = {kind: ChangeTimes() for kind in (RangeKind.TAG, RangeKind.PREFIX) if self.is_on}
+        self._patterns = {kind: ChangeTimes(slots) for kind in kinds}
         self._prefix_lengths: dict[int, int] = {}
         """By length, when a prefix was last invalidated."""
         self._database_0_flushed_at = LONG_AGO

@@ -5,76 +5,71 @@ A tombstone stands for a single key, a range tombstone for all entries with a ta
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
-from itertools import islice
 from typing import NamedTuple, assert_never
 
 from xxhash import xxh3_64_intdigest
 
-from cacheservice.clock import Clock
+from cacheservice.clock import LOGICAL_BITS, Clock
 from cacheservice.keys import is_in_database_0
-from cacheservice.node.budgets import BudgetedTable, Budgets, text_bytes
+from cacheservice.node.budgets import UNRESTRICTED, Budgets, text_bytes
 from cacheservice.node.shard.namespaces import Guarantee, NamespacePolicy, Namespaces, RegionMode
+from cacheservice.node.shard.version_table import ROW_BYTES, VersionTable
 from cacheservice.store import source_version_of, tags_of
 
 TOMBSTONE_MS = 600_000
 """How long a deletion is remembered; longer than any replicated write can be in flight."""
-MAX_TOMBSTONE_BYTES = 32 << 20
-"""Maximum size of all tombstones; beyond it, the oldest of the largest account are dropped."""
-TOMBSTONE_BYTES = 400
-"""Approximate size of a tombstone without its key."""
 MAX_RETAINED_BYTES = 32 << 20
 """Memory limit for the versions that are retained during a restore; see `Tombstones.retain`."""
 RETAINED_BYTES = 100
 """Approximate size of one retained version, without its key."""
 
-_NOTHING = (0, 0)
-
 
 class Tombstones:
     """The keys deleted in the last ten minutes, with the version of each deletion.
 
-    While a snapshot is being restored, more is remembered; see `retain`.
+    They may be evicted earlier. That brings no old value back: a deletion waits for the values that it has
+    overtaken (in_flight.py), and voids the key's leases. During a restore, more is remembered; see `retain`.
     """
 
-    def __init__(self, clock: Clock, budgets: Budgets | None = None) -> None:
+    def __init__(self, clock: Clock, budgets: Budgets, namespaces: Namespaces) -> None:
         self.may_exist = False
         """False if there are certainly no tombstones.
 
         Checking the table itself costs more than looking up a key in the store.
         """
         self._clock = clock
-        self._found: BudgetedTable[str, tuple[int, int]] = BudgetedTable(
-            budgets or Budgets(), "tombstones", MAX_TOMBSTONE_BYTES
-        )
-        """Version and time of each removal."""
-        self._expires_at = 0
-        """No tombstone expires before this time, in monotonic milliseconds."""
+        self._budgets = budgets
+        self._namespaces = namespaces
+        now = clock.now_ms()
+        self._others = VersionTable(budgets, "tombstones", now, TOMBSTONE_MS)
+        self._journaled = VersionTable(budgets, "journaled tombstones", now, TOMBSTONE_MS, self._dropped)
+        """A table of their own, so that other deletions cause no doubt in `may_be_deleted_since`."""
         self._dropped_until = -(1 << 60)
-        """The time of the latest deletion whose tombstone was dropped, in monotonic milliseconds."""
+        """The time of the latest journaled deletion whose tombstone was dropped."""
         self.is_retaining = False
         """Whether a snapshot is being restored, so that all writes and deletions must be remembered."""
         self._retained: dict[str, int] = {}
         """By key: the version up to which entries are out of date."""
-        self._retained_bytes = 0
+        self._retained_budget = budgets.add_held("writes during a restore", MAX_RETAINED_BYTES)
         self._since = 0
 
     def __len__(self) -> int:
-        self._expire(self._clock.now_ms())
-        return len(self._found.rows)
+        self.expire()
+        return self._others.count + self._journaled.count
 
     def keys(self) -> list[str]:
         """Returns the keys of all tombstones, possibly including expired ones, in no particular order."""
-        return list(dict.__iter__(self._found.rows))  # Ten times as fast as OrderedDict's iterator.
+        return self._journaled.names() + self._others.names()
 
     def add(self, key: str, version: int) -> None:
         now = self._clock.now_ms()
-        self._expire(now)
-        self._found.put(key, (version, now), key, TOMBSTONE_BYTES + text_bytes(key))
-        while self._found.is_overdrawn():
-            self._drop(self._found.victim())
+        table = self._journaled if self._namespaces.of(key).guarantee is Guarantee.DURABLE else self._others
+        table.expire(now)
+        table.put(key, version, now, self._budgets.accounts.of(key))
+        table.trim()
         self.may_exist = True
         self.mark_outdated(key, version)
 
@@ -83,33 +78,31 @@ class Tombstones:
         retained = self._retained.get(key, 0) if self.is_retaining else 0
         if not self.may_exist:
             return retained
-        self._expire(self._clock.now_ms())
-        self.may_exist = bool(self._found.rows)
-        return max(retained, self._found.rows.get(key, _NOTHING)[0])
+        self.expire()
+        return max(retained, self._others.version(key) or self._journaled.version(key))
 
     def has(self, key: str) -> bool:
         """Whether the key was deleted. During a restore, keys that were only written have a `version` too."""
-        return key in self._found.rows
+        return self._others.time(key) is not None or self._journaled.time(key) is not None
 
     def forget(self, key: str) -> None:
-        self._found.remove(key)
+        self._others.remove(key)
+        self._journaled.remove(key)
 
-    def _expire(self, now: int) -> None:
-        rows = self._found.rows
-        while now >= self._expires_at and rows:
-            key = next(iter(rows))
-            self._expires_at = rows[key][1] + TOMBSTONE_MS
-            if now >= self._expires_at:
-                self._drop(key)
+    def expire(self) -> bool:
+        """Drops a bounded number of expired tombstones; returns whether there may be more."""
+        now = self._clock.now_ms()
+        more = self._others.expire(now) | self._journaled.expire(now)
+        self.may_exist = self._others.count + self._journaled.count > 0
+        return more
 
-    def _drop(self, key: str) -> None:
-        self._dropped_until = max(self._dropped_until, self._found.rows[key][1])
-        self._found.remove(key)
+    def _dropped(self, _key: str, _version: int, time: int) -> None:
+        self._dropped_until = max(self._dropped_until, time)
 
     def may_be_deleted_since(self, key: str, time: int) -> bool:
-        """Whether the key has a tombstone from that time or later, or may have had one that was dropped."""
-        found = self._found.rows.get(key)
-        return (self._dropped_until if found is None else found[1]) >= time
+        """Whether a journaled key has a tombstone from that time or later, or may have had one."""
+        deleted_at = self._journaled.time(key)
+        return (self._dropped_until if deleted_at is None else deleted_at) >= time
 
     def retain(self, since: int) -> None:
         """Starts protecting against outdated entries from a snapshot that is being restored.
@@ -123,12 +116,13 @@ class Tombstones:
     def release(self) -> None:
         """Discards the versions that were retained for a restore, and stops retaining new ones."""
         self.is_retaining = False
-        self._retained, self._retained_bytes = {}, 0
+        self._retained = {}
+        self._retained_budget.resize(0)
 
     @property
     def has_retained_all(self) -> bool:
         """Whether every deletion and write since `retain` is remembered, within the memory limit."""
-        return self.is_retaining and self._retained_bytes <= MAX_RETAINED_BYTES
+        return self.is_retaining and self._retained_budget.total <= self._retained_budget.limit
 
     def written(self, key: str, version: int) -> None:
         """Marks the key's older versions as outdated. During a restore, call it even for rejected writes."""
@@ -140,14 +134,15 @@ class Tombstones:
         known = self._retained.get(key, 0)
         if version > known and (known or self.has_retained_all):
             self._retained[key] = version
-            self._retained_bytes += 0 if known else RETAINED_BYTES + text_bytes(key)
+            self._retained_budget.charge(UNRESTRICTED, 0 if known else RETAINED_BYTES + text_bytes(key))
 
 
 RANGE_TOMBSTONE_MS = 600_000
 """Time for which an invalidation is remembered; longer than any entry can be in flight."""
-MAX_RANGE_TOMBSTONE_BYTES = 32 << 20
-"""Maximum size of all range tombstones; beyond it, the oldest of the largest account are dropped."""
-RANGE_TOMBSTONE_BYTES = 600
+DOUBT_MS = 10_000
+"""Time after an invalidation in which a covered entry may arrive. A request that takes longer has ended its
+term, and is refused."""
+RANGE_TOMBSTONE_BYTES = ROW_BYTES + 1
 """Approximate size of a range tombstone without its pattern."""
 
 
@@ -278,61 +273,97 @@ def range_tombstone_bytes(tombstone: RangeTombstone) -> int:
     return RANGE_TOMBSTONE_BYTES + text_bytes(tombstone.pattern)
 
 
+_KINDS_BY_MARK = {chr(kind): kind for kind in RangeKind}
+"""A range tombstone's row is named by the mark of its kind, and its pattern."""
+
+
 def _group_of(kind: RangeKind, pattern: str) -> tuple[int, RangeKind]:
     """Returns the length of a prefix, or -1 for a tag, with the kind."""
     return -1 if kind in _TAG_KINDS else len(pattern), kind
 
 
 class RangeTombstones:
-    """The tag and prefix invalidations of the last ten minutes, with the highest version for each pattern."""
+    """The tag and prefix invalidations of the last ten minutes, with the highest version for each pattern.
+
+    They may be evicted earlier. `forgotten_for` and `is_in_doubt` then tell what they may have covered.
+    """
 
     def __init__(
-        self, clock: Clock, budgets: Budgets | None = None, namespaces: Namespaces | None = None
+        self,
+        clock: Clock,
+        budgets: Budgets | None = None,
+        namespaces: Namespaces | None = None,
+        sweeping: Collection[list[RangeTombstone]] = (),
     ) -> None:
+        """`sweeping` is a live view of the range tombstones whose entries the store may still hold."""
         self._namespaces = namespaces or Namespaces()
-        self.added = 0
-        """Number of range tombstones that have ever been recorded."""
         self.forgotten = 0
         """Highest version of the invalidations that are no longer remembered; see `forgotten_for`."""
         self._forgotten: dict[tuple[RangeKind, str], int] = {}
         """Highest version of the dropped range tombstones, by kind and by their application's key prefix."""
+        self._doubted_until: dict[tuple[RangeKind, str], int] = {}
+        """In the same way, until when an entry that they cover may arrive."""
+        self._highest = 0
+        self._overflows_until = clock.now_ms()
         self._budgets = budgets or Budgets()
-        self.keeps_all = False
-        """Whether none may be dropped, because a restore in progress may bring invalidated entries."""
         self.ramps: list[Ramp] = []
         self.ramped_until = 0
         """The moments up to this time have passed. `Flusher` sets it, and the ramps."""
         self._clock = clock
-        self._table: BudgetedTable[tuple[RangeKind, str], tuple[int, int]] = BudgetedTable(
-            self._budgets, "fences", MAX_RANGE_TOMBSTONE_BYTES
-        )
-        self._found = self._table.rows
-        """Version and time of each range tombstone, by kind and pattern; the oldest first."""
-        self._groups: dict[tuple[int, RangeKind], dict[str, int]] = {}
-        """The versions by `_group_of` and pattern, the shortest prefixes first.
+        self._sweeping = sweeping
+        self._table = VersionTable(self._budgets, "fences", clock.now_ms(), RANGE_TOMBSTONE_MS, self._dropped)
+        self._groups: dict[tuple[int, RangeKind], int] = {}
+        """The number of rows by `_group_of`, the shortest prefixes first.
 
         So the lookups for a key depend on its length and its tags, however many range tombstones there are.
         """
 
+    @property
+    def added(self) -> int:
+        """Number of range tombstones that have ever been recorded."""
+        return self._table.added
+
+    @property
+    def keeps_all(self) -> bool:
+        """Whether none may be dropped, because a restore in progress may bring invalidated entries."""
+        return self._table.budget.is_exempt
+
+    @keeps_all.setter
+    def keeps_all(self, keeps_all: bool) -> None:
+        self._table.budget.is_exempt = keeps_all
+        self._table.trim()
+
     def add(self, tombstone: RangeTombstone) -> bool:
         """Records an invalidation; returns False if it, or a later one of its tag or prefix, is known."""
-        self._expire()
-        name = (tombstone.kind, tombstone.pattern)
-        known = self._found.get(name)
-        if known is not None and known[0] >= tombstone.version:
+        self.expire()
+        table, name = self._table, chr(tombstone.kind) + tombstone.pattern
+        now = self._clock.now_ms()
+        if table.time(name) is None:
+            if self._is_surplus(tombstone, now):
+                return True
+            group = _group_of(tombstone.kind, tombstone.pattern)
+            if group not in self._groups:
+                self._groups = dict(sorted([*self._groups.items(), (group, 0)]))
+            self._groups[group] += 1
+        elif table.version(name) >= tombstone.version:
             return False
-        if known is not None:
-            self._remove(name)
-        size = range_tombstone_bytes(tombstone)
-        self._table.put(name, (tombstone.version, self._clock.now_ms()), tombstone.pattern, size)
-        self.added += 1
-        group = _group_of(tombstone.kind, tombstone.pattern)
-        if group not in self._groups:
-            self._groups[group] = {}
-            self._groups = dict(sorted(self._groups.items()))
-        self._groups[group][tombstone.pattern] = tombstone.version
-        self._expire()
+        self._highest = max(self._highest, tombstone.version)
+        table.put(name, tombstone.version, now, self._budgets.accounts.of(tombstone.pattern))
+        table.trim()
         return True
+
+    def _is_surplus(self, tombstone: RangeTombstone, now: int) -> bool:
+        """Whether it is an old one that a full table has no use for, because it has evicted later ones.
+
+        It would displace a newer one, and so on through the whole table that another node is sending.
+        """
+        if now >= self._overflows_until or self.keeps_all or not self._is_old(tombstone.version):
+            return False
+        return tombstone.version <= self._forgotten.get(self._scope_of(tombstone.kind, tombstone.pattern), 0)
+
+    def _is_old(self, version: int) -> bool:
+        """A new node gets all range tombstones at once, so only their versions tell their age."""
+        return (self._highest - version) >> LOGICAL_BITS >= DOUBT_MS
 
     def above(self, key: str, tags: Sequence[str] = ()) -> int:
         """Returns the version up to which an entry with that key and these tags is invalid, or 0."""
@@ -341,19 +372,24 @@ class RangeTombstones:
             if self._matches(ramp.tombstone, key, tags) and _moment(ramp, key) <= self.ramped_until:
                 # The entries that last until the end have this source version; see `SourceVersions`.
                 highest = max(highest, ramp.tombstone.version - 1)
-        if not self._found:
-            return highest
-        self._expire()
+        self.expire()
+        if self.forgotten:
+            for sweep in self._sweeping:
+                version = sweep[0].version
+                if highest < version <= self.forgotten and any(
+                    self._matches(one, key, tags) for one in sweep
+                ):
+                    highest = version
         key_length = len(key)
-        for (length, kind), versions in self._groups.items():
+        for length, kind in self._groups:
             if length > key_length:
                 break
             if length >= 0:
-                version = versions.get(key[:length], 0)
+                version = self._table.version(chr(kind) + key[:length])
             else:
                 version = 0
                 for tag in tags:
-                    version = max(version, versions.get(tag, 0))
+                    version = max(version, self._table.version(chr(kind) + tag))
             if version > highest and not spares(kind, key, self._namespaces):
                 highest = version
         return highest
@@ -399,41 +435,60 @@ class RangeTombstones:
                 highest = version
         return highest
 
+    def has_doubts(self) -> bool:
+        """Whether `is_in_doubt` may be true of any entry."""
+        if self._doubted_until:
+            now = self._clock.now_ms()
+            self._doubted_until = {scope: end for scope, end in self._doubted_until.items() if now < end}
+        return len(self._doubted_until) > 0
+
+    def is_in_doubt(self, key: str, packed: bytes) -> bool:
+        """Whether an entry from another node may be invalid, by a range tombstone that was evicted so early
+        that the entry may have been on its way. Call `has_doubts` first."""
+        for kind, prefix in self._doubted_until:
+            names = tags_of(packed) if kind in _TAG_KINDS else (key,)
+            if (
+                source_version_of(packed) <= self._forgotten[kind, prefix]
+                and any(name.startswith(prefix) for name in names)
+                and not spares(kind, key, self._namespaces)
+            ):
+                return True
+        return False
+
     def latest(self, count: int) -> list[RangeTombstone]:
         """Returns the range tombstones that were added last, the oldest first."""
-        self._expire()
-        rows = islice(self._found.items(), max(0, len(self._found) - count), None)
-        return [RangeTombstone(kind, pattern, version) for (kind, pattern), (version, _) in rows]
+        self.expire()
+        rows = self._table.latest(count)
+        return [RangeTombstone(_KINDS_BY_MARK[name[0]], name[1:], version) for name, version in rows]
 
     @property
     def size(self) -> int:
         """The sum of `range_tombstone_bytes` over the table."""
-        return self._table.size
+        return self._table.budget.total
 
     def __iter__(self) -> Iterator[RangeTombstone]:
-        return iter(self.latest(len(self._found)))
+        return iter(self.latest(self._table.count))
 
     def __len__(self) -> int:
-        return len(self._found)
+        return self._table.count
 
-    def _expire(self) -> None:
-        now = self._clock.now_ms()
-        while self._found and not self.keeps_all:
-            name = next(iter(self._found))
-            if now - self._found[name][1] < RANGE_TOMBSTONE_MS:
-                if not self._table.is_overdrawn():
-                    return
-                name = self._table.victim()
-            version = self._found[name][0]
-            scope = (name[0], self._budgets.accounts.prefix_of(name[1]))
-            self._forgotten[scope] = max(self._forgotten.get(scope, 0), version)
-            self.forgotten = max(self.forgotten, version)
-            self._remove(name)
+    def expire(self) -> bool:
+        """Drops a bounded number of expired range tombstones; returns whether there may be more."""
+        return self._table.count > 0 and self._table.expire(self._clock.now_ms())
 
-    def _remove(self, name: tuple[RangeKind, str]) -> None:
-        self._table.remove(name)
-        kind, pattern = name
+    def _dropped(self, name: str, version: int, time: int) -> None:
+        kind, pattern = _KINDS_BY_MARK[name[0]], name[1:]
+        scope = self._scope_of(kind, pattern)
+        self._forgotten[scope] = max(self._forgotten.get(scope, 0), version)
+        self.forgotten = max(self.forgotten, version)
+        if self._clock.now_ms() < time + DOUBT_MS:
+            self._overflows_until = max(self._overflows_until, time + DOUBT_MS)
+            if not self._is_old(version):
+                self._doubted_until[scope] = max(self._doubted_until.get(scope, time), time + DOUBT_MS)
         group = _group_of(kind, pattern)
-        del self._groups[group][pattern]
+        self._groups[group] -= 1
         if not self._groups[group]:
             del self._groups[group]
+
+    def _scope_of(self, kind: RangeKind, pattern: str) -> tuple[RangeKind, str]:
+        return kind, self._budgets.accounts.prefix_of(pattern)

@@ -15,7 +15,7 @@ from typing import Final
 
 from cacheservice.errors import Overloaded
 from cacheservice.limits import MAX_BATCH
-from cacheservice.node.budgets import text_bytes
+from cacheservice.node.budgets import Budgets, text_bytes
 from cacheservice.node.operations import Change
 from cacheservice.node.shard.colocation import Colocation
 
@@ -38,7 +38,9 @@ class Group:
 class Unconfirmed:
     """The keys of a node's unconfirmed transactions. A transaction is identified by its version."""
 
-    def __init__(self, node_id: str, stored_bytes: Callable[[str], int], colocation: Colocation) -> None:
+    def __init__(
+        self, node_id: str, stored_bytes: Callable[[str], int], colocation: Colocation, budgets: Budgets
+    ) -> None:
         """`stored_bytes` returns the uncompressed size of a key's entry."""
         self.by_key: dict[str, dict[int, None]] = {}
         """The transactions on each key whose primary is this node."""
@@ -55,6 +57,15 @@ class Unconfirmed:
         self._received: dict[str, OrderedDict[str, int]] = {}
         """By primary, the version of each key's latest group; the last received last."""
         self._received_bytes = 0
+        # The same limit on all nodes, so that no replica forgets what a larger primary still admits.
+        self._budget = budgets.add(
+            "unconfirmed transactions", 3 * MAX_UNCONFIRMED_BYTES, budgets.memory.charge_held
+        )
+
+    def _count(self, own: int, received: int) -> None:
+        self._own_bytes += own
+        self._received_bytes += received
+        self._budget.resize(self._own_bytes + self._received_bytes)
 
     def check_room(self) -> None:
         """Raises Overloaded unless another transaction may begin."""
@@ -88,7 +99,7 @@ class Unconfirmed:
         while version in self._own:  # Two former primaries have used the same version.
             version += 1
         self._own[version] = keys
-        self._own_bytes += _size(keys)
+        self._count(_size(keys), 0)
         for key in keys:
             self.by_key.setdefault(key, {})[version] = None
             self.stored(key, self._stored_bytes(key))
@@ -122,7 +133,7 @@ class Unconfirmed:
         self.shrunk.set()
         for version in group.versions:
             keys = self._own.pop(version, [])
-            self._own_bytes -= _size(keys)
+            self._count(-_size(keys), 0)
             for key in keys:
                 del self.by_key[key][version]
                 if not self.by_key[key]:
@@ -139,7 +150,7 @@ class Unconfirmed:
         again, so the least recently received are forgotten at the memory limit.
         """
         latest = self._received.setdefault(primary, OrderedDict())
-        self._received_bytes += _size(list({key for key in keys if key not in latest}))
+        self._count(0, _size(list({key for key in keys if key not in latest})))
         for key in keys:
             latest[key] = max(version, latest.pop(key, 0))
         while latest and next(iter(latest.values())) < confirmed_below:
@@ -157,7 +168,7 @@ class Unconfirmed:
 
     def _forget(self, latest: OrderedDict[str, int], key: str) -> None:
         del latest[key]
-        self._received_bytes -= _size([key])
+        self._count(0, -_size([key]))
 
     def term_began(self, primary_of: Callable[[str], str | None]) -> None:
         """Assigns each group to its keys' new primary, or forgets it if `primary_of` returns None.
@@ -175,7 +186,8 @@ class Unconfirmed:
             for key, version in latest.items():
                 by_version.setdefault(version, []).append(key)
             known.extend(by_version.items())
-        self._received, self._received_bytes = {}, 0
+        self._received = {}
+        self._count(0, -self._received_bytes)
         parts = [(version, part) for version, keys in known for part in self._colocation.split(keys)]
         for version, keys in sorted(parts):
             primary = primary_of(keys[0])

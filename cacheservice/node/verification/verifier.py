@@ -90,7 +90,7 @@ class Verifier(HitVerifier):
         self._first_loads = LoadLimits(namespaces, _half_rate)
         self._second_loads = LoadLimits(namespaces, _half_rate)
         self._checks: BudgetedTable[str, _Check] = BudgetedTable(
-            shard.budgets, "verifications", MAX_CHECK_BYTES
+            shard.budgets, "verifications", MAX_CHECK_BYTES, self._evict
         )
         self._reviews_at = 0
 
@@ -120,8 +120,7 @@ class Verifier(HitVerifier):
         if lease is not None:
             size = CHECK_BYTES + text_bytes(key) + sum([TAG_BYTES + text_bytes(tag) for tag in check.tags])
             self._checks.put(key, check, key, size)
-            while self._checks.is_overdrawn():
-                self._give_up(self._checks.victim(), now)
+            self._checks.trim()
         return lease
 
     def has_granted(self, key: str, token: bytes) -> bool:
@@ -203,6 +202,9 @@ class Verifier(HitVerifier):
             self._checks.remove(key)
         else:
             self._conclude(key, Verdict.UNCONFIRMED, now)
+
+    def _evict(self, key: str) -> None:
+        self._give_up(key, self._shard.clock.now_ms())
 
     def _conclude(self, key: str, verdict: Verdict, now: int) -> None:
         name = self._shard.recent_traffic.name_of(key)

@@ -12,13 +12,14 @@ from cacheservice.clock import Clock
 from cacheservice.node.shard.compression import TrainingJob
 from cacheservice.node.shard.shard import Shard
 from cacheservice.server.process.memory import MemoryLimiter, NodeBuffers, resident_bytes
-from cacheservice.store import PartitionedStore, Store
+from cacheservice.store.account import MemoryAccount
 
 _log = logging.getLogger(__name__)
 
 
 _RESTART_SECONDS: Final = 1.0
 _IDLE_SECONDS: Final = 0.05
+_BUSY_SECONDS: Final = 0.01
 
 
 async def supervise(name: str, work: Callable[[], Awaitable[None]]) -> None:
@@ -35,26 +36,26 @@ async def supervise(name: str, work: Callable[[], Awaitable[None]]) -> None:
 
 
 async def maintain_store(shard: Shard, clock: Clock) -> None:
-    """Removes expired entries, leases and completion records, and what no entry needs any more."""
+    """Removes expired entries and rows of tables, and what no entry needs any more."""
     while True:
         more = shard.store.maintain(clock.now_ms())
         more |= shard.leases.maintain()
+        more |= shard.tombstones.expire()
+        more |= shard.range_tombstones.expire()
         more |= shard.lazy_free.maintain(clock.now_ms())
         shard.completions.expire(clock.now_ms())
+        shard.budgets.trim()
         shard.compression.maintain()
         shard.verifier.maintain(clock.now_ms())
         await asyncio.sleep(0 if more else _IDLE_SECONDS)
 
 
-async def enforce_memory_limit(
-    store: Store | PartitionedStore, buffers: NodeBuffers, region_bytes: int = 0
-) -> None:
+async def enforce_memory_limit(account: MemoryAccount, buffers: NodeBuffers, region_bytes: int = 0) -> None:
     """Keeps the memory of the whole process within its limit."""
-    memory = MemoryLimiter(store, region_bytes)
+    limiter = MemoryLimiter(account, region_bytes)
     while True:
-        memory.check(lambda: resident_bytes() - buffers.used)
-        more = memory.compact()
-        await asyncio.sleep(0 if more else _IDLE_SECONDS)
+        is_busy = limiter.check(lambda: resident_bytes() - buffers.used)
+        await asyncio.sleep(0 if limiter.compact() else _BUSY_SECONDS if is_busy else _IDLE_SECONDS)
 
 
 class TrainingThread:

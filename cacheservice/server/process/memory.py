@@ -1,7 +1,7 @@
 """Keeps the resident memory of the whole process within its limit, including fragmentation.
 
-Memory has three separate budgets: entries, requests and responses in flight, and everything else
-(SLACK_BYTES). None may borrow from another.
+Memory has three separate budgets: max_memory, which the `MemoryAccount` divides, requests and responses in
+flight, and the program (SLACK_BYTES). None may borrow from another.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import ctypes
 import gc
 import logging
 import os
+import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import cache
@@ -18,19 +19,25 @@ from itertools import chain
 from pathlib import Path
 
 from cacheservice.rpc.server import MemoryBudget, refusing_budget
-from cacheservice.store import PartitionedStore, Store
-from cacheservice.store.bounds import MAX_LENT
+from cacheservice.store.account import MemoryAccount
 
 _log = logging.getLogger(__name__)
 
 SLACK_BYTES = 64 << 20
-"""Memory of a process for everything but entries and messages in flight."""
-MAX_GROWTH = 1.03
-"""Factor by which the entries' resident memory may exceed their accounted size. The documented limit is 1.15;
-the rest of that allows for overshoot."""
-SMALLEST_SHARE = 0.05
+"""Memory of a process for everything but max_memory and messages in flight."""
+COMPACT_ABOVE = 1.05
+WITHHOLD_ABOVE = 1.07
+MAX_GROWTH = 1.11
+"""Levels of the resident memory without SLACK_BYTES, as multiples of max_memory; see `MemoryLimiter`. The
+documented limit is 1.15, which leaves room for what is written during a TRIM_PAUSE."""
+GAIN = 3
+"""Bytes that entries give up for each byte between WITHHOLD_ABOVE and MAX_GROWTH."""
+CHECK_PAUSE = 0.01
 TRIM_PAUSE = 0.04
-"""Fraction of max_memory that must be written between two calls of malloc_trim."""
+COMPACTION_PAUSE = 0.1
+"""Fractions of max_memory that must be written between two checks, calls of malloc_trim, and compactions."""
+MAX_COMPACTION_SECONDS = 0.02
+"""Length of a step of compaction at MAX_GROWTH. Up to WITHHOLD_ABOVE, a step is a single segment."""
 YOUNG_OBJECTS = 5_000
 """Threshold of the garbage collector's youngest generation. With Python's 700 to 2,000, a collection would
 run every time that the queues of an overloaded node refill."""
@@ -117,68 +124,77 @@ class NodeBuffers:
 
 
 class MemoryLimiter:
-    """Reduces the store's limit while the process uses more memory than it may.
+    """Keeps fragmentation from taking the process beyond its limit. All else is counted where it arises.
 
     The allocator cannot always reuse the holes that evicted entries leave, especially after the typical size
-    of values has changed. The larger the excess, the less memory entries may use, until the holes are gone.
-    Strict namespaces keep their limit, and the others make up for any `Store.credit` that they use.
+    of values has changed. As the process grows, the limiter first returns free pages and compacts the store.
+    Above WITHHOLD_ABOVE, it also withholds memory from the entries, in proportion to the excess: evictions
+    may leave only more holes, so repeating them until the process shrinks would empty the store. Only above
+    MAX_GROWTH does it withhold more and more.
     """
 
-    def __init__(self, store: Store | PartitionedStore, region_bytes: int = 0) -> None:
-        self.share = 1.0
-        """Fraction of its limit that the store may use at present."""
-        self._parts = list(store.parts.values())
-        self._max_bytes = store.max_bytes
-        self._target = self._max_bytes * MAX_GROWTH + SLACK_BYTES + region_bytes
-        self._seen = 0
-        self._trimmed = -self._max_bytes
-        self._logged_quarter = 4
-        self._compacted = 0
-        self._compaction: Iterator[None] = iter(())
+    def __init__(self, account: MemoryAccount, region_bytes: int = 0) -> None:
+        self._account = account
+        self._slack = SLACK_BYTES + region_bytes
+        self._level = self._withheld = self._checked = 0.0
+        self._trimmed = self._compacted = -1.0
+        self._logged_quarter = 0
+        self._compaction: Iterator[None] | None = None
 
-    def check(self, resident: Callable[[], int]) -> None:
-        """Adjusts the store's limit to the process's memory usage, once per 1 % of max_memory written.
+    def check(self, resident: Callable[[], int]) -> bool:
+        """Measures the process and reacts, if enough was written since the last time; returns whether it was.
 
-        `resident` returns the memory of the process in bytes, without messages in flight. Checking less often
-        would allow overshoot; and without writes, there is no growth that eviction could correct.
+        `resident` returns the memory of the process in bytes, without messages in flight.
         """
-        written = sum(part.stats.written for part in self._parts)
-        if written - self._seen < self._max_bytes / 100:
-            return
-        self._seen = written
-        excess = (resident() - self._target) / self._max_bytes
-        if excess > 0 and written - self._trimmed > self._max_bytes * TRIM_PAUSE:
-            # Release free pages before evicting entries because of them.
+        account = self._account
+        written = (account.charged + sum(part.stats.written for part in account.parts)) / account.max_bytes
+        if written - self._checked < CHECK_PAUSE:
+            return False
+        self._checked = written
+        self._measure(resident)
+        if self._level > COMPACT_ABOVE:
+            if written - self._trimmed < TRIM_PAUSE:
+                return True  # The last evictions do not show before the next trim.
             self._trimmed = written
             return_free_memory()
-            excess = (resident() - self._target) / self._max_bytes
-        if excess > 0:
-            used = sum(part.bytes for part in self._parts) / self._max_bytes
-            self.share = max(SMALLEST_SHARE, min(self.share, used) - excess - 0.005)
-            self._log_reduction(resident())
-        else:
-            self._logged_quarter = max(self._logged_quarter, int(self.share * 4))
-            self.share = min(1.0, self.share + (0.01 if excess < -0.02 else 0.003))
-        lenders = [part for part in self._parts if part.evicts]
-        borrowed = sum(max(0, part.bytes - part.max_bytes) for part in self._parts if not part.evicts)
-        lent = min(MAX_LENT, borrowed / max(1, sum(part.max_bytes for part in lenders)))
-        for part in lenders:
-            part.limit = int(part.max_bytes * self.share * (1 - lent))
-        if self.share < 1 and written - self._compacted > self._max_bytes / 10:
+            self._measure(resident)
+        is_due = self._compaction is None and written - self._compacted > COMPACTION_PAUSE
+        if self._level > COMPACT_ABOVE and is_due:
             self._compacted = written
-            self._compaction = chain.from_iterable(part.compact() for part in self._parts)
+            self._compaction = chain.from_iterable(part.compact() for part in account.parts)
+        self._withhold()
+        return True
 
-    def _log_reduction(self, resident: int) -> None:
-        """Logs a warning each time the store loses another quarter of its memory."""
-        quarter = int(self.share * 4)
-        if quarter < self._logged_quarter and any(part.evicts for part in self._parts):
+    def _measure(self, resident: Callable[[], int]) -> None:
+        """Entries that are about to be evicted do not count."""
+        doomed = sum(max(0, part.bytes - part.limit) for part in self._account.parts if part.evicts)
+        self._level = (resident() - self._slack - doomed) / self._account.max_bytes
+
+    def _withhold(self) -> None:
+        wanted = GAIN * max(0, min(self._level, MAX_GROWTH) - WITHHOLD_ABOVE)
+        if self._level > MAX_GROWTH:
+            wanted = min(1, max(wanted, self._withheld) + self._level - MAX_GROWTH)
+        self._withheld = max(wanted, self._withheld - CHECK_PAUSE)
+        self._account.withhold(int(self._withheld * self._account.max_bytes))
+        quarter = int(self._withheld * 4)
+        if quarter > self._logged_quarter and any(part.evicts for part in self._account.parts):
             _log.warning(
-                "the process uses %d MiB, above its limit; entries may use %.0f %% of max_memory for now",
-                resident >> 20,
-                self.share * 100,
+                "the process is near its memory limit; entries give up %.0f %% of max_memory for now",
+                self._withheld * 100,
             )
         self._logged_quarter = quarter
 
     def compact(self) -> bool:
-        """Defragments the store for a few milliseconds. Returns whether there is more to do."""
-        return next(self._compaction, _DONE) is not _DONE
+        """Does one step of defragmenting the store. Returns whether there is more to do.
+
+        Steps grow with the process, because large values can be written faster than small ones are moved.
+        """
+        urgency = min(1, (self._level - WITHHOLD_ABOVE) / (MAX_GROWTH - WITHHOLD_ABOVE))
+        until = time.monotonic() + urgency * MAX_COMPACTION_SECONDS
+        while self._compaction is not None:
+            if next(self._compaction, _DONE) is _DONE:
+                self._compaction = None
+                self._checked = self._trimmed = -1.0  # The next check returns the pages that it has freed.
+            elif time.monotonic() >= until:
+                return True
+        return False

@@ -21,6 +21,7 @@ from cacheservice.cli.serve import (
     resolve_max_memory,
 )
 from cacheservice.cli.settings import unknown_variables
+from cacheservice.resp.lua.worker import MAX_PROCESS_BYTES
 from cacheservice.server.config import MiB, Settings
 
 GiB = 1024 * MiB
@@ -126,6 +127,12 @@ def test_by_default_the_container_is_used_and_its_limit_holds(
     assert warning == ""
     needed = process_bytes(chosen) * KERNEL_FACTOR
     assert limit - 3 * MiB < needed <= limit
+
+
+def test_each_worker_has_room_for_its_scripts() -> None:
+    plain, with_scripts = Settings(workers=2), Settings(workers=2, redis_scripts=True)
+    assert process_bytes(with_scripts) - process_bytes(plain) == 2 * MAX_PROCESS_BYTES
+    assert max_memory_for_limit(with_scripts, GiB) < max_memory_for_limit(plain, GiB) - MAX_PROCESS_BYTES
 
 
 def test_without_a_limit_the_default_stays() -> None:

@@ -131,6 +131,7 @@ def test_every_setting_is_a_value_or_follows_from_the_pod(tool: Tool) -> None:
         ("settings.compression=true", "compression"),
         ("readinessProbe.enabled=false", "readinessProbe"),
         ("resources.limits.memory=1.25Gi", "at least 1536Mi, got 1.25Gi"),
+        ("resources.limits.memory=1536Mi,settings.redis_scripts=true", "at least 1664Mi, got 1536Mi"),
         ("settings.journal=second", "settings.journal=second needs a volume"),
         ("settings.namespaces.cart.journal=write", "cart.journal=write needs a volume"),
         ("persistence.enabled=true,maxMemory=2Gi", "at least 5120Mi, got 4Gi"),

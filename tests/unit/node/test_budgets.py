@@ -33,16 +33,18 @@ from cacheservice.node.pubsub.backlog import (
     MessagePosition,
     SessionQueue,
 )
-from cacheservice.node.shard import events, leases, merging, reading, tombstones, writing
+from cacheservice.node.shard import events, merging, reading, writing
+from cacheservice.node.shard.completions import as_retried
 from cacheservice.node.shard.events import ChangeEvent, Events, Lost
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone
+from cacheservice.node.shard.version_table import ROW_BYTES, VersionTable
 from cacheservice.store import Store
 from tests.waiting import until
 
 LIMIT = 200_000
-MANY = 1_000
+MANY = 1_500
 """Number of rows of any kind that exceeds LIMIT."""
 
 
@@ -55,11 +57,7 @@ def budgets() -> Budgets:
 
 @pytest.fixture
 def shard(budgets: Budgets, monkeypatch: pytest.MonkeyPatch) -> Shard:
-    monkeypatch.setattr(tombstones, "MAX_TOMBSTONE_BYTES", LIMIT)
-    monkeypatch.setattr(tombstones, "MAX_RANGE_TOMBSTONE_BYTES", LIMIT)
-    monkeypatch.setattr(leases, "MAX_LEASE_BYTES", LIMIT)
-    monkeypatch.setattr(leases, "MAX_SHARED_BYTES", LIMIT)
-    monkeypatch.setattr(leases, "MAX_FAILURE_BYTES", LIMIT)
+    monkeypatch.setattr("cacheservice.node.budgets.MAX_TABLE_BYTES", LIMIT)
     monkeypatch.setattr(events, "MAX_BACKLOG_BYTES", LIMIT)
     return Shard("n1", Store(1 << 16), ManualClock(), Namespaces(), Random(1), budgets=budgets)
 
@@ -110,6 +108,62 @@ def test_a_table_evicts_only_from_accounts_above_an_equal_share(
         table.trim()
         assert within <= table.rows.keys()
         assert budget.total == sum(size for _, size in table.rows.values()) <= 90
+
+
+def test_tables_share_one_limit_and_the_largest_of_the_largest_account_pays(budgets: Budgets) -> None:
+    budgets.memory.table_limit = 100
+    tables: dict[str, BudgetedTable[str, None]] = {name: BudgetedTable(budgets, name) for name in "abc"}
+    for name, account, count in (
+        ("a", "shop", 4),
+        ("b", "greedy", 1),
+        ("a", "greedy", 9),
+        ("c", "greedy", 9),
+    ):
+        for number in range(count):
+            tables[name].put(f"{account}:{number}", None, f"{account}:", 10)
+            tables[name].trim()
+    held = [budgets.by_resource[name].held for name in "abc"]
+    assert held == [{"shop": 40, "greedy": 20}, {"greedy": 10}, {"greedy": 30}]
+    assert budgets.memory.tables == 100
+
+
+def test_other_tables_do_not_displace_the_records_of_retries(shard: Shard) -> None:
+    shard.memory.table_limit = 20_000
+    for number in range(30):
+        shard.completions.add(f"k{number}", 1, as_retried(b"i"), 1, shard.clock.now_ms())
+    for number in range(200):
+        shard.tombstones.add(str(number), 1)
+    assert shard.memory.tables <= 20_000
+    assert all(shard.completions.result(f"k{number}", 1) for number in range(30))
+    shard.completions.admit_write("k0", shard.clock.now_ms())
+
+
+def test_range_tombstones_that_a_restore_needs_displace_no_tombstones(shard: Shard) -> None:
+    shard.memory.table_limit, shard.range_tombstones.keeps_all = 2_000, True
+    shard.tombstones.add("k", 1)
+    for number in range(100):
+        invalidate(shard, str(number))
+    assert (len(shard.tombstones), len(shard.range_tombstones)) == (1, 100)
+    shard.range_tombstones.keeps_all = False
+    assert shard.memory.tables <= 2_000
+
+
+@given(st.lists(st.tuples(st.sampled_from("abc"), st.integers(0, 3), st.integers(0, 3), st.integers(0, 5))))
+def test_a_version_table_beside_a_dict(steps: list[tuple[str, int, int, int]]) -> None:
+    table, now = VersionTable(Budgets(), "things", -5, 10), -5
+    model: dict[str, tuple[int, int]] = {}
+    for account, number, version, pause in steps:
+        name, now = f"{account}{number}", now + pause
+        assert not table.expire(now)
+        model = {each: row for each, row in model.items() if now < row[1] + 10 and each != name}
+        if version:
+            table.put(name, version << 61, now, account)
+            model[name] = version << 61, now
+        else:
+            table.remove(name)
+        assert {each: (table.version(each), table.time(each)) for each in table.names()} == model
+        assert table.latest(3) == [(each, row[0]) for each, row in model.items()][-3:]
+        assert table.budget.total == table.count * (ROW_BYTES + 2) == len(model) * (ROW_BYTES + 2)
 
 
 def test_a_deleted_value_stays_deleted_however_much_another_application_deletes(shard: Shard) -> None:
@@ -170,6 +224,7 @@ FILLS: dict[str, Callable[[Shard, str], object]] = {
     ),
     "loaded values": share,
     "fences": invalidate,
+    "completion records": lambda shard, key: shard.completions.add(key, 1 << 61, key[:20].encode(), 1, 0),
     "tombstones": lambda shard, key: shard.tombstones.add(key, shard.next_version()),
 }
 

@@ -8,6 +8,7 @@ import pytest
 
 from cacheservice.errors import EntriesLost, InvalidArgument, OutcomeUnknown
 from cacheservice.keys import ESCAPED_MARK
+from cacheservice.node.budgets import Budgets
 from cacheservice.node.export.entries import EntryPage
 from cacheservice.node.operations import TransactionResult
 from cacheservice.node.shard.colocation import Colocation
@@ -52,7 +53,7 @@ def test_during_a_change_keys_must_be_together_by_both_rules(colocation: Colocat
 
 
 def test_a_group_whose_keys_part_is_divided() -> None:
-    unconfirmed = Unconfirmed("n1", len, changing({"jobs"}, set()))
+    unconfirmed = Unconfirmed("n1", len, changing({"jobs"}, set()), Budgets())
     unconfirmed.receive("n2", 7, ["jobs:{a}1", "jobs:{a}2", "jobs:b"], 0)
     unconfirmed.term_began(lambda _: "n1")
     assert unconfirmed.group_of("jobs:{a}1").keys == ["jobs:{a}1", "jobs:{a}2"]

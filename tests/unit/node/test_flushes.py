@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from cacheservice.node.budgets import Budgets
 from cacheservice.node.cluster.configuration import Configuration, Flush, Progress, Status
 from cacheservice.node.cluster.flushes import MAX_FLUSHES, MAX_PATTERN_BYTES, next_flushes
 from cacheservice.node.invalidation import flusher
@@ -30,7 +31,7 @@ def test_a_request_begins_whole_or_not_at_all() -> None:
 
 def test_a_full_schedule_keeps_the_earliest_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(flusher, "MAX_SCHEDULE_BYTES", 100)
-    schedule, slots = Schedule(), {f"ключ\0{each}": each * 7 % 100 for each in range(100)}
+    schedule, slots = Schedule(Budgets()), {f"ключ\0{each}": each * 7 % 100 for each in range(100)}
     schedule.restart(0)
     for key, slot in slots.items():
         schedule.add(key, slot * SLOT_MS)

@@ -140,7 +140,7 @@ async def test_an_invalidation_counts_however_many_came_after_it(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The node that served had removed what it covers, and so could forget it."""
-    monkeypatch.setattr(tombstones, "MAX_RANGE_TOMBSTONE_BYTES", 5 * tombstones.RANGE_TOMBSTONE_BYTES)
+    monkeypatch.setattr("cacheservice.node.budgets.MAX_TABLE_BYTES", 5 * tombstones.RANGE_TOMBSTONE_BYTES)
     async with AsyncExitStack() as stack:
         _, client = await serving(stack, folder)
         for key in KEYS[:20]:

@@ -51,7 +51,7 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version | replace "+" "_" }}
 
 {{/*
 The process's memory bound from docs/operations/memory.md (1.15 times max_memory, 64 MiB, and max_buffer_memory, which is an eighth of
-max_memory or 64 MiB by default), and a tenth for kernel memory. In MiB, as a multiple of 64.
+max_memory or 64 MiB by default; and more for Lua and regions), and a tenth for kernel memory. In MiB, as a multiple of 64.
 */}}
 {{- define "cacheservice.containerMib" -}}
 {{- $mib := include "cacheservice.mib" .Values.maxMemory | int -}}
@@ -60,6 +60,9 @@ max_memory or 64 MiB by default), and a tenth for kernel memory. In MiB, as a mu
 {{- $buffers = include "cacheservice.mib" . | int -}}
 {{- end -}}
 {{- $process := addf (mulf $mib 1.15) 64 $buffers -}}
+{{- if eq (get .Values.settings "redis_scripts" | toString) "true" -}}
+{{- $process = addf $process 96 -}}
+{{- end -}}
 {{- if (.Values.regions).peers -}}
 {{- $queue := get .Values.settings "region_queue_bytes" | default "40MiB" | toString -}}
 {{- if not (regexMatch "^[0-9]+[MG]iB?$" $queue) }}{{ fail "settings.region_queue_bytes must be in MiB or GiB, such as 40MiB" }}{{ end -}}

@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from cacheservice.node.budgets import Budgets
 from cacheservice.node.collections import tree
 from cacheservice.node.collections.backlog import Backlog
 from cacheservice.node.collections.encoding import LIST
@@ -99,7 +100,7 @@ def edited(
 @settings(max_examples=examples(50))
 @given(st.data())
 def test_a_copy_arrives_although_each_part_meets_a_write(data: st.DataObject) -> None:
-    backlog, progress, copy = Backlog(), Progress(), Large(LIST)
+    backlog, progress, copy = Backlog(Budgets()), Progress(), Large(LIST)
     models: tuple[list[bytes], list[bytes]] = ([], [])
     large = edited(data, edited(data, Large(LIST), models, backlog), models, backlog)
     writes = 6
@@ -116,7 +117,7 @@ def test_a_copy_arrives_although_each_part_meets_a_write(data: st.DataObject) ->
 @settings(max_examples=examples(30))
 @given(st.data())
 def test_the_backlog_leads_forward_from_any_revision_and_back(data: st.DataObject) -> None:
-    backlog, revisions = Backlog(), [Large(LIST)]
+    backlog, revisions = Backlog(Budgets()), [Large(LIST)]
     models: tuple[list[bytes], list[bytes]] = ([], [])
     for _ in range(4):
         revisions.append(edited(data, revisions[-1], models, backlog))
@@ -139,7 +140,7 @@ def test_the_backlog_leads_forward_from_any_revision_and_back(data: st.DataObjec
 
 def test_the_backlog_has_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("cacheservice.node.collections.backlog.MAX_BACKLOG_BYTES", 5_000)
-    backlog = Backlog()
+    backlog = Backlog(Budgets())
     backlog.add([Delta(number, number + 1, bytes(650)) for number in range(10)])
     assert backlog.since([5], 10) is not None
     assert backlog.since([4], 10) is None

@@ -253,7 +253,10 @@ async def test_an_invalidation_holds_after_a_partition_that_outlasts_its_range_t
 ) -> None:
     await cluster.split("n1", "n2")
     await invalidate(cluster, "n1", RangeKind.TAG, "t")
-    monkeypatch.setattr("cacheservice.node.shard.tombstones.RANGE_TOMBSTONE_MS", 0)
+    for name in ("n1", "n2"):
+        budgets = cluster.nodes[name].shard.budgets
+        budgets.by_resource["fences"].limit = 0
+        budgets.trim(budgets.by_resource["fences"])
     assert [*cluster.nodes["n1"].shard.range_tombstones, *cluster.nodes["n2"].shard.range_tombstones] == []
     monkeypatch.setattr("cacheservice.node.cluster.flushes.MERGE_FLUSH_MS", 5_000)
     await cluster.heal()
@@ -345,9 +348,7 @@ async def test_a_tag_does_not_wait_for_the_sweep_of_a_prefix(
 async def test_an_excluded_node_misses_more_range_tombstones_than_the_table_holds(
     monkeypatch: pytest.MonkeyPatch, later: int
 ) -> None:
-    monkeypatch.setattr(
-        "cacheservice.node.shard.tombstones.MAX_RANGE_TOMBSTONE_BYTES", 4 * RANGE_TOMBSTONE_BYTES
-    )
+    monkeypatch.setattr("cacheservice.node.budgets.MAX_TABLE_BYTES", 4 * RANGE_TOMBSTONE_BYTES)
     monkeypatch.setattr(sending, "TOMBSTONES_PER_REQUEST", 2)
     cluster = await Cluster().start()
     await cluster.execute("n1", *(Set(key, b"v", tags=("t",)) for key in KEYS))

@@ -41,7 +41,7 @@ async def test_a_returning_owner_learns_of_every_change(
     cluster: Cluster, absent: str, overflows: bool
 ) -> None:
     for node in cluster.nodes.values() if overflows else ():
-        node.replicator.hints._max_bytes = 2 * HINT_BYTES
+        node.shard.budgets.by_resource["hints"].limit = 2 * HINT_BYTES
     handoff = cluster.nodes["n1"].ownership.configuration.handoff
     await cluster.execute("n1", *(Set(key, b"old") for key in KEYS))
     await cluster.exclude(absent)
@@ -92,7 +92,7 @@ async def test_no_replaced_value_returns_if_the_losing_half_wrote_too_many_keys(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("cacheservice.node.cluster.flushes.MERGE_FLUSH_MS", 1_000)
-    cluster.nodes["n2"].replicator.forked._max_bytes = 0
+    cluster.nodes["n2"].shard.budgets.by_resource["writes without a majority"].limit = 0
     await partition(cluster)
     await change_all_but_the_last(cluster, "n2")
     await cluster.heal()

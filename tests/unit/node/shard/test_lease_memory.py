@@ -8,7 +8,6 @@ import tracemalloc
 import pytest
 
 from cacheservice.node.operations import TO_LOAD, Lease
-from cacheservice.node.shard import leases as leases_module
 from cacheservice.node.shard.leases import EXPIRATIONS_PER_STEP, LATE_MS, LEASE_BYTES, LOAD_BYTES
 from cacheservice.server.process.background import maintain_store
 from tests.unit.node.leasing import LEASE_MS, Fixture
@@ -30,7 +29,7 @@ def test_a_lease_takes_little_memory() -> None:
 
 
 def test_the_oldest_leases_make_room(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(leases_module, "MAX_LEASE_BYTES", 11 * (LEASE_BYTES + LOAD_BYTES))
+    monkeypatch.setattr("cacheservice.node.budgets.MAX_TABLE_BYTES", 11 * (LEASE_BYTES + LOAD_BYTES))
     at = Fixture()
     tokens = [at.token(key) for key in "abcdefghijkl"]
     assert at.shard.leases.held == 10

@@ -62,7 +62,7 @@ class RangeTombstonesAgainstList(RuleBasedStateMachine):
         self.patch = pytest.MonkeyPatch()
         # Room for so many, whatever their patterns.
         self.patch.setattr(
-            tombstones, "MAX_RANGE_TOMBSTONE_BYTES", (FEW + 1) * tombstones.RANGE_TOMBSTONE_BYTES - 1
+            "cacheservice.node.budgets.MAX_TABLE_BYTES", (FEW + 1) * tombstones.RANGE_TOMBSTONE_BYTES - 1
         )
         self.clock = ManualClock()
         self.table = RangeTombstones(self.clock, namespaces=NAMESPACES)

@@ -30,12 +30,11 @@ from cacheservice.node.shard import merging, reading, writing
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import (
-    MAX_TOMBSTONE_BYTES,
-    TOMBSTONE_BYTES,
     TOMBSTONE_MS,
     RangeKind,
     RangeTombstone,
 )
+from cacheservice.node.shard.version_table import ROW_BYTES
 from cacheservice.store import Entry, Packed, Store, unpack
 from tests.unit.store.entries import entry_with
 
@@ -316,7 +315,7 @@ def test_a_copy_that_does_not_fit_takes_the_older_one_with_it() -> None:
 
 
 def test_tombstones_are_bounded(at: Fixture) -> None:
-    most = MAX_TOMBSTONE_BYTES // (TOMBSTONE_BYTES + 1_000)
+    most = at.shard.memory.table_limit // (ROW_BYTES + 1_000)
     for number in range(most + 10):
         merging.merge(at.shard, Change(f"{number:1000}", 1, None))
     assert len(at.shard.tombstones) == most

@@ -19,17 +19,18 @@ from cacheservice.server.process.background import enforce_memory_limit
 from cacheservice.server.process.memory import (
     MAX_GROWTH,
     SLACK_BYTES,
-    SMALLEST_SHARE,
+    WITHHOLD_ABOVE,
     MemoryLimiter,
     NodeBuffers,
     configure_gc,
     resident_bytes,
 )
 from cacheservice.store import Entry, Store, pack
+from cacheservice.store.account import SMALLEST_SHARE, MemoryAccount
 
 MiB = 1 << 20
 MAX_BYTES = 4 * MiB
-TARGET = MAX_BYTES * MAX_GROWTH + SLACK_BYTES
+TARGET = MAX_BYTES * WITHHOLD_ABOVE + SLACK_BYTES
 
 
 class Filled:
@@ -37,10 +38,11 @@ class Filled:
 
     def __init__(self) -> None:
         self.store = Store(MAX_BYTES)
-        self.keeper = MemoryLimiter(self.store)
+        self.account = MemoryAccount([self.store])
+        self.keeper = MemoryLimiter(self.account)
         self._number = 0
 
-    def write(self, size: int = MAX_BYTES // 50) -> None:
+    def write(self, size: int = MAX_BYTES // 20) -> None:
         until = self.store.stats.written + size
         while self.store.stats.written < until:
             self._number += 1
@@ -50,7 +52,11 @@ class Filled:
         """The share after a check that finds the process too large by `excess` of the store's bound."""
         self.write()
         self.keeper.check(lambda: int(TARGET + excess * MAX_BYTES))
-        return self.keeper.share
+        return self.share
+
+    @property
+    def share(self) -> float:
+        return self.store.limit / MAX_BYTES
 
 
 @pytest.fixture
@@ -66,10 +72,27 @@ def test_a_process_within_its_bound_may_use_all_of_it(filled: Filled) -> None:
 
 
 def test_what_the_process_has_too_much_the_entries_give_back(filled: Filled) -> None:
-    share = filled.check(0.1)
-    assert 0.85 < share < 0.9
+    assert 0.8 < filled.check(0.1) < 0.9
     filled.write()
-    assert filled.store.bytes <= filled.store.limit == int(MAX_BYTES * share)
+    assert filled.store.bytes <= filled.store.limit
+
+
+def test_holes_that_evictions_do_not_close_cost_the_entries_only_once(filled: Filled) -> None:
+    assert min(filled.check(MAX_GROWTH - WITHHOLD_ABOVE) for _ in range(10)) > 0.85
+
+
+def test_nothing_more_is_withheld_until_the_last_evictions_can_show(filled: Filled) -> None:
+    share = filled.check(0.1)
+    filled.write(MAX_BYTES // 50)
+    assert filled.keeper.check(lambda: int(TARGET + MAX_BYTES))
+    assert filled.share == share
+
+
+def test_growing_tables_have_the_store_compacted_before_it_is_shrunk(filled: Filled) -> None:
+    filled.check(-0.5)
+    filled.account.charge_tables(MAX_BYTES // 10)
+    filled.keeper.check(lambda: int(TARGET))
+    assert (filled.keeper.compact(), filled.share) == (True, 1.0)
 
 
 @pytest.mark.parametrize("in_buffers", [True, False])
@@ -81,7 +104,7 @@ async def test_no_entry_goes_for_memory_that_buffers_take(
     )
     buffers = NodeBuffers(64 * MiB, 32 * MiB)
     buffers.of_clients.used = buffers.of_peers.used = 2 * MiB if in_buffers else 0
-    keeping = asyncio.create_task(enforce_memory_limit(filled.store, buffers))
+    keeping = asyncio.create_task(enforce_memory_limit(filled.account, buffers))
     await asyncio.sleep(0)
     keeping.cancel()
     assert (filled.store.limit == MAX_BYTES) is in_buffers
@@ -91,24 +114,24 @@ def test_no_entry_goes_for_holes_that_the_system_can_have_back(filled: Filled) -
     filled.write()
     found = iter([int(TARGET + MAX_BYTES / 2), int(TARGET)])
     filled.keeper.check(lambda: next(found))
-    assert filled.keeper.share == 1.0
+    assert filled.share == 1.0
 
 
 def test_nothing_changes_while_nothing_is_written(filled: Filled) -> None:
     share = filled.check(0.1)
     for _ in range(100):
         filled.keeper.check(lambda: int(TARGET + MAX_BYTES))
-    assert filled.keeper.share == share
+    assert filled.share == share
 
 
 @pytest.mark.slow
 def test_the_share_never_goes_below_its_bound_and_comes_back(filled: Filled) -> None:
     for _ in range(50):
         filled.check(0.5)
-    assert filled.keeper.share == SMALLEST_SHARE
+    assert filled.share == pytest.approx(SMALLEST_SHARE, abs=1e-6)
     for _ in range(100):
         filled.check(-0.1)
-    assert filled.keeper.share == 1.0
+    assert filled.share == 1.0
 
 
 @pytest.mark.slow
@@ -117,7 +140,7 @@ def test_a_process_whose_memory_follows_its_entries_comes_to_rest(filled: Filled
     random = Random(1)
     base = SLACK_BYTES
     grown = []
-    for _ in range(300):
+    for _ in range(120):
         filled.write()
         resident = int(base + filled.store.bytes * random.uniform(1.38, 1.42))
         filled.keeper.check(partial(int, resident))

@@ -1,0 +1,164 @@
+"""A table of names and versions that is built for small rows, because a node remembers very many."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from itertools import islice
+from operator import itemgetter
+from typing import Final
+
+from cacheservice.node.budgets import Budgets, text_bytes
+
+ROW_BYTES: Final = 170
+"""Approximate memory of a row without its name: a slot of a dict, a string and one integer."""
+EXPIRATIONS_PER_STEP: Final = 200
+
+_VERSION_BITS: Final = 64
+_TIME_BITS: Final = 44
+_VERSION_MASK: Final = (1 << _VERSION_BITS) - 1
+_TIME_MASK: Final = (1 << _TIME_BITS) - 1
+_BATCH_PART: Final = 64
+
+
+class _Rows:
+    """The rows of one account, the oldest first. Each integer has a serial number, a time and a version."""
+
+    def __init__(self, account: str) -> None:
+        self.account = account
+        self.by_name: dict[str, int] = {}
+        self._oldest: list[tuple[str, int]] = []
+        """The next candidates for `oldest`, in reverse. A dict is slow to find its first row after removals,
+        and an OrderedDict takes twice the memory."""
+        self._most = 0
+
+    def oldest(self) -> tuple[str, int]:
+        """Returns the oldest name and its row. There must be one."""
+        while True:
+            if not self._oldest:
+                count = len(self.by_name)
+                self._most = max(self._most, count)
+                if count < self._most // 4:  # Removals do not shrink a dict.
+                    self.by_name, self._most = dict(self.by_name.items()), count
+                self._oldest = list(islice(self.by_name.items(), 1 + count // _BATCH_PART))
+                self._oldest.reverse()
+            name, row = self._oldest[-1]
+            if self.by_name.get(name, 0) == row:
+                return name, row
+            self._oldest.pop()
+
+
+class VersionTable:
+    """Remembers a version for each name, for `lifetime_ms` or until `Budgets.trim` evicts it.
+
+    Times are readings of `Clock.now_ms`, and none is before `now`. `on_drop` gets the name, version and time
+    of each row that has expired or was evicted.
+    """
+
+    def __init__(
+        self,
+        budgets: Budgets,
+        resource: str,
+        now: int,
+        lifetime_ms: int,
+        on_drop: Callable[[str, int, int], None] | None = None,
+    ) -> None:
+        self.count = 0
+        self.added = 0
+        """Number of rows that have ever been put."""
+        self.budget = budgets.add_table(resource, self._evict)
+        self._budgets = budgets
+        self._began = now
+        self._lifetime_ms = lifetime_ms
+        self._on_drop = on_drop
+        self._by_account: dict[str, _Rows] = {}
+        self._expires_at = now
+        """No row expires before this time."""
+
+    def version(self, name: str) -> int:
+        """Returns the name's version; 0 if it has no row."""
+        row = self._row(name)
+        return row & _VERSION_MASK if row else 0
+
+    def time(self, name: str) -> int | None:
+        """Returns when the name's row was put; None if it has none."""
+        row = self._row(name)
+        return self._time_in(row) if row else None
+
+    def put(self, name: str, version: int, now: int, account: str) -> None:
+        """Adds or replaces a row, as the newest. Call `trim` afterwards."""
+        self.remove(name)
+        rows = self._by_account.get(account)
+        if rows is None:
+            rows = self._by_account[account] = _Rows(account)
+        self.count += 1
+        self.added += 1
+        rows.by_name[name] = (self.added << _TIME_BITS | now - self._began) << _VERSION_BITS | version
+        self.budget.charge(account, ROW_BYTES + text_bytes(name))
+
+    def trim(self) -> None:
+        self._budgets.trim(self.budget)
+
+    def remove(self, name: str) -> None:
+        """Removes the row, if there is one."""
+        for rows in self._by_account.values():
+            if name in rows.by_name:
+                self._remove(rows, name)
+                return
+
+    def names(self) -> list[str]:
+        """Returns all names, in no particular order."""
+        names: list[str] = []
+        for rows in self._by_account.values():
+            names.extend(rows.by_name)
+        return names
+
+    def latest(self, count: int) -> list[tuple[str, int]]:
+        """Returns the names and versions that were put last, the oldest first."""
+        found: list[tuple[str, int]] = []
+        for rows in self._by_account.values():
+            found.extend(islice(rows.by_name.items(), max(0, len(rows.by_name) - count), None))
+        found.sort(key=itemgetter(1))
+        return [(name, row & _VERSION_MASK) for name, row in found[max(0, len(found) - count) :]]
+
+    def expire(self, now: int) -> bool:
+        """Drops a bounded number of expired rows; returns whether there may be more."""
+        if now < self._expires_at or self.budget.is_exempt:
+            return False
+        expires_at, left = now + self._lifetime_ms, EXPIRATIONS_PER_STEP
+        for rows in list(self._by_account.values()):
+            while rows.by_name:
+                ends = self._time_in(rows.oldest()[1]) + self._lifetime_ms
+                if now < ends:
+                    expires_at = min(expires_at, ends)
+                    break
+                if not left:
+                    return True
+                left -= 1
+                self._evict(rows.account)
+        self._expires_at = expires_at
+        return False
+
+    def _row(self, name: str) -> int:
+        for rows in self._by_account.values():
+            row = rows.by_name.get(name)
+            if row is not None:
+                return row
+        return 0
+
+    def _time_in(self, row: int) -> int:
+        return self._began + (row >> _VERSION_BITS & _TIME_MASK)
+
+    def _evict(self, account: str) -> bool:
+        rows = self._by_account[account]
+        name, row = rows.oldest()
+        self._remove(rows, name)
+        if self._on_drop is not None:
+            self._on_drop(name, row & _VERSION_MASK, self._time_in(row))
+        return True
+
+    def _remove(self, rows: _Rows, name: str) -> None:
+        del rows.by_name[name]
+        if not rows.by_name:
+            del self._by_account[rows.account]
+        self.count -= 1
+        self.budget.charge(rows.account, -ROW_BYTES - text_bytes(name))

@@ -1,0 +1,157 @@
+"""Tables that overflow may cost misses, but bring no old value back, and lose no entry that must be kept."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine
+from typing import Any
+
+import pytest
+
+from cacheservice.node.operations import Delete, Set, Touch
+from cacheservice.node.shard import writing
+from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
+from cacheservice.node.shard.source_versions import JOIN_MS
+from cacheservice.node.shard.tombstones import DOUBT_MS, RangeKind, RangeTombstone
+from tests.simulation.marks import in_simulation
+from tests.simulation.test_consistency import tell
+from tests.simulation.virtual_time import run
+from tests.unit.node.cluster import TIMEOUT_MS, Cluster, keys_owned_by
+
+KEY, *OTHERS = keys_owned_by("n2", "n3")
+DEFAULT, STRICT = NamespacePolicy(), NamespacePolicy(is_strict=True)
+JOURNALED = NamespacePolicy(journal=JournalMode.WRITE)
+POLICIES = {"default": DEFAULT, "strict": STRICT, "journaled": JOURNALED}
+
+
+@pytest.fixture(autouse=True)
+def tiny_tables(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Room for one lease, or five tombstones."""
+    monkeypatch.setattr("cacheservice.node.budgets.MAX_TABLE_BYTES", 900)
+
+
+async def invalidate(cluster: Cluster, kind: RangeKind, *patterns: str) -> None:
+    await cluster.nodes["n1"].invalidations.invalidate(kind, patterns, TIMEOUT_MS)
+
+
+async def flood(cluster: Cluster) -> None:
+    for kind in (RangeKind.TAG, RangeKind.PREFIX):
+        await invalidate(cluster, kind, *"uvwxyz")
+    await cluster.execute("n2", *map(Delete, OTHERS[:6]))
+
+
+async def send_late(cluster: Cluster, carrier: str) -> asyncio.Task[Any]:
+    """Has n2 send KEY to n3 on a slow lane."""
+    write, primary = Set(KEY, b"old", tags=("t",)), cluster.nodes["n2"]
+    sending: Coroutine[Any, Any, Any]
+    if carrier == "hand_over":
+        _, change = writing.apply(primary.shard, write)
+        assert change is not None
+        sending = primary.handoff._transfer.send("n3", [change], primary.ownership.term, if_room=False)
+    else:
+        sending = cluster.one("n2", write)
+    cluster.delays_ms = {carrier: 200}
+    task = asyncio.create_task(sending)
+    task.add_done_callback(lambda task: task.cancelled() or task.exception())
+    await cluster.until(lambda: not cluster.delays_ms)
+    return task
+
+
+@pytest.mark.parametrize("policy", POLICIES)
+@pytest.mark.parametrize("carrier", ["replicate", "hand_over"])
+@pytest.mark.parametrize("removal", ["key", "tag", "prefix"])
+def test_a_late_copy_does_not_outlive_its_tombstone(policy: str, carrier: str, removal: str) -> None:
+    async def story() -> None:
+        cluster = await Cluster(namespaces=Namespaces(POLICIES[policy])).start()
+        sending = await send_late(cluster, carrier)
+        removing = asyncio.create_task(
+            cluster.one("n2", Delete(KEY))
+            if removal == "key"
+            else invalidate(cluster, RangeKind[removal.upper()], "t" if removal == "tag" else KEY)
+        )
+        await asyncio.sleep(0.02)
+        await flood(cluster)
+        replica = cluster.nodes["n3"].shard
+        assert not any((sending.done(), replica.knows(KEY), replica.range_tombstones.above(KEY, ["t"])))
+        await asyncio.wait([sending, removing])
+        removing.result()
+        assert cluster.holders(KEY) == set()
+
+    run(story())
+
+
+@pytest.mark.parametrize("policy", ["strict", "journaled"])
+def test_entries_that_must_be_kept_move_during_a_flood_and_none_is_lost(policy: str) -> None:
+    async def story() -> None:
+        cluster = await Cluster(namespaces=Namespaces(DEFAULT, {"s": POLICIES[policy]})).start(
+            "n1", "n2", "n3"
+        )
+        keys = [f"s:{number}" for number in range(20)]
+        await cluster.execute("n1", *(Set(key, b"v", tags=("t",)) for key in keys))
+        cluster.add("n4")
+        for _ in range(5):
+            await asyncio.sleep(0.3)
+            await flood(cluster)
+        await asyncio.sleep(DOUBT_MS / 1_000)
+        await cluster.settle()
+        assert await cluster.values("n4", keys) == [b"v"] * len(keys)
+        assert min(len(cluster.holders(key)) for key in keys) >= 2
+
+    run(story())
+
+
+def test_a_new_node_gets_its_entries_although_old_range_tombstones_overflow_its_table() -> None:
+    async def story() -> None:
+        cluster = await Cluster().start("n1", "n2", "n3")
+        keys = keys_owned_by("n4")[:10]
+        await cluster.execute("n1", *(Set(key, b"v", tags=("t",)) for key in keys))
+        for tag in "wxyz":
+            await invalidate(cluster, RangeKind.TAG, tag)
+            await asyncio.sleep(DOUBT_MS / 1_000 + 1)
+        cluster.add("n4").shard.budgets.by_resource["fences"].limit = 200
+        await cluster.settle()
+        assert cluster.nodes["n4"].shard.range_tombstones.forgotten
+        assert await cluster.values("n4", keys) == [b"v"] * len(keys)
+
+    run(story())
+
+
+def test_an_edit_does_not_escape_a_sweep_whose_range_tombstone_was_evicted() -> None:
+    async def story() -> None:
+        cluster = await Cluster().start()
+        await asyncio.sleep(JOIN_MS / 1_000)  # Until then, all edits keep their source version.
+        await cluster.write("n2", KEY, b"old", tags=("t",))
+        node = cluster.nodes["n2"]
+        version = node.shard.next_version()
+        applying = node.invalidations.apply(
+            [RangeTombstone(RangeKind.TAG, tag, version) for tag in "tuvwxyz"]
+        )
+        task = asyncio.create_task(applying)
+        await asyncio.sleep(0)
+        assert node.shard.holds(KEY)
+        writing.apply(node.shard, Touch(KEY, 60_000))
+        await task
+        assert not node.shard.holds(KEY)
+
+    run(story())
+
+
+def test_other_deletions_do_not_put_a_journaled_write_of_the_other_side_in_doubt() -> None:
+    async def story() -> None:
+        cluster = await Cluster(namespaces=Namespaces(DEFAULT, {"s": JOURNALED})).start()
+        shard, began = cluster.nodes["n2"].shard, cluster.nodes["n2"].now_ms()
+        for key in ("s:deleted", *OTHERS[:6]):
+            writing.apply(shard, Delete(key))
+        assert shard.tombstones.may_be_deleted_since("s:deleted", began)
+        assert not shard.tombstones.may_be_deleted_since("s:written", began)
+
+    run(story())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["ring", "split", "strict", "disks", "large"])
+@pytest.mark.parametrize("seed", in_simulation(range(10)))
+def test_promises_hold(kind: str, seed: int) -> None:
+    _, violations = run(tell(kind, seed))
+    if violations:
+        raise violations[0]
