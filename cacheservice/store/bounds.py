@@ -39,6 +39,8 @@ RETRY_MS = 100
 EXPIRATIONS_PER_STEP = 40
 SEGMENTS_PER_STEP = 512
 """Maximum number of segments without expired entries that one call of `Store.maintain` checks."""
+MERGE_ENTRIES = 20
+"""Fixed cost of merging two segments, in entries moved."""
 MAX_LENT = 0.75
 """Fraction of their memory that partitions which evict may have to lend to those which do not."""
 

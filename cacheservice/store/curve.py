@@ -12,7 +12,9 @@ from cacheservice.store.slots import MAX_SLOTS
 
 FACTORS = (0.5, 1.0, 2.0)
 MAX_SAMPLED = 2_048
-"""Maximum number of keys in the full-size miniature cache; beyond it, the sampling rate is halved."""
+"""Maximum number of keys in the full-size miniature cache; beyond it, the sampling rate is halved.
+
+Below a quarter of it, the rate is doubled again."""
 FIRST_RATE = 1 / 128
 MAX_COUNTED = 1 << 16
 """Number of hits after which the counts are halved, so that the estimate follows the load."""
@@ -69,9 +71,9 @@ class _Miniature:
             self.pop(key)
         return self.entries.expiry.has_due(now)
 
-    def halve(self, below: int) -> None:
-        """Keeps only keys whose hash is less than `below`, and halves the capacity."""
-        self.max_bytes /= 2
+    def scale(self, factor: float, below: int) -> None:
+        """Multiplies the capacity by `factor`, and keeps only keys whose hash is less than `below`."""
+        self.max_bytes *= factor
         for key in self.entries.keys():  # noqa: SIM118
             if hash(key) >= below:
                 self.pop(key)
@@ -95,13 +97,13 @@ class HitRatioCurve:
         reads: Callable[[], int],
         rate: float = FIRST_RATE,
     ) -> None:
-        """`rate` is the share of the keys that are sampled at first, below 1."""
+        """`rate` is the share of the keys that are sampled while they are few, below 1."""
         self._cost = cost
         self._reads = reads
         self._reads_seen = 0
         self._expected = 0.0
         """Expected number of sampled reads in the period that the hit counters cover."""
-        self._rate = rate
+        self._rate = self._max_rate = rate
         self.below = _LOWEST_HASH + int(_HASHES * rate)
         """Upper bound of the sample: a key is sampled if its hash is less than this."""
         self._miniatures = {factor: _Miniature(make_policy, max_bytes * factor * rate) for factor in FACTORS}
@@ -129,19 +131,27 @@ class HitRatioCurve:
         for size in self._miniatures.values():
             size.set(key, header, replaces=not is_new)
         if self._miniatures[1.0].entries.count > MAX_SAMPLED:
-            self._expected = self._expected_reads()
-            self._rate /= 2
-            self.below = (self.below + _LOWEST_HASH) // 2
-            for size in self._miniatures.values():
-                size.halve(self.below)
+            self._scale_rate(0.5)
+
+    def _scale_rate(self, factor: float) -> None:
+        self._expected = self._expected_reads()
+        self._rate *= factor
+        self.below = _LOWEST_HASH + int(_HASHES * self._rate)
+        for size in self._miniatures.values():
+            size.scale(factor, self.below)
 
     def delete(self, key: str) -> None:
         """Records that a sampled key was deleted."""
         for size in self._miniatures.values():
             size.pop(key)
 
-    def drop_dead(self, now: int) -> bool:
-        """Removes some expired entries; returns whether there may be more. The store calls it regularly."""
+    def maintain(self, now: int, entries: int) -> bool:
+        """Adapts the sample to the store's number of `entries`, and removes some expired ones.
+
+        Returns whether there may be more. The store calls it regularly.
+        """
+        if self._rate < self._max_rate and max(self.sampled_keys, entries * self._rate) < MAX_SAMPLED / 4:
+            self._scale_rate(2.0)
         return any(size.drop_dead(now) for size in self._miniatures.values())
 
     def estimate(self, factor: float, hit_ratio: float) -> float:

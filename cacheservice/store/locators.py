@@ -1,4 +1,4 @@
-"""Locators: 8-byte references to entries, which stay valid while segments are split and compacted.
+"""Locators: 8-byte references to entries, which stay valid while segments are split, merged and compacted.
 
 From the highest bits down, a locator has the number of the store, the hash prefix and the depth that the
 entry's segment had, and the entry's fingerprint in the table. So making one takes no hashing. A few percent
@@ -34,10 +34,15 @@ class Locators:
         return self._next >> _PREFIX_BITS == len(self._stores)
 
     def next_segment(self) -> tuple[list[bytes], vec[i64]]:
-        """Returns a segment's keys in UTF-8, and their locators. Keys that exist all the time come once."""
+        """Returns a segment's keys in UTF-8, and their locators.
+
+        Keys that exist all the time come once, or again if their segment is merged with the next one.
+        """
         table, depth = self._table_at(self._next)
-        common = (self._next << _DEPTH_BITS | depth) << FINGERPRINT_BITS
-        self._next += _PREFIXES >> depth
+        span: i64 = _PREFIXES >> depth
+        first = self._next & -span
+        common = (first << _DEPTH_BITS | depth) << FINGERPRINT_BITS
+        self._next = first + span
         keys, fingerprints = table.keys_and_fingerprints()
         return keys, vec[i64]([common | fingerprint for fingerprint in fingerprints])
 

@@ -144,6 +144,26 @@ class EvictionPolicy(Queues):
         copy.fill_from(self, renumbering)
         return copy
 
+    def absorb(self, other: EvictionPolicy, renumbering: Renumbering) -> None:
+        """Adds all slots of another policy of the same class, under their new numbers.
+
+        Both have seen equal parts of the same load, so an entry's relative place in its queue tells its age.
+        """
+        for queue in range(QUEUES):
+            own = self._counterpart(other, queue)
+            followers = [own, *self.last_to_first(own)]
+            followers.reverse()
+            added = other.last_to_first(queue)
+            added.reverse()
+            for index, slot in enumerate(added):
+                follower = followers[(2 * index + 1) * len(followers) // (2 * len(added))]
+                mark: int = other.marks[slot]
+                self._insert(mark - queue + own, renumbering[slot], 2 * follower)
+
+    def _counterpart(self, other: EvictionPolicy, queue: int) -> int:  # noqa: ARG002
+        """Returns the queue that has the role which `queue` has in the other policy."""
+        return queue
+
 
 class FIFO(EvictionPolicy):
     """Evicts the entry that was added first, however much it is used. Replacing a value keeps its place.
@@ -219,3 +239,7 @@ class Generations(EvictionPolicy):
         copy = super().copy(renumbering)
         copy._hand = self._hand
         return copy
+
+    def _counterpart(self, other: EvictionPolicy, queue: int) -> int:
+        assert isinstance(other, Generations)
+        return self.queue_for(queue - other._hand) if queue < GENERATIONS else queue

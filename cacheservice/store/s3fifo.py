@@ -7,7 +7,7 @@ from typing import Final, Self
 from mypy_extensions import i64
 
 from cacheservice.store.ghosts import FINGERPRINT, UNKNOWN, Ghosts
-from cacheservice.store.policy import GENERATIONS, MAX_CREDIT, Generations
+from cacheservice.store.policy import GENERATIONS, MAX_CREDIT, EvictionPolicy, Generations
 from cacheservice.store.slots import Renumbering
 
 SMALL: Final = GENERATIONS
@@ -96,6 +96,11 @@ class S3FIFO(Generations):
         copy._ghosts = self._ghosts.copy()
         copy._share = self._share
         return copy
+
+    def absorb(self, other: EvictionPolicy, renumbering: Renumbering) -> None:
+        """The other's ghosts are lost."""
+        super().absorb(other, renumbering)
+        self._in_small = len(self.last_to_first(SMALL))
 
     def _is_ghost_hit(self, ghost: int) -> bool:
         """Whether a new key was evicted so recently that it belongs in the main queue."""

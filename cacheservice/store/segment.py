@@ -8,7 +8,7 @@ from typing import Final
 from librt.vecs import vec
 from mypy_extensions import i64, u8
 
-from cacheservice.store.entry import FLAGS, contents_bytes, tags_of
+from cacheservice.store.entry import FLAGS, tags_of
 from cacheservice.store.expiry import ExpiryIndex
 from cacheservice.store.policy import EvictionPolicy
 from cacheservice.store.slots import FIRST_SLOT, Renumbering
@@ -25,11 +25,11 @@ _READ_BYTES: Final = 256
 class Segment:
     """The entries whose hashes share a prefix, with their table, eviction order, expiry index and tag index.
 
-    An entry keeps its slot until it is removed, or the segment is split or compacted. In all methods,
+    An entry keeps its slot until it is removed, or the segment is split, merged or compacted. In all methods,
     `key_hash` is `hash(key)`, and `cost` is the result of the cost function for the entry.
     """
 
-    __slots__ = ("_cost", "_read", "bytes", "contents_bytes", "depth", "expiry", "policy", "table", "tags")
+    __slots__ = ("_cost", "_read", "bytes", "depth", "expiry", "policy", "table", "tags")
 
     def __init__(self, policy: EvictionPolicy, cost: Callable[[str, bytes], int], depth: int = 0) -> None:
         self.table = Table()
@@ -39,8 +39,6 @@ class Segment:
         self.depth = depth
         """Number of leading bits that the hashes of all keys in the segment have in common."""
         self.bytes = 0
-        self.contents_bytes = 0
-        """The part of `bytes` that the contents of large entries take."""
         self._cost = cost
         self._read = vec[u8]([0] * _READ_BYTES)
 
@@ -50,8 +48,11 @@ class Segment:
 
     @property
     def fullness(self) -> int:
-        """Bytes for its share of the hashes, without large contents, which would have it emptied first."""
-        return self.bytes - self.contents_bytes << self.depth
+        """Number of entries for its share of the hashes.
+
+        Hashes spread keys evenly, but not bytes: by bytes, a large value would evict its hot neighbours.
+        """
+        return self.policy.count << self.depth
 
     def get(self, key: str, key_hash: i64) -> bytes | None:
         """Returns the entry, and counts this as a read."""
@@ -150,16 +151,26 @@ class Segment:
             key_hash: i64 = hash(key)
             if key_hash >> shift & 1:
                 going.append(slot)
-                packed = table.packed(slot)
-                other.bytes += self._cost(key, packed)
-                other.contents_bytes += contents_bytes(packed)
+                other.bytes += self._cost(key, table.packed(slot))
             else:
                 staying.append(slot)
         self.bytes -= other.bytes
-        self.contents_bytes -= other.contents_bytes
         other._copy_from(self, going)
         self._copy_from(self, staying)
         return other
+
+    def merged(self, other: Segment) -> Segment:
+        """Returns a segment with the entries of both halves of a split. Neither half changes."""
+        merged = Segment(self.policy, self._cost, self.depth - 1)
+        merged._copy_from(self, self.table.slots())
+        renumbering = [0] * other.table.end
+        for slot in other.table.slots():
+            key, packed = other.table.key(slot), other.table.packed(slot)
+            renumbering[slot] = merged.table.add(key, hash(key), packed)
+            merged._index(renumbering[slot], packed)
+        merged.policy.absorb(other.policy, renumbering)
+        merged.bytes = self.bytes + other.bytes
+        return merged
 
     def compact(self) -> None:
         """Copies keys and small entries to newly allocated memory, and releases the free slots."""
@@ -190,12 +201,10 @@ class Segment:
         self.expiry.record(slot, packed)
         if packed[FLAGS]:
             self.tags.add(slot, tags_of(packed))
-            self.contents_bytes += contents_bytes(packed)
 
     def _unindex(self, slot: int, packed: bytes) -> None:
         if packed[FLAGS]:
             self.tags.remove(slot, tags_of(packed))
-            self.contents_bytes -= contents_bytes(packed)
 
 
 class TagIndex:
@@ -225,6 +234,8 @@ class TagIndex:
                     del self._slots[tag]
             elif stored == slot:
                 del self._slots[tag]
+        if not self._slots:
+            self._slots.clear()  # Only this frees the hash table.
 
     def slots(self, tag: str) -> list[int]:
         """Slots of the entries that have `tag`."""

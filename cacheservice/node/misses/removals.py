@@ -59,6 +59,8 @@ class Removals:
 
     A full bucket forgets its oldest removal, except those of the keys whose hashes are in a sample. If it has
     only such, the sample is halved, as in SHARDS (Waldspurger, Park, Garthwaite and Ahmad, FAST 2015).
+
+    Each day, the table begins anew by keeping all keys. Those that it has kept all day are the next sample.
     """
 
     def __init__(self, slots: int) -> None:
@@ -71,10 +73,15 @@ class Removals:
         self._extras = vec[i32]([0] * size)
         self._forgotten = vec[i64]([0] * self._buckets)
         self._sample_mask: i64 = 0
+        self._kept_mask: i64 = 0
+        """Selects the keys whose removals were all kept since the day began. They include the sample."""
+        self._day_ends = 0
 
     def put(self, key: str, cause: int, at: int, detail: int = 0, extra: int = 0) -> None:
         """Records the key's last removal. `detail` and `extra` must be within their maximum."""
         at = min(max(1, at), _LAST_TIME)
+        if at > self._day_ends:
+            self._sample_mask, self._kept_mask, self._day_ends = self._kept_mask, 0, at + SAMPLE_MS
         key_hash: i64 = hash(key)
         slot = self._slot(key_hash)
         if slot < 0:
@@ -124,12 +131,13 @@ class Removals:
         victim: i64 = -1
         oldest: i64 = 0
         while victim < 0:
-            mask = self._sample_mask
+            mask = self._kept_mask
             for slot in range(bucket * _WAYS, (bucket + 1) * _WAYS):
                 at = rows[slot] >> _TIME_SHIFT
                 if (victim < 0 or at < oldest) and (i64(prints[slot]) & mask or now - at > SAMPLE_MS):
                     victim, oldest = slot, at
             if victim < 0:
-                self._sample_mask = mask << 1 | 1  # This ends at the bit _IN_USE.
+                self._kept_mask = mask << 1 | 1  # This ends at the bit _IN_USE.
+                self._sample_mask |= self._kept_mask
         self._forgotten[bucket] = max(self._forgotten[bucket], oldest)
         return victim

@@ -79,6 +79,23 @@ def test_entries_are_found_after_their_segments_were_split_and_compacted(steps: 
     assert read(built(index)) == in_order(keys[1::2])
 
 
+@pytest.mark.parametrize("steps", [2, 4, 7])
+def test_entries_are_found_after_their_segments_were_merged(
+    steps: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cacheservice.store.store.MAX_ENTRIES", 64)
+    keys = [f"k:{number}" for number in range(600)]
+    stores = [store_of(keys[:500]), store_of(keys[500:])]
+    index = index_of(*stores)
+    for _ in range(steps):
+        index.build_step()
+    stores[0].delete_many(keys[30:500])
+    while len(list(stores[0].counts())) > 1:
+        stores[0].maintain(0)
+    stores[0].set_many([(f"other:{number}", ENTRY) for number in range(steps * 20)])
+    assert read(built(index)) == in_order(keys[:30] + keys[500:])
+
+
 def test_keys_with_the_same_locator_come_once_and_only_under_their_prefix() -> None:
     def colliding(prefix: str) -> str:
         return next(key for number in count() if hash(key := f"{prefix}{number}") % 2**FINGERPRINT_BITS == 0)

@@ -68,6 +68,18 @@ def test_keys_that_never_return_do_not_shrink_the_sample_for_ever() -> None:
     assert all(table.is_sampled(f"k{number}") for number in range(100))
 
 
+def test_the_sample_grows_back_after_a_burst_and_never_lacks_a_removal() -> None:
+    table = Removals(16)
+    keys = [f"k{number}" for number in range(100)]
+    for number in range(1_000):
+        table.put(f"burst{number}", MissCause.EVICTED, 1)
+    assert sum(map(table.is_sampled, keys)) < 20
+    for number, key in enumerate(keys[:40]):
+        table.put(key, MissCause.EVICTED, 2 + number * SAMPLE_MS // 10)
+        assert all(map(table.get, filter(table.is_sampled, keys[max(0, number - 9) : number])))
+    assert all(map(table.is_sampled, keys))
+
+
 @pytest.mark.parametrize("kept_ms", [0, 60_000], ids=["removed", "kept"])
 def test_an_expiry_is_known_with_its_time(kept_ms: int) -> None:
     node = Observed()

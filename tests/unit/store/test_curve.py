@@ -60,6 +60,21 @@ def test_the_sample_stays_small_however_large_the_store() -> None:
     assert max(sizes) <= 2 * MAX_SAMPLED
 
 
+def test_the_sample_grows_back_when_the_entries_are_few_again() -> None:
+    store = Store(1 << 30, curve_rate=1 / 2)
+    first = store.curve.below
+    keys = [f"key{number}" for number in range(5_000)]
+    store.set_many([(key, ENTRY) for key in keys])
+    store.maintain(0)
+    assert store.curve.below < first
+    store.delete_many(keys[500:])
+    for _ in range(10):
+        store.maintain(0)
+    store.get_many(keys[:500], 0)
+    assert store.curve.below == first
+    assert store.curve.sampled_keys == pytest.approx(250, abs=50)
+
+
 @pytest.mark.parametrize("gone", ["deleted", "expired", "invalidated"])
 def test_what_is_gone_is_gone_from_the_sample(gone: str) -> None:
     store = Store(1 << 30, curve_rate=1 / 4)

@@ -173,7 +173,9 @@ def test_when_the_limit_is_lowered_maintenance_evicts_down_to_it() -> None:
     for number in range(3_000):
         store.set(str(number), PLAIN)
     store.limit = 500
-    assert maintain(store, 0) == 2_500 // MAX_EVICTIONS
+    for _ in range(2_500 // MAX_EVICTIONS):
+        assert len(store) > 500
+        assert store.maintain(0)
     assert len(store) == 500
     store.set("new", PLAIN)
     assert len(store) == 500
@@ -241,18 +243,19 @@ def test_many_that_expire_at_once_are_removed_in_slices() -> None:
         store.set(f"short{number}", pack(Entry(b"", 1, 0, expires=500)))
         store.set(f"long{number}", PLAIN)
     assert maintain(store, TICK_MS - 1) == 0
+    segments = len(store._segments)
     assert store.get("short7", TICK_MS - 1) is None
     left = len(store)
     slices = 0
     while store.maintain(TICK_MS):
-        slices += 1
-        assert 0 < left - len(store) <= EXPIRATIONS_PER_STEP
+        slices += left > len(store)
+        assert left - len(store) <= EXPIRATIONS_PER_STEP
         left = len(store)
     assert all(key.startswith("long") for key in store)
     assert len(store) == 20_000
     assert store.stats.expired_unseen == 19_999
     least = 20_000 // EXPIRATIONS_PER_STEP
-    assert least <= slices <= least + len(store._segments)
+    assert least <= slices <= least + segments
     check_books(store)
 
 
@@ -471,6 +474,72 @@ def test_an_invalidation_finds_what_was_there_when_it_began_although_segments_sp
     assert removed == store.stats.invalidated == 3 * REMOVALS_PER_STEP
     assert all(key.startswith("q:") for key in store)
     check_books(store)
+
+
+def shrinking_store(policy: str = "lru") -> tuple[Store, list[str]]:
+    """Returns a store whose segments are about to be merged, and its keys."""
+    store = Store(1 << 30, policy)
+    keys = [f"p:{number}" for number in range(800)]
+    store.set_many([(key, pack(Entry(b"", 1, 0, expires=9_000, tags=("red",)))) for key in keys])
+    store.delete_many(keys[50:])
+    return store, keys[:50]
+
+
+@pytest.mark.usefixtures("most_in_a_segment")
+@pytest.mark.parametrize("policy", sorted(POLICIES))
+def test_small_segments_are_merged_and_keep_their_hot_entries(policy: str) -> None:
+    store, keys = shrinking_store(policy)
+    store.delete_many(keys[30:])
+    for _ in range(3):
+        store.get_many(keys[:10], 0)
+    before = list(store.ranked_keys())
+    for _ in before:
+        maintain(store, 0)
+    check_books(store)
+    [after] = store.ranked_keys()
+    assert len(store._segments) == 1 < len(before)
+    for ranked in before:
+        assert [key for key in after if key in ranked] == ranked
+    assert store.get_many(keys[:30], 0).count(None) == 0
+    store.limit = 0
+    maintain(store, 0)
+    assert (len(store), store.bytes) == (0, 0)
+
+
+@pytest.mark.usefixtures("most_in_a_segment")
+@pytest.mark.parametrize("steps", [1, 3, 6])
+@pytest.mark.parametrize("kind", ["scan", "walk", "ranked_keys", "invalidation"])
+def test_a_pass_finds_each_entry_once_although_segments_merge(kind: str, steps: int) -> None:
+    store, keys = shrinking_store()
+    passes: dict[str, Iterator[list[str]]] = {
+        "scan": ([key for _, key, _ in found] for _, found in store.scan("", 0)),
+        "walk": ([key for key, _ in found] for _, found in store.walk()),
+        "ranked_keys": store.ranked_keys(),
+        "invalidation": ([key for key, _ in found] for found in store.invalidate_prefix("p:", 1)),
+    }
+    first = list(islice(passes[kind], steps))
+    maintain(store, 0)
+    assert len(list(places(store))) <= 4
+    assert sorted(key for step in [*first, *passes[kind]] for key in step) == sorted(keys)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("policy", ["lru", "adaptive"])
+def test_large_values_evict_no_hot_entries_where_there_were_small_ones(
+    policy: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(store_module, "MAX_ENTRIES", 256)
+    store, page = Store(1 << 20, policy), pack(Entry(bytes(15_000), 1, 0))
+    store.reserve(20_000)
+    store.set_many([(f"small:{number}", PLAIN) for number in range(16_000)])
+    hot = [f"hot:{number}" for number in range(200)]
+    store.set_many([(key, PLAIN) for key in hot])
+    for number in range(200):
+        if number % 8 == 0:
+            store.get_many(hot, 0)
+        store.set(f"page:{number}", page)
+        maintain(store, 0)
+    assert store.get_many(hot, 0).count(None) <= 4
 
 
 def test_a_store_that_has_reserved_for_its_entries_is_split_by_the_first_of_them() -> None:

@@ -46,7 +46,7 @@ def span_of(segment: Segment) -> int:
 class StoreAgainstDict(RuleBasedStateMachine):
     """The store beside a dict that knows which entries it may, and may not, still hold.
 
-    Segments are split as soon as they hold a handful of entries.
+    Segments are split as soon as they hold a handful of entries, and merged when they are almost empty.
     """
 
     policy: str
@@ -154,10 +154,12 @@ class StoreAgainstDict(RuleBasedStateMachine):
         for first, segment in places_there:
             end, found = next(self.store.walk(max(start, first)))
             assert end == first + span_of(segment)
-            assert found == segment.items(segment.policy.hottest())
+            ranked = segment.items(segment.policy.hottest())
+            assert found == [(key, packed) for key, packed in ranked if position_of(key) >= start]
         steps = list(self.store.walk(start))
         assert [end for end, _ in steps] == [first + span_of(segment) for first, segment in places_there]
-        assert list(self.store.counts(start)) == [(end, len(found)) for end, found in steps]
+        counts = [(first + span_of(segment), segment.count) for first, segment in places_there]
+        assert list(self.store.counts(start)) == counts
         thirds = [self.store.walk(start, third / 3, (third + 1) / 3) for third in range(3)]
         for (_, whole), *parts in zip(steps, *thirds, strict=True):
             assert [entry for _, part in parts for entry in part] == whole
