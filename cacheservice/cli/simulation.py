@@ -10,7 +10,7 @@ from cacheservice.keys import namespace_of
 from cacheservice.node.misses.causes import MissCauses
 from cacheservice.node.operations import GetOutcome
 from cacheservice.node.shard.observer import Deleter
-from cacheservice.node.shard.stats.traffic import TrafficCounters, counted_name
+from cacheservice.node.shard.stats.traffic import CountersByName
 from cacheservice.server.codecs.stats import fill_misses, store_part
 from cacheservice.store import Entry, Packed, Store, expires_at, pack, value_of
 from cacheservice.tools.traces.request import Request
@@ -30,7 +30,8 @@ class Simulation:
         self._store = store
         self._value_size = value_size
         self._now = 0
-        self._traffic: dict[str, TrafficCounters] = {}
+        self._traffic = CountersByName()
+        self._traffic.on_forget = self._causes.forget
         self._causes = store.observer = MissCauses(store, self)
 
     def now_ms(self) -> int:
@@ -81,7 +82,7 @@ class Simulation:
         for usage in self._store.usage():
             sizes.update({name: round(size) for name, (_, size, _) in usage.items()})
         stats = StatsResponse(parts=[store_part("", self._store)])
-        for name, traffic in self._traffic.items():
+        for name, traffic in self._traffic.counters.items():
             row = stats.namespaces.add(
                 namespace=name, bytes=sizes[name], hits=traffic.hits, misses=traffic.misses
             )
@@ -91,8 +92,8 @@ class Simulation:
 
     def _get(self, key: str) -> bool:
         is_hit = self._store.get(key, self._now) is not None
-        name = counted_name(self._traffic, namespace_of(key))
-        self._traffic[name].count(1, GetOutcome.HIT if is_hit else GetOutcome.MISS, 0)
+        name = self._traffic.use(namespace_of(key))
+        self._traffic.counters[name].count(1, GetOutcome.HIT if is_hit else GetOutcome.MISS, 0)
         if not is_hit:
             self._causes.missed(name, key, 1, self._now)
         return is_hit

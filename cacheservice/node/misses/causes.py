@@ -206,6 +206,9 @@ class MissCauses(ShardObserver):
             counts.compared += weight if found.detail & _IS_COMPARED else 0
             counts.unchanged += weight if found.detail & _IS_UNCHANGED else 0
 
+    def forget(self, name: str) -> None:
+        self.by_namespace.pop(name, None)
+
     def explain(self, key: str) -> Explanation:
         """Returns why a read of the key misses."""
         # At the time 0, the store also returns an expired entry that it has not removed yet.

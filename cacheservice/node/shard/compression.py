@@ -13,6 +13,7 @@ from typing import Final, cast
 
 from cacheservice.keys import namespace_of
 from cacheservice.node.shard.namespaces import Namespaces
+from cacheservice.node.shard.stats.busiest_names import BusiestNames
 from cacheservice.store import (
     MIN_SAVING,
     CompressedEntry,
@@ -36,7 +37,8 @@ TOTAL_SAMPLES_FACTOR: Final = 4
 """Limit for the samples of all namespaces, in multiples of SAMPLE_BYTES. When it is reached, the namespace
 with the most samples is trained."""
 MAX_NAMESPACES: Final = 32
-"""Maximum number of namespaces without settings of their own that have a dictionary of their own."""
+"""Maximum number of namespaces without settings of their own that have a dictionary of their own: those
+that are written most."""
 OTHERS: Final = "*"
 """Name under which the namespaces beyond MAX_NAMESPACES share one dictionary."""
 DRIFT_FACTOR: Final = 1.2
@@ -148,7 +150,7 @@ class Compression:
             for name, policy in namespaces.by_name.items()
         }
         """Trainers by namespace; None for a namespace that is not compressed."""
-        self._max_trainers = MAX_NAMESPACES + len(self._trainers)
+        self._busiest = BusiestNames(MAX_NAMESPACES, self._drop_trainer)
         self._sampled = 0
         self._max_sampled_bytes = TOTAL_SAMPLES_FACTOR * sample_bytes
         self._dictionaries: dict[int, Dictionary] = {}
@@ -269,11 +271,18 @@ class Compression:
         return True
 
     def _trainer_for(self, name: str) -> DictionaryTrainer | None:
-        trainer = self._trainers.get(name)
-        if trainer is not None or name in self._trainers or not self._namespaces.default.is_compressed:
-            return trainer
-        name = name if len(self._trainers) < self._max_trainers else OTHERS
-        return self._trainers.setdefault(name, DictionaryTrainer(name))
+        """Returns the trainer for a value that is being written; None if it is not to be compressed."""
+        if name in self._namespaces.by_name or not self._namespaces.default.is_compressed:
+            return self._trainers.get(name)
+        if name != OTHERS and not self._busiest.use(name):
+            name = OTHERS
+        return self._trainers.get(name) or self._trainers.setdefault(name, DictionaryTrainer(name))
+
+    def _drop_trainer(self, name: str) -> None:
+        """Retires the namespace's dictionary, which its entries keep."""
+        trainer = self._trainers.pop(name, None)
+        if trainer is not None and not trainer.is_training:
+            self._sampled -= trainer.samples.size
 
     def _sample(self, trainer: DictionaryTrainer, value: bytes) -> None:
         trainer.skip = (min(trainer.one_in, self._backoff) - 1) * len(value)
@@ -396,5 +405,5 @@ class Compression:
         return packed if current is None else current.compress(packed)
 
     def _dictionary_of(self, key: str) -> Dictionary | None:
-        trainer = self._trainer_for(namespace_of(key))
-        return None if trainer is None else trainer.dictionary
+        name = namespace_of(key)
+        return self.dictionary_for(name if name in self._trainers else OTHERS)

@@ -41,6 +41,9 @@ class ShardObserver(StoreObserver):
     def missed(self, name: str, key: str, weight: int, now: int) -> None:
         """Gets a sampled miss that stands for `weight` misses. `name` is `Traffic.name_of(key)`."""
 
+    def forget(self, name: str) -> None:
+        """Gets a `Traffic.name_of` that is no longer counted separately."""
+
 
 class HitVerifier:
     """Verifies nothing; a feature overrides the methods, and sets `is_on`."""
@@ -59,6 +62,9 @@ class HitVerifier:
     def report(self, key: str, token: bytes, found: Verification, now: int) -> bool:  # noqa: ARG002
         """Gets the result of a load under such a lease. Returns whether the key's entry is stale."""
         return False
+
+    def forget(self, name: str) -> None:
+        """Like `ShardObserver.forget`."""
 
     def maintain(self, now: int) -> None:
         """Is called several times a second."""

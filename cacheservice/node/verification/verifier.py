@@ -146,6 +146,9 @@ class Verifier(HitVerifier):
             return is_stale
         return False
 
+    def forget(self, name: str) -> None:
+        self.by_namespace.pop(name, None)
+
     def maintain(self, now: int) -> None:
         if now >= self._reviews_at and self._checks.rows:
             self._reviews_at = now + REVIEW_MS

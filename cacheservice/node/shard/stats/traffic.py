@@ -10,6 +10,7 @@ from typing import Final
 from cacheservice.keys import namespace_of
 from cacheservice.node.operations import GetOutcome
 from cacheservice.node.shard.observer import ShardObserver
+from cacheservice.node.shard.stats.busiest_names import BusiestNames
 from cacheservice.node.shard.stats.hot_keys import HotKeyDetector
 from cacheservice.node.shard.stats.hourly_reads import HourlyReads
 from cacheservice.node.shard.stats.sampler import Sampler
@@ -17,7 +18,7 @@ from cacheservice.node.shard.stats.sampler import Sampler
 CALLER: Final = ContextVar("cacheservice_caller", default="")
 """Name of the application whose request is executed."""
 MAX_NAMESPACES: Final = 100
-"""Maximum number of namespaces, and of callers, that are counted separately."""
+"""Maximum number of namespaces without settings, and of callers, that are counted separately."""
 MAX_NAME_LENGTH: Final = 64
 """Namespaces and callers with longer names than this are counted under OTHERS."""
 OTHERS: Final = "*"
@@ -68,11 +69,39 @@ class TrafficCounters:
         return self.reads[GetOutcome.MISS]
 
 
+class CountersByName:
+    """Counters for the `fixed` names, and for the MAX_NAMESPACES busiest others. The rest share OTHERS."""
+
+    def __init__(self, fixed: Iterable[str] = ()) -> None:
+        self.counters = {name: TrafficCounters() for name in fixed}
+        self.on_forget: Callable[[str], None] | None = None
+        """Gets each name that has lost its counters to a busier one."""
+        self._fixed = {*self.counters, OTHERS}
+        self._busiest = BusiestNames(MAX_NAMESPACES, self._forget)
+
+    def use(self, name: str) -> str:
+        """Returns the name under which a use of `name` is counted, which then is in `counters`."""
+        if name not in self._fixed and (len(name) > MAX_NAME_LENGTH or not self._busiest.use(name)):
+            name = OTHERS
+        if name not in self.counters:
+            self.counters[name] = TrafficCounters()
+        return name
+
+    def name_of(self, name: str) -> str:
+        """Like `use`, but a name that has counters does not get busier by it."""
+        return name if name in self.counters else self.use(name)
+
+    def _forget(self, name: str) -> None:
+        del self.counters[name]
+        if self.on_forget is not None:
+            self.on_forget(name)
+
+
 class Traffic(Sampler):
     """Counts operations by namespace and caller, and feeds the hot-key statistics. Samples under high load.
 
-    The namespaces in `names` are always counted separately, and others as long as there is room. Keys without
-    a namespace are under "".
+    The namespaces in `names` are always counted separately; see `CountersByName`. Keys without a namespace
+    are under "".
 
     Samples are buffered, and counted in bulk by `flush`.
     """
@@ -85,8 +114,9 @@ class Traffic(Sampler):
         self._hourly = hourly
         self._buffer: list[Sample] = []
         self._buffered_keys = 0
-        self._by_name = {name: TrafficCounters() for name in names}
-        self.by_caller: dict[str, TrafficCounters] = {}
+        self.namespaces = CountersByName(names)
+        self._callers = CountersByName()
+        self.by_caller = self._callers.counters
         """Counters by caller, as of the last `flush`."""
         self.observer = ShardObserver()
         self.flush_soon: Callable[[], object] | None = None
@@ -113,7 +143,7 @@ class Traffic(Sampler):
 
     def name_of(self, key: str) -> str:
         """Returns the name under which the key is counted: its namespace, or OTHERS."""
-        return counted_name(self._by_name, namespace_of(key))
+        return self.namespaces.name_of(namespace_of(key))
 
     def changed(self, keys: Sequence[str], kind: int, now: int) -> None:
         """Samples and records writes or deletions of the keys. `kind` is WRITE or DELETE."""
@@ -125,24 +155,15 @@ class Traffic(Sampler):
         if self.skip < 0:
             # Every operation was recorded. Report their number, so that the sampler can adjust its rate.
             self.places(-self.skip, now)
+        namespaces = self.namespaces
         for weight, keys, kinds, saved_ms, caller in self._buffer:
             self._hot.count(keys, weight, now)
             read = [key for key, kind in zip(keys, kinds, strict=True) if kind not in (WRITE, DELETE)]
             self._hourly.count(read, weight, now)
-            own = self.by_caller[counted_name(self.by_caller, caller)]
+            own = self.by_caller[self._callers.use(caller)]
             for key, kind, saved in zip(keys, kinds, saved_ms, strict=True):
-                self._by_name[self.name_of(key)].count(weight, kind, saved)
+                namespaces.counters[namespaces.use(namespace_of(key))].count(weight, kind, saved)
                 own.count(weight, kind, saved)
         self._buffer.clear()
         self._buffered_keys = 0
-        return self._by_name
-
-
-def counted_name(by_name: dict[str, TrafficCounters], name: str) -> str:
-    """Returns `name`, or OTHERS if it cannot have counters of its own. `by_name` then has the counters."""
-    if name not in by_name:
-        if len(by_name) >= MAX_NAMESPACES or len(name) > MAX_NAME_LENGTH:
-            name = OTHERS
-        if name not in by_name:
-            by_name[name] = TrafficCounters()
-    return name
+        return namespaces.counters

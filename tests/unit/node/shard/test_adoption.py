@@ -83,7 +83,9 @@ def test_excerpts_of_one_namespace_never_get_into_the_dictionary_of_another() ->
     sender, receiver = Fixture(), Fixture()
     for number in range(MAX_NAMESPACES):
         sender.write(f"tenant{number}", range(1))
-    sender.write("a", range(100))
+    for number in range(100):
+        sender.write(f"other{number}", range(number, number + 1))
+    sender.write("a", range(99, 100))
     assert sender.is_held_compressed("a:99")
     copy("a:99", sender, receiver)
     assert receiver.compression.dictionary_for("a") is None
