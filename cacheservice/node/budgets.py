@@ -9,7 +9,7 @@ Either way one application cannot displace the others.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Final, Generic, TypeVar
 
@@ -38,8 +38,10 @@ class Accounts:
     Replicas, snapshots and journals do not know who made a write, but all nodes know who may make it.
     """
 
-    def __init__(self, accounts: Mapping[str, str]) -> None:
+    def __init__(self, accounts: Mapping[str, str], applications: Iterable[str] = ()) -> None:
         """`accounts` has the account of each prefix."""
+        self.applications = frozenset(applications)
+        """The callers that have an account of their own, under their name."""
         self._accounts = dict(accounts)
         self._lengths = sorted({len(prefix) for prefix in accounts}, reverse=True)
 
@@ -106,8 +108,12 @@ class Budget:
 
     def take(self, account: str, size: int) -> None:
         """Charges `size` bytes to the account. Raises Overloaded if they exceed its share."""
+        self.check(account, size)
+        self.charge(account, size)
+
+    def check(self, account: str, size: int) -> None:
+        """Raises Overloaded if `size` more bytes would exceed the account's share."""
         if size <= self.room(account):
-            self.charge(account, size)
             return
         if account == UNRESTRICTED:
             why = f"this node's {self.limit:,} bytes for {self.resource} are in use"

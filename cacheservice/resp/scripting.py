@@ -78,7 +78,12 @@ def eval_(db: Database, args: list[bytes]) -> Reply:
     try:
         return Encoded(
             INTERPRETER.run(
-                args[1], keys, args[3 + len(keys) :], db.version, partial(_reported, db, calls.call)
+                args[1],
+                keys,
+                args[3 + len(keys) :],
+                db.version,
+                partial(_reported, db, calls.call),
+                db.keyspace.account(),
             )
         )
     except Error as error:
@@ -123,10 +128,10 @@ def publish(db: Database, args: list[bytes]) -> Reply:
     return 0
 
 
-def check_syntax(source: bytes) -> None:
+def check_syntax(source: bytes, account: str) -> None:
     """Raises Error if the script does not compile."""
     flags_of(source)
-    INTERPRETER.run(source, None, [], 2, lambda *_: None)
+    INTERPRETER.run(source, None, [], 2, lambda *_: None, account)
 
 
 def flags_of(source: bytes) -> set[bytes]:

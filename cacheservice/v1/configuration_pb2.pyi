@@ -328,6 +328,7 @@ class GradualFlush(_message.Message):
     VERSION_FIELD_NUMBER: _builtins.int
     ELAPSED_MS_FIELD_NUMBER: _builtins.int
     REQUEST_FIELD_NUMBER: _builtins.int
+    ACCOUNT_FIELD_NUMBER: _builtins.int
     kind: _builtins.int
     """1 a tag, 2 a prefix; 3 and 4 the same from another region, which spares local namespaces."""
     pattern: _builtins.str
@@ -340,6 +341,8 @@ class GradualFlush(_message.Message):
     """Time since then. In a Configuration, up to the beginning of that term."""
     request: _builtins.int
     """Identifies the call that asked for it; 0 if there was none."""
+    account: _builtins.str
+    """The application whose share of the flushes it takes; empty for an operator, or without an access file."""
     def __init__(
         self,
         *,
@@ -349,10 +352,11 @@ class GradualFlush(_message.Message):
         version: _builtins.int = ...,
         elapsed_ms: _builtins.int = ...,
         request: _builtins.int = ...,
+        account: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["elapsed_ms", b"elapsed_ms", "kind", b"kind", "over_ms", b"over_ms", "pattern", b"pattern", "request", b"request", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "elapsed_ms", b"elapsed_ms", "kind", b"kind", "over_ms", b"over_ms", "pattern", b"pattern", "request", b"request", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -6,13 +6,11 @@ Consecutive commands on keys run together, as a `Window`. Any other command runs
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, MutableMapping, Sized
+from collections.abc import Callable, Coroutine, Sized
 from functools import partial
 from time import monotonic
 from types import CoroutineType
 from typing import Any, Final, Protocol, TypeVar
-
-from cachetools import LRUCache
 
 from cacheservice.frontends.resp.batches import (
     FREE_BYTES,
@@ -31,6 +29,7 @@ from cacheservice.frontends.resp.multi_state import MultiState
 from cacheservice.frontends.resp.output import Output
 from cacheservice.frontends.resp.registry import LOCAL_NAMES, Handler, find_local
 from cacheservice.frontends.resp.requests import Request, request_of
+from cacheservice.frontends.resp.script_cache import ScriptCache
 from cacheservice.frontends.resp.turns import TurnQueue
 from cacheservice.resp.protocol import Encoded, Error, Parser, ProtocolError, Reply, encode
 from cacheservice.resp.slices import any_unfinished
@@ -44,7 +43,6 @@ from cacheservice.util.certificates import names_in
 
 UNAUTHENTICATED_BYTES: Final = 16 * 1024
 """Maximum size of a command before authentication."""
-SCRIPT_CACHE_BYTES: Final = 4 * 1024 * 1024
 
 _BEFORE_AUTH: Final = (b"auth", b"hello", b"quit", b"reset")
 _MULTI: Final = (b"multi", b"exec", b"discard", b"unwatch")
@@ -61,10 +59,6 @@ class ReadTracker(Protocol):
     def must_run_alone(self, args: list[bytes]) -> bool: ...
 
     def run(self, args: list[bytes], execute: Callable[[], Reply]) -> Reply: ...
-
-
-def _script_bytes(source: bytes) -> int:
-    return len(source) + 400  # With its digest, and the rows of the cache.
 
 
 class Port:
@@ -87,8 +81,7 @@ class Port:
         self.batcher = Batcher(gateway, stats)
         self.turns = TurnQueue()
         self.max_value_bytes = int(settings.max_value_bytes)
-        self.scripts: MutableMapping[bytes, bytes] = LRUCache(SCRIPT_CACHE_BYTES, _script_bytes)
-        """The sources of Lua scripts, by their SHA-1 digests."""
+        self.scripts = ScriptCache(gateway.budgets)
         self.started_at = monotonic()
         self.tracking_table: object = None
         """The TrackingTable, which only tracking.py uses."""

@@ -1,7 +1,8 @@
 """The script cache: turns EVALSHA into EVAL, so that the primary always gets the source.
 
 Each node keeps the scripts that it has seen. It also stores a new one in the cluster, because
-a connection pool behind a load balancer may send the next EVALSHA to another node.
+a connection pool behind a load balancer may send the next EVALSHA to another node. Both are kept by account,
+so that one application's scripts do not displace another's.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from cacheservice.errors import CacheServiceError
 from cacheservice.frontends.resp.connection import Connection
 from cacheservice.frontends.resp.execution import run_command
 from cacheservice.frontends.resp.registry import command
+from cacheservice.limits import MAX_BATCH
 from cacheservice.resp.database import DATABASES
 from cacheservice.resp.protocol import OK, Error, Reply
 from cacheservice.resp.scripting import DIFFERENCES, DISABLED, check_syntax, flags_of
@@ -21,8 +23,8 @@ from cacheservice.resp.table import integer
 from cacheservice.resp.transaction import build
 from cacheservice.server.gateway import Result, TransactionResult, resolve
 
-_SHARED = b"scripts"
-"""A hash of sources by digest, in the first database that clients cannot select."""
+_SHARED = b"{scripts}"
+"""Begins the name of each account's hash of sources by digest, in a database that clients cannot select."""
 _MAX_SHARED_BYTES = 1024 * 1024
 _DIGEST_BYTES = 40
 
@@ -42,7 +44,7 @@ async def with_source(conn: Connection, args: list[bytes]) -> list[bytes]:
     name = args[0].lower()
     if b"sha" not in name:
         flags_of(args[1])
-        if conn.port.scripts.get(digest := _digest(args[1])) is None:
+        if conn.port.scripts.get(_account(conn), digest := _digest(args[1])) is None:
             with suppress(CacheServiceError):  # The script may run although the shared hash is unavailable.
                 await _share(conn, digest, args[1])
             _remember(conn, args[1])
@@ -56,17 +58,18 @@ async def with_source(conn: Connection, args: list[bytes]) -> list[bytes]:
 @command("script|load", 3, DIFFERENCES)
 async def load(conn: Connection, args: list[bytes]) -> Reply:
     _check_enabled(conn)
-    check_syntax(args[2])
+    check_syntax(args[2], _account(conn))
     digest = _remember(conn, args[2])
     await _share(conn, digest, args[2])
     return digest
 
 
 async def _share(conn: Connection, digest: bytes, source: bytes) -> None:
-    store = [b"hset", _SHARED, digest, source]
-    usage = await _on_shared(conn, store, [b"memory", b"usage", _SHARED])
+    own = _SHARED + _account(conn).encode()
+    store = [b"hset", own, digest, source]
+    _, usage = await _on_shared(conn, store, [b"memory", b"usage", own])
     if usage.startswith(b":") and int(usage[1:]) > _MAX_SHARED_BYTES:
-        await _on_shared(conn, [b"del", _SHARED], store)
+        await _on_shared(conn, [b"del", own], store)
 
 
 @command("script|exists", -3)
@@ -79,8 +82,8 @@ async def exists(conn: Connection, args: list[bytes]) -> Reply:
 async def flush(conn: Connection, args: list[bytes]) -> Reply:
     if [arg.lower() for arg in args[2:]] not in ([], [b"sync"], [b"async"]):
         raise Error("ERR SCRIPT FLUSH only support SYNC|ASYNC option")
-    deletion = build([[b"del", _SHARED]], 2, DATABASES)
-    _last_reply(await resolve(conn.gateway.execute(conn.caller, [deletion], None)))
+    deletion = build([[b"del", *_shared_hashes(conn)]], 2, DATABASES)
+    _replies(await resolve(conn.gateway.execute(conn.caller, [deletion], None)))
     conn.port.scripts.clear()
     return OK
 
@@ -95,6 +98,16 @@ def _check_enabled(conn: Connection) -> None:
         raise Error(DISABLED)
 
 
+def _account(conn: Connection) -> str:
+    return conn.gateway.account(conn.caller)
+
+
+def _shared_hashes(conn: Connection) -> list[bytes]:
+    """Returns the names of all accounts' hashes, the caller's first."""
+    accounts = dict.fromkeys([_account(conn), "", *sorted(conn.gateway.budgets.accounts.applications)])
+    return [_SHARED + account.encode() for account in accounts][:MAX_BATCH]
+
+
 def _digest(source: bytes) -> bytes:
     return sha1(source).hexdigest().encode()
 
@@ -102,29 +115,30 @@ def _digest(source: bytes) -> bytes:
 def _remember(conn: Connection, source: bytes) -> bytes:
     flags_of(source)
     digest = _digest(source)
-    conn.port.scripts[digest] = source
+    conn.port.scripts.put(_account(conn), digest, source)
     return digest
 
 
 async def _find(conn: Connection, digest: bytes) -> bytes | None:
-    digest = digest.lower()
-    if digest not in conn.port.scripts and len(digest) == _DIGEST_BYTES:
+    digest, account = digest.lower(), _account(conn)
+    if conn.port.scripts.get(account, digest) is None and len(digest) == _DIGEST_BYTES:
         await asyncio.sleep(0)  # SCRIPT EXISTS may ask for thousands.
-        header, _, rest = (await _on_shared(conn, [b"hget", _SHARED, digest])).partition(b"\r\n")
-        if header.startswith(b"$") and rest:
-            _remember(conn, rest[:-2])  # Under its true digest, in case somebody has overwritten the field.
-    return conn.port.scripts.get(digest)
+        for reply in await _on_shared(conn, *([b"hget", name, digest] for name in _shared_hashes(conn))):
+            header, _, rest = reply.partition(b"\r\n")
+            if header.startswith(b"$") and rest:
+                _remember(conn, rest[:-2])  # Under its true digest, in case the field was overwritten.
+    return conn.port.scripts.get(account, digest)
 
 
-async def _on_shared(conn: Connection, *commands: list[bytes]) -> bytes:
-    return _last_reply(
+async def _on_shared(conn: Connection, *commands: list[bytes]) -> list[bytes]:
+    return _replies(
         await resolve(conn.gateway.execute_internal(conn.caller, build(list(commands), 2, DATABASES)))
     )
 
 
-def _last_reply(results: list[Result]) -> bytes:
+def _replies(results: list[Result]) -> list[bytes]:
     [result] = results
     if isinstance(result, Exception):
         raise result
     assert isinstance(result, TransactionResult)
-    return result.response[-1]
+    return result.response

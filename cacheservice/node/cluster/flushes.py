@@ -10,12 +10,13 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Sequence
 
 from cacheservice.clock import LOGICAL_BITS
+from cacheservice.node.budgets import UNRESTRICTED, Budget
 from cacheservice.node.cluster.configuration import Configuration, Flush, Status
 from cacheservice.node.shard.tombstones import RANGE_TOMBSTONE_MS, RangeKind
 
 MAX_FLUSHES = 64
 MAX_PATTERN_BYTES = 16 * 1024
-"""With MAX_FLUSHES, limits the flushes in a configuration, including those that have recently ended."""
+"""With MAX_FLUSHES, limits the flushes of a `_pool`, including those that have recently ended."""
 MERGE_FLUSH_MS = 600_000
 
 
@@ -41,22 +42,41 @@ def next_flushes(
     owed = [flush for status in participants for flush in _lost(status, last)]
     owed += [Flush(RangeKind.PREFIX, "", MERGE_FLUSH_MS)] if flushes_all else []
     flushes += dict.fromkeys(begun(flush) for flush in owed if flush.request not in requests)
-    if not fits(flushes):  # One flush of everything stands for all. Members finish those that they know.
+    if not _fits(flushes):  # One flush of everything stands for all. Members finish those that they know.
         flushes = [Flush(RangeKind.PREFIX, "", max(flush.over_ms for flush in flushes), first_version)]
     for request in dict.fromkeys(flush.request for flush in reported if not flush.version):
         asked = dict.fromkeys(begun(each) for each in reported if each.request == request)
-        if all(each.request != request for each in flushes) and fits([*flushes, *asked]):
+        if all(each.request != request for each in flushes) and has_room(flushes, list(asked)):
             flushes += asked
     return tuple(flushes)
 
 
-def fits(flushes: Sequence[Flush]) -> bool:
-    """Whether a configuration can carry all these flushes.
+def has_room(flushes: Sequence[Flush], asked: Sequence[Flush]) -> bool:
+    """Whether the `asked` flushes may join the others. Applications share their pool by `Budget.room`."""
+    for pool in {_pool(flush) for flush in asked}:
+        places, size = Budget("flushes", MAX_FLUSHES), Budget("patterns", MAX_PATTERN_BYTES)
+        for flush in (*flushes, *asked):
+            if _pool(flush) == pool:
+                places.charge(flush.account, 1)
+                size.charge(flush.account, len(flush.pattern.encode()))
+        accounts = {flush.account for flush in asked if _pool(flush) == pool}
+        if any(budget.room(account) < 0 for budget in (places, size) for account in accounts):
+            return False
+    return True
 
-    Those of all keys count separately, so that applications cannot use up the operator's room.
-    """
-    sizes = [len(flush.pattern.encode()) for flush in flushes if flush.pattern]
-    return max(len(sizes), len(flushes) - len(sizes)) <= MAX_FLUSHES and sum(sizes) <= MAX_PATTERN_BYTES
+
+def _pool(flush: Flush) -> str:
+    """Operators have room of their own. Without an access file, at least their flushes of all keys have."""
+    return "applications" if flush.account != UNRESTRICTED else "patterns" if flush.pattern else "all keys"
+
+
+def _fits(flushes: Sequence[Flush]) -> bool:
+    """Whether a configuration can carry all these flushes."""
+    pools = [[flush for flush in flushes if _pool(flush) == pool] for pool in set(map(_pool, flushes))]
+    return all(
+        len(pool) <= MAX_FLUSHES and sum(len(flush.pattern.encode()) for flush in pool) <= MAX_PATTERN_BYTES
+        for pool in pools
+    )
 
 
 def is_carried(flush: Flush) -> bool:

@@ -2,40 +2,37 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Collection, Sequence
 from typing import Final
 
-from cacheservice.node.budgets import UNRESTRICTED, Budgets
+from cacheservice.node.budgets import BudgetedTable, Budgets
 from cacheservice.node.collections.large import Delta
 
 MAX_BACKLOG_BYTES = 8 << 20
-DELTA_BYTES: Final = 350
+DELTA_BYTES: Final = 450
 """Approximate memory of a delta in the backlog, without its splices."""
 
 
 class Backlog:
-    """Deltas by the revision that they lead to, like Redis's replication backlog. The oldest go first.
+    """Deltas by the revision that they lead to, like Redis's replication backlog.
 
-    A revision names its contents, so no delta is ever outdated, and none needs its key.
+    The oldest of the largest account go first. A revision names its contents, so no delta is ever outdated.
     """
 
-    def __init__(self, budgets: Budgets) -> None:
-        self._deltas: OrderedDict[int, Delta] = OrderedDict()
-        self._budgets = budgets
-        self._budget = budgets.add_table("deltas", self._evict, MAX_BACKLOG_BYTES)
+    def __init__(self, budgets: Budgets | None = None) -> None:
+        self._table: BudgetedTable[int, Delta] = BudgetedTable(
+            budgets or Budgets(), "deltas", MAX_BACKLOG_BYTES
+        )
+        self._deltas = self._table.rows
 
-    def add(self, deltas: Sequence[Delta]) -> None:
+    def add(self, deltas: Sequence[Delta], key: str = "") -> None:
+        """Keeps the deltas at the expense of the key's account."""
         for delta in deltas:
-            if delta.revision not in self._deltas and _size(delta) <= self._budget.limit // 2:
-                own = self._deltas[delta.revision] = Delta(delta.base, delta.revision, delta.splices)
+            if delta.revision not in self._deltas and self._table.can_hold(2 * _size(delta)):
+                own = Delta(delta.base, delta.revision, delta.splices)
                 own.undo = delta.undo
-                self._budget.charge(UNRESTRICTED, _size(own))
-        self._budgets.trim(self._budget)
-
-    def _evict(self, account: str) -> bool:
-        self._budget.charge(account, -_size(self._deltas.popitem(last=False)[1]))
-        return True
+                self._table.put(delta.revision, own, key, _size(own))
+        self._table.trim()
 
     def since(self, bases: Collection[int], revision: int, limit: int = 0) -> list[Delta] | None:
         """Returns the deltas to `revision` from its latest ancestor in `bases`.

@@ -13,6 +13,7 @@ Runs of rows have the same form in deltas, so they go from leaves to messages an
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from struct import Struct
 from typing import Final, TypeAlias
 
@@ -23,6 +24,8 @@ LEAF_BYTES = 1_536
 FANOUT = 32
 NODE_BYTES: Final = 200
 """Approximate memory of a node without its rows: the object, its `bytes`, first key and parent's slot."""
+
+NODES_PER_STEP: Final = 4_000
 
 _LONG: Final = 255
 _LONG_SIZES: Final = Struct(">BHI")
@@ -344,3 +347,42 @@ def _merged(nodes: list[Node]) -> list[Node]:
         else:
             merged.append(node)
     return merged
+
+
+# Comparing.
+
+
+def unshared_memory(old: Node, new: Node) -> Iterator[int]:
+    """Yields amounts whose sum is the memory of the nodes that only `old` has.
+
+    It descends both trees level by level, but not into what they share. A step visits about NODES_PER_STEP.
+    """
+    old_height, new_height = _height(old), _height(new)
+    ours, theirs = [old], {new}
+    memory = visited = 0
+    for level in range(max(old_height, new_height), -1, -1):
+        our_children: list[Node] = []
+        their_children: set[Node] = set()
+        for node in ours if level <= old_height else []:
+            if node in theirs:
+                theirs.remove(node)
+            else:
+                memory += NODE_BYTES if node.children else node.memory
+                our_children += node.children
+            visited += 1
+            if visited % NODES_PER_STEP == 0:
+                yield memory
+                memory = 0
+        for node in list(theirs) if 0 < level <= new_height else []:
+            their_children.update(node.children)
+            visited += 1
+            if visited % (NODES_PER_STEP // FANOUT) == 0:
+                yield memory
+                memory = 0
+        ours = our_children if level <= old_height else ours
+        theirs = their_children if level <= new_height else theirs
+    yield memory
+
+
+def _height(node: Node) -> int:
+    return 1 + _height(node.children[0]) if node.children else 0

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_right
-from collections import deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from secrets import token_bytes
@@ -33,7 +33,7 @@ INDEX_BYTES = 16 << 20
 INDEX_BYTES_PER_ENTRY = 2
 """The same for each stored entry, if that is more, so that the number of passes is bounded."""
 MAX_EXPORTS = 32
-"""Maximum number of indexes for exports. Scans have as many of their own."""
+"""Maximum number of indexes for the exports of an account. Its scans have as many of their own."""
 ID_BYTES = 16
 MAX_RANGES = 1_024
 """Maximum number of ranges in a cursor."""
@@ -45,8 +45,6 @@ IDLE_MS = 2_000
 """Time without a request after which an index gives way to another one."""
 EXPIRY_SECONDS = 30
 """Time without a request after which an index is dropped."""
-PINNED_SHARE = 4
-"""No further collection is pinned while those that are take more than this part of the store's memory."""
 _STEP_KEYS = 4
 """Fixed cost of a step, in keys."""
 
@@ -72,6 +70,8 @@ class Cursor:
     """`Sections.digest` at the export's start."""
     within: Within | None = None
     """A large collection to read before the ranges."""
+    account: str = ""
+    """The caller's account, which `Exporter.fill` sets. It is not in the token, which a caller can forge."""
 
     @property
     def has_more(self) -> bool:
@@ -98,6 +98,7 @@ class Page(Protocol):
 
 
 class _Name(NamedTuple):
+    account: str
     export_id: bytes
     prefix: str
     is_scan: bool
@@ -132,7 +133,7 @@ class _Spans:
 
 
 class Exporter:
-    """Fills pages with the entries whose primary this node is, one page at a time."""
+    """Fills pages with the entries whose primary this node is, one page at a time. Accounts take turns."""
 
     def __init__(
         self, node_id: str, shard: Shard, clock: Clock, ownership: Ownership, is_restoring: Callable[[], bool]
@@ -148,7 +149,8 @@ class Exporter:
         self._is_restoring = is_restoring
         self._sections = Sections(shard.namespaces, shard.colocation)
         self._turn = asyncio.Lock()
-        self._pins = Pins(clock)
+        self._turns: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._pins = Pins(shard)
         self._indexes: dict[_Name, _Cached] = {}
         """The least recently used first."""
         self._spans: dict[int, _Spans] = {}
@@ -197,7 +199,8 @@ class Exporter:
         Raises EntriesLost if entries are lost, Overloaded if there are too many exports, and NotReady
         if a later attempt or another node may succeed.
         """
-        async with self._turn:
+        cursor.account = self._shard.account()
+        async with self._turns[cursor.account], self._turn:
             ownership, work = self._ownership, 0
             term, is_counted = ownership.term, cursor.is_scan or bool(cursor.within and cursor.within.rank)
             if not ownership.is_serving() or self.next_node(cursor) != self._node_id:
@@ -225,7 +228,10 @@ class Exporter:
             yield from self._range_steps(cursor, page)
             cursor.within = Within(page.large_key, 0, 0) if page.large_key else None
         if cursor.within is not None and not page.rows:
+            key = cursor.within.key
             cursor.within = self._add_piece(cursor, cursor.within, page)
+            if cursor.within is None:
+                self._pins.drop(cursor.account, cursor.export_id, key)
             yield from page.write_contents(self._clock.wall_ms())
 
     def _add_piece(self, cursor: Cursor, within: Within, page: Page) -> Within | None:
@@ -236,7 +242,7 @@ class Exporter:
             refusal = NotReady(f"a collection cannot be exported: {holders.refusal}")
             self._miss(cursor, _lost() if holders.primary else refusal)
             return None
-        pinned = self._pins.take(cursor.export_id, key)
+        pinned = self._pins.get(cursor.account, cursor.export_id, key)
         stored = pinned if pinned and version_of(pinned) == within.version else store.peek(key, now)
         if stored is None:
             return None
@@ -248,9 +254,7 @@ class Exporter:
         piece = page.add_piece(key, stored, large, start if start < large.rows.count else 0, now)
         if piece.is_last:
             return None
-        if pinned is None:
-            self._pins.make_room(store.max_bytes // PINNED_SHARE)
-        self._pins.put(cursor.export_id, key, stored)
+        self._pins.put(cursor.account, cursor.export_id, key, stored)
         return Within(key, version_of(stored), piece.stop)
 
     def _range_steps(self, cursor: Cursor, page: Page) -> Iterator[int]:
@@ -306,7 +310,7 @@ class Exporter:
         name, start, now = _name_of(cursor), cursor.unread[0][0], self._clock.now_ms()
         index = self._drop(name)
         if index is None or not index.start <= start < index.end:
-            self._make_room(cursor.is_scan)
+            self._make_room(cursor.account, cursor.is_scan)
             index = self._new_index(cursor.prefix, start, cursor.unread[-1][1])
             self.passes += 1
         expiry = asyncio.get_running_loop().call_later(EXPIRY_SECONDS, self._drop, name)
@@ -322,18 +326,25 @@ class Exporter:
     def _build_step(self, index: KeyIndex) -> None:
         index.build_step()
         while self.index_bytes > max(INDEX_BYTES, INDEX_BYTES_PER_ENTRY * len(self._shard.store)):
-            idle = [name for name in self._indexes if name.is_scan and self._is_idle(name)]
-            if idle:
-                self._drop(idle[0])
-            else:
-                max((cached.keys for cached in self._indexes.values()), key=lambda each: each.size).shrink()
+            names = self._of_largest_account()
+            idle = [name for name in names if name.is_scan and self._is_idle(name)]
+            largest = max(names, key=lambda name: self._indexes[name].keys.size)
+            if idle or not self._indexes[largest].keys.shrink():
+                self._drop(idle[0] if idle else largest)
 
-    def _make_room(self, is_scan: bool) -> None:
-        """Drops an index if there are MAX_EXPORTS of the kind. Raises Overloaded if none gives way.
+    def _of_largest_account(self) -> list[_Name]:
+        sizes: Counter[str] = Counter()
+        for name, cached in self._indexes.items():
+            sizes[name.account] += cached.keys.size
+        account = sizes.most_common(1)[0][0]
+        return [name for name in self._indexes if name.account == account]
+
+    def _make_room(self, account: str, is_scan: bool) -> None:
+        """Drops an index if the account has MAX_EXPORTS of the kind. Raises Overloaded if none gives way.
 
         A scan's index gives way as soon as it is built. Before that, too many scans would never get a page.
         """
-        rivals = [name for name in self._indexes if name.is_scan == is_scan]
+        rivals = [name for name in self._indexes if name.account == account and name.is_scan == is_scan]
         if len(rivals) < MAX_EXPORTS:
             return
         for name in rivals:
@@ -377,7 +388,7 @@ def _arc_at(layout: Layout, common_prefix: str, position: int) -> tuple[Holders,
 
 
 def _name_of(cursor: Cursor) -> _Name:
-    return _Name(cursor.export_id, cursor.prefix, cursor.is_scan)
+    return _Name(cursor.account, cursor.export_id, cursor.prefix, cursor.is_scan)
 
 
 def _lost() -> EntriesLost:

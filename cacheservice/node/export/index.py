@@ -112,14 +112,17 @@ class KeyIndex:
                 if key.startswith(self._prefix) and (leaf := self._leaf_of(key)) is not None and leaf.is_own:
                     self._add(leaf, locators[row])
 
-    def shrink(self) -> None:
-        """Drops the last leaf, and lowers `end` to its start. There must be at least two leaves."""
+    def shrink(self) -> bool:
+        """Drops the last leaf, and lowers `end` to its start. Returns False if it is the only one."""
+        if len(self._leaves) < 2:
+            return False
         leaf = self._leaves.pop()
         self._starts, _ = pop(self._starts)
         self.size -= leaf.size
         self.end = leaf.start
         if leaf in self._overfull:
             self._overfull.remove(leaf)
+        return True
 
     def entries_from(self, start: bytes, end: bytes) -> tuple[dict[bytes, bytes], bytes]:
         """Returns the first few hundred stored entries of a range by key, and the bound at which they end."""

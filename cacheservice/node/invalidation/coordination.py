@@ -8,6 +8,7 @@ See sender.py for how it reaches them.
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Callable, Collection, Coroutine, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -51,7 +52,7 @@ from cacheservice.node.shard.tombstones import (
 )
 
 MAX_COORDINATED = 2_000
-"""A node begins no invalidation while it coordinates this many tags and prefixes."""
+"""A node begins no invalidation for an account while it coordinates this many of its tags and prefixes."""
 MAX_SYNC_MS = 10_000
 """Limits the wait for the disk after a peer has sent range tombstones. Normally, it times out first."""
 CONCURRENT_SWEEPS = 32
@@ -71,6 +72,29 @@ class _Announcement:
     """The announcement expires on no node before this time."""
     closed_at: int
     """It has expired on all nodes at this time. A failure must not be reported earlier."""
+
+
+class _Admission:
+    """Lets the invalidations of one account begin, first come first served, up to MAX_COORDINATED."""
+
+    def __init__(self) -> None:
+        self._patterns = 0
+        self._turn = asyncio.Lock()
+        self._finished = asyncio.Event()
+
+    async def enter(self, patterns: int, timeout_ms: int) -> None:
+        try:
+            async with asyncio.timeout(timeout_ms / 1_000), self._turn:
+                while self._patterns >= MAX_COORDINATED:
+                    self._finished.clear()
+                    await self._finished.wait()
+        except TimeoutError:
+            raise NotReady("not invalidated: too many other invalidations are in progress") from None
+        self._patterns += patterns
+
+    def leave(self, patterns: int) -> None:
+        self._patterns -= patterns
+        self._finished.set()
 
 
 @contextmanager
@@ -114,10 +138,7 @@ class Invalidations:
         self._transport = transport
         self._peers = peers
         self._unawaited_sync: asyncio.Future[str] | None = None
-        self._admitted = 0
-        """Number of tags and prefixes in the invalidations that this node is coordinating."""
-        self._admitting = asyncio.Lock()
-        self._finished = asyncio.Event()
+        self._admissions: defaultdict[str, _Admission] = defaultdict(_Admission)
 
     def record(self, tombstone: RangeTombstone) -> None:
         """Records a range tombstone that was made or restored here, so that the other nodes get it, too."""
@@ -199,7 +220,8 @@ class Invalidations:
             result = await self._invalidate(durable, patterns, timeout_ms, deadline)
         request = self._shard.random.randrange(1, 1 << 62)
         flushes = [
-            Flush(kind, each.pattern, over_ms, 0, 0, request) for each in filter(self._covered, gradual)
+            Flush(kind, each.pattern, over_ms, 0, 0, request, self._account_for(kind, each.pattern))
+            for each in filter(self._covered, gradual)
         ]
         try:
             if flushes:
@@ -209,11 +231,17 @@ class Invalidations:
             raise
         return result
 
+    def _account_for(self, kind: RangeKind, pattern: str) -> str:
+        """Returns the account for a gradual flush. Another region does not tell who has asked for one."""
+        is_local = kind is plain_kind(kind)
+        return self._shard.account() if is_local else self._shard.budgets.accounts.of(pattern)
+
     async def _invalidate(
         self, kind: RangeKind, patterns: list[str], timeout_ms: int, deadline: int
     ) -> InvalidationResult:
+        admission = self._admissions[self._shard.account()]
         with before_any_effect():
-            await self._admit(len(patterns), timeout_ms // 2)
+            await admission.enter(len(patterns), timeout_ms // 2)
         give_up_at = deadline - timeout_ms // 10
         try:
             return await self._coordinate(kind, patterns, deadline, give_up_at)
@@ -225,19 +253,7 @@ class Invalidations:
                     await self._coordinate(RangeKind.VOLATILE_TAG, patterns, deadline, give_up_at)
             raise
         finally:
-            self._admitted -= len(patterns)
-            self._finished.set()
-
-    async def _admit(self, count: int, timeout_ms: int) -> None:
-        """Waits, first come first served, until this node may coordinate more patterns."""
-        try:
-            async with asyncio.timeout(timeout_ms / 1_000), self._admitting:
-                while self._admitted >= MAX_COORDINATED:
-                    self._finished.clear()
-                    await self._finished.wait()
-        except TimeoutError:
-            raise NotReady("not invalidated: too many other invalidations are in progress") from None
-        self._admitted += count
+            admission.leave(len(patterns))
 
     async def _coordinate(
         self, kind: RangeKind, patterns: list[str], deadline: int, give_up_at: int
@@ -458,7 +474,7 @@ class Invalidations:
         version = self._shard.version_above(above)
         if version <= above:
             raise NotReady(f"not invalidated: the clock of {self._node_id} is over ten years behind another")
-        self._shard.source_versions.announcements.add(tombstones, version, within_ms)
+        self._shard.source_versions.announcements.add(tombstones, version, within_ms, self._shard.account())
         return version
 
     async def apply(self, tombstones: Sequence[RangeTombstone]) -> Applied:

@@ -18,7 +18,7 @@ from cacheservice.errors import NotReady, ResourceExhausted, format_key
 from cacheservice.node.budgets import UNRESTRICTED, Budgets
 from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.configuration import Flush
-from cacheservice.node.cluster.flushes import MAX_FLUSHES, MAX_PATTERN_BYTES, estimated, fits, is_carried
+from cacheservice.node.cluster.flushes import MAX_FLUSHES, MAX_PATTERN_BYTES, estimated, has_room, is_carried
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import (
@@ -141,8 +141,10 @@ class Flusher:
         """Raises ResourceExhausted unless the configuration can take the flushes now."""
         carried = {flush.version for flush in self._ownership.configuration.flushes}
         others = [flush for flush in self.report() if flush.version in carried and is_carried(flush)]
-        if not fits([*others, *flushes]):
+        if not has_room(others, flushes):
             bound = f"at most {MAX_FLUSHES}, with {MAX_PATTERN_BYTES:,} bytes of tags and prefixes"
+            if flushes[0].account:
+                bound += f", of which {flushes[0].account} may have 3/4 of what other applications leave"
             raise ResourceExhausted(
                 f"no flush has begun: gradual flushes must be {bound}. {len(others)} are in progress or "
                 f"have ended in the last {RANGE_TOMBSTONE_MS // 60_000} minutes; "

@@ -252,6 +252,10 @@ class Keyspace:
         kind = self._kind_of(data, 0)
         self._stage(key, Item(kind, head, data) if kind else _MISSING)
 
+    def account(self) -> str:
+        """Returns the account of the transaction's caller."""
+        return self._shard.account()
+
     def report_script_error(self, args: list[bytes], text: str) -> None:
         if self._shard.on_script_error is not None:
             self._shard.on_script_error(args, text)

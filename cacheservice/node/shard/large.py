@@ -75,7 +75,7 @@ def put(shard: Shard, key: str, packed: Packed, large: Large, source: str = "", 
     shard.lazy_free.stored(key, committed, large.base)
     shard.disk.edited(key, large.replaces if before is None else before.revision, deltas, large)
     if shard.makes_deltas:
-        shard.backlog.add(deltas)
+        shard.backlog.add(deltas, key)
     if large.pending_bytes > shard.max_response_bytes:
         deltas = []
     return Change(key, version, with_deltas(packed, start_of(packed, value_start(packed)), deltas, source))

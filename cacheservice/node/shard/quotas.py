@@ -1,4 +1,4 @@
-"""Evicts entries of applications that exceed their memory quota."""
+"""Keeps applications within their memory quotas: evicts their entries, or else refuses their writes."""
 
 from __future__ import annotations
 
@@ -8,12 +8,16 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 from cacheservice.clock import Clock
+from cacheservice.errors import NamespaceFull, format_key
+from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.store import PartitionedStore, Store
 from cacheservice.store.entry import cost_in_bytes
 
 PAUSE_SECONDS = 0.05
 RECOUNT_PAUSE_FACTOR = 50
 """Unless urgent, the pause after measuring an application's usage is this many times the time it took."""
+REFUSING_PAUSE_FACTOR = 5
+"""The same while its writes are refused."""
 URGENT_SHARE = 0.125
 """Measuring is urgent if an application may have exceeded its quota by this fraction of the store."""
 
@@ -26,18 +30,58 @@ class Quota(NamedTuple):
     max_bytes: int
 
 
+class QuotaUsage:
+    """The memory that counts towards quotas, and cannot be evicted."""
+
+    def __init__(self, namespaces: Namespaces | None = None) -> None:
+        self.quotas: Callable[[], Sequence[Quota]] = _no_quotas
+        """Returns the current quotas."""
+        self.namespaces = namespaces or Namespaces()
+        self.set_aside: dict[str, int] = {}
+        """Bytes of uploads and pins by account; see `Store.set_aside`."""
+        self.kept: dict[Quota, int] = {}
+        """Bytes of the entries in `noeviction` namespaces, when they were last measured."""
+
+    def limit_of(self, account: str) -> int:
+        """Returns the account's quota in bytes; 0 if it has none."""
+        return sum([quota.max_bytes for quota in self.quotas() if quota.application == account])
+
+    def charge(self, account: str, size: int) -> None:
+        """Adds `size` bytes to the account's `set_aside`. A negative size releases them."""
+        self.set_aside[account] = self.set_aside.get(account, 0) + size
+
+    def check_growth(self, key: str) -> None:
+        """Raises NamespaceFull if the key, whose namespace does not evict, is under an exhausted quota."""
+        for quota, size in self.kept.items():
+            is_under = size >= quota.max_bytes and key.startswith(quota.prefixes)
+            if is_under and not self.namespaces.of(key).is_strict:
+                raise NamespaceFull(
+                    f"{format_key(key)} needs more memory, but {quota.application} has {size:,} bytes in "
+                    "namespaces that never evict: delete entries, or raise its max_memory in the access file",
+                    field="value",
+                    bound=f"at most {quota.max_bytes} bytes for the application",
+                )
+
+
+def _no_quotas() -> Sequence[Quota]:
+    return ()
+
+
 class _Due(NamedTuple):
     """When an application's memory usage must be measured again."""
 
     written: int
     """Total bytes written to the store up to which the quota cannot be exceeded."""
     at_ms: int
+    size: int = 0
+    """Bytes in the partitions at the last measurement, if the application has entries to delete there."""
 
 
 class Quotas:
     """Enforces quotas in the background, so that reads and writes need not know of them.
 
-    Writes are never refused: that would leave outdated values in the cache. Strict entries are exempt.
+    Where entries can be evicted, writes are never refused: that would leave outdated values in the cache.
+    They make room for the application's `QuotaUsage`. Strict entries are exempt.
     """
 
     def __init__(
@@ -46,14 +90,22 @@ class Quotas:
         clock: Clock,
         quotas: Callable[[], Sequence[Quota]],
         evicted: Counter[str],
+        usage: QuotaUsage | None = None,
     ) -> None:
         """`quotas` returns the current quotas. Evictions are counted in `evicted`, by application."""
+        self._usage = usage = usage or QuotaUsage()
+        usage.quotas = quotas
         self._parts = [part for part in store.parts.values() if part.evicts]
+        self._kept_parts = [
+            part
+            for name, part in store.parts.items()
+            if not (part.evicts or usage.namespaces.of(f"{name}:").is_strict)
+        ]
         self._urgent_bytes = URGENT_SHARE * store.max_bytes
         self._clock = clock
-        self._quotas = quotas
         self._evicted = evicted
         self._due: dict[Quota, _Due] = {}
+        self._kept_due: dict[Quota, _Due] = {}
 
     async def run(self) -> None:
         while True:
@@ -63,42 +115,66 @@ class Quotas:
 
     def enforce(self) -> Iterator[None]:
         """Enforces the quotas that are due, in steps of one segment of the store."""
-        self._due = {quota: self._due.get(quota, _Due(0, 0)) for quota in self._quotas()}
+        usage = self._usage
+        self._due = {quota: self._due.get(quota, _Due(0, 0)) for quota in usage.quotas()}
+        self._kept_due = {quota: self._kept_due.get(quota, _Due(0, 0)) for quota in self._due}
+        usage.kept = {quota: size for quota, size in usage.kept.items() if quota in self._due}
         for quota, due in self._due.items():
-            written = sum(part.stats.written for part in self._parts)
+            yield from self._measure_kept(quota)
+            written = sum(part.stats.written for part in [*self._parts, *self._kept_parts])
             began = self._clock.now_ms()
             if written - due.written <= (0 if began >= due.at_ms else self._urgent_bytes):
                 continue
             held = 0
-            for _, entries in self._entries(quota):
+            for _, entries in _entries(quota, self._parts):
                 held += sum(size for _, size in entries)
                 yield
             now = self._clock.now_ms()
-            if held > quota.max_bytes:
-                for freed in self._evict(quota, held):
+            allowed = max(
+                0, quota.max_bytes - usage.set_aside.get(quota.application, 0) - usage.kept.get(quota, 0)
+            )
+            if held > allowed:
+                for freed in self._evict(quota, held, allowed):
                     held -= freed
                     yield
-            self._due[quota] = _Due(
-                written + quota.max_bytes - held, now + (now - began) * RECOUNT_PAUSE_FACTOR
-            )
+            self._due[quota] = _Due(written + allowed - held, now + (now - began) * RECOUNT_PAUSE_FACTOR)
 
-    def _evict(self, quota: Quota, held: int) -> Iterator[int]:
+    def _measure_kept(self, quota: Quota) -> Iterator[None]:
+        """Updates `QuotaUsage.kept` if that is due."""
+        parts, due, began = self._kept_parts, self._kept_due[quota], self._clock.now_ms()
+        written = sum(part.stats.written for part in parts)
+        size, may_be_over = sum(part.bytes for part in parts), written - due.written
+        may_have_changed = may_be_over > 0 or 0 < due.size != size
+        is_urgent = may_be_over > URGENT_SHARE * sum(part.max_bytes for part in parts)
+        if not (is_urgent or (may_have_changed and began >= due.at_ms)):
+            return
+        held = 0
+        for _, entries in _entries(quota, parts):
+            held += sum(size for _, size in entries)
+            yield
+        now, room = self._clock.now_ms(), max(0, quota.max_bytes - held)
+        pause_ms = (now - began) * (RECOUNT_PAUSE_FACTOR if room else REFUSING_PAUSE_FACTOR)
+        self._usage.kept[quota] = held
+        self._kept_due[quota] = _Due(written + room, now + pause_ms, size if held else 0)
+
+    def _evict(self, quota: Quota, held: int, allowed: int) -> Iterator[int]:
         """Evicts an equal fraction of the application's bytes from each segment; yields the bytes freed."""
         seen = freed = 0
-        for part, entries in self._entries(quota):
+        for part, entries in _entries(quota, self._parts):
             before = freed
             seen += sum(size for _, size in entries)
-            while entries and seen - freed > seen * quota.max_bytes // held:
+            while entries and seen - freed > seen * allowed // held:
                 key, size = entries.pop()
                 part.evict(key)
                 self._evicted[quota.application] += 1
                 freed += size
             yield freed - before
 
-    def _entries(self, quota: Quota) -> Iterator[tuple[Store, list[tuple[str, int]]]]:
-        """Yields the application's keys and their bytes for each segment, the least valuable last."""
-        prefixes = quota.prefixes
-        for part in self._parts:
-            cost = cost_in_bytes(part.policy)
-            for _, found in part.walk():
-                yield part, [(key, cost(key, packed)) for key, packed in found if key.startswith(prefixes)]
+
+def _entries(quota: Quota, parts: list[Store]) -> Iterator[tuple[Store, list[tuple[str, int]]]]:
+    """Yields the application's keys and their bytes for each segment, the least valuable last."""
+    prefixes = quota.prefixes
+    for part in parts:
+        cost = cost_in_bytes(part.policy)
+        for _, found in part.walk():
+            yield part, [(key, cost(key, packed)) for key, packed in found if key.startswith(prefixes)]

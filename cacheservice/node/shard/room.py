@@ -44,5 +44,7 @@ def check_headroom(shard: Shard, key: str, packed: Packed, pending: int = 0) -> 
     if shard.has_noeviction and not (part := shard.part(key)).evicts:
         current = part.peek(key, shard.clock.now_ms())
         replaced = None if current is None else shard.compression.decompress(current)
-        return part.check_headroom(key, packed, replaced, pending)
+        if growth := part.check_headroom(key, packed, replaced, pending):
+            shard.quota_usage.check_growth(key)
+        return growth
     return 0

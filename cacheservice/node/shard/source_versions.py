@@ -19,6 +19,7 @@ from typing import Final
 
 from cacheservice.clock import LOGICAL_BITS, Clock
 from cacheservice.errors import NotReady
+from cacheservice.node.budgets import Budgets
 from cacheservice.node.shard.namespaces import Guarantee, Namespaces
 from cacheservice.node.shard.tombstones import (
     RANGE_TOMBSTONE_MS,
@@ -26,36 +27,40 @@ from cacheservice.node.shard.tombstones import (
     RangeTombstone,
     RangeTombstones,
     plain_kind,
+    range_tombstone_bytes,
     spares,
 )
 from cacheservice.store import Entry, PartitionedStore, Store, source_version_of, tags_of
 
 JOIN_MS: Final = 5_000
 """How long after a node has joined it may turn out to come from the other side of a partition."""
-MAX_ANNOUNCED: Final = 50_000
-"""Maximum number of announced range tombstones that a node keeps. It refuses further ones."""
+MAX_ANNOUNCED_BYTES: Final = 16 << 20
+"""Maximum memory of the announced range tombstones that a node keeps. It refuses further ones."""
 _REMEMBERED_VERSIONS: Final = RANGE_TOMBSTONE_MS << LOGICAL_BITS
 
 
 class Announcements:
     """The range tombstones that are on their way, each with this node's version when it was announced."""
 
-    def __init__(self, clock: Clock, namespaces: Namespaces) -> None:
+    def __init__(self, clock: Clock, namespaces: Namespaces, budgets: Budgets) -> None:
         self._clock = clock
         self._namespaces = namespaces
-        self._by_pattern: dict[str, list[tuple[RangeTombstone, int]]] = {}
-        """Each range tombstone with the time at which its announcement expires."""
-        self._count = 0
+        self._by_pattern: dict[str, list[tuple[RangeTombstone, int, str]]] = {}
+        """Each range tombstone with the time at which its announcement expires, and its caller's account."""
+        self._budget = budgets.add("announced invalidations", MAX_ANNOUNCED_BYTES)
         self._prefix_lengths: set[int] = set()
 
-    def add(self, tombstones: Sequence[RangeTombstone], version: int, within_ms: int) -> None:
+    def add(self, tombstones: Sequence[RangeTombstone], version: int, within_ms: int, account: str) -> None:
         """Expects the range tombstones for that long. Raises NotReady if there is no room for them."""
         until = self._clock.now_ms() + min(within_ms, RANGE_TOMBSTONE_MS)
-        if self._count + len(tombstones) > MAX_ANNOUNCED:
-            raise NotReady(f"not invalidated: {self._count:,} other tags and prefixes are being invalidated")
-        self._count += len(tombstones)
+        size = sum([range_tombstone_bytes(tombstone) for tombstone in tombstones])
+        if size > max(0, self._budget.room(account)):
+            raise NotReady("not invalidated: too many other tags and prefixes are being invalidated")
+        self._budget.charge(account, size)
         for kind, pattern, _ in tombstones:
-            self._by_pattern.setdefault(pattern, []).append((RangeTombstone(kind, pattern, version), until))
+            self._by_pattern.setdefault(pattern, []).append(
+                (RangeTombstone(kind, pattern, version), until, account)
+            )
             if plain_kind(kind) is RangeKind.PREFIX:
                 self._prefix_lengths.add(len(pattern))
 
@@ -73,23 +78,28 @@ class Announcements:
         for pattern, rows in list(self._by_pattern.items()):
             self._keep(pattern, [row for row in rows if now < row[1]])
 
-    def _keep(self, pattern: str, rows: list[tuple[RangeTombstone, int]]) -> None:
-        self._count += len(rows) - len(self._by_pattern.pop(pattern, []))
+    def _keep(self, pattern: str, rows: list[tuple[RangeTombstone, int, str]]) -> None:
+        before = self._by_pattern.pop(pattern, [])
+        if len(rows) != len(before):
+            for tombstone, _, account in before:
+                self._budget.charge(account, -range_tombstone_bytes(tombstone))
+            for tombstone, _, account in rows:
+                self._budget.charge(account, range_tombstone_bytes(tombstone))
         if rows:
             self._by_pattern[pattern] = rows
-        elif not self._count:
+        elif not self._by_pattern:
             self._prefix_lengths.clear()
 
     def cover(self, key: str, tags: tuple[str, ...], source_version: int, now: int) -> bool:
         """Whether an invalidation in progress must remove such an entry."""
-        if not self._count:
+        if not self._by_pattern:
             return False
         names = [(RangeKind.TAG, tag) for tag in tags]
         names += [(RangeKind.PREFIX, key[:length]) for length in self._prefix_lengths]
         return any(
             plain_kind(tombstone.kind) is kind and not spares(tombstone.kind, key, self._namespaces)
             for kind, pattern in names
-            for tombstone, until in self._by_pattern.get(pattern, [])
+            for tombstone, until, _ in self._by_pattern.get(pattern, [])
             if now < until and source_version <= tombstone.version
         )
 
@@ -103,8 +113,9 @@ class SourceVersions:
         clock: Clock,
         tombstones: RangeTombstones,
         namespaces: Namespaces,
+        budgets: Budgets,
     ) -> None:
-        self.announcements = Announcements(clock, namespaces)
+        self.announcements = Announcements(clock, namespaces, budgets)
         self.is_split = False
         """Whether there may be a partition whose sides have not been merged."""
         self._store = store

@@ -6,7 +6,7 @@ can be missing. The stored collection has the id among its request ids, for a re
 
 from __future__ import annotations
 
-from cacheservice.errors import NamespaceFull, Overloaded, format_key
+from cacheservice.errors import CacheServiceError, NamespaceFull, format_key
 from cacheservice.node.collections.edit import Edit, edit_to
 from cacheservice.node.collections.encoding import has_expiring_fields
 from cacheservice.node.collections.forms import fitted
@@ -39,18 +39,18 @@ def stage(shard: Shard, key: str, upload: Upload, piece: bytes) -> NotStored | N
         return NotStored.STAGED
     if staged is None and upload.pieces:
         return NotStored.UPLOAD_UNKNOWN
-    drop(shard, key, upload)
-    store = shard.part(key)
-    if upload.contents_bytes > store.max_bytes:
-        raise _no_room(key, upload.contents_bytes)
-    if has_expiring_fields(piece, 0):
-        shard.namespaces.check_expiring_fields(key)
-    after = with_piece(Large(piece[0]) if staged is None else staged, piece)
-    large.check_write(shard, key, after, None)
-    if not shard.staging.put(key, _sender(upload, upload.pieces + 1), after.committed()):
-        if store.evicts:
-            raise Overloaded(f"no room could be made in time for {format_key(key)}", resource="memory")
-        raise _no_room(key, after.memory)
+    try:
+        if upload.contents_bytes > shard.part(key).max_bytes:
+            raise _no_room(key, upload.contents_bytes)
+        if has_expiring_fields(piece, 0):
+            shard.namespaces.check_expiring_fields(key)
+        after = with_piece(Large(piece[0]) if staged is None else staged, piece)
+        large.check_write(shard, key, after, None)
+        previous, sender = _sender(upload, upload.pieces), _sender(upload, upload.pieces + 1)
+        shard.staging.put_upload(key, previous, sender, after.committed(), shard.account())
+    except CacheServiceError:
+        drop(shard, key, upload)
+        raise
     shard.disk.staged(key, encode_deltas(after.pending()), after.base, after.revision)
     return NotStored.STAGED
 

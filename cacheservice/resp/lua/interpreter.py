@@ -28,7 +28,9 @@ CPU_SECONDS = 0.1
 FAST_SECONDS = 0.002
 """CPU time of each script that does not count towards SLOW_SHARE."""
 SLOW_SHARE = 0.25
-"""Share of the time that slow scripts may take together, so that a pipeline of them cannot stall the node."""
+"""Share of the time that slow scripts may take together, so that a pipeline of them cannot stall the node.
+
+The accounts that run them get equal parts of it."""
 WAIT_SECONDS = 10.0
 """Time after which a child that neither computes nor responds is replaced."""
 MAX_MESSAGE_BYTES = 16 << 20
@@ -50,15 +52,21 @@ class Interpreter:
         self._lock = threading.Lock()  # Nodes in tests share a process.
         self._child: _Child | None = None
         self._timer = timer
-        self._repaid_at = 0.0
-        """The time at which past scripts will be within SLOW_SHARE."""
+        self._repaid_at: dict[str, float] = {}
+        """By account, the time at which its past scripts will be within its part of SLOW_SHARE."""
 
     def run(
-        self, source: bytes, keys: list[bytes] | None, arguments: list[bytes], version: int, call: Call
+        self,
+        source: bytes,
+        keys: list[bytes] | None,
+        arguments: list[bytes],
+        version: int,
+        call: Call,
+        account: str = "",
     ) -> bytes:
         """Returns the result in RESP `version`; only compiles if `keys` is None. Raises Error."""
         with self._lock, _without_collections():
-            if (self._repaid_at - self._timer()) * SLOW_SHARE > CPU_SECONDS:
+            if (self._repaid_at.get(account, 0.0) - self._timer()) * SLOW_SHARE > CPU_SECONDS:
                 raise Error(_BUSY)
             began, script_seconds = time.thread_time(), CPU_SECONDS
             try:
@@ -71,11 +79,16 @@ class Interpreter:
                 raise
             finally:
                 self.used_seconds += script_seconds
-                excess = max(0.0, script_seconds + time.thread_time() - began - FAST_SECONDS)
-                self._repaid_at = max(self._repaid_at, self._timer()) + excess / SLOW_SHARE
+                self._charge(account, script_seconds + time.thread_time() - began - FAST_SECONDS)
         if outcome != b"RETURN":
             raise Error(text.decode("utf-8", "replace"))
         return text
+
+    def _charge(self, account: str, seconds: float) -> None:
+        if seconds > 0:
+            now = self._timer()
+            debts = self._repaid_at = {name: at for name, at in self._repaid_at.items() if at > now}
+            debts[account] = debts.setdefault(account, now) + seconds / SLOW_SHARE * len(debts)
 
     def close(self) -> None:
         if self._child is not None:

@@ -243,7 +243,7 @@ def _accounts(applications: dict[str, _Application]) -> Accounts:
     for name, application in applications.items():
         for prefix in (*application.write, *application.invalidate):
             names.setdefault(prefix, set()).add(name)
-    return Accounts({prefix: "+".join(sorted(each)) for prefix, each in names.items()})
+    return Accounts({prefix: "+".join(sorted(each)) for prefix, each in names.items()}, applications)
 
 
 def _principal(name: str, identity: _Identity) -> Principal:

@@ -152,6 +152,7 @@ class PeerServicer:
         return _Response(regions=regions.response_to_proto(response, node.now_ms()))
 
     async def _scan(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:
+        CALLER.set(request.header.caller)
         scan, scans = request.scan, self._cluster_scan
         if scan.term:
             return _Response(
@@ -160,4 +161,5 @@ class PeerServicer:
         return _Response(scan=await scans.local_page(scan.scan))
 
     async def _export(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:
+        CALLER.set(request.header.caller)
         return _Response(export=(await self._exports.local_page(request.export.request)).message())

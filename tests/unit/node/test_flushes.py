@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 import pytest
 
 from cacheservice.node.budgets import Budgets
@@ -27,6 +29,17 @@ def test_a_request_begins_whole_or_not_at_all() -> None:
     assert next_flushes(Configuration(1, 5), [status], 9, list(status.progress.flushes)) == (
         small._replace(version=9),
     )
+
+
+@pytest.mark.parametrize("pattern", ["", "tag", "t" * 2_000])
+def test_applications_leave_room_for_each_other_and_take_none_of_the_operators(pattern: str) -> None:
+    accounts = ["blog"] * 70 + ["shop"] * 70 + [""] * 70
+    asked = [
+        Flush(RangeKind.PREFIX, pattern, HOUR_MS, request=number, account=account)
+        for number, account in enumerate(accounts, 1)
+    ]
+    begun = Counter(flush.account for flush in next_flushes(Configuration(1, 5), [], 9, asked))
+    assert begun == ({"blog": 48, "shop": 12, "": 64} if len(pattern) < 9 else {"blog": 6, "shop": 1, "": 8})
 
 
 def test_a_full_schedule_keeps_the_earliest_keys(monkeypatch: pytest.MonkeyPatch) -> None:

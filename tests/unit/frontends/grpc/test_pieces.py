@@ -67,11 +67,11 @@ def after_first_pieces(cache: Client, server: NodeServer, method: str, *, loses_
     async def meddling(*arguments: Any) -> Any:
         page = await fetch(*arguments)
         pins = server._node.exporter._pins
-        for export_id, key in list(pins._pins):
+        for account, export_id, key in list(pins._pins):
             if key == "a:list" and pushes:
                 await cache.list(key).push(pushes.pop())
                 if loses_pins:
-                    pins.take(export_id, key)
+                    pins.drop(account, export_id, key)
         return page
 
     setattr(cache, method, meddling)

@@ -79,6 +79,19 @@ async def test_scripts_and_listings_have_the_callers_rights(
     assert {each.split()[0] for each in refusals} == {"NOPERM"}
 
 
+@pytest.mark.slow
+async def test_the_scripts_of_one_application_do_not_displace_those_of_another(
+    guarded: RedisCluster, tls: ssl.SSLContext
+) -> None:
+    pytest.importorskip("lupa")
+    redis = await guarded.connect(ssl=tls)
+    _, digest, _ = await redis.pipeline("AUTH shop", ["SCRIPT", "LOAD", "return 1"], "AUTH web")
+    for number in range(20):
+        assert len(await redis(["SCRIPT", "LOAD", f"return {number}".ljust(250_000)])) == len(digest)
+    assert guarded.servers["n1"]._access.budgets.by_resource["scripts"].held.keys() == {"shop", "web"}
+    assert await redis(["SCRIPT", "EXISTS", digest]) == [1], "it is still in the cluster"
+
+
 async def test_a_token_gives_its_rights_until_reset(guarded: RedisCluster, tls: ssl.SSLContext) -> None:
     redis = await guarded.connect(ssl=tls)
     refusals = await redis.pipeline("GET shop:a", "INFO", "HELLO 3", "AUTH wrong", ["AUTH", ""])

@@ -192,6 +192,7 @@ def test_slow_scripts_get_a_share_of_the_time(monkeypatch: pytest.MonkeyPatch) -
             now += pause
             with pytest.raises(Error, match=error):
                 lua.run(LONG_LOOP.encode(), [], [], 2, lambda *_: None)
+        assert lua.run(b"return 1", [], [], 2, lambda *_: None, "another account") == b":1\r\n"
 
 
 async def test_the_time_in_lua_counts_for_a_transaction(

@@ -4,19 +4,27 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
-from itertools import accumulate
+from itertools import accumulate, permutations
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cacheservice.node.budgets import Budgets
+from cacheservice.node.budgets import Accounts, Budgets
 from cacheservice.node.collections import tree
 from cacheservice.node.collections.backlog import Backlog
 from cacheservice.node.collections.encoding import LIST
 from cacheservice.node.collections.large import Delta, Large, Summary, decode_deltas, encode_deltas, follow
 from cacheservice.node.collections.parts import Progress
-from cacheservice.node.collections.tree import EMPTY, Node, Splice, encode_row, rows_between, spliced
+from cacheservice.node.collections.tree import (
+    EMPTY,
+    Node,
+    Splice,
+    encode_row,
+    rows_between,
+    spliced,
+    unshared_memory,
+)
 from tests.effort import examples
 from tests.unit.node.collections.tiny import tiny_sizes
 
@@ -138,10 +146,34 @@ def test_the_backlog_leads_forward_from_any_revision_and_back(data: st.DataObjec
     assert backlog.since([12345], last.revision) is None
 
 
+@settings(max_examples=examples(30))
+@given(st.data())
+def test_the_unshared_memory_is_that_of_the_nodes_that_only_the_old_tree_has(data: st.DataObject) -> None:
+    def nodes(tree: Node) -> set[Node]:
+        return {tree}.union(*map(nodes, tree.children))
+
+    models: tuple[list[bytes], list[bytes]] = ([], [])
+    first = edited(data, edited(data, Large(LIST), models, Backlog()), models, Backlog())
+    second = edited(data, first, models, Backlog())
+    for old, new in permutations([first.rows, second.rows]):
+        own = [node.memory - sum(each.memory for each in node.children) for node in nodes(old) - nodes(new)]
+        assert sum(unshared_memory(old, new)) == sum(own)
+
+
+def test_the_deltas_of_one_application_do_not_displace_those_of_another() -> None:
+    budgets = Budgets()
+    budgets.accounts = Accounts({"a:": "a", "b:": "b"})
+    backlog = Backlog(budgets)
+    backlog.add([Delta(0, 1, b"")], "a:key")
+    backlog.add([Delta(number, number + 1, bytes(100_000)) for number in range(1, 100)], "b:key")
+    assert backlog.since([0], 1) is not None
+    assert backlog.since([1], 2) is None
+
+
 def test_the_backlog_has_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("cacheservice.node.collections.backlog.MAX_BACKLOG_BYTES", 5_000)
-    backlog = Backlog(Budgets())
-    backlog.add([Delta(number, number + 1, bytes(650)) for number in range(10)])
+    backlog = Backlog()
+    backlog.add([Delta(number, number + 1, bytes(550)) for number in range(10)])
     assert backlog.since([5], 10) is not None
     assert backlog.since([4], 10) is None
 

@@ -4,18 +4,27 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from contextvars import copy_context
 from typing import Any
 
 import pytest
 
 from cacheservice.errors import NoOwnerReachable, NotReady
+from cacheservice.node.budgets import Accounts
 from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.operations import Delete, Increment, IncrementResult, Operation, Set, Touch
 from cacheservice.node.replication.reconciliation import Reconciliation
 from cacheservice.node.shard import writing
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
-from cacheservice.node.shard.source_versions import MAX_ANNOUNCED
-from cacheservice.node.shard.tombstones import RANGE_TOMBSTONE_MS, Applied, RangeKind, RangeTombstone
+from cacheservice.node.shard.source_versions import MAX_ANNOUNCED_BYTES
+from cacheservice.node.shard.stats.traffic import CALLER
+from cacheservice.node.shard.tombstones import (
+    RANGE_TOMBSTONE_BYTES,
+    RANGE_TOMBSTONE_MS,
+    Applied,
+    RangeKind,
+    RangeTombstone,
+)
 from cacheservice.server.codecs import collections as codec
 from cacheservice.store import is_plain
 from cacheservice.v1 import collections_pb2 as pb
@@ -24,6 +33,8 @@ from tests.unit.node.cluster import RING, TIMEOUT_MS, Cluster
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
+FILLER = RangeTombstone(RangeKind.TAG, "o" * (4_096 - RANGE_TOMBSTONE_BYTES), 0)
+ALL_THAT_FIT = [FILLER] * (MAX_ANNOUNCED_BYTES // 4_096)
 KEY, OTHER = "a:{k}", "a:{k}2"
 WINNER, LOSER = RING.owners(KEY, 2)
 LOSERS = RING.owners(KEY, 3)[1:]
@@ -219,7 +230,7 @@ async def test_a_failed_invalidation_spares_a_later_edit(
             await failing.invalidate(RangeKind.TAG, "t", 1_000)
         if meanwhile == "overflow":
             with suppress(NotReady):
-                other.next_version(0, 100, [RangeTombstone(RangeKind.TAG, "other", 0)] * (MAX_ANNOUNCED + 1))
+                other.next_version(0, 100, [*ALL_THAT_FIT, FILLER])
         await cluster.one("n1", Increment(KEY))
     await cluster.until(lambda: not any(each.tombstones for each in failing.sender._backlogs.values()))
     assert len(cluster.holders(KEY)) == 3
@@ -260,7 +271,7 @@ async def test_a_primary_that_has_missed_the_announcement_saves_nothing(
 async def test_a_node_without_room_for_the_announcement_fails_the_invalidation(cluster: Cluster) -> None:
     await cluster.one("n1", VALUE)
     full, other = cluster.nodes[WINNER].invalidations, cluster.nodes[LOSER].invalidations
-    full.next_version(0, 500, [RangeTombstone(RangeKind.TAG, "other", 0)] * MAX_ANNOUNCED)
+    full.next_version(0, 500, ALL_THAT_FIT)
     for each in full, other:
         with pytest.raises(NotReady):
             await each.invalidate(RangeKind.TAG, "t", 100)
@@ -289,3 +300,31 @@ async def test_an_invalidation_without_a_quorum_announces_nothing(
     with pytest.raises(NoOwnerReachable):
         await node.invalidations.invalidate(RangeKind.TAG, "t", 1_000)
     assert not node.shard.source_versions.announcements.cover(KEY, ("t",), 1, node.now_ms())
+
+
+async def test_an_application_cannot_keep_the_operator_from_a_flush(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = cluster.nodes["n1"]
+    node.shard.budgets.accounts = Accounts({"": "blog"}, ["blog"])
+    monkeypatch.setattr("cacheservice.node.invalidation.coordination.MAX_COORDINATED", 2)
+    monkeypatch.setattr(node.invalidations.sender, "_request", lambda *_: asyncio.sleep(0.2, Applied(0)))
+
+    async def flood() -> None:
+        CALLER.set("blog")
+        calls = [node.invalidations.invalidate(RangeKind.TAG, f"t{each}", 5_000) for each in range(20)]
+        await asyncio.gather(*calls)
+
+    def announce() -> None:
+        CALLER.set("blog")
+        for size in (3_000, 0):
+            with suppress(NotReady):
+                while True:
+                    node.invalidations.next_version(0, 500, [FILLER._replace(pattern="o" * size)])
+
+    flooding = asyncio.create_task(flood())
+    await asyncio.sleep(0.01)
+    await node.invalidations.invalidate(RangeKind.PREFIX, "", 1_000)
+    await flooding
+    copy_context().run(announce)
+    await node.invalidations.invalidate(RangeKind.PREFIX, "", 1_000)

@@ -7,6 +7,7 @@ import hashlib
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
+from itertools import product
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -16,9 +17,11 @@ from grpc import StatusCode
 
 from cacheservice.client import Client
 from cacheservice.client.values.results import Lookup
-from cacheservice.errors import Overloaded, PermissionDenied, Unauthenticated
+from cacheservice.errors import Overloaded, PermissionDenied, ResourceExhausted, Unauthenticated
 from cacheservice.limits import MAX_BATCH
 from cacheservice.membership import State
+from cacheservice.node.cluster import flushes
+from cacheservice.node.export import exporter
 from cacheservice.node.shard import events as events_module
 from cacheservice.rpc.channel import node_connector
 from cacheservice.rpc.http2.calls import CallFailed
@@ -206,6 +209,34 @@ async def test_a_watch_of_all_nodes_is_charged_to_its_caller_on_each(
         )
         watch.cancel()
         await until(lambda: not (here or there))
+
+
+@pytest.mark.slow
+async def test_an_application_takes_only_its_own_flushes_and_exports_on_any_node(
+    start: Start, identity: Callable[[str], Tls], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(exporter, "MAX_EXPORTS", 1)
+    monkeypatch.setattr(exporter, "IDLE_MS", 60_000)
+    monkeypatch.setattr(flushes, "MAX_FLUSHES", 2)
+    one = await start(node_id="n1")
+    two = await start(node_id="n2", seeds=(address_of(one),))
+    await settled(one, two)
+    async with (
+        Client(address_of(one), tls=identity("shop.test"), timeout=20) as shop,
+        Client(address_of(one), tls=identity("anna.test"), timeout=20) as anna,
+    ):
+        await shop.invalidate_tag("product:1", over=3_600)
+        with pytest.raises(ResourceExhausted, match="of which shop may have"):
+            await shop.invalidate_tag("product:2", over=3_600)
+        for number in (2, 3):
+            await anna.invalidate_tag(f"product:{number}", over=3_600)
+
+        await anna.set_many({f"cart:{number}": b"" for number in range(50)})
+        for cache, server in product((shop, anna), (one, two)):  # One of the nodes forwards the page.
+            request = pb.ScanRequest(prefix="cart:", page_size=1)
+            await cache.nodes.at(address_of(server)).cache.Scan(request)
+        indexes = [name.account for server in (one, two) for name in server._node.exporter._indexes]
+        assert sorted(indexes) == ["", "shop"]
 
 
 async def test_tombstones_are_charged_by_the_rules_in_force(
