@@ -31,8 +31,8 @@ class Simulation:
         self._value_size = value_size
         self._now = 0
         self._traffic = CountersByName()
-        self._traffic.on_forget = self._causes.forget
         self._causes = store.observer = MissCauses(store, self)
+        self._traffic.on_forget = self._causes.forget
 
     def now_ms(self) -> int:
         return self._now

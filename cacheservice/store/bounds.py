@@ -2,6 +2,8 @@
 
 MAX_EVICTIONS = 500
 """Maximum number of entries that one step evicts: compiled, it takes a millisecond or two."""
+MAX_URGENT_EVICTIONS = 2_000
+"""The same for a write that is refused unless it makes its own room; see MAX_OVERDRAFT."""
 MIN_EVICTIONS = 4
 BYTES_PER_EVICTION = 48
 """A write may evict one additional entry for each multiple of this many bytes that it stores.

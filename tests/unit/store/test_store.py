@@ -358,6 +358,7 @@ def test_however_many_huge_entries_come_the_overdraft_is_bounded(
     monkeypatch: pytest.MonkeyPatch, policy: str
 ) -> None:
     monkeypatch.setattr(store_module, "MAX_EVICTIONS", 20)
+    monkeypatch.setattr(store_module, "MAX_URGENT_EVICTIONS", 20)
     monkeypatch.setattr(store_module, "MAX_OVERDRAFT", 100_000)
     store = Store(400_000, policy)
     random = Random(8)
@@ -474,6 +475,15 @@ def test_an_invalidation_finds_what_was_there_when_it_began_although_segments_sp
     assert removed == store.stats.invalidated == 3 * REMOVALS_PER_STEP
     assert all(key.startswith("q:") for key in store)
     check_books(store)
+
+
+def test_a_page_makes_its_own_room_in_a_store_whose_limit_has_fallen() -> None:
+    store = Store(400_000)
+    store.set_many([(str(number), PLAIN) for number in range(5_000)])
+    store.limit = 150_000
+    before = store.bytes
+    store.set("page", pack(Entry(bytes(60_000), 1, 0)))
+    assert store.bytes <= before
 
 
 def shrinking_store(policy: str = "lru") -> tuple[Store, list[str]]:

@@ -148,7 +148,7 @@ async def test_a_pin_costs_the_cache_what_has_changed(key: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("account", "kilobytes", "most"), [("blog", 60, 2), ("shop", 60, 3), ("shop", 1, MAX_PINS)]
+    ("account", "kilobytes", "most"), [("blog", 60, 2), ("shop", 60, 5), ("shop", 1, MAX_PINS)]
 )
 async def test_an_application_takes_no_pins_from_the_operator(
     account: str, kilobytes: int, most: int
