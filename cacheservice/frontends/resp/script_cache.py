@@ -16,7 +16,7 @@ class ScriptCache:
     """Sources by account and SHA-1 digest. The largest account loses its least recently used ones."""
 
     def __init__(self, budgets: Budgets) -> None:
-        self._budget = budgets.add("scripts", SCRIPT_CACHE_BYTES)
+        self._budget = budgets.add_held("scripts", SCRIPT_CACHE_BYTES)
         self._sources: dict[str, OrderedDict[bytes, bytes]] = {}
 
     def get(self, account: str, digest: bytes) -> bytes | None:
