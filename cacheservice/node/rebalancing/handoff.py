@@ -19,8 +19,8 @@ from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Change
 from cacheservice.node.rebalancing.plan import ByNode, add_receivers, sort_unverified
+from cacheservice.node.rebalancing.refusals import Refusals
 from cacheservice.node.rebalancing.transfer import TIMEOUT_MS, Transfer, prefetched
-from cacheservice.node.replication.refusals import Refusals
 from cacheservice.node.shard import merging
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard

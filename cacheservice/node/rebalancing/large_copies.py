@@ -22,7 +22,7 @@ from cacheservice.node.collections.parts import Progress
 from cacheservice.node.collections.stored import summary_start
 from cacheservice.node.operations import ABSENCE, Change
 from cacheservice.node.rebalancing.pacer import Pacer
-from cacheservice.node.replication.refusals import Refusals
+from cacheservice.node.rebalancing.refusals import Refusals
 from cacheservice.node.shard import large, merging
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard

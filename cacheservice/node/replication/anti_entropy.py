@@ -17,8 +17,8 @@ from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Change, contents_in
 from cacheservice.node.rebalancing.plan import batches, keys_by_replica
+from cacheservice.node.rebalancing.refusals import Refusals
 from cacheservice.node.rebalancing.transfer import KEYS_PER_COMPARISON, Transfer
-from cacheservice.node.replication.refusals import Refusals
 from cacheservice.node.shard import merging
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import Store

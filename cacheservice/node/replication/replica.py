@@ -11,8 +11,8 @@ from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.deferred import MaybeDeferred
 from cacheservice.node.observer import CommitObserver
 from cacheservice.node.operations import ABSENCE, CHECK, UNRESOLVED, WRITE, Change, bytes_in, contents_in
+from cacheservice.node.rebalancing.hints import Hints
 from cacheservice.node.rebalancing.spare_replicas import SpareReplicas
-from cacheservice.node.replication.hints import Hints
 from cacheservice.node.replication.replicator import Replicator
 from cacheservice.node.shard import large, merging, transactions
 from cacheservice.node.shard.disk.disk import NOT_DURABLE

@@ -1,7 +1,7 @@
 from __future__ import annotations
 
 from cacheservice.node.budgets import Budgets
-from cacheservice.node.replication.hints import HINT_BYTES, Hints
+from cacheservice.node.rebalancing.hints import HINT_BYTES, Hints
 
 
 def test_each_key_is_kept_once_and_the_oldest_comes_first() -> None:

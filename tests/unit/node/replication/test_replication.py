@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 from cacheservice.node.operations import Delete, Set
+from cacheservice.node.rebalancing.hints import HINT_BYTES
 from cacheservice.node.rebalancing.plan import MAX_BATCH_BYTES
-from cacheservice.node.replication.hints import HINT_BYTES
 from tests.unit.node.cluster import Cluster, keys_owned_by
 
 pytestmark = pytest.mark.usefixtures("virtual_time")

@@ -7,7 +7,7 @@ after a failover. So the write fails, unless the replica is known not to count f
 from __future__ import annotations
 
 from cacheservice.node.cluster.ownership import Ownership
-from cacheservice.node.replication.hints import Hints
+from cacheservice.node.rebalancing.hints import Hints
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
 
