@@ -148,7 +148,7 @@ def _write_to_missing(
     the lease. So may a later load from a lagging origin. Watchers are always notified: near caches may
     still hold an evicted collection.
     """
-    outdates_loads = shard.leases.is_held(operation.key) or shard.settling.covers(operation.key)
+    outdates_loads = shard.leases.needs_deletion(operation.key) or shard.settling.covers(operation.key)
     if outdates_loads and not operation.lease_token:
         ids = stored.ids_with(b"")
         return _put(shard, operation, stored, ids, None, now)[0] if ids else _remove(shard, operation.key)

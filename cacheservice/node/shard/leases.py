@@ -494,6 +494,10 @@ class Leases:
         """Whether any token may still store a value, even one that has expired."""
         return self._oldest(key) is not None
 
+    def needs_deletion(self, key: str) -> bool:
+        """Whether a write that finds no entry must count as a deletion, to void a lease or end a pause."""
+        return self.is_held(key) or self.pause_of(key, False) is not None
+
     def is_held_with(self, key: str, token: bytes) -> bool:
         """Whether a value loaded with this token may be stored: the key was not written or removed since."""
         load = self._find(key, token)

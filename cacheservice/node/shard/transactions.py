@@ -169,7 +169,7 @@ def _commit(
         key for key in operation.writes if not (key in staged or key == placeholder or keyspace.kind(key))
     ]
     for key in missed:
-        if shard.leases.is_held(key):
+        if shard.leases.needs_deletion(key):
             staged[key] = keyspace.item(key)
     entries = {
         key: _packed(shard, key, item, version, keyspace)

@@ -199,7 +199,14 @@ def test_after_one_slow_failure_one_waiter_tries_again(at: Fixture) -> None:
 
 
 @pytest.mark.parametrize(
-    "end", [invalidate, flush, lambda at: invalidate(at, "", RangeKind.PREFIX), lambda at: at.do(Delete("a"))]
+    "end",
+    [
+        invalidate,
+        flush,
+        lambda at: invalidate(at, "", RangeKind.PREFIX),
+        lambda at: at.do(Delete("a")),
+        lambda at: at.do(codec.decode(SetRemoveRequest(key="a", members=["m"]))),
+    ],
 )
 def test_an_invalidation_ends_the_pause(at: Fixture, end: Callable[[Fixture], object]) -> None:
     end(at)
