@@ -2,6 +2,8 @@
 
 They await only a Router's operations and unary calls. The blocking client's versions of these never suspend,
 so it runs the same coroutines without an event loop.
+
+A command that uses the codec awaits only `_perform` or `_command`, so that the codec runs in its caller.
 """
 
 from __future__ import annotations
@@ -71,6 +73,7 @@ from cacheservice.rpc.channel import CallFailed
 from cacheservice.util.interruptions import raise_if_interrupted
 from cacheservice.v1 import admin_pb2, cluster_pb2, topics_pb2
 from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.v1.cache_pb2 import READ_PREFERENCE_NEAREST, GetRequest
 
 Response = TypeVar("Response")
 ReadPreference = Literal["owner", "nearest"]
@@ -98,6 +101,7 @@ Default = TypeVar("Default")
 T = TypeVar("T")
 
 
+# ruff: disable[SLF001]
 class Commands(ABC, Generic[Value]):
     """The base class of Client and BlockingCommands, which set its attributes and connect it to a Router."""
 
@@ -200,15 +204,7 @@ class Commands(ABC, Generic[Value]):
         with self._telemetry.span("get") as span:
             key = checked_key(key)
             nearest = self._nearest if read_preference is None else is_nearest(read_preference)
-            router = self._router()
-            if in_loader():
-                data = (await router.read_many([key], router.deadlines(), kind=LoaderReadBatch)).get(key)
-            elif self._near is not None and self._near.covers(key):
-                data = await self._near.read(router, key)
-            elif nearest is not self._nearest:
-                data = (await router.read_many([key], router.deadlines(), nearest=nearest)).get(key)
-            else:
-                data = await router.read(key)
+            data = await self._command(lambda cache: cache._read(key, nearest))
             value: Any = _MISSING if data is None else self._values.read(key, data, _MISSING)
             span.set_outcome(Outcome.MISS if value is _MISSING else Outcome.HIT)
         return default if value is _MISSING else value
@@ -216,13 +212,13 @@ class Commands(ABC, Generic[Value]):
     async def lookup(self, key: str, *, read_preference: ReadPreference | None = None) -> Lookup[Value]:
         """Returns the value with its metadata, such as its version, age and remaining time to live."""
         with self._telemetry.span("lookup") as span:
-            request = pb.GetRequest(key=checked_key(key))
+            request = GetRequest(key=checked_key(key))
             nearest = self._nearest if read_preference is None else is_nearest(read_preference)
             if in_loader():
                 request.in_loader, nearest = True, False
             elif nearest:
-                request.read_preference = pb.READ_PREFERENCE_NEAREST
-            response = await self._execute(RpcOperation(LookupBatch, key, request, nearest=nearest))
+                request.read_preference = READ_PREFERENCE_NEAREST
+            response = await self._command(lambda cache: cache._look_up(request, nearest))
             found = _lookup(key, response, self._values)
             span.set_outcome(found.outcome)
             return found
@@ -342,30 +338,9 @@ class Commands(ABC, Generic[Value]):
             wanted = valid_keys(keys, errors) if return_errors else checked_keys(keys)
             nearest = self._nearest if read_preference is None else is_nearest(read_preference)
             span.set_key_count(len(wanted) + len(errors))
-            found: dict[str, Value] = {}
-            router = self._router()
-            deadlines = router.deadlines()
-            for part in parts(wanted, MAX_KEYS_IN_FLIGHT):
-                try:
-                    if in_loader():
-                        read = await router.read_many(part, deadlines, kind=LoaderReadBatch)
-                    elif self._near is None:
-                        read = await router.read_many(part, deadlines, nearest=nearest)
-                    else:
-                        read = await self._near.read_many(router, part, deadlines, nearest=nearest)
-                except CacheServiceError as error:
-                    read = error.found
-                    if return_errors:
-                        errors |= error.failed or dict.fromkeys(part, error)
-                    elif isinstance(error, Unavailable | DeadlineExceeded) and (read or found):
-                        level = logging.DEBUG if self._was_partial else logging.WARNING
-                        self._was_partial = True
-                        _log.log(level, "%d of %d keys were read: %s", len(read), len(part), error)
-                    else:
-                        raise
-                else:
-                    self._was_partial = False
-                found |= self._values.read_many(read)
+            failed = errors if return_errors else None
+            read = await self._command(lambda cache: cache._read_many(wanted, nearest, failed))
+            found = self._values.read_many(read)
             span.set_hit_count(len(found))
             return found | errors if errors else found
 
@@ -403,25 +378,7 @@ class Commands(ABC, Generic[Value]):
                 keys = checked_keys(values)
                 contents = dict(zip(keys, map(self._values.encode, keys, values.values()), strict=True))
             ttl_ms = checked_milliseconds("ttl", ttl)
-            router = self._router()
-            deadlines = router.deadlines()
-
-            async def write(part: list[str]) -> dict[str, SetResult]:
-                data = [contents[key] for key in part]
-                if len(data[0]) <= MAX_ON_STREAM:
-                    return await router.write_many(part, data, ttl_ms, deadlines)
-                request = pb.SetRequest(key=part[0], value=data[0], ttl_seconds=ttl_ms / 1_000)
-                extra_seconds = deadlines[0] - self.nodes.time() - self._timeout
-                return {part[0]: await self._execute(SetRpc(request, len(data[0])), extra_seconds)}
-
-            oversized = [key for key, data in contents.items() if len(data) > MAX_ON_STREAM]
-            batched = (
-                [key for key in contents if len(contents[key]) <= MAX_ON_STREAM] if oversized else [*contents]
-            )
-            with self._writing(values):
-                written = await self._run_in_chunks(
-                    [*parts(batched, MAX_KEYS_IN_FLIGHT), *parts(oversized, 1)], write, deadlines, errors
-                )
+            written = await self._command(lambda cache: cache._write_many(contents, ttl_ms, errors))
             return written | errors if return_errors else _raise_first(errors)
 
     @overload
@@ -609,16 +566,90 @@ class Commands(ABC, Generic[Value]):
         with self._telemetry.span("publish"):
             topic = checked_text("topic", topic)
             request = topics_pb2.PublishRequest(topic=topic, value=self._values.encode(topic, value))
-
-            def send(node: NodeStubs, timeout: float) -> Awaitable[topics_pb2.PublishResponse]:
-                return node.topics.Publish(request, timeout=timeout)
-
-            response = await self._call_irrevocable(
-                partial(self._attempt, send), idempotent=False, first=self._primary(topic)
-            )
-            return int(response.subscribers)
+            return await self._command(lambda cache: cache._publish(request))
 
     # Sending
+
+    def _command(self, work: Callable[[Self], Awaitable[T]]) -> Awaitable[T]:
+        """Runs the part of a command that deals in bytes. A SyncClient may run it in another thread."""
+        return work(self)
+
+    async def _read(self, key: str, nearest: bool) -> Any:
+        """Returns the key's bytes, or None."""
+        router = self._router()
+        if in_loader():
+            return (await router.read_many([key], router.deadlines(), kind=LoaderReadBatch)).get(key)
+        if self._near is not None and self._near.covers(key):
+            return await self._near.read(router, key)
+        if nearest is not self._nearest:
+            return (await router.read_many([key], router.deadlines(), nearest=nearest)).get(key)
+        return await router.read(key)
+
+    async def _look_up(self, request: GetRequest, nearest: bool) -> Any:
+        return await self._execute(RpcOperation(LookupBatch, request.key, request, nearest=nearest))
+
+    async def _read_many(
+        self, keys: list[str], nearest: bool, errors: ErrorsByKey | None
+    ) -> dict[str, bytes]:
+        """Adds failures to `errors`. Without it, they are logged or raised as `get_many` describes."""
+        found: dict[str, bytes] = {}
+        router = self._router()
+        deadlines = router.deadlines()
+        for part in parts(keys, MAX_KEYS_IN_FLIGHT):
+            try:
+                if in_loader():
+                    read = await router.read_many(part, deadlines, kind=LoaderReadBatch)
+                elif self._near is None:
+                    read = await router.read_many(part, deadlines, nearest=nearest)
+                else:
+                    read = await self._near.read_many(router, part, deadlines, nearest=nearest)
+            except CacheServiceError as error:
+                read = error.found
+                if errors is not None:
+                    errors |= error.failed or dict.fromkeys(part, error)
+                elif isinstance(error, Unavailable | DeadlineExceeded) and (read or found):
+                    level = logging.DEBUG if self._was_partial else logging.WARNING
+                    self._was_partial = True
+                    _log.log(level, "%d of %d keys were read: %s", len(read), len(part), error)
+                else:
+                    raise
+            else:
+                self._was_partial = False
+            found |= read
+        return found
+
+    async def _write_many(
+        self, contents: dict[str, bytes], ttl_ms: int, errors: ErrorsByKey
+    ) -> dict[str, Any]:
+        """Returns the SetResults, and adds failures to `errors`."""
+        router = self._router()
+        deadlines = router.deadlines()
+
+        async def write(part: list[str]) -> dict[str, SetResult]:
+            data = [contents[key] for key in part]
+            if len(data[0]) <= MAX_ON_STREAM:
+                return await router.write_many(part, data, ttl_ms, deadlines)
+            request = pb.SetRequest(key=part[0], value=data[0], ttl_seconds=ttl_ms / 1_000)
+            extra_seconds = deadlines[0] - self.nodes.time() - self._timeout
+            return {part[0]: await self._execute(SetRpc(request, len(data[0])), extra_seconds)}
+
+        oversized = [key for key, data in contents.items() if len(data) > MAX_ON_STREAM]
+        batched = (
+            [key for key in contents if len(contents[key]) <= MAX_ON_STREAM] if oversized else [*contents]
+        )
+        with self._writing(contents):
+            return await self._run_in_chunks(
+                [*parts(batched, MAX_KEYS_IN_FLIGHT), *parts(oversized, 1)], write, deadlines, errors
+            )
+
+    async def _publish(self, request: topics_pb2.PublishRequest) -> int:
+        def send(node: NodeStubs, timeout: float) -> Awaitable[topics_pb2.PublishResponse]:
+            return node.topics.Publish(request, timeout=timeout)
+
+        response = await self._call_irrevocable(
+            partial(self._attempt, send), idempotent=False, first=self._primary(request.topic)
+        )
+        return int(response.subscribers)
 
     def _perform(self, operation: Operation) -> Awaitable[Any]:
         """Returns the result of an application's operation on a key, with its span and the near cache."""
@@ -783,11 +814,14 @@ async def delete_unstored(
     for key in valid_keys(failed, errors):
         cause = pb.DELETE_CAUSE_TOO_LARGE if is_too_large(failed[key]) else pb.DELETE_CAUSE_UNSTORED_WRITE
         deletions.append(RpcOperation(OperationBatch, key, pb.DeleteRequest(key=key, cause=cause)))
-    results = await cache._execute_many(deletions)  # noqa: SLF001
+    results = await cache._execute_many(deletions)
     for deletion, result in zip(deletions, results, strict=True):
         if isinstance(result, CacheServiceError):
             errors[deletion.key] = result
     return errors
+
+
+# ruff: enable[SLF001]
 
 
 def parts(items: list[Item], size: int) -> list[list[Item]]:

@@ -54,8 +54,8 @@ class Subscription(Generic[Value]):
         self.topic = topic
         self.seen: dict[int, int] = {}
         """The last sequence number received in each epoch of the topic, the latest epoch last."""
-        self.pending: deque[TopicMessage[Value] | TopicGap] = deque()
-        """Items that were read from the stream but not yet returned to the application."""
+        self.pending: deque[bytes | TopicGap] = deque()
+        """Items that were read from the stream but not yet decoded and returned to the application."""
         self._cache = cache
         self._timeout = timeout
         self._call: Any = None
@@ -91,7 +91,19 @@ class Subscription(Generic[Value]):
         seconds = self._timeout if timeout is None else checked_timeout(timeout)
         if not await self.wait(seconds):
             raise no_message(self.topic, seconds)
-        return None if self._is_closed else self.pending.popleft()
+        return None if self._is_closed else self.take()
+
+    def take(self) -> TopicMessage[Value] | TopicGap:
+        """Removes and decodes the first `pending` item, in any thread. Raises IndexError if there is none."""
+        item = self.pending.popleft()
+        try:
+            if isinstance(item, TopicGap):
+                return item
+            value: Any = self._cache.values.read(self.topic, item, _UNDECODABLE)
+            return TopicGap(1) if value is _UNDECODABLE else TopicMessage(value)
+        except BaseException:
+            self.pending.appendleft(item)  # The codec was interrupted.
+            raise
 
     async def wait(self, seconds: float | None) -> bool:
         """Waits until an item is `pending` or the subscription is closed. Returns False after `seconds`."""
@@ -197,8 +209,7 @@ class Subscription(Generic[Value]):
             del self.seen[next(iter(self.seen))]
         match response.WhichOneof("event"):
             case "value":
-                value: Any = self._cache.values.read(self.topic, response.value, _UNDECODABLE)
-                self.pending.append(TopicGap(1) if value is _UNDECODABLE else TopicMessage(value))
+                self.pending.append(response.value)
             case "gap":
                 self.pending.append(TopicGap(response.gap.lost))
 

@@ -61,10 +61,10 @@ class SyncSubscription(Generic[Value]):
         seconds = self._timeout if timeout is None else checked_timeout(timeout)
         deadline = math.inf if seconds is None else monotonic() + seconds
         while not self._is_closed:
-            # The background thread only waits. The item is removed here, where it has a receiver.
+            # The background thread only waits. The item is removed and decoded here, by its receiver.
             subscription: Subscription[Value] = self._run(partial(self._wait, deadline), is_wait=True)
             with suppress(IndexError):
-                return None if self._is_closed else subscription.pending.popleft()
+                return None if self._is_closed else subscription.take()
             if monotonic() >= deadline:
                 raise no_message(self.topic, seconds)
         return None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import pickle
+import threading
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -277,3 +278,49 @@ async def test_protobuf_messages_keep_their_binary_format(cache: Client) -> None
     other: Any = GetRequest()
     with pytest.raises(InvalidArgument, match="no SetRequest"):
         await cache.typed(SetRequest).set("message", other)
+
+
+class ThreadCodec:
+    """Stores text, and adds the name of the thread that has encoded or decoded it."""
+
+    def encode(self, value: str) -> bytes:
+        return f"{value} from {threading.current_thread().name}".encode()
+
+    def decode(self, data: bytes) -> str:
+        return f"{data.decode()} to {threading.current_thread().name}"
+
+
+@pytest.mark.parametrize("near_cache", [None, NearCache()], ids=["abandoned write", "near cache"])
+def test_the_codec_runs_in_the_caller_when_the_background_thread_sends(
+    blocking: SyncClient, near_cache: NearCache | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(SyncClient, "_needs_background", lambda _: True)
+    caller = threading.current_thread().name
+    expected = f"text from {caller} to {caller}"
+    with SyncClient(blocking.target, timeout=60, near_cache=near_cache, compress_above=1) as client:
+        cache = client.with_codec(ThreadCodec())
+        cache.set_many({"a": "text"})
+        assert cache.set_many({"b": "text"}, return_errors=True)["b"]
+        assert cache.get("a") == cache.get("a") == cache.lookup("a").value == expected
+        assert cache.get_many(["a", "b", "c"]) == {"a": expected, "b": expected}
+        assert cache.get("c", "default") == "default"
+        with cache.subscribe("news", timeout=60) as subscription:
+            cache.publish("news", "text")
+            assert subscription.receive() == TopicMessage(expected)
+
+
+def test_a_message_stays_if_its_decoding_is_interrupted(blocking: SyncClient) -> None:
+    interruptions = [KeyboardInterrupt()]
+
+    class Interrupted(JsonCodec):
+        def decode(self, data: bytes) -> Any:
+            if interruptions:
+                raise interruptions.pop()
+            return super().decode(data)
+
+    cache = blocking.with_codec(Interrupted())
+    with cache.subscribe("news", timeout=60) as subscription:
+        cache.publish("news", 1)
+        with pytest.raises(KeyboardInterrupt):
+            subscription.receive()
+        assert subscription.receive(0) == TopicMessage(1)
