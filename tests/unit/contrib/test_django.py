@@ -20,7 +20,7 @@ from django.utils.functional import SimpleLazyObject
 
 from cacheservice import SyncClient
 from cacheservice.contrib.django import CacheServiceCache
-from cacheservice.errors import RecursiveLoad, Unavailable
+from cacheservice.errors import Unavailable
 from cacheservice.v1.cache_pb2 import ExplainRequest
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from tests.e2e.test_sync_client import run
@@ -223,16 +223,17 @@ def test_a_cancelled_request_leaves_the_value_to_the_next(node: str) -> None:
     assert cache.get("report") == "made"
 
 
-def test_a_default_that_asks_for_its_own_key_is_reported(node: str) -> None:
-    cache = cache_at(node, "recursive")
+@pytest.mark.parametrize("raise_errors", [False, True])
+def test_a_default_may_ask_for_its_own_key(node: str, raise_errors: bool) -> None:
+    cache = cache_at(node, f"recursive{raise_errors}", raise_errors=raise_errors)
 
-    async def again() -> Any:
-        return await cache.aget_or_set("a", again, 60)
+    async def outer() -> Any:
+        return [await cache.aget_or_set("a", 1, 60)]
 
-    with pytest.raises(RecursiveLoad):
-        asyncio.run(cache.aget_or_set("a", again, 60))
-    with pytest.raises(RecursiveLoad):
-        cache.get_or_set("b", lambda: cache.get_or_set("b", 1, 60), 60)
+    # As with Django's backends, the value that is added first stays.
+    assert asyncio.run(cache.aget_or_set("a", outer, 60)) == 1
+    assert cache.get_or_set("b", lambda: [cache.get_or_set("b", 1, 60)], 60) == 1
+    assert cache.get_many(["a", "b"]) == {"a": 1, "b": 1}
 
 
 def test_all_async_methods_in_several_loops(node: str) -> None:
