@@ -32,6 +32,7 @@ _MAX_UNHASHED_BYTES: Final = MAX_SPELLED_BYTES - _MAX_CHARACTER_BYTES
 _SEPARATOR: Final = ":"
 _MARKED: Final = re.compile(r"None|'.*|\w+\(.*\)|", re.DOTALL)
 """Text forms of values other than str. A str that looks like one of them is quoted."""
+_SURROGATE: Final = re.compile("[\ud800-\udfff]")
 _HASH_ROOM: Final = 65 + 4
 """Bytes kept free for a hash. Hashed keys are longer than all others, so the two never collide."""
 
@@ -196,6 +197,11 @@ class KeyLayout:
 def quote_if_ambiguous(text: str) -> str:
     """Quotes a str argument that looks like a value of another type, such as "None"."""
     return f"'{text}'" if _MARKED.fullmatch(text) else text
+
+
+def escape_surrogates(text: str) -> str:
+    """Escapes the characters that UTF-8 cannot express, as in a key."""
+    return text if text.isascii() else _SURROGATE.sub(_escape, text)
 
 
 def _escape(match: re.Match[str]) -> str:

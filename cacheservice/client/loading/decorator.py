@@ -39,7 +39,15 @@ from cacheservice.client.loading.parameters import (
     parameter_type,
     signature_of,
 )
-from cacheservice.client.spelling import SCALARS, KeyLayout, bounded, quote_if_ambiguous, spell, spell_tag
+from cacheservice.client.spelling import (
+    SCALARS,
+    KeyLayout,
+    bounded,
+    escape_surrogates,
+    quote_if_ambiguous,
+    spell,
+    spell_tag,
+)
 from cacheservice.client.values.codecs import Codec
 from cacheservice.client.values.typed import allows_none, codec_for_result, follows_annotations, has_type
 from cacheservice.client.values.values import Values
@@ -312,7 +320,8 @@ class CallKeys:
 
     `key` is a template such as "user:{user_id}", or a function that takes the arguments and returns the key.
     Keys that would be too long end with a hash of the whole. Tags are templates too, but without escapes,
-    quotes and names of types, because people write them by hand to invalidate.
+    quotes and names of types, because people write them by hand to invalidate. Only lone surrogates, which
+    UTF-8 cannot express, are escaped.
     """
 
     def __init__(
@@ -377,7 +386,7 @@ class CallKeys:
         return Call(bounded(key), named, arguments, keywords)
 
     def tags(self, call: Call) -> tuple[str, ...]:
-        return tuple([tag for template in self._tags for tag in spell_tag(template, call.named)])
+        return tuple([escape_surrogates(tag) for each in self._tags for tag in spell_tag(each, call.named)])
 
     @functools.cached_property
     def _declared(self) -> dict[str, Declared]:

@@ -185,6 +185,12 @@ def test_a_tag_is_also_what_an_f_string_gives() -> None:
     assert keys.tags(keys.call((Color.RED,), {})) == ("1", f"{Color.RED}")
 
 
+def test_a_lone_surrogate_is_escaped_in_a_tag_as_in_the_key() -> None:
+    keys = CallKeys(lambda name: name, "user:{name}", ("user:{name}",))
+    call = keys.call(("ä\ud800",), {})
+    assert keys.tags(call) == (call.key,) == ("user:ä%ED%A0%80",)
+
+
 TEXTS = st.text(st.sampled_from("ab1:%-'()\ud800ä"), max_size=4)
 TEMPLATES = ["{a}:{b}", "{a}{b}", "x-{a}-{b}-{a}", "{a}a{b}", "{a}a:1{b}", "{b}%{a}", "{a}ä{b}", "{a}25{b}"]
 
