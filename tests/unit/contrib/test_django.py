@@ -8,6 +8,7 @@ import logging
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 import grpc
@@ -15,12 +16,14 @@ import pytest
 
 pytest.importorskip("django")
 
+from asgiref.sync import sync_to_async
 from django.utils.asyncio import async_unsafe
 from django.utils.functional import SimpleLazyObject
 
 from cacheservice import SyncClient
+from cacheservice.client.loading.load import in_loader
 from cacheservice.contrib.django import CacheServiceCache
-from cacheservice.errors import Unavailable
+from cacheservice.errors import DeadlineExceeded, Unavailable
 from cacheservice.v1.cache_pb2 import ExplainRequest
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from tests.e2e.test_sync_client import run
@@ -234,6 +237,36 @@ def test_a_default_may_ask_for_its_own_key(node: str, raise_errors: bool) -> Non
     assert asyncio.run(cache.aget_or_set("a", outer, 60)) == 1
     assert cache.get_or_set("b", lambda: [cache.get_or_set("b", 1, 60)], 60) == 1
     assert cache.get_many(["a", "b"]) == {"a": 1, "b": 1}
+
+
+@pytest.mark.parametrize("is_in_loop", [False, True])
+async def test_get_or_set_does_not_wait_for_a_load_that_needs_its_thread(
+    node: str, is_in_loop: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cacheservice.client.loading.waiting.WAIT_SECONDS", 0)  # Any wait raises.
+    cache = cache_at(node, f"mixed{is_in_loop}", raise_errors=True)
+    begun, may_end = asyncio.Event(), asyncio.Event()
+
+    async def slow() -> str:
+        begun.set()
+        await may_end.wait()
+        return "async"
+
+    async def blocking(default: Any) -> Any:
+        call = partial(cache.get_or_set, "k", default, 60)
+        return call() if is_in_loop else await sync_to_async(call)()
+
+    first = asyncio.create_task(cache.aget_or_set("k", slow, 60))
+    await begun.wait()
+    try:
+        with pytest.raises(DeadlineExceeded):  # Other threads do wait.
+            await asyncio.to_thread(cache.get_or_set, "k", "other", 60)
+        assert await blocking("blocking") == "blocking"
+    finally:
+        may_end.set()
+    assert await first == "blocking"
+    cache.delete("k")
+    assert await blocking(in_loader) is True, "the thread takes leases again"
 
 
 def test_all_async_methods_in_several_loops(node: str) -> None:
