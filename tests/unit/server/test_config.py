@@ -158,7 +158,7 @@ def test_brackets_may_stand_around_any_address(given: str, address: str) -> None
 
 
 def test_every_policy_of_the_store_can_be_set() -> None:
-    assert get_args(Settings.model_fields["policy"].annotation) == tuple(POLICIES)
+    assert get_args(Settings.model_fields["policy"].annotation) == (*POLICIES, "noeviction")
 
 
 @pytest.mark.parametrize(("files", "most"), [(1, 1), (128, 32), (1_024, 806), (1_048_576, 10_000)])

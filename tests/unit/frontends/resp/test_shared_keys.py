@@ -36,7 +36,7 @@ def _no_hurry(monkeypatch: pytest.MonkeyPatch) -> None:
 def commits(cluster: RedisCluster, key: str) -> set[int]:
     """Returns the number of the key's completion records on each of its holders."""
     histories = [server._node.shard.completions.histories.get(key) for server in cluster.servers.values()]
-    return {len(history.records.keys() - {0}) for history in histories if history}
+    return {len(history.records().keys() - {0}) for history in histories if history}
 
 
 async def test_interleaved_writes_of_a_key_are_committed_once() -> None:
@@ -103,7 +103,7 @@ async def test_long_replies_to_reads_are_not_kept_for_retries() -> None:
         redis, value = await cluster.connect(), bytes(50_000)
         replies = await redis.pipeline(["SET", "a", value], *["GET a", "APPEND a x"] * 4)
         assert replies == [b"OK", *[each for n in range(4) for each in (value + b"x" * n, 50_001 + n)]]
-        records = cluster.servers["n1"]._node.shard.completions.histories["a"].records
+        records = cluster.servers["n1"]._node.shard.completions.histories["a"].records()
         assert max(len(record.result) for record in records.values()) < 100
 
 

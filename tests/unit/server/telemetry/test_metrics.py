@@ -99,6 +99,8 @@ async def test_the_document_lists_them_all(stack: AsyncExitStack) -> None:
     del written["cacheservice_caller_refused_total"], written["cacheservice_caller_evictions_total"]
     # Nor is a Redis command refused.
     del written["cacheservice_redis_refused_total"]
+    # Nor a namespace that never evicts.
+    del written["cacheservice_store_write_limit_bytes"]
     # Nor TLS.
     del written["cacheservice_reload_failing"], written["cacheservice_certificate_expiry_time_seconds"]
     assert written == served
