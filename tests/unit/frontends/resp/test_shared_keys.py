@@ -36,7 +36,7 @@ def _no_hurry(monkeypatch: pytest.MonkeyPatch) -> None:
 def commits(cluster: RedisCluster, key: str) -> set[int]:
     """Returns the number of the key's completion records on each of its holders."""
     histories = [server._node.shard.completions.histories.get(key) for server in cluster.servers.values()]
-    return {len(history.records().keys() - {0}) for history in histories if history}
+    return {sum(record.request_id != 0 for record in history.records()) for history in histories if history}
 
 
 async def test_interleaved_writes_of_a_key_are_committed_once() -> None:
@@ -104,7 +104,7 @@ async def test_long_replies_to_reads_are_not_kept_for_retries() -> None:
         replies = await redis.pipeline(["SET", "a", value], *["GET a", "APPEND a x"] * 4)
         assert replies == [b"OK", *[each for n in range(4) for each in (value + b"x" * n, 50_001 + n)]]
         records = cluster.servers["n1"]._node.shard.completions.histories["a"].records()
-        assert max(len(record.result) for record in records.values()) < 100
+        assert max(len(record.result) for record in records) < 100
 
 
 async def test_the_namespaces_policy_applies_to_each_command() -> None:
