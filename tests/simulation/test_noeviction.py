@@ -10,12 +10,22 @@ import pytest
 
 from cacheservice.errors import NamespaceFull, NoOwnerReachable, TooFewReplicas
 from cacheservice.node.cluster.availability import Cause, assess
-from cacheservice.node.operations import Delete, Get, GetResult, Operation, Result, Set, SetResult
+from cacheservice.node.operations import (
+    Delete,
+    Get,
+    GetResult,
+    Operation,
+    Result,
+    Set,
+    SetResult,
+    TransactionResult,
+)
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.server.status import facts_of
 from tests.simulation.test_partitions import call
 from tests.simulation.test_repair import until
 from tests.simulation.virtual_time import run
+from tests.simulation.workload import transaction
 from tests.simulation.world import World
 
 VALUE = bytes(4_000)
@@ -188,5 +198,48 @@ def test_status_warns_before_the_namespace_is_full() -> None:
             assert isinstance(
                 await attempt(world, Set(f"s:{{{key_on(world, 'n1', 'n2')}}}{number}", VALUE)), SetResult
             )
+
+    simulate(story, JournalMode.NONE, 0.2)
+
+
+def test_a_full_queue_can_be_moved_and_renamed() -> None:
+    async def story(world: World) -> None:
+        push = "RPUSH s:{q} " + "j" * 4_000
+        while isinstance(await attempt(world, transaction(push)), TransactionResult):
+            pass
+        for command in ["LMOVE s:{q} s:{q}:work RIGHT LEFT"] * 3 + ["RENAME s:{q} s:{q}:old"]:
+            assert isinstance(await attempt(world, transaction(command)), TransactionResult)
+        assert isinstance(await attempt(world, transaction(push)), NamespaceFull)
+
+    simulate(story, JournalMode.NONE, 0.2)
+
+
+def without_room(world: World, key: str) -> None:
+    """Has n2 lose its copy of the key, and all its free memory."""
+    part = world.nodes["n2"].node.shard.part(key)
+    part.drop(key)
+    assert part.set_aside(part.limit + part.credit - part.bytes)
+
+
+def test_only_writes_that_need_no_memory_go_without_a_full_replica() -> None:
+    async def story(world: World) -> None:
+        key = key_on(world, "n1", "n2")
+        await call(world, "n1", transaction(f"RPUSH {key} {'a' * 200} b"))
+        without_room(world, key)
+        assert isinstance(await attempt(world, transaction(f"LPOP {key}")), TransactionResult)
+        assert isinstance(await attempt(world, Set(key, VALUE)), TooFewReplicas)
+
+    simulate(story, JournalMode.NONE, 0.2)
+
+
+def test_a_refused_transaction_leaves_no_old_value_of_an_evictable_key() -> None:
+    async def story(world: World) -> None:
+        tag = key_on(world, "n1", "n2")
+        queue, page = f"s:{{{tag}}}", f"page:{{{tag}}}"
+        await call(world, "n1", transaction(f"RPUSH {queue} a b c", f"SET {page} old"))
+        without_room(world, queue)
+        assert isinstance(await attempt(world, transaction(f"LPOP {queue}", f"SET {page} new")), Exception)
+        world.start("n4")
+        await world.until_whole(30)
 
     simulate(story, JournalMode.NONE, 0.2)

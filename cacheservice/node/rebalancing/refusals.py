@@ -17,7 +17,9 @@ class Refusals:
 
     def __init__(self, shard: Shard, ownership: Ownership, hints: Hints) -> None:
         self.lacks_room = False
-        """`Progress.lacks_room`."""
+        """Whether a new owner lacks a journaled entry, so that the present owners must keep their keys."""
+        self.count = 0
+        """Number of copies that were refused."""
         self.failed = Hints(shard.budgets, "refused writes")
         """Keys of the writes that have failed for it. As hints, they would hold up every handoff."""
         self._shard = shard
@@ -31,6 +33,7 @@ class Refusals:
     def record(self, node_id: str, key: str) -> None:
         """Keeps a node that has refused the key's state from taking the key over later."""
         holders = self._ownership.holders(key)
+        self.count += 1
         if node_id in holders.in_sync or node_id not in holders.owners:
             return
         if self._ownership.configuration.is_lagging:
@@ -41,7 +44,10 @@ class Refusals:
             self._hints.add(key)
 
     def is_last_copy(self, node_id: str, key: str) -> bool:
-        """Whether the entry would be lost if the handoff ended without the node's copy."""
+        """Whether the entry would be lost if the handoff ended without the node's copy.
+
+        That holds for the next primary. Journaled keys keep their owners instead, unless those are lost.
+        """
         holders = self._ownership.holders(key)
         return holders.is_merging if self._is_journaled(key) else holders.targets[:1] == [node_id]
 
@@ -53,9 +59,8 @@ class Refusals:
             return not is_in_sync
         if has_older or self.is_last_copy(node_id, key):
             return False
-        # A full primary accepts only writes that need no memory, such as the pops that end the shortage.
-        part = self._shard.part(key)
-        return not is_in_sync or part.bytes > part.write_limit
+        # Writes that need no memory must work, such as the pops that end the shortage.
+        return not (is_in_sync and key in self._shard.growing)
 
     def term_began(self, *, is_new_handoff: bool) -> None:
         """Sends the failed writes once more, since a key's owners must agree when its primary changes."""

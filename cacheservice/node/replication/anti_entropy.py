@@ -62,7 +62,7 @@ class AntiEntropy:
         self._is_paused = is_paused
         self._positions = dict.fromkeys(shard.store.parts, 0)
         """By store partition: where the next sweep begins."""
-        self._swept_handoff = 0
+        self._swept_handoff = self._swept_refusals = 0
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as tasks:
@@ -98,8 +98,8 @@ class AntiEntropy:
             evictions = part.stats.evictions
             for keys in _grouped(part.take_reads()) if part.evicts else ():
                 await self._repair(keys, term, are_read=True)
-                unpaid, evictions = len(keys) - (part.stats.evictions - evictions), part.stats.evictions
-                await asyncio.sleep(max(0, unpaid) / READ_KEYS_PER_SECOND)
+                paced, evictions = len(keys) - (part.stats.evictions - evictions), part.stats.evictions
+                await asyncio.sleep(max(0, paced) / READ_KEYS_PER_SECOND)
 
     async def _keep_sweeping(self) -> None:
         dropped, pause_until = 0, 0
@@ -119,7 +119,8 @@ class AntiEntropy:
         """Restores missing copies into the replicas' free memory. Returns the number of keys looked at."""
         term, parts, seen = self._ownership.term, self._shard.store.parts, 0
         self._check(term)
-        is_thorough = has_moved or self._refusals.lacks_room
+        refusals = self._refusals.count
+        is_thorough = has_moved or self._refusals.lacks_room or refusals != self._swept_refusals
         for name, part in parts.items():
             hottest = (keys[: -(-len(keys) // HOT_DIVISOR)] for keys in part.ranked_keys())
             for keys in _grouped(hottest) if has_moved and part.evicts else ():
@@ -127,6 +128,7 @@ class AntiEntropy:
             seen += await self._sweep_part(name, part, term, is_thorough=is_thorough)
         if not any(count for name, count in self.under_replicated.items() if not parts[name].evicts):
             self._refusals.lacks_room = False
+        self._swept_refusals = refusals
         return seen
 
     async def _sweep_part(self, name: str, part: Store, term: int, *, is_thorough: bool) -> int:

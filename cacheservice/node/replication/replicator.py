@@ -400,7 +400,8 @@ class Replicator:
                 again.append(row)
             elif self._ownership.is_strict(change.key):
                 self._refused_strict(write, row, node_id)
-            elif self.refusals.apply_to(change.key):
+            elif self.refusals.apply_to(change.key) or (change.group is not None and version > 0):
+                # A transaction is refused as a whole, even with its keys that could be evicted.
                 self._refused(write, row, node_id, has_older=version > 0)
             else:
                 # The replica has dropped its older entry, as if it had evicted the new one.
@@ -470,7 +471,7 @@ class Replicator:
         write.acks[row] = error
         self.failures += 1
         key = write.changes[row].key
-        is_refused = isinstance(error, TooFewReplicas) and self.refusals.apply_to(key)
+        is_refused = isinstance(error, TooFewReplicas) and not self._ownership.is_strict(key)
         (self.refusals.failed if is_refused else self.hints).add(key)
 
     def _finish(self, write: _Write) -> None:

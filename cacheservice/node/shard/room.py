@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from typing import Final
+
 from cacheservice.errors import (
     Overloaded,
 )
@@ -9,6 +12,10 @@ from cacheservice.node.shard.shard import Shard
 from cacheservice.store import (
     Packed,
 )
+from cacheservice.store.bounds import ROOM_BYTES
+
+MAX_GROWING: Final = 1_000
+"""Maximum length of `Shard.growing`. A key is needed there only while its write is in flight."""
 
 
 def check_write(shard: Shard, key: str, packed: Packed) -> None:
@@ -19,11 +26,20 @@ def check_write(shard: Shard, key: str, packed: Packed) -> None:
     check_headroom(shard, key, packed)
 
 
-def check_room(shard: Shard, entries: dict[str, Packed]) -> None:
-    """Raises ResourceExhausted unless a client may write the entries. A lone entry may still fail."""
-    growth = 0
-    for key, packed in entries.items():
-        growth += check_headroom(shard, key, packed, growth)
+def check_room(shard: Shard, entries: dict[str, Packed], written: Iterable[str] = ()) -> None:
+    """Raises ResourceExhausted unless a client may write the entries. A lone entry may still fail.
+
+    `written` are all keys that the transaction changes; those without an entry are deleted. One that only
+    moves contents, such as LMOVE or RENAME, needs no headroom: a full queue could not be emptied otherwise.
+    """
+    changes = [_growth(shard, key, entries.get(key)) for key in written] if shard.has_noeviction else []
+    if min(changes, default=0) < 0 and sum(changes) <= ROOM_BYTES:
+        for key in entries:
+            shard.growing.pop(key, None)
+    else:
+        growth = 0
+        for key, packed in entries.items():
+            growth += check_headroom(shard, key, packed, growth)
     if len(entries) > 1:
         make_room(shard, entries)
 
@@ -41,10 +57,25 @@ def check_headroom(shard: Shard, key: str, packed: Packed, pending: int = 0) -> 
 
     Returns that growth in bytes. `pending` is the growth by other writes that are not stored yet.
     """
-    if shard.has_noeviction and not (part := shard.part(key)).evicts:
-        current = part.peek(key, shard.clock.now_ms())
-        replaced = None if current is None else shard.compression.decompress(current)
-        if growth := part.check_headroom(key, packed, replaced, pending):
-            shard.quota_usage.check_growth(key)
+    if not shard.has_noeviction:
+        return 0
+    growth = _growth(shard, key, packed)
+    if growth > 0:
+        shard.part(key).check_client_growth(key, growth + pending)
+        shard.quota_usage.check_growth(key)
+        shard.growing[key] = None
+        if len(shard.growing) > MAX_GROWING:
+            shard.growing.popitem(last=False)
         return growth
+    shard.growing.pop(key, None)
     return 0
+
+
+def _growth(shard: Shard, key: str, packed: Packed | None) -> int:
+    """Returns the bytes that a write or deletion adds to a namespace that never evicts; 0 for others."""
+    part = shard.part(key)
+    if part.evicts:
+        return 0
+    current = part.peek(key, shard.clock.now_ms())
+    replaced = 0 if current is None else part.cost(key, shard.compression.decompress(current))
+    return (0 if packed is None else part.cost(key, packed)) - replaced
