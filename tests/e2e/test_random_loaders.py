@@ -107,6 +107,8 @@ def cluster() -> Iterator[LocalCluster]:
 
 
 @settings(max_examples=examples(300))
+# The clients' background threads draw jitter from `random`, also while Hypothesis draws an example.
+@pytest.mark.filterwarnings("ignore:Do not use the `random` module inside strategies")
 @given(calls=st.lists(CALLS, min_size=3, max_size=10), namespace=st.sampled_from(["quick", "slow"]))
 def test_every_call_ends_with_an_outcome_that_it_has_asked_for(
     cluster: LocalCluster, calls: list[Call], namespace: str

@@ -142,7 +142,12 @@ def region(name: str, peer: str, address: str, tls: Tls) -> dict[str, str]:
     return {
         "CACHESERVICE_REGION": name,
         "CACHESERVICE_REGIONS": json.dumps({peer: link}, default=str),
-        "CACHESERVICE_NAMESPACES": json.dumps({"product": {"regions": "copy", "verify": 0.5, **journal}}),
+        "CACHESERVICE_NAMESPACES": json.dumps(
+            {
+                "product": {"regions": "copy", "verify": 0.5, **journal},
+                "jobs": {"share": 0.1, "policy": "noeviction"},
+            }
+        ),
     }
 
 
