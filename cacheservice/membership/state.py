@@ -132,7 +132,12 @@ class GossipState:
             self._disseminate(suspect)
 
     def _suspect_reported_dead(self, update: Member, known: Member, source: str, now: int) -> None:
-        """Treats another node's report of a death as a suspicion, so that the member can still refute it."""
+        """Treats another node's report of a death as a suspicion, so that the member can still refute it.
+
+        The death of an earlier process says nothing about the known one, which is about to take over its id.
+        """
+        if update.epoch < known.epoch:
+            return
         suspect = update.with_state(State.SUSPECT)
         if suspect.supersedes(known):
             self._apply(suspect, known, source, now)

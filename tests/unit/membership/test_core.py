@@ -316,6 +316,14 @@ def test_the_dead_are_tried_for_ever() -> None:
     assert "a:1" in {sync.address for sync in sent(outputs, Sync)}
 
 
+def test_the_death_of_its_predecessor_does_not_displace_a_process() -> None:
+    harness = Harness("b")
+    running = Member("a", "a:2", epoch=9, candidate_since=9)
+    harness.hear("b", None, running)
+    harness.hear("b", None, Member("a", "a:1", State.DEAD, epoch=1))
+    assert running in harness.core.members
+
+
 def test_one_that_is_leaving_and_falls_silent_has_left() -> None:
     harness = Harness("a", "b", "c")
     harness.silent = {"a"}
