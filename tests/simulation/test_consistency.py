@@ -69,7 +69,8 @@ class Story:
         self.world.network.max_delay_ms = random.choice((1, 5, 30))
         self.world.replication_factor = random.choice((2, 2, 3))
         # These few entries take seconds to hand off, and overflow the hints, only under tight limits.
-        self.world.handoff_bytes_per_second = random.choice((500_000 if is_full else 2_000, 1 << 20))
+        tight = 500_000 if is_full else 8_000 if kind.workload is LargeWorkload else 2_000
+        self.world.handoff_bytes_per_second = random.choice((tight, 1 << 20))
         max_hint_bytes = random.choice((500, 1 << 20, 1 << 20))
         for number in range(min(max(NODES[seed % len(NODES)], kind.min_nodes), kind.max_nodes)):
             self.world.start(f"n{number + 1}").node.shard.budgets.by_resource["hints"].limit = max_hint_bytes
