@@ -22,6 +22,8 @@ DATABASE_MARK: Final = "@db"
 ESCAPED_MARK: Final = DATABASE_MARK + RESERVED
 DATABASE_0: Final = DATABASE_MARK + "0"
 """Stands for all keys of database 0 among colocated namespaces."""
+DATABASES: Final = 16
+"""Number of Redis databases."""
 DATABASE_0_TAG: Final = ""
 """Stands for all keys of database 0 in an invalidation between nodes or regions. No real tag is empty."""
 

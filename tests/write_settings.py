@@ -26,8 +26,8 @@ GROUPS = {
         max_connection_memory max_connections max_in_flight default_timeout_seconds""",
     "Starting and stopping": """join_timeout_seconds warmup_timeout_seconds drain_seconds handoff_rate ordinal
         initial_pods""",
-    "The Redis port": """redis_listen redis_password_file redis_scripts redis_load_wait_seconds
-        redis_nx_is_fill""",
+    "The Redis port": """redis_listen redis_placement redis_password_file redis_scripts
+        redis_load_wait_seconds redis_nx_is_fill""",
     "Regions": "region regions regions_default region_queue_bytes region_warm_bytes_per_second",
 }
 """The names of the settings under each heading. The rest follow under a heading of their own."""

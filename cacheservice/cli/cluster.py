@@ -145,6 +145,7 @@ async def _spawn(node: ChildNode, seeds: str, max_memory: str, log: BinaryIO) ->
         *("--cluster-id", node.cluster_id, "--max-memory", max_memory),
         *("--http-listen", node.http_address, "--http-keys", "shown"),
         *("--redis-listen", f"{HOST}:{node.redis_port}", "--redis-scripts", "true"),
+        *("--redis-placement", "spread"),
         env=environment,
         stdin=asyncio.subprocess.DEVNULL,
         stdout=log,

@@ -110,14 +110,15 @@ def run_node(
 
 def _option(name: str) -> Any:
     annotation = Settings.model_fields[name].annotation
-    choices = get_args(annotation) if get_origin(annotation) is Literal else ()
+    kinds = (annotation, *get_args(annotation))
+    choices = [choice for kind in kinds if get_origin(kind) is Literal for choice in get_args(kind)]
     unit = "SIZE" if name in SIZES else "DURATION" if name.endswith("_seconds") else "VALUE"
     default = default_of(name)
     return typer.Option(
         flag_of(name),
         metavar="|".join(choices) or unit,
         help=description_of(name) + (f"  [default: {default}]" if default else ""),
-        autocompletion=(lambda: list(choices)) if choices else None,
+        autocompletion=(lambda: choices) if choices else None,
     )
 
 

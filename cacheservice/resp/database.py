@@ -41,7 +41,6 @@ from cacheservice.resp.protocol import ARGUMENT_OVERHEAD, Encoded, Error, Reply,
 from cacheservice.resp.table import lookup
 from cacheservice.ring import hash_tag
 
-DATABASES: Final = 16
 CPU_SECONDS = 0.3
 """CPU time after which a transaction is undone. Waiting for a busy processor does not count.
 

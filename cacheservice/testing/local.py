@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from concurrent.futures import Future
 from contextlib import AsyncExitStack
 from threading import Thread
-from typing import Any, Self
+from typing import Any, Literal, Self
 
 from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, TomlConfigSettingsSource
 
@@ -30,6 +30,8 @@ _POLL_SECONDS = 0.002
 class _IsolatedSettings(Settings):
     """Settings that ignore the environment, where CACHESERVICE_SEEDS could name a production cluster."""
 
+    redis_placement: Literal["colocated", "spread"] | None = "spread"
+
     @classmethod
     def settings_customise_sources(
         cls,
@@ -51,8 +53,8 @@ class LocalCluster:
     the current event loop, so blocking clients must then be called from another thread.
 
     `settings` apply to all nodes, by their names in docs/reference/settings.md, such as `max_memory="16MiB"`.
-    CACHESERVICE_* variables are ignored. Entering the block raises ValueError for invalid settings, and
-    TimeoutError if a node is not ready within a minute.
+    `redis_placement` is "spread" by default, and CACHESERVICE_* variables are ignored. Entering the block
+    raises ValueError for invalid settings, and TimeoutError if a node is not ready within a minute.
     """
 
     def __init__(self, nodes: int = 1, **settings: Any) -> None:

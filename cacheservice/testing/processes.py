@@ -13,7 +13,10 @@ import subprocess
 import sys
 import tempfile
 import time
+import tomllib
 from collections.abc import Callable, Mapping
+from contextlib import suppress
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, Self
 
@@ -23,7 +26,7 @@ from cacheservice.client.cluster.placement import is_in_ring
 from cacheservice.server.config import Settings
 from cacheservice.testing.reaper import doomed_group
 from cacheservice.util.certificates import Certificates, Tls
-from cacheservice.util.setting_names import ENV_PREFIX, variable_of
+from cacheservice.util.setting_names import ENV_PREFIX, flag_of, variable_of
 from cacheservice.v1.admin_pb2 import SnapshotRequest, SnapshotResponse, StatsRequest, StatsResponse
 from cacheservice.v1.admin_pb2_grpc import AdminServiceStub
 from cacheservice.v1.cluster_pb2 import MEMBER_STATE_ALIVE, DescribeRequest, Topology
@@ -92,7 +95,8 @@ class NodeProcess:
     """One `cacheservice serve` process, which logs to `folder`/`node_id`.log.
 
     The constructor starts the process with the command-line `flags`, and does not wait for it. Readiness is
-    read from the log, so the log level must be info or debug.
+    read from the log, so the log level must be info or debug. With a Redis port, `redis_placement` is
+    "spread" by default.
 
     Args:
         listen: HOST:PORT to serve on. With None, the node's id and address both come from `variables`.
@@ -125,6 +129,8 @@ class NodeProcess:
             name: value for name, value in os.environ.items() if not name.upper().startswith(ENV_PREFIX)
         }
         self._environment = {**inherited, **(variables or {})}
+        if _lacks_placement(flags, self._environment):
+            self._environment[variable_of("redis_placement")] = "spread"
         if source is not None:
             self._environment["PYTHONPATH"] = str(source.resolve())
         self._spawn()
@@ -407,6 +413,20 @@ def _format_setting(value: object) -> str:
     if value is None:
         return ""
     return json.dumps(value) if isinstance(value, dict) else str(value)
+
+
+def _lacks_placement(flags: tuple[str, ...], variables: Mapping[str, str]) -> bool:
+    """Whether a node's flags, variables and config file open the Redis port without redis_placement."""
+    following = dict(pairwise(part for flag in flags for part in flag.split("=", 1)))
+
+    def given(name: str) -> str:
+        return following.get(flag_of(name)) or variables.get(variable_of(name), "")
+
+    in_file = {}
+    with suppress(OSError, ValueError):  # There is no file, or the node reports its fault.
+        in_file = tomllib.loads(Path(given("config")).read_text())
+    has_port, has_placement = (given(name) or name in in_file for name in ("redis_listen", "redis_placement"))
+    return bool(has_port) and not has_placement
 
 
 def _tls_flags(tls: Tls | None) -> list[str]:

@@ -165,7 +165,7 @@ class Cluster:
             *(sys.executable, "-m", "cacheservice", "serve", "--node-id", f"n{host}"),
             *("--listen", self.network.address(host), "--seeds", ",".join(self.addresses)),
             *("--http-listen", f"{self.network.ip(host)}:{HTTP_PORT}", "--max-memory", "64MiB"),
-            *("--redis-listen", join_address(*self.redis_address(host))),
+            *("--redis-listen", join_address(*self.redis_address(host)), "--redis-placement", "spread"),
             *self._flags[host],
         ]
 

@@ -11,8 +11,8 @@ from math import ceil
 from cacheservice.frontends.resp.connection import Connection
 from cacheservice.frontends.resp.registry import LOCAL_COMMANDS, LOCAL_NAMES, command
 from cacheservice.frontends.resp.session import REDIS_VERSION
-from cacheservice.keys import namespace_of
-from cacheservice.resp.database import DATABASES, prefix_of
+from cacheservice.keys import DATABASES, namespace_of
+from cacheservice.resp.database import prefix_of
 from cacheservice.resp.glob import Glob
 from cacheservice.resp.protocol import Error, Map, Reply, Set, Status, Verbatim
 from cacheservice.resp.table import COMMANDS, NONE, shown

@@ -15,8 +15,8 @@ from cacheservice.errors import CacheServiceError
 from cacheservice.frontends.resp.connection import Connection
 from cacheservice.frontends.resp.execution import run_command
 from cacheservice.frontends.resp.registry import command
+from cacheservice.keys import DATABASES
 from cacheservice.limits import MAX_BATCH
-from cacheservice.resp.database import DATABASES
 from cacheservice.resp.protocol import OK, Error, Reply
 from cacheservice.resp.scripting import DIFFERENCES, DISABLED, check_syntax, flags_of
 from cacheservice.resp.table import integer

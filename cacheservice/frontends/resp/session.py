@@ -11,7 +11,7 @@ from cacheservice.frontends.resp.pubsub import Subscriptions
 from cacheservice.frontends.resp.registry import command
 from cacheservice.frontends.resp.tracking import Tracking
 from cacheservice.frontends.resp.transactions import is_in_multi
-from cacheservice.resp.database import DATABASES
+from cacheservice.keys import DATABASES
 from cacheservice.resp.protocol import OK, Error, Map, Reply, Status, Verbatim
 from cacheservice.resp.table import SYNTAX, integer, shown, wrong_arity
 from cacheservice.util.address import join_address

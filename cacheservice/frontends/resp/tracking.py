@@ -20,8 +20,9 @@ from cacheservice.frontends.resp.connection import Connection, Port
 from cacheservice.frontends.resp.many_keys import QueuedSlices
 from cacheservice.frontends.resp.pubsub import INVALIDATIONS
 from cacheservice.frontends.resp.registry import command
+from cacheservice.keys import DATABASES
 from cacheservice.limits import MAX_BATCH
-from cacheservice.resp.database import DATABASES, name_of, sought_key
+from cacheservice.resp.database import name_of, sought_key
 from cacheservice.resp.protocol import OK, Error, Map, Push, Reply, Set
 from cacheservice.resp.table import MAX_ARGUMENTS, SYNTAX, integer, lookup, names_in, shown
 from cacheservice.resp.transaction import EXPIRY_ONLY, build

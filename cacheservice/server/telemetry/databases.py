@@ -9,10 +9,10 @@ from time import monotonic, thread_time
 from typing import Final
 
 from cacheservice.errors import CacheServiceError
-from cacheservice.keys import is_in_database_0, namespace_of
+from cacheservice.keys import DATABASES, is_in_database_0, namespace_of
 from cacheservice.membership import Member
 from cacheservice.node.node import Node
-from cacheservice.resp.database import DATABASES, prefix_of
+from cacheservice.resp.database import prefix_of
 from cacheservice.rpc.channel import CallFailed
 from cacheservice.server.peers.admin import admin_of
 from cacheservice.server.peers.channels import PeerChannels

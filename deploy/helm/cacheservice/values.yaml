@@ -120,8 +120,11 @@ networkPolicy:
 # networkPolicy.clients as gRPC.
 redis:
   enabled: false
-  # Databases in which any command, transaction or script works on any keys. Each has the memory and the core of one pod.
-  # Scripts also need settings.redis_scripts=true.
+  # Required with the port. With `colocated`, each database behaves like one Redis, and has the memory and the core of one pod:
+  # for a cluster that only replaces a Redis. With `spread`, keys use all pods, but most transactions and scripts need keys with
+  # one hash tag: for gRPC callers, whose keys are in database 0, and for caches. Scripts also need settings.redis_scripts=true.
+  placement: ""
+  # Databases that are colocated although the placement is `spread`. For the reverse, set settings.namespaces.@db1.colocate=false.
   colocatedDatabases: []
   # Colocated databases for job queues. Each has a fifth of maxMemory to itself, and refuses writes instead of evicting jobs.
   # To change that fraction, set settings.namespaces.@db15.share.

@@ -101,10 +101,11 @@ def test_the_schema_knows_the_settings_of_this_version() -> None:
 
 
 def test_every_setting_is_a_value_or_follows_from_the_pod(tool: Tool) -> None:
-    chosen = "persistence.enabled=true,tls.enabled=true,tls.accessSecret=rules,redis.enabled=true"
+    chosen = "persistence.enabled=true,tls.enabled=true,tls.accessSecret=rules,redis.placement=spread"
     regions = "regions.name=eu,regions.peers.us.address=us:7700,regions.peers.us.secretName=us"
     told = variables(charted(tool, "--set", f"{chosen},{regions},networkPolicy.enabled=false"))
-    told |= variables(charted(tool, "--set", "redis.enabled=true,redis.passwordSecret.name=cache"))
+    redis = "redis.enabled=true,redis.placement=spread"
+    told |= variables(charted(tool, "--set", f"{redis},redis.passwordSecret.name=cache"))
     assert {f"CACHESERVICE_{name.upper()}" for name in CHOSEN_BY_CHART} <= told.keys()
 
 

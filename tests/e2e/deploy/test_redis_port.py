@@ -21,25 +21,35 @@ from tests.e2e.deploy.rendering import (
     variables,
 )
 
-PASSWORD = "redis.enabled=true,redis.passwordSecret.name=cache,redis.passwordSecret.key=redis-password"
+OPEN = "redis.enabled=true,redis.placement=spread"
+PASSWORD = f"{OPEN},redis.passwordSecret.name=cache,redis.passwordSecret.key=redis-password"
 
 
 def test_the_port_is_closed_unless_it_is_asked_for(tool: Tool, tmp_path: Path) -> None:
     assert "6379" not in json.dumps(of_kind(charted(tool), "Service"))
     assert settings(charted(tool)).redis_listen is None
     assert settings(charted(tool)).colocated == ()
-    merged = settings(charted(tool, "--set", "redis.enabled=true,settings.namespaces.@db15.journal=none"))
+    merged = settings(charted(tool, "--set", f"{OPEN},settings.namespaces.@db15.journal=none"))
     assert (merged.colocated, merged.redis_scripts) == (("@db15",), False)
     k8s = os.path.relpath(K8S, tmp_path)
     overlay = {"resources": [f"{k8s}/overlays/production"], "components": [f"{k8s}/components/redis"]}
     (tmp_path / "kustomization.yaml").write_text(json.dumps(overlay))
-    for made in (charted(tool, "--set", "redis.enabled=true"), kustomized(tool, tmp_path)):
-        assert settings(made).redis_listen == "[::]:6379"
+    for made in (charted(tool, "--set", OPEN), kustomized(tool, tmp_path)):
+        assert (settings(made).redis_listen, settings(made).redis_placement) == ("[::]:6379", "spread")
         queues = settings(made).namespace("@db15")
         assert (queues.colocate, queues.share, queues.policy) == (True, 0.2, "noeviction")
         assert {"name": "redis", "containerPort": 6379} in the_pod(made)[1]["ports"]
         for holders in (rules(made, "ingress"), [each["spec"] for each in of_kind(made, "Service")]):
             assert [{port["port"] for port in each["ports"]} for each in holders].count({6379, 7700}) == 1
+
+
+def test_who_opens_the_port_chooses_the_placement(tool: Tool) -> None:
+    assert 'needs redis.placement: choose "colocated" if' in refusal(tool, "--set", "redis.enabled=true")
+    chosen = "redis.enabled=true,redis.placement=colocated,settings.namespaces.@db1.colocate=false"
+    colocated = settings(
+        charted(tool, "--set", f"{chosen},settings.namespaces.@db15.colocate=false")
+    ).colocated
+    assert set(colocated) == {f"@db{number}" for number in (0, *range(2, 15))}
 
 
 @pytest.mark.parametrize(("more", "ports"), [("", {6379}), (",redis.openGrpc=true", {6379, 7700})])

@@ -15,7 +15,7 @@ NETWORK = "networkPolicy.regions[0].ipBlock.cidr=10.2.0.0/16"
 
 
 def test_a_peer_gets_credentials_a_right_an_address_and_a_way_through_the_policies(tool: Tool) -> None:
-    secure = "tls.enabled=true,regions.peers.us.secretName=from-us,redis.enabled=true"
+    secure = "tls.enabled=true,regions.peers.us.secretName=from-us,redis.enabled=true,redis.placement=spread"
     made = charted(tool, "--set", f"{PEER},{NETWORK},{secure}")
     validate(made)
     assert variables(made)["CACHESERVICE_REGION"] == "eu"

@@ -22,6 +22,7 @@ def test_workers_follow_each_other() -> None:
         health_listen="0.0.0.0:7800",
         http_listen="0.0.0.0:7900",
         redis_listen="0.0.0.0:6379",
+        redis_placement="spread",
         workers=3,
         max_memory=100 * MiB,
         zone="z",

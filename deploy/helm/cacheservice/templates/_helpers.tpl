@@ -87,6 +87,7 @@ Allows a full pod under load 4 MiB a second to clean up after the previous hando
 {{- if .Values.persistence.enabled }}{{ $_ := set $derived "data_dir" "/data" }}{{ end -}}
 {{- with (.Values.regions).name }}{{ $_ := set $derived "region" . }}{{ end -}}
 {{- if (.Values.regions).peers }}{{ $_ := include "cacheservice.peerRegions" . | fromYaml | set $derived "regions" }}{{ end -}}
+{{- with (.Values.redis).placement }}{{ $_ := set $derived "redis_placement" . }}{{ end -}}
 {{- if (.Values.redis).enabled -}}
   {{- range .Values.redis.colocatedDatabases -}}
     {{- $_ := dict "namespaces" (dict (printf "@db%d" (int .)) (dict "colocate" true)) | mergeOverwrite $derived -}}

@@ -10,6 +10,9 @@ spec:
           env:
             - name: CACHESERVICE_REDIS_LISTEN
               value: "[::]:6379"
+            # Keys use all nodes. If the cluster only replaces a Redis, begin with colocated instead.
+            - name: CACHESERVICE_REDIS_PLACEMENT
+              value: spread
             - name: CACHESERVICE_CONFIG
               value: /redis/settings.toml
           ports:

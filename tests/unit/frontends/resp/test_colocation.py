@@ -76,3 +76,21 @@ async def test_mset_writes_all_colocated_keys_or_none() -> None:
 def test_impossible_settings_are_refused(namespaces: Any, error: str) -> None:
     with pytest.raises(ValueError, match=error):
         Settings(namespaces=namespaces)
+
+
+def test_the_port_needs_a_placement_which_a_database_can_override() -> None:
+    with pytest.raises(ValueError, match='needs redis_placement: choose "colocated" if'):
+        Settings(redis_listen="127.0.0.1:0")
+    namespaces: Any = {"@db1": {"colocate": False}, "@db2": {"share": 0.1}, "@db3": COLOCATED, "user": {}}
+    assert Settings(redis_placement="spread", namespaces=namespaces).colocated == ("@db3",)
+    colocated = Settings(redis_placement="colocated", namespaces=namespaces).colocated
+    assert set(colocated) == {f"@db{number}" for number in (0, *range(2, 16))}
+
+
+def test_a_placement_that_contradicts_a_namespace_is_named_with_the_way_out() -> None:
+    namespaces: Any = {"lock": {"consistency": "strict"}}
+    with pytest.raises(
+        ValueError, match=r"redis_placement = 'colocated' contradicts .* Set namespaces\.@db0"
+    ):
+        Settings(redis_placement="colocated", namespaces=namespaces)
+    Settings(redis_placement="colocated", namespaces=namespaces | {"@db0": {"colocate": False}})

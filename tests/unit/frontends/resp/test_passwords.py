@@ -58,4 +58,4 @@ def test_a_password_that_protects_nothing_is_refused(file: Path) -> None:
         Settings(redis_password_file=file)
     file.write_bytes(b" \n")
     with pytest.raises(ValueError, match="has no password"):
-        Settings(redis_password_file=file, redis_listen="127.0.0.1:0")
+        Settings(redis_password_file=file, redis_listen="127.0.0.1:0", redis_placement="spread")
