@@ -12,6 +12,14 @@ from typing import Final
 
 OTHER: Final = "other"
 """Stands for all commands whose names are not known."""
+TO_DO: Final = ". To do: "
+"""Separates the error in an advice from its remedy, if the error does not say that itself."""
+KEYSPACE_EVENTS: Final = (
+    "keyspace_events",
+    f"A subscription to keyspace events gets no messages{TO_DO}"
+    "switch the program's use of keyspace events off, or keep it on Redis",
+)
+"""The reason and advice for a subscription that is confirmed, as by a Redis on which the events are off."""
 _MAX_ADVICE_CHARACTERS: Final = 400
 
 _AS_IN_REDIS: Final = re.compile(
@@ -43,7 +51,8 @@ _REASONS: Final = [
     (
         "cross_slot",
         re.compile(r"^CROSSSLOT"),
-        "set colocate = true for the database, or give the keys one hash tag",
+        'set colocate = true for the database, or redis_placement = "colocated" for all; '
+        "or give the keys one hash tag",
     ),
     ("scripts_disabled", re.compile(r"redis_scripts|package lupa"), "set redis_scripts = true on every node"),
     ("key_size", re.compile(r"(key|field|channel) must be (at most|1 to) \d"), "use a hash of a long name"),
@@ -61,7 +70,7 @@ _REASONS: Final = [
 """Each reason, the errors that have it, and the remedy. The first match applies, or else "limit"."""
 
 _MISSING_COMMANDS: Final = frozenset(
-    """acl bgrewriteaof bgsave debug delex digest fcall fcall_ro function geoadd geodist geohash geopos
+    """acl bgrewriteaof bgsave debug digest fcall fcall_ro function geoadd geodist geohash geopos
     georadius georadiusbymember geosearch geosearchstore lastsave lcs migrate monitor move object pfadd
     pfcount pfmerge psync replconf replicaof save shutdown slaveof sort sort_ro swapdb sync wait waitaof xack
     xadd xautoclaim xclaim xdel xgroup xinfo xlen xpending xrange xread xreadgroup xrevrange xsetid xtrim
@@ -73,16 +82,20 @@ _MISSING_COMMANDS: Final = frozenset(
 _MODULES: Final = ("bf", "cf", "cms", "ft", "json", "tdigest", "topk", "ts")
 _PROBES: Final = frozenset(
     """asking cluster sentinel client|capa client|maint_notifications command|docs commandlog
-    latency|histogram""".split()  # noqa: SIM905
+    delex latency|histogram""".split()  # noqa: SIM905
 )
 """What clients and exporters send to learn about a server. They expect that it may be unknown."""
+_REDISSON_PROBE: Final = [b"2", b"test1", b"test2"]
+"""The keys of the script by which Redisson finds out whether it needs hash tags."""
 
 
 def refusal_of(args: list[bytes], text: str) -> tuple[str, str] | None:
     """Returns the reason and advice if the error `text` of a command is a refusal. The advice has no keys."""
+    if args[2:6] == _REDISSON_PROBE and args[0].lower() == b"eval":
+        return None
     if _RAISED_BY_SCRIPT.search(text):  # The program's own text, or the error of a command that it called.
         if missing := _MISSING_IN_LUA.search(text):
-            return "unsupported", f"Scripts have no {missing[1]}. To do: keep this program on Redis"
+            return "unsupported", f"Scripts have no {missing[1]}{TO_DO}keep this program on Redis"
         if not text.startswith("ERR not enough memory script: "):
             return None
     if _UNKNOWN.match(text):
@@ -90,7 +103,7 @@ def refusal_of(args: list[bytes], text: str) -> tuple[str, str] | None:
             return None
         return (
             "unknown_command",
-            "There is no such command, nor a setting for it. To do: keep its program on Redis",
+            f"There is no such command, nor a setting for it{TO_DO}keep its program on Redis",
         )
     if _AS_IN_REDIS.match(text) or _FAILURE.match(text):
         return None
@@ -100,7 +113,7 @@ def refusal_of(args: list[bytes], text: str) -> tuple[str, str] | None:
     error = shown[:_MAX_ADVICE_CHARACTERS].removeprefix("ERR ")
     for reason, pattern, remedy in _REASONS:
         if pattern.search(shown):
-            return reason, f"{error}. To do: {remedy}"
+            return reason, f"{error}{TO_DO}{remedy}"
     return "limit", error
 
 

@@ -70,16 +70,26 @@ def facts_of(node: Node, starting: str | None = None, name_of: Callable[[str], s
 
 
 class NodeStatus:
-    """`run` must run in the background. `starting` returns `Facts.starting`."""
+    """`run` must run in the background. `starting` returns `Facts.starting`.
+
+    `port_warnings` returns what the front ends warn of. They log that themselves.
+    """
 
     def __init__(
-        self, settings: Settings, node: Node, gossip: Gossip, clock: Clock, starting: Callable[[], str | None]
+        self,
+        settings: Settings,
+        node: Node,
+        gossip: Gossip,
+        clock: Clock,
+        starting: Callable[[], str | None],
+        port_warnings: Callable[[], Iterable[pb.Problem]],
     ) -> None:
         self._settings = settings
         self._node = node
         self._gossip = gossip
         self._clock = clock
         self._starting = starting
+        self._port_warnings = port_warnings
         self._debouncer = Debouncer()
         self._facts: Facts | None = None
         self._assessed = Availability({})
@@ -107,7 +117,7 @@ class NodeStatus:
                 )
                 for guarantee, outage in found.outages.items()
             ],
-            warnings=map(_to_proto, found.warnings),
+            warnings=[*map(_to_proto, found.warnings), *self._port_warnings()],
             is_starting=found.is_starting,
             addresses={each.node_id: each.address for each in members},
             other_seeds=sorted(seeds),

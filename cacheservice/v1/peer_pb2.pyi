@@ -143,6 +143,7 @@ class PeerServiceExchangeRequest(_message.Message):
     STAGE_FIELD_NUMBER: _builtins.int
     ENQUEUE_FIELD_NUMBER: _builtins.int
     WAKE_FIELD_NUMBER: _builtins.int
+    SCRIPTS_FIELD_NUMBER: _builtins.int
     TERM_FIELD_NUMBER: _builtins.int
     TRACEPARENTS_FIELD_NUMBER: _builtins.int
     COMPRESSED_FIELD_NUMBER: _builtins.int
@@ -237,6 +238,10 @@ class PeerServiceExchangeRequest(_message.Message):
         """Tells the receiver's waiters that their turn has come. Idempotent."""
 
     @_builtins.property
+    def scripts(self) -> Global___ScriptsRequest:
+        """Changes or lists the Lua scripts that the receiver knows. Idempotent."""
+
+    @_builtins.property
     def traceparents(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The spans on whose behalf this is asked, as W3C `traceparent`. The receiver records the first 16."""
 
@@ -274,21 +279,104 @@ class PeerServiceExchangeRequest(_message.Message):
         stage: Global___StageRequest | None = ...,
         enqueue: Global___EnqueueRequest | None = ...,
         wake: Global___WakeRequest | None = ...,
+        scripts: Global___ScriptsRequest | None = ...,
         term: _builtins.int = ...,
         traceparents: _abc.Iterable[_builtins.str] | None = ...,
         compressed: _cache_pb2.CompressedValues | None = ...,
         deadline_ms: _builtins.int = ...,
         flat: Global___FlatPeerRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "compressed", b"compressed", "enqueue", b"enqueue", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "header", b"header", "held", b"held", "hints", b"hints", "invalidate", b"invalidate", "offer", b"offer", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request", b"request", "scan", b"scan", "stage", b"stage", "topics", b"topics", "wake", b"wake"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "compressed", b"compressed", "enqueue", b"enqueue", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "header", b"header", "held", b"held", "hints", b"hints", "invalidate", b"invalidate", "offer", b"offer", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request", b"request", "scan", b"scan", "scripts", b"scripts", "stage", b"stage", "topics", b"topics", "wake", b"wake"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "compressed", b"compressed", "deadline_ms", b"deadline_ms", "enqueue", b"enqueue", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "header", b"header", "held", b"held", "hints", b"hints", "invalidate", b"invalidate", "offer", b"offer", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request", b"request", "request_id", b"request_id", "scan", b"scan", "stage", b"stage", "term", b"term", "timeout_ms", b"timeout_ms", "topics", b"topics", "traceparents", b"traceparents", "wake", b"wake"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "compressed", b"compressed", "deadline_ms", b"deadline_ms", "enqueue", b"enqueue", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "header", b"header", "held", b"held", "hints", b"hints", "invalidate", b"invalidate", "offer", b"offer", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request", b"request", "request_id", b"request_id", "scan", b"scan", "scripts", b"scripts", "stage", b"stage", "term", b"term", "timeout_ms", b"timeout_ms", "topics", b"topics", "traceparents", b"traceparents", "wake", b"wake"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["forward", "replicate", "held", "hand_over", "reading", "invalidate", "scan", "owned", "topics", "agree", "hints", "offer", "regions", "export", "stage", "enqueue", "wake"]  # noqa: Y015
+    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["forward", "replicate", "held", "hand_over", "reading", "invalidate", "scan", "owned", "topics", "agree", "hints", "offer", "regions", "export", "stage", "enqueue", "wake", "scripts"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
 
 Global___PeerServiceExchangeRequest: _TypeAlias = PeerServiceExchangeRequest  # noqa: Y015
+
+@_typing.final
+class ScriptsRequest(_message.Message):
+    """A change of the Lua scripts, which every node keeps."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FLUSH_FIELD_NUMBER: _builtins.int
+    ADD_FIELD_NUMBER: _builtins.int
+    WANTS_ALL_FIELD_NUMBER: _builtins.int
+    flush: _builtins.bool
+    """True: first removes all scripts."""
+    wants_all: _builtins.bool
+    """True: asks for all scripts, which have at most 4 MiB."""
+    @_builtins.property
+    def add(self) -> _containers.RepeatedCompositeFieldContainer[Global___Script]:
+        """Scripts to keep."""
+
+    def __init__(
+        self,
+        *,
+        flush: _builtins.bool = ...,
+        add: _abc.Iterable[Global___Script] | None = ...,
+        wants_all: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "flush", b"flush", "wants_all", b"wants_all"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ScriptsRequest: _TypeAlias = ScriptsRequest  # noqa: Y015
+
+@_typing.final
+class ScriptsResponse(_message.Message):
+    """The response to a ScriptsRequest."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SCRIPTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def scripts(self) -> _containers.RepeatedCompositeFieldContainer[Global___Script]:
+        """With `wants_all`: the scripts of each account, the least recently used first."""
+
+    def __init__(
+        self,
+        *,
+        scripts: _abc.Iterable[Global___Script] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["scripts", b"scripts"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ScriptsResponse: _TypeAlias = ScriptsResponse  # noqa: Y015
+
+@_typing.final
+class Script(_message.Message):
+    """A Lua script of a Redis client."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACCOUNT_FIELD_NUMBER: _builtins.int
+    SOURCE_FIELD_NUMBER: _builtins.int
+    account: _builtins.str
+    """The account that is charged for its memory."""
+    source: _builtins.bytes
+    """The source."""
+    def __init__(
+        self,
+        *,
+        account: _builtins.str = ...,
+        source: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "source", b"source"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Script: _TypeAlias = Script  # noqa: Y015
 
 @_typing.final
 class EnqueueRequest(_message.Message):
@@ -558,6 +646,7 @@ class PeerServiceExchangeResponse(_message.Message):
     EXPORT_FIELD_NUMBER: _builtins.int
     STAGE_FIELD_NUMBER: _builtins.int
     WAITERS_FIELD_NUMBER: _builtins.int
+    SCRIPTS_FIELD_NUMBER: _builtins.int
     FLAT_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     RING_EPOCH_FIELD_NUMBER: _builtins.int
@@ -628,6 +717,10 @@ class PeerServiceExchangeResponse(_message.Message):
         """The response to `enqueue` and `wake`."""
 
     @_builtins.property
+    def scripts(self) -> Global___ScriptsResponse:
+        """The response to `scripts`."""
+
+    @_builtins.property
     def flat(self) -> _cache_pb2.FlatResponse:
         """The response to `flat`; its batch_id is the request_id. No other field is set."""
 
@@ -653,17 +746,18 @@ class PeerServiceExchangeResponse(_message.Message):
         export: _cache_pb2.ExportResponse | None = ...,
         stage: Global___StageResponse | None = ...,
         waiters: Global___WaitersResponse | None = ...,
+        scripts: Global___ScriptsResponse | None = ...,
         flat: _cache_pb2.FlatResponse | None = ...,
         error: _status_pb2.Status | None = ...,
         ring_epoch: _builtins.int = ...,
         takes_compressed: _builtins.bool = ...,
         clock_ms: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "error", b"error", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "held", b"held", "invalidate", b"invalidate", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "response", b"response", "scan", b"scan", "stage", b"stage", "topics", b"topics", "waiters", b"waiters"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "error", b"error", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "held", b"held", "invalidate", b"invalidate", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "response", b"response", "scan", b"scan", "scripts", b"scripts", "stage", b"stage", "topics", b"topics", "waiters", b"waiters"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "clock_ms", b"clock_ms", "error", b"error", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "held", b"held", "invalidate", b"invalidate", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request_id", b"request_id", "response", b"response", "ring_epoch", b"ring_epoch", "scan", b"scan", "stage", b"stage", "takes_compressed", b"takes_compressed", "topics", b"topics", "waiters", b"waiters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "clock_ms", b"clock_ms", "error", b"error", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "held", b"held", "invalidate", b"invalidate", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request_id", b"request_id", "response", b"response", "ring_epoch", b"ring_epoch", "scan", b"scan", "scripts", b"scripts", "stage", b"stage", "takes_compressed", b"takes_compressed", "topics", b"topics", "waiters", b"waiters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_response: _TypeAlias = _typing.Literal["forward", "replicate", "held", "hand_over", "reading", "invalidate", "scan", "owned", "topics", "agree", "regions", "export", "stage", "waiters", "flat", "error"]  # noqa: Y015
+    _WhichOneofReturnType_response: _TypeAlias = _typing.Literal["forward", "replicate", "held", "hand_over", "reading", "invalidate", "scan", "owned", "topics", "agree", "regions", "export", "stage", "waiters", "scripts", "flat", "error"]  # noqa: Y015
     _WhichOneofArgType_response: _TypeAlias = _typing.Literal["response", b"response"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_response) -> _WhichOneofReturnType_response | None: ...
 

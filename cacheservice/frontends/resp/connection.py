@@ -29,7 +29,6 @@ from cacheservice.frontends.resp.multi_state import MultiState
 from cacheservice.frontends.resp.output import Output
 from cacheservice.frontends.resp.registry import LOCAL_NAMES, Handler, find_local
 from cacheservice.frontends.resp.requests import Request, request_of
-from cacheservice.frontends.resp.script_cache import ScriptCache
 from cacheservice.frontends.resp.turns import TurnQueue
 from cacheservice.resp.protocol import Encoded, Error, Parser, ProtocolError, Reply, encode
 from cacheservice.resp.slices import any_unfinished
@@ -37,6 +36,7 @@ from cacheservice.resp.table import COMMANDS
 from cacheservice.rpc.server import ConnectionBudget, internal_error
 from cacheservice.server.config import Settings
 from cacheservice.server.gateway import Caller, Deferred, Gateway, Publisher
+from cacheservice.server.script_cache import ScriptCache
 from cacheservice.server.telemetry.databases import DatabaseSizes
 from cacheservice.server.telemetry.redis_stats import RedisStats
 from cacheservice.util.certificates import names_in
@@ -71,6 +71,7 @@ class Port:
         stats: RedisStats,
         clients: Clients,
         databases: DatabaseSizes,
+        scripts: ScriptCache,
     ) -> None:
         self.gateway = gateway
         self.settings = settings
@@ -81,7 +82,7 @@ class Port:
         self.batcher = Batcher(gateway, stats)
         self.turns = TurnQueue()
         self.max_value_bytes = int(settings.max_value_bytes)
-        self.scripts = ScriptCache(gateway.budgets)
+        self.scripts = scripts
         self.started_at = monotonic()
         self.tracking_table: object = None
         """The TrackingTable, which only tracking.py uses."""

@@ -15,12 +15,23 @@ from cacheservice.keys import DATABASES, namespace_of
 from cacheservice.resp.database import prefix_of
 from cacheservice.resp.glob import Glob
 from cacheservice.resp.protocol import Error, Map, Reply, Set, Status, Verbatim
-from cacheservice.resp.table import COMMANDS, NONE, shown
+from cacheservice.resp.scripting import declared_keys
+from cacheservice.resp.table import ALL, COMMANDS, FIRST, NONE, Keys, shown
 from cacheservice.server.process.memory import resident_bytes
 from cacheservice.server.telemetry.telemetry import VERSION
 
 MAX_NAMES = 256
 """Maximum number of patterns of CONFIG GET, and of names of COMMAND INFO."""
+_KEYS: Mapping[bytes, tuple[Keys, ...]] = {
+    b"set": (FIRST,),  # Its options only decide whether it reads the key.
+    b"evalsha": (declared_keys,),
+    b"evalsha_ro": (declared_keys,),
+    b"watch": (ALL,),
+    b"spublish": (FIRST,),
+    b"ssubscribe": (ALL,),
+    b"sunsubscribe": (ALL,),
+}
+"""The keys of commands that are not in the table, or whose entry there does not say where they are."""
 
 
 @command("time", 1)
@@ -194,25 +205,33 @@ def _all_commands() -> list[bytes]:
 
 
 def _describe(name: bytes) -> Reply:
-    flags, positions = [], [0, 0, 0]
+    flags, keys = [], _KEYS.get(name, ())
     if found := COMMANDS.get(name):
-        arity, keys = found.arity, found.reads if found.writes is NONE else found.writes
+        arity, keys = found.arity, keys or (found.reads, found.writes)
         flags = ["readonly" if found.writes is NONE else "write"]
-        if not isinstance(keys, slice) or found.reads not in (NONE, keys):
-            flags.append("movablekeys")
-        if isinstance(keys, slice) and keys is not NONE:
-            positions = [keys.start, (keys.stop or max(0, arity)) - 1, keys.step or 1]
     elif name in LOCAL_NAMES:
         arity = LOCAL_COMMANDS[name].arity if name in LOCAL_COMMANDS else -2
     else:
         return None
+    if any(map(callable, keys)):
+        flags.append("movablekeys")
     return [
         name,
         arity,
         Set([Status(flag) for flag in flags]),
-        *positions,
+        *_positions(keys, arity),
         Set([]),
         Set([]),
         Set([]),
         Set([]),
     ]
+
+
+def _positions(keys: tuple[Keys, ...], arity: int) -> list[int]:
+    """Returns the first and last position of the keys that do not move, and their step. -1 is the end."""
+    slices = [each for each in keys if isinstance(each, slice) and each is not NONE]
+    if not slices:
+        return [0, 0, 0]
+    lasts = [(each.stop or max(0, arity)) - 1 for each in slices]
+    last = min(lasts) if min(lasts) < 0 else max(lasts)
+    return [min(each.start for each in slices), last, slices[0].step or 1]

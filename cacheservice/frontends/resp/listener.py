@@ -27,6 +27,7 @@ from cacheservice.rpc.acceptor import Acceptor
 from cacheservice.rpc.server import MemoryBudget
 from cacheservice.server.config import Settings
 from cacheservice.server.gateway import Gateway
+from cacheservice.server.script_cache import ScriptCache
 from cacheservice.server.telemetry.databases import DatabaseSizes
 from cacheservice.server.telemetry.redis_stats import RedisStats
 
@@ -51,8 +52,8 @@ class RedisListener(Acceptor):
         self.clients = Clients(settings.connection_limit, budget, stats)
         self._open: dict[Connection, asyncio.Future[None]] = {}
 
-    def serve(self, gateway: Gateway, databases: DatabaseSizes) -> None:
-        self.port = Port(gateway, self._settings, self._stats, self.clients, databases)
+    def serve(self, gateway: Gateway, databases: DatabaseSizes, script_cache: ScriptCache) -> None:
+        self.port = Port(gateway, self._settings, self._stats, self.clients, databases, script_cache)
         if self._listening:
             self.port.tracking_table = TrackingTable(self.port)
             self.port.revise_misses = StampedeGuard(self.port).revise if gateway.any_load_wait else None

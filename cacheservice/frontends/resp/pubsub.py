@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 from contextlib import ExitStack
 
 from cacheservice.frontends.resp.connection import Connection
@@ -16,6 +17,7 @@ from cacheservice.frontends.resp.registry import command, find_local
 from cacheservice.keys import prefix_to_text, to_bytes, to_text
 from cacheservice.resp.glob import Glob
 from cacheservice.resp.protocol import Encoded, Error, Push, Reply
+from cacheservice.resp.refusals import KEYSPACE_EVENTS
 from cacheservice.resp.table import lookup, wrong_arity
 from cacheservice.server.codecs import topics
 from cacheservice.server.codecs.decode import key_
@@ -27,6 +29,8 @@ _log = logging.getLogger(__name__)
 INVALIDATIONS = b"__redis__:invalidate"
 """The channel of CLIENT TRACKING with REDIRECT. It is not a topic, and needs no right."""
 
+_KEYSPACE_CHANNEL = re.compile(rb"__key(space|event|[*?[])")
+"""Begins the channels of keyspace events, and the patterns for them."""
 _NO_REPLY = Encoded(b"")
 _PLAIN, _PATTERN, _SHARD = b"", b"p", b"s"
 _SHARED = "Shard channels are the ordinary channels."
@@ -151,6 +155,8 @@ async def subscribe(connection: Connection, args: list[bytes]) -> Reply:
         if connection.is_closed:
             break
         await Subscriptions.of(connection).add(name, args[0].lower().removesuffix(b"subscribe"))
+        if _KEYSPACE_CHANNEL.match(name):
+            connection.port.stats.refusals.count(args, *KEYSPACE_EVENTS)
     return _NO_REPLY
 
 

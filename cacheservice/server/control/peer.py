@@ -48,6 +48,7 @@ class PeerServicer:
         cluster_scan: ClusterScan,
         exports: ClusterExport,
         topics: Callable[[peer_pb2.TopicsRequest, str, int], MaybeDeferred[peer_pb2.TopicsResponse]],
+        scripts: Callable[[peer_pb2.ScriptsRequest], peer_pb2.ScriptsResponse],
         access: Access,
         budget: MemoryBudget,
         observe: Callable[[Any], Callable[[Any, Any], MaybePending]],
@@ -59,6 +60,7 @@ class PeerServicer:
         self._access = access
         self._cluster_scan = cluster_scan
         self._exports = exports
+        self._handle_scripts = scripts
         self._node = node
         self._gossip = gossip
         self._exchange = exchange = PeerExchange(node, gossip, clock, settings, bounds, gateway, topics)
@@ -80,6 +82,7 @@ class PeerServicer:
             "offer": Call(exchange.in_task(self._offer)),
             "agree": Call(exchange.in_task(self._agree)),
             "regions": Call(exchange.in_task(self._regions)),
+            "scripts": Call(exchange.in_task(self._scripts)),
         }
         self._begin = observe(exchange.begin)
         self._lifelines = Notifier()
@@ -150,6 +153,9 @@ class PeerServicer:
             request.header.from_node, asked, request.term, request.timeout_ms
         )
         return _Response(regions=regions.response_to_proto(response, node.now_ms()))
+
+    async def _scripts(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:
+        return _Response(scripts=self._handle_scripts(request.scripts))
 
     async def _scan(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:
         CALLER.set(request.header.caller)

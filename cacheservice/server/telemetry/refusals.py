@@ -10,13 +10,16 @@ from collections.abc import Container
 from time import monotonic
 
 from cacheservice.resp.protocol import Encoded, Error, Reply
-from cacheservice.resp.refusals import label_of, refusal_of
+from cacheservice.resp.refusals import TO_DO, label_of, refusal_of
 from cacheservice.resp.scripting import SCRIPT_COMMANDS
 from cacheservice.resp.table import COMMANDS
 from cacheservice.telemetry.otel import Labels
-from cacheservice.v1.admin_pb2 import RedisRefusal
+from cacheservice.v1.admin_pb2 import Problem, RedisRefusal
 
 _log = logging.getLogger(__name__)
+
+RECENT_MINUTES = 15
+"""Time for which the status warns of a refusal; the same as that of the alert."""
 
 
 class Refusals:
@@ -43,11 +46,14 @@ class Refusals:
             self.check_error(args, reply.data[1:-2].decode(errors="replace"))
 
     def check_error(self, args: list[bytes], text: str) -> None:
-        """Counts the error of a command if it is a refusal, and logs the first of its kind."""
-        if (refusal := refusal_of(args, text)) is None:
-            return
+        """Counts the error of a command if it is a refusal."""
+        if (refusal := refusal_of(args, text)) is not None:
+            self.count(args, *refusal)
+
+    def count(self, args: list[bytes], reason: str, advice: str) -> None:
+        """Counts a refusal, and logs the first of its kind."""
         name = args[0].lower()
-        command, (reason, advice) = label_of(args, name in COMMANDS or name in self.local_names), refusal
+        command = label_of(args, name in COMMANDS or name in self.local_names)
         if (command, reason) not in self._rows:
             self._rows[command, reason] = RedisRefusal(command=command, reason=reason, advice=advice)
             _log.warning(
@@ -69,3 +75,16 @@ class Refusals:
         for kind, row in self._rows.items():
             row.seconds_ago = monotonic() - self._last_at[kind]
         return sorted(self._rows.values(), key=lambda row: row.seconds_ago)
+
+    def warnings(self) -> list[Problem]:
+        """Returns the recent refusals for the status; without counts, so that those of all nodes merge."""
+        return [
+            Problem(
+                cause="redis-commands-are-refused",
+                reason=f"the Redis command {row.command} was refused in the last {RECENT_MINUTES} minutes "
+                f"({row.reason})",
+                action=row.advice.rpartition(TO_DO)[2],
+            )
+            for row in self.latest_first()
+            if row.seconds_ago < RECENT_MINUTES * 60
+        ]

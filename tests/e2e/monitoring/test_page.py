@@ -121,6 +121,7 @@ async def test_refused_redis_commands_are_summed_over_the_nodes(
     command, reason, count, _, advice = await browser_page.locator("#refusals td").all_text_contents()
     assert (command, reason, count) == ("eval", "scripts_disabled", "2")
     assert "redis_scripts = true" in advice
+    await expect(browser_page.locator("#health.warning")).to_contain_text("To do: set redis_scripts = true")
 
 
 async def test_misses_are_shown_by_cause_with_advice(stack: AsyncExitStack, browser_page: Page) -> None:

@@ -9,6 +9,7 @@ from threading import Thread
 from typing import BinaryIO, NamedTuple
 
 import pytest
+import redis
 
 from cacheservice.resp import slices
 from cacheservice.resp.blocking import BLOCKING_COMMANDS
@@ -128,6 +129,20 @@ def test_replies_are_the_same(
             for head, _ in [expected[at], *expected[at].items]:
                 if head.startswith(b"-") and b"unknown command" not in head.lower():
                     assert not refusal_of(args, head[1:-2].decode(errors="replace")), "Redis gives it too"
+
+
+def test_command_info_names_the_same_keys(valkey: RedisProcess, ports: list[int]) -> None:
+    def keys_by_command(port: int) -> dict[bytes, tuple[object, ...]]:
+        with redis.Redis(port=port, protocol=2) as client:
+            client.set_response_callback("COMMAND", lambda reply, **_: reply)
+            rows = client.execute_command("COMMAND")  # type: ignore[no-untyped-call]
+        return {name: (b"movablekeys" in flags, *rest[:3]) for name, _, flags, *rest in rows}
+
+    expected, found = keys_by_command(valkey.port), keys_by_command(ports[0])
+    # Valkey has the key of MEMORY under its subcommand USAGE.
+    common = (expected.keys() & found.keys()) - {b"memory"}
+    assert len(common) > 150
+    assert {name: found[name] for name in common} == {name: expected[name] for name in common}
 
 
 def test_every_command_on_keys_has_a_template() -> None:

@@ -89,7 +89,7 @@ async def test_the_scripts_of_one_application_do_not_displace_those_of_another(
     for number in range(20):
         assert len(await redis(["SCRIPT", "LOAD", f"return {number}".ljust(250_000)])) == len(digest)
     assert guarded.servers["n1"]._access.budgets.by_resource["scripts"].held.keys() == {"shop", "web"}
-    assert await redis(["SCRIPT", "EXISTS", digest]) == [1], "it is still in the cluster"
+    assert await redis(["SCRIPT", "EXISTS", digest]) == [1]
 
 
 async def test_a_token_gives_its_rights_until_reset(guarded: RedisCluster, tls: ssl.SSLContext) -> None:

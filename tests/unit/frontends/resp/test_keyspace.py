@@ -67,7 +67,7 @@ async def test_a_flush_of_database_0_covers_what_no_scan_finds(
     assert await redis("FLUSHDB") == b"OK"
     for shard in shards:
         assert shard.range_tombstones.above("in flight") > before
-        assert shard.range_tombstones.above("@db1:a") == shard.range_tombstones.above("@db16:scripts") == 0
+        assert shard.range_tombstones.above("@db1:a") == 0
 
 
 async def test_a_scan_waits_until_its_node_has_rejoined(

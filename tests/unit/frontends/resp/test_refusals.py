@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 from collections import Counter
+from time import monotonic
 
 import pytest
 
 from cacheservice import errors
 from cacheservice.cli.stats import _print_refusals
+from cacheservice.cli.status import status_of_targets
 from cacheservice.node.collections.large import too_much_to_read
 from cacheservice.resp.database import error_reply
 from cacheservice.resp.refusals import refusal_of
+from cacheservice.server.telemetry import refusals
+from cacheservice.status import Finding
 from cacheservice.v1.admin_pb2 import StatsResponse
 from tests.unit.frontends.resp.clients import Command, RedisClient, RedisCluster, redis_cluster
 from tests.unit.server.telemetry.fetching import fetch
@@ -76,9 +80,42 @@ async def test_refusals_in_scripts_count_even_if_they_are_swallowed() -> None:
 async def test_errors_of_redis_and_probes_do_not_count(cluster: RedisCluster, redis: RedisClient) -> None:
     await redis("SET a text")
     commands = "LPOP a", "INCR a", "GET", "SET a b c", "EXEC", "SELECT 99", "HELLO 4", "CLIENT CACHING yes"
-    probes = "CLUSTER SLOTS", "COMMAND DOCS", "CLIENT MAINT_NOTIFICATIONS ON"
+    probes = "CLUSTER SLOTS", "COMMAND DOCS", "CLIENT MAINT_NOTIFICATIONS ON", "DELEX a IFEQ b"
     assert all(isinstance(reply, str) for reply in await redis.pipeline(*commands, *probes))
     assert not refused(cluster)
+
+
+async def test_redissons_probe_does_not_count() -> None:
+    pytest.importorskip("lupa")
+    async with redis_cluster(redis_scripts=True) as cluster:
+        redis, script = await cluster.connect(), "redis.call('get', KEYS[1]) redis.call('get', KEYS[2])"
+        assert (await redis(["EVAL", script, "2", "test1", "test2"])).startswith("CROSSSLOT")
+        assert not refused(cluster)
+        await redis(["EVAL", script, "2", "test1", "other"])
+        assert refused(cluster) == {"eval cross_slot": 1}
+
+
+async def test_a_subscription_to_keyspace_events_counts(cluster: RedisCluster, redis: RedisClient) -> None:
+    channels = "SUBSCRIBE __keyevent@0__:expired", "PSUBSCRIBE __key*__:*", "SUBSCRIBE __keys", "PSUBSCRIBE *"
+    confirmations = await redis.pipeline(*channels, "PING")
+    assert [each[-1] for each in confirmations[:-1]] == [1, 2, 3, 4]
+    assert refused(cluster) == {"subscribe keyspace_events": 1, "psubscribe keyspace_events": 1}
+
+
+async def test_the_status_warns_once_of_recent_refusals(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with redis_cluster(2) as cluster:
+
+        async def warnings() -> list[Finding]:
+            status = await status_of_targets(cluster.addresses)
+            return [each for each in status.warnings if each.cause == "redis-commands-are-refused"]
+
+        for node_id, count in (("n1", 1), ("n2", 2)):
+            await (await cluster.connect(node_id)).pipeline(*["SINTER a b"] * count)
+        [warning] = await warnings()
+        assert ("sinter was refused" in warning.reason, warning.nodes) == (True, ("n1", "n2"))
+        assert warning.action.startswith("set colocate = true for the database")
+        monkeypatch.setattr(refusals, "monotonic", lambda: monotonic() + refusals.RECENT_MINUTES * 60)
+        assert await warnings() == []
 
 
 async def test_the_operator_learns_the_remedy_but_no_keys(
@@ -91,8 +128,9 @@ async def test_the_operator_learns_the_remedy_but_no_keys(
         metrics, report = [(await fetch(server.http_port, path)).text for path in ("/metrics", "/cluster")]
         _print_refusals([StatsResponse(redis_refusals=server._telemetry.redis.refusals.latest_first())])
     assert 'refused_total{cacheservice_operation="sinter",cacheservice_reason="cross_slot"} 2' in metrics
+    assert caplog.text.count("set colocate = true for the database") == 1
     for text in (caplog.text, report, capsys.readouterr().out):
-        assert text.count("set colocate = true for the database") == 1
+        assert "set colocate = true for the database" in text
         assert "secret" not in text.lower()
 
 

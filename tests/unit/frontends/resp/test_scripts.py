@@ -213,14 +213,26 @@ async def test_a_loaded_script_runs_at_any_node_and_in_multi() -> None:
         assert (await second.pipeline("MULTI", call, "INCR k", "EXEC"))[-1] == [1, 2]
         assert await first.pipeline(call, "KEYS *", f"SCRIPT EXISTS {digest} 0") == [3, [b"k"], [1, 0]]
         assert await first("SCRIPT FLUSH") == b"OK"
-        assert (await first(call)).startswith("NOSCRIPT")
+        assert all(reply.startswith("NOSCRIPT") for reply in (await first(call), await second(call)))
+
+
+async def test_a_script_outlasts_a_flush_a_full_cache_and_the_nodes_that_had_it() -> None:
+    async with redis_cluster(2, redis_scripts=True, max_memory="1MiB") as cluster:
+        first, second = await cluster.connect("n1"), await cluster.connect("n2")
+        digest = await first(["SCRIPT", "LOAD", "return 7"])
+        await first.pipeline("FLUSHALL", *(["SET", f"k{number}", "v" * 20_000] for number in range(100)))
+        assert await second(["EVALSHA", digest, "0"]) == 7
+        await cluster.remove("n1")
+        await cluster.add("n3")
+        await cluster.remove("n2")
+        assert await (await cluster.connect("n3"))(["SCRIPT", "EXISTS", digest]) == [1]
 
 
 async def test_the_cluster_keeps_a_bounded_amount_of_loaded_scripts() -> None:
     async with redis_cluster(2, redis_scripts=True) as cluster:
         first, second = await cluster.connect("n1"), await cluster.connect("n2")
-        digests = [await first(["SCRIPT", "LOAD", f"return {n}".ljust(250_000)]) for n in range(5)]
-        assert await second(["SCRIPT", "EXISTS", *digests]) == [0, 0, 0, 0, 1]
+        digests = [await first(["SCRIPT", "LOAD", f"return {n}".ljust(250_000)]) for n in range(18)]
+        assert await second(["SCRIPT", "EXISTS", digests[0], digests[-1]]) == [0, 1]
 
 
 async def test_a_node_without_the_setting_runs_no_script() -> None:

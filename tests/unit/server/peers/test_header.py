@@ -167,6 +167,7 @@ async def test_the_transport_sends_every_call_with_the_present_header(
         "stage": lambda: transport.stage("n1", "key", b"", size=0, if_room=False, **patient),
         "enqueue": lambda: transport.enqueue("n1", 1, [], [], is_new=True, **patient),
         "wake": lambda: transport.wake("n1", 1, [], **patient),
+        "scripts": lambda: transport.scripts("n1", peer_pb2.ScriptsRequest(), **patient),
         "hints": lambda: transport.pass_hints("n1", [], term=1, **patient),
         "offer": lambda: transport.offer("n1", [], kind=OfferKind.WRITES, **patient),
         "agree": lambda: transport.agree("n1", Message(0, Step.PING), **patient),
