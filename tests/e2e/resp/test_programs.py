@@ -232,11 +232,12 @@ assert cache.get("price:cup") == 5
 
 def test_the_guide_to_replacing_redis(command_of: Callable[[str], list[str]], tmp_path: Path) -> None:
     """The site first runs on Valkey, where it leaves a cached value, a session and a waiting job."""
-    settings, imports, *steps = blocks_of(ROOT / "docs/guides/replacing-redis.md")
+    settings, _recipe, more_settings, imports, *steps = blocks_of(ROOT / "docs/guides/replacing-redis.md")
     config, site = tmp_path / "node.toml", tmp_path / "site"
-    config.write_text(settings.code)
+    config.write_text(settings.code + more_settings.code)
     site.mkdir()
-    flags = ("--config", str(config), "--data-dir", str(tmp_path / "data"), "--redis-listen", "127.0.0.1:0")
+    free_ports = ("--redis-listen", "127.0.0.1:0", "--http-listen", "127.0.0.1:0")
+    flags = ("--config", str(config), "--data-dir", str(tmp_path / "data"), *free_ports)
     with ExitStack() as stack:
         cluster = stack.enter_context(patient_cluster(tmp_path, 3, *flags))
         new_url = stack.enter_context(threaded_balancer(cluster.redis_urls))
