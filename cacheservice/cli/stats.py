@@ -174,9 +174,9 @@ def _print_stats(target: str, status: ClusterStatus, json: bool) -> None:
     if any(usage.caller for response in found for usage in response.callers):
         print()
         print_table(_CALLER_COLUMNS, _caller_rows(found))
-    if colocated:
+    if used := [each.row() for each in colocated if each.entries]:
         print()
-        print_table(_COLOCATED_COLUMNS, [each.row() for each in colocated])
+        print_table(_COLOCATED_COLUMNS, used)
         print(
             "A colocated namespace has only the memory and the core of its primary, however many nodes run."
         )

@@ -50,6 +50,18 @@ async def test_any_keys_of_a_colocated_database_work_together_through_any_node()
         ]
 
 
+async def test_the_placement_colocates_every_database_that_does_not_differ() -> None:
+    namespaces = {"@db1": {"colocate": False}}
+    async with redis_cluster(2, redis_placement="colocated", namespaces=namespaces) as cluster:
+        redis = await cluster.connect()
+        for number in (0, *range(2, 16)):
+            replies = await redis.pipeline(f"SELECT {number}", "MSETNX a 1 b 2", "DBSIZE")
+            assert replies == [b"OK", 1, 2]
+        assert (await redis.pipeline("SELECT 1", "MSETNX a 1 b 2"))[1].startswith("CROSSSLOT")
+        async with Client(cluster.addresses, timeout=20) as cache:
+            assert len([entry async for entry in cache.scan()]) == 30
+
+
 async def test_a_pipeline_takes_effect_in_order_across_colocated_keys() -> None:
     async with redis_cluster(namespaces={"jobs": COLOCATED}) as cluster:
         redis, shard = await cluster.connect(), cluster.servers["n1"]._node.shard
