@@ -135,7 +135,7 @@ def test_command_info_names_the_same_keys(valkey: RedisProcess, ports: list[int]
     def keys_by_command(port: int) -> dict[bytes, tuple[object, ...]]:
         with redis.Redis(port=port, protocol=2) as client:
             client.set_response_callback("COMMAND", lambda reply, **_: reply)
-            rows = client.execute_command("COMMAND")  # type: ignore[no-untyped-call]
+            rows = client.execute_command("COMMAND")
         return {name: (b"movablekeys" in flags, *rest[:3]) for name, _, flags, *rest in rows}
 
     expected, found = keys_by_command(valkey.port), keys_by_command(ports[0])

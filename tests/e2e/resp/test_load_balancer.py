@@ -41,7 +41,10 @@ async def test_clients_reach_only_nodes_that_serve(stack: AsyncExitStack, tmp_pa
 
     async def count_through_a_new_connection() -> list[int]:
         async with redis.asyncio.from_url(f"redis://127.0.0.1:{port}") as client:
-            return await client.pipeline().incr("a").incr("b").execute()
+            transaction = client.pipeline()
+            transaction.incr("a")
+            transaction.incr("b")
+            return list(await transaction.execute())
 
     for count in range(1, 9):
         if count == 5:

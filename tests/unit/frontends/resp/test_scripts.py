@@ -220,7 +220,7 @@ async def test_a_script_outlasts_a_flush_a_full_cache_and_the_nodes_that_had_it(
     async with redis_cluster(2, redis_scripts=True, max_memory="1MiB") as cluster:
         first, second = await cluster.connect("n1"), await cluster.connect("n2")
         digest = await first(["SCRIPT", "LOAD", "return 7"])
-        await first.pipeline("FLUSHALL", *(["SET", f"k{number}", "v" * 20_000] for number in range(100)))
+        await first.pipeline("FLUSHALL", *(f"SET k{number} {'v' * 20_000}" for number in range(100)))
         assert await second(["EVALSHA", digest, "0"]) == 7
         await cluster.remove("n1")
         await cluster.add("n3")
