@@ -122,6 +122,8 @@ def restore(db: Database, args: list[bytes]) -> Reply:
     for arg in args[4:]:
         if arg.lower() != b"replace":
             raise unsupported(arg) if arg.lower() in (b"absttl", b"idletime", b"freq") else Error(SYNTAX)
+    if args[4:]:
+        db.keyspace.mark_replaced(db.key(args[1]))
     if db.kind(args[1]) and not args[4:]:
         raise Error(BUSY_KEY)
     ttl_ms, header = integer(args[2]), _DUMP_HEADER.match(args[3])

@@ -1,6 +1,6 @@
 /* The merge of one default key after both sides of a partition have served: replication/reconciliation.py.
  *
- * The winner is a majority, which lists nothing, or a minority, which may have no copy of the key.
+ * The winner is a majority, whose WrittenKeys may take any key for written, or a minority, which may have no copy of it.
  * Each step has a time of its own, which also serves as its version.
  */
 
@@ -28,7 +28,7 @@ Side side[2];
 #define OURS   WINNER.entry
 
 byte time = 1;
-bool is_majority, has_gap, is_flushing;
+bool is_majority, has_gap, is_flushing, is_filter_exact, was_missing;
 Entry offer, before;
 
 inline put(to, at, made, from, began) { to.version = at; to.created = made; to.source_version = from; to.root = began }
@@ -48,6 +48,12 @@ inline list(own) {
 #define IS_UNTOUCHED (!is_majority && !WINNER.is_listed)
 #endif
 
+#ifdef NO_WRITTEN_KEYS
+#define IS_UNWRITTEN false
+#else
+#define IS_UNWRITTEN (is_filter_exact && !WINNER.is_listed && (LOSER.replaced_at || !LOSER.base))
+#endif
+
 #ifdef NO_ORIGINS
 #define OURS_IS_EDIT false
 #else
@@ -63,7 +69,7 @@ inline merge_listed() {
     offer.source_version = (LOSER.replaced_at -> 0 : (LOSER.base -> LOSER.base : NO_BASE));
 #endif
     if
-    :: !OURS.version -> if :: IS_UNTOUCHED -> take() :: else fi
+    :: !OURS.version -> if :: IS_UNTOUCHED || IS_UNWRITTEN -> take() :: else fi
 #ifndef NO_SAME_BASE
     :: OURS.version && offer.source_version == OURS.version -> take()
 #endif
@@ -90,8 +96,9 @@ inline merge_copy() {
 init {
     bit id;
     put(LOSER.entry, 1, 1, 0, 1);
-    if :: is_majority = true :: skip fi;
-    if :: put(OURS, 1, 1, 0, 1) :: !is_majority :: put(OURS, 1, 1, 0, 1); clear(LOSER.entry) fi;
+    if :: is_majority = true :: is_majority = true; is_filter_exact = true :: skip fi;
+    if :: put(OURS, 1, 1, 0, 1) :: !is_majority :: put(OURS, 1, 1, 0, 1); clear(LOSER.entry) :: clear(LOSER.entry) fi;
+    was_missing = !OURS.version && !LOSER.entry.version;
 
     do
     :: time <= STEPS ->
@@ -131,5 +138,7 @@ init {
     assert(has_gap || !LOSER.is_listed || WINNER.is_listed || before.version != 1 || LOSER.base != 1
            || OURS.version == LOSER.entry.version);
     /* Rule B: an entry that neither side has written is kept. */
-    assert(WINNER.is_listed || LOSER.is_listed || WINNER.has_evicted || LOSER.has_evicted || OURS.version)
+    assert(WINNER.is_listed || LOSER.is_listed || WINNER.has_evicted || LOSER.has_evicted || was_missing || OURS.version);
+    /* So is one that only the loser has begun. */
+    assert(has_gap || !is_filter_exact || !was_missing || WINNER.is_listed || OURS.version == LOSER.entry.version)
 }

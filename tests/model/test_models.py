@@ -62,6 +62,7 @@ def test_no_reachable_state_has_an_anomaly(tmp_path: Path, model: str, bounds: s
         ("merge", "NO_ORIGINS"),
         ("merge", "NO_COPIES"),
         ("merge", "NO_WINNERS_LIST"),
+        ("merge", "NO_WRITTEN_KEYS"),
         ("merge", "NO_FLUSH"),
         ("replication", "NO_FENCING ANOMALIES=LOST_UPDATE FAULTS=1"),
         ("replication", "NO_RANKS ANOMALIES=LOST_UPDATE FAULTS=1"),

@@ -1,13 +1,15 @@
 """Runs the stories in scenarios/, which show the rules of node/cluster/quorums.py and of the merge.
 
 A line is a method of `Story` with its arguments, and after "->" what it must return. `REWRITE=1` replaces the
-results in the files by those found. A key such as `page:n1,n2` stands for one with those owners at the start.
+results in the files by those found. A key such as `page:n1,n2` stands for one with those owners at the start,
+and `{n1,n2}` for such a hash tag.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
+import re
 from itertools import count, permutations, product
 from pathlib import Path
 
@@ -17,6 +19,7 @@ from cacheservice.errors import CacheServiceError
 from cacheservice.node import operations as ops
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.shard.tombstones import RangeKind
+from cacheservice.resp.transaction import build
 from tests.simulation.test_snapshots import snapshot_all
 from tests.simulation.virtual_time import now, run
 from tests.simulation.workload import transaction
@@ -151,7 +154,33 @@ class Story:
         return await self._execute(node_id, ops.Touch(self._key(key), 3_600_000))
 
     async def redis(self, node_id: str, command: str, key: str, *arguments: str) -> str:
-        return await self._execute(node_id, transaction(" ".join((command, self._key(key), *arguments))))
+        return await self.multi(node_id, command, self._key(key), *arguments)
+
+    async def multi(self, node_id: str, *words: str) -> str:
+        """Runs Redis commands, which are separated by ";", as one transaction."""
+        return await self._execute(node_id, transaction(*self._tagged(" ".join(words)).split(";")))
+
+    async def rename(self, node_id: str, source: str, target: str) -> str:
+        """Takes the steps of RENAME across hash tags."""
+        host = self.world.nodes[node_id]
+        [dump] = await host.spawn(host.serve(transaction(f"DUMP {self._key(source)}"), 2_000))
+        assert isinstance(dump, ops.TransactionResult), dump
+        payload = dump.response[0].partition(b"\n")[2][:-2]
+        restore = build([[b"RESTORE", self._key(target).encode(), b"0", payload, b"REPLACE"]], 3, 0)
+        restore.request_id = 0
+        assert await self._execute(node_id, restore) == "ok"
+        return await self.redis(node_id, "GETDEL", source)
+
+    async def push(self, node_id: str, key: str, elements: str) -> str:
+        return await self.redis(node_id, "RPUSH", key, *["e" * 100] * int(elements))
+
+    async def reply(self, node_id: str, *words: str) -> str:
+        """Returns the strings and numbers in the reply to a Redis command."""
+        host = self.world.nodes[node_id]
+        [result] = await host.spawn(host.serve(transaction(self._tagged(" ".join(words))), 2_000))
+        assert isinstance(result, ops.TransactionResult), result
+        lines = result.response[0].decode().split()
+        return " ".join(line.lstrip(":") for line in lines if line[0] not in "*$~%_") or "nothing"
 
     async def invalidate(self, node_id: str, tag: str, over_seconds: str = "0") -> str:
         host = self.world.nodes[node_id]
@@ -162,6 +191,13 @@ class Story:
         except CacheServiceError:
             return "refused"
         return "ok"
+
+    async def invalidate_prefix(self, node_id: str, prefix: str) -> None:
+        host = self.world.nodes[node_id]
+        await host.spawn(host.node.invalidations.invalidate(RangeKind.PREFIX, prefix, 3_000, 0))
+
+    def _tagged(self, text: str) -> str:
+        return re.sub(r"\{(.*?)\}", lambda found: "{" + self._key(f"tag:{found[1]}") + "}", text)
 
     def _key(self, name: str) -> str:
         namespace, _, place = name.partition(":")

@@ -1,7 +1,8 @@
 """Lists the keys that a side without a majority writes, so that reconciliation.py can merge it with another.
 
 A plain write or a deletion *replaces* whatever the other side has. An *edit*, such as an increment, a touch
-or a conditional write, holds only for the version that it began with.
+or a conditional write, holds only for the version that it began with. A transaction that edits one key and
+writes another may have moved data between them, so it *links* them: their edits count together or not at all.
 """
 
 from __future__ import annotations
@@ -18,18 +19,22 @@ from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
 
 MAX_FORKED_BYTES = 32 << 20
-LISTED_BYTES: Final = 160
+LISTED_BYTES: Final = 200
 """Approximate size of a listed key, without its text."""
 
 
 class Listed:
     """What this side has done to a key."""
 
-    __slots__ = ("base", "replaced_at")
+    __slots__ = ("base", "began_at", "linked", "replaced_at")
 
-    def __init__(self, base: int) -> None:
+    def __init__(self, base: int, began_at: int) -> None:
         self.base = base
-        """The key's version before the first write; 0 if this node had none."""
+        """The version of the key's entry before the first write; 0 if this node had none."""
+        self.began_at = began_at
+        """The `Clock.now_ms` of the first write."""
+        self.linked: list[str] | None = None
+        """The keys that are linked with this one, itself included. They share the list."""
         self.replaced_at: int | None = None
         """The `Clock.now_ms` of the last plain write or deletion; None if there were only edits."""
 
@@ -93,11 +98,28 @@ class ForkedWrites:
         if listed is not None and (listed.replaced_at is None or listed.replaced_at < time):
             listed.replaced_at = time
 
+    def link(self, keys: list[str]) -> None:
+        """Links listed keys, and with them all that are linked to any of them."""
+        keys = [key for key in keys if key in self.keys and self.lists(key)]
+        if len(keys) < 2:
+            return
+        largest = max([self.keys[key].linked or [] for key in keys], key=len)
+        for key in keys:
+            if (linked := self.keys[key].linked) is not largest:
+                for other in linked or [key]:
+                    largest.append(other)
+                    self.keys[other].linked = largest
+
     def mark_transaction(self, operation: Transaction, changes: Sequence[Change], replaced: set[str]) -> None:
-        """Marks the `replaced` keys' changes. A retry is not run again, so all its deletions count."""
+        """Marks the `replaced` keys' changes.
+
+        A retry is not run again, so its deletions count too, except of keys whose contents it may have moved.
+        """
         for change in changes:
             is_repeated = operation.first_sent_at is not None and change.key in operation.writes
-            if change.key in replaced or (is_repeated and change.kind == WRITE and not change.size):
+            is_deleted = is_repeated and change.kind == WRITE and not change.size
+            may_be_moved = len(operation.writes) > 1 and change.key in operation.reads
+            if change.key in replaced or (is_deleted and not may_be_moved):
                 change.mark_replacing()
 
     def committed(self, changes: Sequence[Change], began: int) -> None:
@@ -112,11 +134,17 @@ class ForkedWrites:
 
         Journaled keys are left to the primary: a replica that has dropped its copy would offer a deletion.
         """
+        groups: dict[int, list[Change]] = {}
         for change in changes:
+            if change.group is not None:
+                groups.setdefault(id(change.group), []).append(change)
             if change.replaces and self.lists(change.key):
                 self.replaced(change.key, self._clock.now_ms())
             elif not self._ownership.is_contested:  # A half acknowledges no edit.
                 self.edited(change.key)
+        for group in groups.values():
+            if not all(change.replaces for change in group):
+                self.link([change.key for change in group])
 
     def _add(self, key: str) -> Listed | None:
         listed = self.keys.get(key)
@@ -126,7 +154,7 @@ class ForkedWrites:
                 self.has_gap = True
                 return None
             self._budget.charge(UNRESTRICTED, size)
-            listed = self.keys[key] = Listed(self._shard.version(key))
+            listed = self.keys[key] = Listed(self._shard.stored_version(key), self._clock.now_ms())
         return listed
 
 

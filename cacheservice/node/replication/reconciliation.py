@@ -5,8 +5,9 @@ For default keys, as in tests/model/merge.pml:
 - A plain write or a deletion removes an older value, and anything that may derive from one. Ages are
   compared, not versions, so clocks need not agree.
 - An edit counts only if the winner still has the version that it began with.
-- A missing entry stays missing, because it may have had a later write. Only a winner that is a minority can
-  rule that out, by its own list. It gets the entries of which it had no copy.
+- The edits of keys that transactions have linked count together or not at all, so a move is kept or undone.
+- A missing entry stays missing, unless the winner can rule out a later write: a majority by `WrittenKeys`, a
+  minority by its own list. The latter also gets the entries of which it had no copy.
 
 For a journaled key, the more recent write wins. A deleted, expired or evicted entry is offered as a negative
 entry.
@@ -23,6 +24,7 @@ from itertools import islice
 
 from cacheservice.clock import LOGICAL_BITS, Clock
 from cacheservice.errors import NotReady, ResourceExhausted, format_key
+from cacheservice.limits import MAX_BATCH
 from cacheservice.node.cluster.configuration import SEPARATELY_FOUNDED
 from cacheservice.node.cluster.ownership import Layout, Ownership
 from cacheservice.node.cluster.peers import timeout_for_size_ms
@@ -31,10 +33,11 @@ from cacheservice.node.collections.large import large_in
 from cacheservice.node.collections.stored import summary_start
 from cacheservice.node.operations import Change
 from cacheservice.node.rebalancing.large_copies import LargeCopies
-from cacheservice.node.rebalancing.plan import MAX_BATCH_KEYS, batches
+from cacheservice.node.rebalancing.plan import ENTRY_BYTES, MAX_BATCH_KEYS, batches
 from cacheservice.node.rebalancing.transfer import TIMEOUT_MS, Transfer
 from cacheservice.node.replication.forked_writes import ForkedWrites, Listed
-from cacheservice.node.shard import large, merging
+from cacheservice.node.replication.written_keys import WrittenKeys
+from cacheservice.node.shard import large, merging, room
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.observer import Deleter
 from cacheservice.node.shard.shard import Shard
@@ -73,6 +76,7 @@ class Reconciliation:
         self._transport = transport
         self._ownership = ownership
         self._forked = forked
+        self._written_keys = WrittenKeys(shard, clock, ownership)
         self._transfer = transfer
         self._copies = copies
         self._diverged_at = 0
@@ -114,6 +118,7 @@ class Reconciliation:
         if has_rejoined and current.wants_copies_of(served) and self._copies_of is None:
             self._copies_of, self._copies_position = Layout(served, Guarantee.VOLATILE), 0
         self._forked.term_began(has_rejoined=has_rejoined)
+        self._written_keys.term_began(has_rejoined=has_rejoined)
         return since
 
     # The loser.
@@ -140,9 +145,45 @@ class Reconciliation:
 
     async def _offer_listed(self, listed: dict[str, Listed], kind: OfferKind) -> None:
         while part := list(islice(listed.items(), MAX_BATCH_KEYS)):
-            await self._offer(filter(None, (self._offer_of(*each) for each in part)), kind)
-            for key, _ in part:
+            alone = {key: each for key, each in part if each.linked is None}
+            await self._offer(self._offers_of(alone, listed), kind)
+            for key in alone:
                 del listed[key]
+            for key, each in part:
+                if each.linked is not None and key in listed:
+                    await self._offer_linked(each.linked, listed, kind)
+                    for other in each.linked:
+                        del listed[other]
+
+    async def _offer_linked(self, keys: list[str], listed: dict[str, Listed], kind: OfferKind) -> None:
+        """Offers the keys in one message. If that is impossible, their edits are discarded."""
+        if kind is not OfferKind.WRITES or not await self._offer_together(self._offers_of(keys, listed)):
+            offers = self._offers_of(keys, listed)
+            await self._offer(filter(_is_plain, offers) if kind is OfferKind.WRITES else offers, kind)
+
+    async def _offer_together(self, changes: Iterable[Change]) -> bool:
+        """Returns False if the changes exceed a message, have several primaries, or find no room there."""
+        offers: list[Change] = []
+        primaries: set[str] = set()
+        size = 0
+        for change in changes:
+            for primary in self._by_primary([change]):
+                primaries.add(primary)
+                is_large = _is_large(change)
+                offer = await self._copies.prepare(primary, change, if_room=False) if is_large else change
+                if offer is None or len(primaries) > 1 or len(offers) == MAX_BATCH:
+                    return False
+                offers.append(offer)
+                size += ENTRY_BYTES + len(offer.key.encode()) + offer.size
+                if size > self._shard.max_response_bytes:
+                    return False
+        for primary in primaries:
+            timeout_ms = timeout_for_size_ms(TIMEOUT_MS, size)
+            await self._transport.offer(primary, offers, kind=OfferKind.LINKED, timeout_ms=timeout_ms)
+        return True
+
+    def _offers_of(self, keys: Iterable[str], listed: dict[str, Listed]) -> Iterator[Change]:
+        return filter(None, (self._offer_of(key, listed[key]) for key in keys))
 
     def _offer_of(self, key: str, listed: Listed) -> Change | None:
         state, time = merging.state_of(self._shard, key), listed.replaced_at
@@ -151,6 +192,8 @@ class Reconciliation:
             if state.version <= listed.base or not (listed.base or state.size):
                 return None  # No edit has changed anything.
             entry.source_version = listed.base or NO_BASE
+            if not listed.base:
+                entry.created = min(entry.created, listed.began_at)
         elif self._is_volatile(key):
             entry.created, entry.source_version = min(entry.created, time), 0
         elif entry.absent:
@@ -228,6 +271,25 @@ class Reconciliation:
 
     # The winner.
 
+    def all_edits_or_none(self, offers: Sequence[Change]) -> Sequence[Change]:
+        """Returns which offers of linked keys to `apply`: no edits, unless all keys get their states."""
+        entries: dict[str, Packed] = {}
+        for offer in offers:
+            theirs, ours = offer.entry, merging.state_of(self._shard, offer.key).entry
+            if theirs is None or (theirs.absent if ours is None else ours.version == theirs.version):
+                continue
+            key, change = offer.key, large.resolved(self._shard, offer)
+            is_taken = self._judge_default(key, ours, theirs) is _Verdict.TAKE
+            if not is_taken or change.packed is None or self._is_invalidated(key, ours, theirs, True):
+                break
+            if not theirs.absent:
+                entries[key] = change.packed
+        else:
+            with suppress(ResourceExhausted):
+                room.make_room(self._shard, entries)
+                return offers
+        return list(filter(_is_plain, offers))
+
     def apply(self, offers: Sequence[Change], kind: OfferKind) -> list[Change]:
         """Applies the offers that count, and returns the changes to commit.
 
@@ -275,7 +337,7 @@ class Reconciliation:
         # Either side may have loaded from a lagging origin, unaware of the other's settle window.
         take = _Verdict.REMOVE if self._shard.namespaces.of(key).settle_ms else _Verdict.TAKE
         if ours is None:
-            return take if self._may_add(key) else _Verdict.STAY_MISSING
+            return take if self._may_add(key, theirs) else _Verdict.STAY_MISSING
         if theirs.source_version:
             return take if theirs.source_version == ours.version else _Verdict.KEEP
         if take is _Verdict.REMOVE:
@@ -297,9 +359,15 @@ class Reconciliation:
             return _Verdict.TAKE
         return _Verdict.TAKE if ours is None and self._may_add(key) else _Verdict.KEEP
 
-    def _may_add(self, key: str) -> bool:
-        shard = self._shard
-        return self._forked.is_untouched(key) and not (shard.knows(key) or shard.leases.is_held(key))
+    def _may_add(self, key: str, written: Entry | None = None) -> bool:
+        """Whether this side has had no later write of a missing key. `written` is the other side's write."""
+        if self._shard.leases.is_held(key):
+            return False
+        if self._forked.is_untouched(key) and not self._shard.knows(key):
+            return True
+        if written is None or written.source_version > NO_BASE:  # Its contents may be of any age.
+            return False
+        return self._written_keys.lacks(key, _valid_at(written))
 
     def _judge_journaled(self, key: str, ours: Entry | None, theirs: Entry) -> _Verdict:
         take = _Verdict.REMOVE if self._shard.namespaces.of(key).settle_ms else _Verdict.TAKE
@@ -331,6 +399,8 @@ class Reconciliation:
     def _written(self, key: str, theirs: Entry) -> int:
         """Returns the version of the offered contents, to be compared with this side's range tombstones."""
         written = theirs.source_version or theirs.version
+        if written == NO_BASE and not theirs.tags:  # Tags may have come with an older entry of another key.
+            written = theirs.version
         if self._is_volatile(key):  # The other side's clock may be ahead of this side's range tombstones.
             age_ms = self._clock.now_ms() - _valid_at(theirs)
             written = min(written, max(1, self._clock.wall_ms() - age_ms) << LOGICAL_BITS)
@@ -377,6 +447,12 @@ class Reconciliation:
 def _is_large(change: Change) -> bool:
     packed = None if change.compressed is not None else change.packed
     return packed is not None and summary_start(packed) > 0
+
+
+def _is_plain(offer: Change) -> bool:
+    """Whether a plain write or a deletion is offered, and no edit."""
+    entry = offer.entry
+    return entry is not None and not entry.source_version
 
 
 def _valid_at(entry: Entry) -> int:

@@ -104,6 +104,8 @@ class Transactions:
             raise contested()
         for key in operation.writes:
             self._forked.edited(key)
+        if not replaced.issuperset(keyspace.staged):
+            self._forked.link(list(keyspace.staged))
         return response
 
 
