@@ -57,13 +57,13 @@ _MAX_WRITES = 3
 class Claim:
     """One acquisition of a lock, until its release. Lock and SyncLock run its steps, one at a time."""
 
-    def __init__(self, key: str, ttl: float, wait: float) -> None:
+    def __init__(self, key: str, ttl: float, wait: float, holder: bytes | None = None) -> None:
         self.token = 0
         self.is_lost = False
         self.process = os.getpid()
         self._key = key
         self._ttl = ttl
-        self._holder = secrets.token_hex(16).encode()
+        self.holder = holder or secrets.token_hex(16).encode()
         self._version = 0
         self._unanswered_writes = 0
         self._valid_until = -math.inf
@@ -110,6 +110,12 @@ class Claim:
         except (CacheServiceError, TimeoutError) as error:
             _log.debug("could not renew the lock %s: %r", format_key(self._key), error)
 
+    async def extend(self, cache: KeyHost, ttl: float) -> bool:
+        """Gives the acquired lock another time to live. Returns False if it is lost."""
+        self._ttl = ttl
+        self.is_lost = not (self._version and await self._write(cache))
+        return not self.is_lost
+
     async def release(self, cache: KeyHost) -> None:
         """Deletes the lock's entry if this caller holds it. If the cluster fails, it is left to expire."""
         if not (self._version or self._unanswered_writes):
@@ -132,12 +138,12 @@ class Claim:
         Only an acknowledged write extends the lock, and it counts from before it was sent.
         """
         for _ in range(_MAX_WRITES):
-            request = pb.SetRequest(key=self._key, value=self._holder, ttl_seconds=self._ttl, exact_ttl=True)
+            request = pb.SetRequest(key=self._key, value=self.holder, ttl_seconds=self._ttl, exact_ttl=True)
             if self._version:
                 request.if_version = self._version
             else:
                 request.if_absent = True
-            operation = SetRpc(request, len(self._holder))
+            operation = SetRpc(request, len(self.holder))
             if self.token:
                 operation.batch_type = UpkeepBatch
             valid_until = real_time() + self._ttl * (1 - MAX_DRIFT)
@@ -162,7 +168,7 @@ class Claim:
     async def _own_version(self, cache: KeyHost) -> int:
         """Returns the version of the lock's entry if this caller holds it, and otherwise 0."""
         found = await cache.execute(RpcOperation(LookupBatch, self._key, pb.GetRequest(key=self._key)))
-        return int(found.version) if found.value == self._holder else 0
+        return int(found.version) if found.value == self.holder else 0
 
 
 class BaseLock:

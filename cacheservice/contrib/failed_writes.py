@@ -25,7 +25,7 @@ from cacheservice.util.threads import try_start_thread
 Kind = Literal["prefix", "tag", "key"]
 
 MAX_BYTES: Final = 4 * 1024 * 1024
-"""Memory for keys and tags: about 20,000 short ones. Of prefixes, each configured cache has only one."""
+"""Memory for keys, tags and prefixes: about 20,000 short ones. The prefix of a whole cache always fits."""
 RETRY_SECONDS: Final = 0.5
 _RECORD_BYTES: Final = 120
 
@@ -66,7 +66,7 @@ class FailedWrites:
         with self._lock:
             for name in names:
                 size = 0 if name in pending else _size(name)
-                if size and kind != "prefix" and self._bytes + size > MAX_BYTES:
+                if size and name != scope and self._bytes + size > MAX_BYTES:
                     self._report(scope, "too many to remember")
                 else:
                     pending[name] = _Failure(scope)

@@ -50,6 +50,7 @@ WRITES: dict[str, Callable[[CacheServiceCache], object]] = {
     "set_many": lambda cache: cache.set_many({"a": 2, "b": 2}),
     "delete": lambda cache: asyncio.run(cache.adelete("a")),
     "delete_many": lambda cache: cache.delete_many(iter("ab")),
+    "delete_pattern": lambda cache: cache.delete_pattern("a*"),
     "clear": lambda cache: cache.clear(),
 }
 
@@ -61,7 +62,7 @@ def test_the_key_is_a_miss_until_it_is_deleted(node: str, name: str) -> None:
     with open_circuit(cache):
         WRITES[name](cache)
     assert (cache.get("a"), cache.get_many(["a"]), cache.has_key("a")) == (None, {}, False)
-    assert other.get("a") == 1
+    assert (cache.keys("a"), cache.ttl("a"), other.get("a")) == ([], 0, 1)
     cache._shared.failed_writes.close()
     assert other.get("a") is None
 
