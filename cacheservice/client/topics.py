@@ -41,7 +41,7 @@ class TopicMessage(Generic[Value]):
 
 @dataclass(frozen=True, slots=True)
 class TopicGap:
-    """Marks lost messages: the subscriber was too slow or disconnected, or the topic's primary changed."""
+    """Marks lost messages: the subscriber was too slow or disconnected, or the topic's primary failed."""
 
     lost: int
     """Number of lost messages; 0 if it is unknown, and possibly zero."""

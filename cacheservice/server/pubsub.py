@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import ExitStack, contextmanager
-from functools import partial
+from collections.abc import Awaitable, Callable
 from random import Random
-from typing import Protocol
 
 from cacheservice.clock import Clock
 from cacheservice.errors import CacheServiceError, InvalidArgument, NotReady, Unavailable
@@ -16,7 +13,8 @@ from cacheservice.keys import to_bytes
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.deferred import Deferred, MaybeDeferred
 from cacheservice.node.node import Node
-from cacheservice.node.pubsub.backlog import Delivery, DeliveryQueue, MessagePosition, Source, TopicPattern
+from cacheservice.node.pubsub.backlog import Delivery, MessagePosition
+from cacheservice.node.pubsub.listening import BYTES_PER_STEP
 from cacheservice.node.pubsub.topics import Topics
 from cacheservice.resp.glob import Glob
 from cacheservice.server.admission import Admission
@@ -29,59 +27,12 @@ from cacheservice.v1 import topics_pb2 as pb
 from cacheservice.wire.status import to_status
 
 HEARTBEAT_SECONDS = 10.0
-BYTES_PER_STEP = 64 * 1024
-"""Size of the messages that are taken from a subscriber's queue before they are sent."""
-
-
-class TopicListener(Protocol):
-    """A subscriber that is called as messages arrive. It must neither raise nor unsubscribe in a call."""
-
-    def on_begin(self) -> None:
-        """Reports that every message from now on is delivered, until `on_end`."""
-
-    def on_message(self, topic: str, value: bytes) -> None: ...
-
-    def on_end(self, reason: str) -> None:
-        """Reports that messages may be lost. No call follows."""
-
-
-class _Subscription:
-    """Passes the deliveries of a topic, or of a pattern from each node, to a listener until the first gap."""
-
-    def __init__(self, sources: list[Source], listener: TopicListener, authorize: Callable[[], None]) -> None:
-        self.queues: dict[Source, DeliveryQueue] = {}
-        self.nodes = {source.node_id for source in sources if not isinstance(source, str)}
-        self._unconfirmed = set(sources)
-        self._listener: TopicListener | None = listener
-        self._authorize = authorize
-
-    def drain(self, source: Source) -> None:
-        for delivery in self.queues[source].take(BYTES_PER_STEP) if source in self.queues else ():
-            try:
-                self._authorize()
-            except CacheServiceError as error:
-                self.end(str(error))
-            if self._listener is None or delivery.lost is not None:
-                self.end("messages may have been lost")
-            elif self._unconfirmed:
-                self._unconfirmed.discard(source)
-                if not self._unconfirmed:
-                    self._listener.on_begin()
-            elif delivery.value is not None:
-                self._listener.on_message(
-                    source if isinstance(source, str) else delivery.matched, delivery.value
-                )
-
-    def end(self, reason: str) -> None:
-        listener, self._listener = self._listener, None
-        if listener is not None:
-            listener.on_end(reason)
 
 
 class PubSub:
     """Serves publish/subscribe on one node.
 
-    Call `ring_changed` after every membership change, and `close` before the node stops.
+    Call `topics.ring_changed` after every membership change, and `close` before the node stops.
     """
 
     def __init__(
@@ -104,7 +55,6 @@ class PubSub:
         )
         self._peers = node.peers
         self._transport = transport
-        self._subscriptions: set[_Subscription] = set()
         self._ring_epoch = node.ring_epoch
         self._admission = admission
         self._wakeups: set[asyncio.Event] = set()
@@ -115,44 +65,13 @@ class PubSub:
         self._closed = True
         for wakeup in self._wakeups:
             wakeup.set()
-        for subscription in self._subscriptions:
-            subscription.end("this node is about to stop")
-
-    def ring_changed(self) -> None:
-        self.topics.ring_changed()
-        nodes = self._nodes()
-        for subscription in self._subscriptions:
-            if subscription.nodes and subscription.nodes != nodes:
-                subscription.end("a node has joined or left, and its messages may have been lost")
-
-    @contextmanager
-    def listening(
-        self,
-        topic: str,
-        glob: bytes | None,
-        listener: TopicListener,
-        authorize: Callable[[], None],
-        account: str,
-    ) -> Iterator[None]:
-        """Implements `Gateway.listening`. The subscription ends when `authorize` raises."""
-        sources: list[Source] = [topic]
-        if glob is not None:
-            sources = [TopicPattern(node_id, topic, glob) for node_id in self._nodes()]
-        subscription = _Subscription(sources, listener, authorize)
-        with ExitStack() as stack:
-            for source in sources:
-                subscribed = self.topics.subscribed(source, (), partial(subscription.drain, source), account)
-                subscription.queues[source] = stack.enter_context(subscribed).queue
-                subscription.drain(source)
-            self._subscriptions.add(subscription)
-            stack.callback(self._subscriptions.discard, subscription)
-            yield
+        self.topics.end_listening("this node is about to stop")
 
     async def count_subscribers(self, prefix: str, timeout_ms: int) -> tuple[Counter[str], set[bytes]]:
         """Implements `Gateway.count_subscribers`."""
         topics: Counter[str] = Counter()
         globs: set[bytes] = set()
-        for node_id in self._nodes():  # One by one, because each response may have megabytes.
+        for node_id in self.topics.nodes():  # One by one, because each response may have megabytes.
             try:
                 if node_id == self._peers.node_id:
                     interests = self.topics.subscriptions.interests(prefix)
@@ -166,9 +85,6 @@ class PubSub:
                 else:
                     globs.add(interest.topic.glob)
         return topics, globs
-
-    def _nodes(self) -> set[str]:
-        return {self._peers.node_id, *(member.node_id for member in self._peers.view.ring.members)}
 
     async def serve(
         self,
@@ -200,7 +116,7 @@ class PubSub:
     def handle_peer_request(
         self, request: peer_pb2.TopicsRequest, sender: str, timeout_ms: int
     ) -> MaybeDeferred[peer_pb2.TopicsResponse]:
-        """Handles another node's request to publish, subscribe, deliver, hand back or flush topics."""
+        """Handles another node's request to publish, subscribe, deliver, move or flush topics."""
         response = peer_pb2.TopicsResponse()
         primary = self.topics.primary
         match request.WhichOneof("request"):
@@ -229,6 +145,11 @@ class PubSub:
             case "hand_back":
                 decode.batch_size("topics", request.hand_back.topics)
                 primary.hand_back(codec.positions(request.hand_back))
+            case "hand_over":
+                decode.batch_size("topics", request.hand_over.topics)
+                primary.take_over(codec.positions(request.hand_over))
+            case "announce":
+                self.topics.moves.announced(sender, request.announce.ring_epoch, codec.step(request.announce))
             case "list_prefix":
                 interests = self.topics.subscriptions.interests(request.list_prefix)
                 response.listed.CopyFrom(codec.session_to_proto(0, interests, is_new=False))

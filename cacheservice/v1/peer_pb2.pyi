@@ -2392,6 +2392,8 @@ class TopicsRequest(_message.Message):
     HAND_BACK_FIELD_NUMBER: _builtins.int
     LIST_PREFIX_FIELD_NUMBER: _builtins.int
     FLUSH_FIELD_NUMBER: _builtins.int
+    HAND_OVER_FIELD_NUMBER: _builtins.int
+    ANNOUNCE_FIELD_NUMBER: _builtins.int
     list_prefix: _builtins.str
     """Asks for the topics and patterns with this prefix that have subscribers on the receiver. Idempotent."""
     flush: _builtins.str
@@ -2418,6 +2420,16 @@ class TopicsRequest(_message.Message):
         differed, or the receiver did not respond. Its subscribers may have missed these. Idempotent.
         """
 
+    @_builtins.property
+    def hand_over(self) -> Global___TopicPositions:
+        """Topics that the sender has given up after a change of the ring. The receiver continues their sequences. Not
+        idempotent: the sender never retries it.
+        """
+
+    @_builtins.property
+    def announce(self) -> Global___TopicStep:
+        """How far the sender is in moving topics. Idempotent."""
+
     def __init__(
         self,
         *,
@@ -2427,16 +2439,44 @@ class TopicsRequest(_message.Message):
         hand_back: Global___TopicPositions | None = ...,
         list_prefix: _builtins.str = ...,
         flush: _builtins.str = ...,
+        hand_over: Global___TopicPositions | None = ...,
+        announce: Global___TopicStep | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["deliver", b"deliver", "flush", b"flush", "hand_back", b"hand_back", "list_prefix", b"list_prefix", "publish", b"publish", "request", b"request", "subscribe", b"subscribe"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["announce", b"announce", "deliver", b"deliver", "flush", b"flush", "hand_back", b"hand_back", "hand_over", b"hand_over", "list_prefix", b"list_prefix", "publish", b"publish", "request", b"request", "subscribe", b"subscribe"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deliver", b"deliver", "flush", b"flush", "hand_back", b"hand_back", "list_prefix", b"list_prefix", "publish", b"publish", "request", b"request", "subscribe", b"subscribe"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["announce", b"announce", "deliver", b"deliver", "flush", b"flush", "hand_back", b"hand_back", "hand_over", b"hand_over", "list_prefix", b"list_prefix", "publish", b"publish", "request", b"request", "subscribe", b"subscribe"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["publish", "subscribe", "deliver", "hand_back", "list_prefix", "flush"]  # noqa: Y015
+    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["publish", "subscribe", "deliver", "hand_back", "list_prefix", "flush", "hand_over", "announce"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
 
 Global___TopicsRequest: _TypeAlias = TopicsRequest  # noqa: Y015
+
+@_typing.final
+class TopicStep(_message.Message):
+    """A step in moving topics after a change of the ring; see cacheservice/node/pubsub/moves.py."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RING_EPOCH_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    ring_epoch: _builtins.int
+    """The epoch of the sender's ring."""
+    step: _builtins.int
+    """1: it accepts no messages for topics that move. 2: it has handed its own over. 3: it has subscribed again."""
+    def __init__(
+        self,
+        *,
+        ring_epoch: _builtins.int = ...,
+        step: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ring_epoch", b"ring_epoch", "step", b"step"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TopicStep: _TypeAlias = TopicStep  # noqa: Y015
 
 @_typing.final
 class TopicsResponse(_message.Message):

@@ -3,16 +3,30 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from itertools import count
 from random import Random
+from typing import Any
 
 import pytest
 
 from cacheservice.errors import OutcomeUnknown
 from cacheservice.node.cluster.transport import PeerUnreachable
+from cacheservice.node.pubsub import topics as pubsub
+from cacheservice.node.pubsub.moves import MOVE_MS
 from tests.simulation.marks import SEEDS
 from tests.simulation.test_elasticity import QUIET_SECONDS, Chaos
-from tests.simulation.topics import Publisher, Reader, SimTransport, TopicNode, TopicWorld, check
+from tests.simulation.topics import (
+    Listener,
+    Publisher,
+    Reader,
+    SimTransport,
+    TopicNode,
+    TopicWorld,
+    check,
+    now,
+    open_node,
+)
 from tests.simulation.virtual_time import run
 
 TOPICS = ("a", "b", "c", "d")
@@ -45,7 +59,11 @@ async def story(seed: int, kind: str, seconds: float) -> tuple[int, int, int]:
     try:
         await world.until_whole(30)
         publishers = [Publisher(world, f"p{number}", TOPICS, Random(random.random())) for number in range(4)]
-        readers = [Reader(world, topic, Random(random.random())) for topic in TOPICS for _ in range(3)]
+        readers = [
+            Reader(world, topic, Random(random.random()), roams=kind != "none")
+            for topic in TOPICS
+            for _ in range(3)
+        ]
         publishing = [asyncio.create_task(publisher.run()) for publisher in publishers]
         reading = [asyncio.create_task(reader.run()) for reader in readers]
         chaos = Chaos(world, Random(random.random()))
@@ -80,6 +98,101 @@ async def story(seed: int, kind: str, seconds: float) -> tuple[int, int, int]:
         raise
     finally:
         world.stop()
+
+
+def topics_of(node: object) -> pubsub.Topics:
+    assert isinstance(node, TopicNode)
+    assert node.topics is not None
+    return node.topics
+
+
+async def routine(
+    seed: int, *events: str, rest: float = 0.5
+) -> tuple[list[bytes], dict[str, Listener], float]:
+    """Publishes to 20 topics in turn, at any node, during events such as "-n2 +n4" that spare n1.
+
+    Returns the messages, n1's listeners by topic or "*", and the longest time that a message took.
+    """
+    random, world = Random(seed), TopicWorld(seed, 3)
+    names = [f"room:{number}" for number in range(20)]
+    listeners = {name: Listener() for name in (*names, "*")}
+    sent: list[bytes] = []
+    waits: list[float] = []
+
+    async def publish() -> None:
+        publisher = pubsub.Publisher()
+        for number in count():
+            began, value = now(), b"%d" % number
+            await topics_of(open_node(world, random)).publish(names[number % 20], value, 5_000, publisher)
+            sent.append(value)
+            waits.append(now() - began)
+            await asyncio.sleep(0.01)
+
+    async def happen(event: str) -> None:
+        await asyncio.sleep(random.uniform(0, 0.3))
+        if event[0] == "+":
+            world.start(event[1:])
+        else:
+            await world.drain(world.nodes[event[1:]])
+
+    with ExitStack() as stack:
+        stack.callback(world.stop)
+        await world.until_whole(30)
+        await asyncio.sleep(MOVE_MS / 1_000)
+        home = topics_of(world.nodes["n1"])
+        for name in names:
+            stack.enter_context(home.listening(name, None, listeners[name]))
+        stack.enter_context(home.listening("room:", b"room:*", listeners["*"]))
+        await asyncio.sleep(1)
+        publishing = asyncio.create_task(publish())
+        for together in events:
+            await asyncio.gather(*map(happen, together.split()))
+            await world.until_whole(60)
+            await asyncio.sleep(rest)
+        assert not publishing.done(), publishing.result()
+        publishing.cancel()
+        await asyncio.sleep(1 + 2 * rest)
+    return sent, listeners, max(waits)
+
+
+def check_routine(seed: int) -> None:
+    sent, listeners, longest = run(routine(seed, "-n2", "+n2", "+n4 +n5", "-n3 -n4", "-n2 +n6"))
+    assert [name for name, each in listeners.items() if each.ended_at is not None] == []
+    assert listeners.pop("*").messages[: len(sent)] == sent
+    for number, listener in enumerate(listeners.values()):
+        assert listener.messages[: len(sent[number::20])] == sent[number::20]
+    assert longest < 1.5
+
+
+@pytest.mark.slow
+def test_subscribers_do_not_notice_that_other_nodes_join_and_drain() -> None:
+    check_routine(0)
+
+
+@pytest.mark.simulation
+@pytest.mark.parametrize("seed", range(1, 1 + SEEDS // 20))
+def test_many_routine_changes(seed: int) -> None:
+    check_routine(seed)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("event", ["-n2", "+n4"])
+def test_a_move_that_is_given_up_loses_nothing_silently(event: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def lose(*_message: object, timeout_ms: int) -> None:
+        """The sender does not notice."""
+
+    async def delay(self: SimTransport, node_id: str, *message: Any, **options: Any) -> list[str] | None:
+        await asyncio.sleep(5 if node_id == "n4" else 0)
+        return await subscribe(self, node_id, *message, **options)
+
+    subscribe = SimTransport.subscribe
+    monkeypatch.setattr(SimTransport, "announce", lose)
+    monkeypatch.setattr(SimTransport, "subscribe", delay)
+    sent, listeners, _ = run(routine(0, event, rest=7))
+    assert listeners["*"].ended_at is not None
+    for number, listener in enumerate(list(listeners.values())[:20]):
+        expected = sent[number::20]
+        assert listener.ended_at is not None or listener.messages[: len(expected)] == expected
 
 
 def test_a_message_on_a_broken_link_fails_only_once_it_has_expired(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,7 +12,7 @@ from cacheservice.errors import CacheServiceError, OutcomeUnknown
 from cacheservice.node.node import Node
 from cacheservice.node.pubsub.backlog import NO_POSITION, Delivery, MessagePosition
 from cacheservice.node.pubsub.topics import Topics
-from cacheservice.node.pubsub.transport import Interest
+from cacheservice.node.pubsub.transport import Interest, Step
 from tests.simulation.world import SimNode, World
 
 T = TypeVar("T")
@@ -27,6 +27,10 @@ class TopicNode(SimNode):
         super().__init__(world, *options)
         self.topics = Topics(self.node.peers, SimTransport(self), self.clock, Random(world.rng.random()))
         self.spawn(self.topics.run())
+
+    async def _drain_features(self) -> None:
+        assert self.topics is not None
+        await self.topics.drained(30_000)
 
     def _changed(self) -> None:
         super()._changed()
@@ -73,6 +77,15 @@ class SimTransport:
         self, node_id: str, positions: Sequence[tuple[str, MessagePosition]], *, timeout_ms: int
     ) -> None:
         await self._ask(node_id, timeout_ms, lambda topics: topics.primary.hand_back(positions))
+
+    async def hand_over(
+        self, node_id: str, positions: Sequence[tuple[str, MessagePosition]], *, timeout_ms: int
+    ) -> None:
+        await self._ask(node_id, timeout_ms, lambda topics: topics.primary.take_over(positions))
+
+    async def announce(self, node_id: str, ring_epoch: int, step: Step, *, timeout_ms: int) -> None:
+        name = self._node.node_id
+        await self._ask(node_id, timeout_ms, lambda topics: topics.moves.announced(name, ring_epoch, step))
 
     def _topics_of(self, node: Node) -> Topics:
         host = next(host for host in self._node.world.nodes.values() if host.node is node)
@@ -133,8 +146,10 @@ class Publisher:
 class Reader:
     """Subscribes to a topic at any node, and at another one when that is gone."""
 
-    def __init__(self, world: World, topic: str, random: Random) -> None:
+    def __init__(self, world: World, topic: str, random: Random, *, roams: bool) -> None:
+        """One that `roams` also changes its node without need, and may then miss a message."""
         self.topic = topic
+        self._roams = roams
         self.began: float | None = None
         """When it was told for the first time that it is subscribed."""
         self.messages: list[bytes] = []
@@ -165,7 +180,7 @@ class Reader:
                     async with asyncio.timeout(0.5):
                         await has_news.wait()
                 except TimeoutError:
-                    if self._random.random() < 0.01:
+                    if self._roams and self._random.random() < 0.01:
                         return
 
     def _take(self, delivery: Delivery) -> None:
@@ -181,6 +196,24 @@ class Reader:
             assert delivery.position == follows, f"{delivery} after {self._last}"
             self.messages.append(delivery.value)
         self._last = delivery.position
+
+
+class Listener:
+    """A Redis client that stays at one node."""
+
+    def __init__(self) -> None:
+        self.has_begun = False
+        self.messages: list[bytes] = []
+        self.ended_at: float | None = None
+
+    def on_begin(self) -> None:
+        self.has_begun = True
+
+    def on_message(self, topic: str, value: bytes) -> None:
+        self.messages.append(value)
+
+    def on_end(self, reason: str) -> None:
+        self.ended_at = now()
 
 
 def open_node(world: World, random: Random) -> TopicNode | None:

@@ -24,6 +24,10 @@ class MessagePosition(NamedTuple):
 
 
 NO_POSITION: Final = MessagePosition(0, 0)
+ORIGIN: Final = MessagePosition(2, 0)
+"""For a pattern: before its node's first message. The epochs that nodes choose are odd."""
+END: Final = MessagePosition(4, 1)
+"""For a pattern: after the last message of a node that has left the ring."""
 
 
 class TopicPattern(NamedTuple):
@@ -61,7 +65,7 @@ class Delivery(NamedTuple):
 
 def lost_since(last: MessagePosition, now: MessagePosition) -> int | None:
     """Returns the number of messages between the positions `last` and `now`: None if none, 0 if unknown."""
-    if last == NO_POSITION:
+    if last == NO_POSITION or (last == ORIGIN and not now.sequence):
         return None
     if last.epoch != now.epoch:
         return 0

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
 from random import Random
@@ -15,6 +15,7 @@ from cacheservice.limits import MAX_BATCH, MAX_COMBINED_BYTES
 from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.pubsub.backlog import (
+    END,
     NO_POSITION,
     Delivery,
     DeliveryMemory,
@@ -24,6 +25,7 @@ from cacheservice.node.pubsub.backlog import (
     TopicPattern,
     lost_since,
 )
+from cacheservice.node.pubsub.moves import Moves
 from cacheservice.node.pubsub.transport import Interest, TopicTransport
 
 MAX_TOPICS = 10_000
@@ -34,6 +36,8 @@ MAX_DELIVERIES = 100
 """Maximum deliveries per request, because the receiver fans them out in one event loop iteration."""
 DELIVERY_MS = 5_000
 """Time that a node has to accept deliveries."""
+REPORT_MS = 1_000
+"""Time that a node has to accept the positions of topics."""
 RETRY_SECONDS = 0.25
 
 Deliver = Callable[[int, Sequence[Delivery]], bool]
@@ -100,6 +104,7 @@ class TopicPrimary:
     def __init__(
         self,
         peers: Peers,
+        moves: Moves,
         transport: TopicTransport,
         clock: Clock,
         random: Random,
@@ -111,6 +116,8 @@ class TopicPrimary:
     ) -> None:
         """`deliver_here` delivers to this node's own subscribers; `spawn` starts a background task."""
         self._peers = peers
+        self._moves = moves
+        self._has_left = False
         self._transport = transport
         self._clock = clock
         self._random = random
@@ -151,6 +158,8 @@ class TopicPrimary:
             )
         if not self._owns(topic):
             raise WrongOwner(f"this node does not own the topic {format_key(topic)}")
+        if self._moves.is_moving(topic):
+            raise WrongOwner(f"the topic {format_key(topic)} is moving to another node")
         self.published += 1
         subscribers = self._numbering(topic).send(topic, value)
         for pattern, (numbering, matches) in self._patterns.items():
@@ -168,6 +177,9 @@ class TopicPrimary:
         }
         if topic in self._topics:
             numberings[topic] = self._topics[topic]
+        await self._flush(numberings, timeout_ms)
+
+    async def _flush(self, numberings: dict[Source, Numbering], timeout_ms: int) -> None:
         awaited = [
             (session, source, numbering.position)
             for source, numbering in numberings.items()
@@ -203,7 +215,7 @@ class TopicPrimary:
             topic = interest.topic
             if not interest.subscribers:
                 self._remove_interest(session, topic)
-            elif isinstance(topic, str) and not self._owns(topic):
+            elif isinstance(topic, str) and not self._takes_subscribers(topic):
                 self._remove_interest(session, topic)
                 refused.append(topic)
             else:
@@ -220,17 +232,42 @@ class TopicPrimary:
             if not self._owns(topic):
                 raise WrongOwner(f"this node does not own the topic {format_key(topic)}")
         for topic, position in positions:
-            if topic not in self._topics and self._peers.view.owners(topic)[0] == self._peers.node_id:
-                continue  # Later subscribers see a new epoch, and so a gap.
-            numbering = self._numbering(topic)
-            numbering.sequence += 1
-            for session in numbering.sessions:
-                lost = None if session.interests[topic].position == position else 0
-                session.queue.add(Delivery(topic, numbering.position, None, lost))
-            self._mark_unreported(topic)
+            self._note_gap(topic, position)
+
+    async def hand_over(self) -> None:
+        """Delivers the last messages of the topics that leave this node, and passes their positions on."""
+        self._has_left = all(each.node_id != self._peers.node_id for each in self._peers.view.ring.members)
+        numberings: dict[Source, Numbering] = {topic: self._topics[topic] for topic in self._leaving()}
+        for pattern, (numbering, _) in self._patterns.items():
+            numberings[pattern] = numbering
+            if self._has_left:
+                numbering.epoch, numbering.sequence = END
+                for session in numbering.sessions:
+                    session.queue.add(Delivery(pattern, END))
+        await self._flush(numberings, (self._moves.deadline - self._clock.now_ms()) // 2)
+        batches = list(self._by_primary(self._leaving()))
+        await asyncio.gather(*(self._hand_over(node_id, topics) for node_id, topics in batches))
+
+    def take_over(self, positions: Sequence[tuple[str, MessagePosition]]) -> None:
+        """Continues the numbering of topics that another node has given up, unless this one has its own."""
+        for topic, position in positions:
+            own = self._topics.get(topic)
+            if own is not None and (own.sessions or own.sequence > own.reported):
+                self._note_gap(topic, position)
+            else:
+                numbering = self._numbering(topic)
+                numbering.epoch, numbering.sequence, numbering.reported = *position, 0
+                self._mark_unreported(topic)
+
+    @property
+    def has_subscribers(self) -> bool:
+        return any(session.interests for session in self._sessions.values())
 
     def ring_changed(self) -> None:
-        """Ends the subscription sessions that include a topic that this node no longer owns."""
+        """Ends the subscription sessions that include a topic that this node no longer owns.
+
+        Call it at the end of a move, for the topics that could not be handed over.
+        """
         for session in list(self._sessions.values()):
             if not all(map(self._owns, session.interests)):
                 self._end(session)
@@ -240,18 +277,57 @@ class TopicPrimary:
     def _owns(self, topic: Source) -> bool:
         return not isinstance(topic, str) or self._peers.node_id in self._peers.view.owners(topic)
 
+    def _takes_subscribers(self, topic: str) -> bool:
+        if self._moves.is_moving(topic):  # The old primary does until it has handed the topic over.
+            return topic in self._topics or self._is_primary(topic)
+        return self._owns(topic)
+
+    def _leaving(self) -> list[str]:
+        """Returns the topics that move to other nodes, if they have subscribers or messages here."""
+        return [
+            topic
+            for topic, numbering in self._topics.items()
+            if (numbering.sessions or numbering.sequence > numbering.reported)
+            and self._moves.is_moving(topic)
+            and not self._is_primary(topic)
+        ]
+
+    async def _hand_over(self, node_id: str, topics: list[str]) -> None:
+        positions = [(topic, self._topics[topic].position) for topic in topics if topic in self._topics]
+        for topic, _ in positions:
+            for session in list(self._topics[topic].sessions):
+                self._remove_interest(session, topic)
+            del self._topics[topic]  # Two nodes must never continue one epoch.
+        try:
+            await self._transport.hand_over(node_id, positions, timeout_ms=REPORT_MS)
+        except PeerUnreachable:
+            for topic, position in positions:
+                self._note_gap(topic, position)
+
+    def _note_gap(self, topic: str, position: MessagePosition) -> None:
+        """Notes messages of another epoch, up to the position. Subscribers that were not there get a gap."""
+        numbering = self._numbering(topic)
+        numbering.sequence += 1
+        for session in numbering.sessions:
+            lost = None if session.interests[topic].position == position else 0
+            session.queue.add(Delivery(topic, numbering.position, None, lost))
+        self._mark_unreported(topic)
+
     def _new_numbering(self) -> Numbering:
         return Numbering(self._random.getrandbits(63) | 1)
 
     def _numbering(self, topic: Source) -> Numbering:
         if not isinstance(topic, str):
             if topic not in self._patterns:
-                self._patterns[topic] = self._new_numbering(), self._compile_glob(topic.glob)
+                new = self._new_numbering()
+                # A subscriber since ORIGIN may have missed all earlier messages.
+                new.epoch, new.sequence = END if self._has_left else (new.epoch, self.published)
+                self._patterns[topic] = new, self._compile_glob(topic.glob)
             return self._patterns[topic][0]
         numbering = self._topics.pop(topic, None)
         if numbering is None:
             numbering = self._new_numbering()
-            if len(self._topics) >= MAX_TOPICS:
+            if len(self._topics) >= MAX_TOPICS and not self._moves.is_active:  # Subscribers are on their way.
                 self._forget_oldest()
         self._topics[topic] = numbering
         return numbering
@@ -327,7 +403,8 @@ class TopicPrimary:
 
     def _mark_unreported(self, topic: str) -> None:
         numbering = self._topics[topic]
-        if numbering.sequence > numbering.reported and not self._is_primary(topic):
+        is_news = numbering.sequence > numbering.reported
+        if is_news and not (self._is_primary(topic) or self._moves.is_moving(topic)):
             self._unreported[topic] = None
             self._has_unreported.set()
 
@@ -339,20 +416,22 @@ class TopicPrimary:
         while True:
             await self._has_unreported.wait()
             self._has_unreported.clear()
-            for node_id, topics in self._unreported_by_primary():
+            self._unreported = {
+                topic: None
+                for topic in self._unreported
+                if topic in self._topics and self._peers.view.owners(topic) and not self._is_primary(topic)
+            }
+            for node_id, topics in self._by_primary(self._unreported):
                 if not await self._hand_back(node_id, topics):
                     self._has_unreported.set()
             if self._has_unreported.is_set():
                 await asyncio.sleep(RETRY_SECONDS)
 
-    def _unreported_by_primary(self) -> Iterator[tuple[str, list[str]]]:
+    def _by_primary(self, names: Iterable[str]) -> Iterator[tuple[str, list[str]]]:
         by_owner: dict[str, list[str]] = {}
-        for topic in list(self._unreported):
-            owners = self._peers.view.owners(topic)
-            if topic not in self._topics or not owners or owners[0] == self._peers.node_id:
-                del self._unreported[topic]
-            else:
-                by_owner.setdefault(owners[0], []).append(topic)
+        for topic in names:
+            for primary in self._peers.view.owners(topic)[:1]:
+                by_owner.setdefault(primary, []).append(topic)
         for node_id, topics in by_owner.items():
             for start in range(0, len(topics), MAX_BATCH):
                 yield node_id, topics[start : start + MAX_BATCH]
@@ -362,7 +441,7 @@ class TopicPrimary:
         if not positions:
             return True
         try:
-            await self._transport.hand_back(node_id, positions, timeout_ms=1_000)
+            await self._transport.hand_back(node_id, positions, timeout_ms=REPORT_MS)
         except (PeerUnreachable, WrongOwner):
             return False
         for topic, position in positions:

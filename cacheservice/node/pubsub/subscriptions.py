@@ -21,6 +21,7 @@ from cacheservice.node.pubsub.backlog import (
     lost_since,
     prefix_of,
 )
+from cacheservice.node.pubsub.moves import Moves
 from cacheservice.node.pubsub.transport import Interest
 
 RENEW_MS = 1_000
@@ -104,6 +105,7 @@ class Subscriptions:
     def __init__(
         self,
         peers: Peers,
+        moves: Moves,
         clock: Clock,
         memory: DeliveryMemory,
         subscribe: SubscribeCall,
@@ -112,6 +114,7 @@ class Subscriptions:
     ) -> None:
         """`subscribe` works like TopicTransport.subscribe, but also accepts this node's own id."""
         self._peers = peers
+        self._moves = moves
         self._clock = clock
         self._memory = memory
         self._subscribe = subscribe
@@ -186,6 +189,11 @@ class Subscriptions:
         for feed in self._feeds.values():
             self._route(feed)
 
+    def are_confirmed(self) -> bool:
+        """Whether all owners that respond have confirmed this node's subscriptions."""
+        links = (link for link in self._links.values() if self._moves.takes_part(link.owner))
+        return all(feed.is_live for link in links for feed in link.feeds.values())
+
     def interests(self, prefix: str) -> list[Interest]:
         """Returns the topics and patterns with this prefix that have subscribers on this node."""
         return [
@@ -198,9 +206,9 @@ class Subscriptions:
         return self._peers.view.owners(topic) if isinstance(topic, str) else (topic.node_id,)
 
     def _route(self, feed: Feed) -> None:
-        """Moves the topic's subscription to its first reachable owner."""
+        """Moves the topic's subscription to its first reachable owner, unless that has yet to take over."""
         owners = self._owners(feed.topic)
-        if not owners:
+        if not owners or (not self._moves.may_follow and self._moves.is_moving(feed.topic)):
             return
         owner = owners[0]
         if feed.link is None or feed.link.owner != owner:

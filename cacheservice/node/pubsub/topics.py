@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from random import Random
 from typing import Any
 
@@ -14,9 +15,12 @@ from cacheservice.node.budgets import UNRESTRICTED, Budgets
 from cacheservice.node.cluster.peers import Peers, attempt_ms
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.pubsub.backlog import DeliveryMemory, MessagePosition, Source, source_bytes
+from cacheservice.node.pubsub.listening import Listening, TopicListener
+from cacheservice.node.pubsub.moves import MOVE_MS, POLL_SECONDS, Moves
 from cacheservice.node.pubsub.primary import CompileGlob, TopicPrimary
 from cacheservice.node.pubsub.subscriptions import Subscriber, Subscriptions
-from cacheservice.node.pubsub.transport import Interest, TopicTransport
+from cacheservice.node.pubsub.transport import Interest, Step, TopicTransport
+from cacheservice.ring import Ring
 
 SUBSCRIBER_BYTES = 8 * 1024
 """Approximate size of a subscriber with its stream, and the least that it is charged."""
@@ -48,7 +52,8 @@ class Topics:
     with subscribers of a topic subscribes there once for all of them.
 
     Delivery is at most once, because nothing is resent. Subscribers are notified of a gap whenever the owner
-    changes or a delivery fails. See `TopicPrimary` for messages that a replica has accepted meanwhile.
+    or a delivery fails. See `TopicPrimary` for messages that a replica has accepted meanwhile, and moves.py
+    for changes of the ring.
     """
 
     def __init__(
@@ -68,15 +73,17 @@ class Topics:
         self._clock = clock
         self._forward_timeout_ms = forward_timeout_ms
         self._tasks: asyncio.TaskGroup | None = None
-        self._ring = peers.view.ring
+        self.moves = Moves(peers, transport, clock)
+        self._listenings: dict[Listening, None] = {}
         budgets = budgets or Budgets()
         self._subscribers = budgets.add_held("subscribers", MAX_SUBSCRIBER_BYTES)
         self.memory = memory = DeliveryMemory(budgets)
         self.subscriptions = Subscriptions(
-            peers, clock, memory, self._subscribe, self._spawn, random.getrandbits(32)
+            peers, self.moves, clock, memory, self._subscribe, self._spawn, random.getrandbits(32)
         )
         self.primary = TopicPrimary(
             peers,
+            self.moves,
             transport,
             clock,
             random,
@@ -93,16 +100,64 @@ class Topics:
             async with asyncio.TaskGroup() as self._tasks:
                 self.primary.start()
                 self.subscriptions.start()
+                self._end_move()
                 await asyncio.Event().wait()
         finally:
             self._tasks = None
 
     def ring_changed(self) -> None:
-        """Moves subscriptions to the topics' new owners. Must be called after each change of the view."""
-        before, self._ring = self._ring, self._peers.view.ring
-        if self._tasks is not None and self._ring is not before:
-            self.primary.ring_changed()
-            self.subscriptions.ring_changed()
+        """Moves topics to their new primaries. Must be called after each change of the view."""
+        if self._peers.view.ring is self.moves.ring:
+            return
+        if not self.moves.is_active:
+            self._spawn(self._run_move())
+        self.moves.begin()
+        if self._tasks is None:
+            self.moves.end()
+        nodes = self.nodes()
+        for listening in list(self._listenings):
+            listening.add_nodes(nodes)
+
+    async def drained(self, timeout_ms: int) -> None:
+        """Waits, up to the timeout, until no subscriber needs this node, which has left the ring."""
+        deadline = self._clock.now_ms() + min(timeout_ms, MOVE_MS)
+        was_needed = self.primary.has_subscribers
+        while was_needed and self.moves.is_active and self._clock.now_ms() < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(POLL_SECONDS)
+
+    def nodes(self) -> list[str]:
+        """Returns the nodes that may publish or have subscribers: those in the ring, and this one."""
+        return sorted({self._peers.node_id, *(member.node_id for member in self._peers.view.ring.members)})
+
+    async def _run_move(self) -> None:
+        ring = None
+        while ring is not self.moves.ring and self.moves.takes_part(self._peers.node_id):
+            ring = self.moves.ring
+            await self._move_to(ring)
+            if self._clock.now_ms() >= self.moves.deadline:
+                break
+        self._end_move()
+
+    async def _move_to(self, ring: Ring) -> None:
+        """Takes the steps of a move. Returns early if the ring changes again, or the time is up."""
+        moves = self.moves
+        if not await moves.take(Step.PAUSED, ring):
+            return
+        await self.primary.hand_over()
+        if not await moves.take(Step.HANDED_OVER, ring):
+            return
+        moves.may_follow = True
+        self.subscriptions.ring_changed()
+        if await moves.until(self.subscriptions.are_confirmed, ring):
+            await moves.take(Step.SUBSCRIBED, ring)
+
+    def _end_move(self) -> None:
+        self.moves.end()
+        self.primary.ring_changed()
+        self.subscriptions.ring_changed()
+        nodes = self.nodes()
+        for listening in list(self._listenings):
+            listening.keep_nodes(nodes)
 
     def publish(
         self, topic: str, value: bytes, timeout_ms: int, publisher: Publisher | None = None
@@ -138,7 +193,7 @@ class Topics:
                     raise OutcomeUnknown(why, node=owner) from None
                 unreachable.add(owner)
             except WrongOwner:
-                # The rings of the two nodes differ for a moment.
+                # The topic is moving, or the rings of the two nodes differ for a moment.
                 if self._clock.now_ms() + WRONG_OWNER_PAUSE_MS >= deadline:
                     raise
                 await asyncio.sleep(WRONG_OWNER_PAUSE_MS / 1_000)
@@ -179,6 +234,29 @@ class Topics:
                 yield subscriber
             finally:
                 self.subscriptions.remove(subscriber)
+
+    @contextmanager
+    def listening(
+        self,
+        topic: str,
+        glob: bytes | None,
+        listener: TopicListener,
+        authorize: Callable[[], None] = lambda: None,
+        account: str = UNRESTRICTED,
+    ) -> Iterator[None]:
+        """Calls the listener while the context is active; see Listening. Raises like `subscribed`."""
+        listening = Listening(topic, glob, listener, authorize, partial(self.subscribed, account=account))
+        self._listenings[listening] = None
+        try:
+            listening.begin(self.nodes())
+            yield
+        finally:
+            del self._listenings[listening]
+            listening.close()
+
+    def end_listening(self, reason: str) -> None:
+        for listening in list(self._listenings):
+            listening.end(reason)
 
     def _owner(self, topic: str, unreachable: set[str]) -> str:
         """Returns the topic's acting primary: an owner outside `unreachable`, preferably a healthy one."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from enum import IntEnum
 from typing import NamedTuple, Protocol
 
 from cacheservice.node.pubsub.backlog import Delivery, MessagePosition, Source
@@ -18,6 +19,17 @@ class Interest(NamedTuple):
     """Whether the subscription is new, so that the owner must report any gap since `position`."""
     position: MessagePosition
     """Position of the last delivery that the node received, or NO_POSITION."""
+
+
+class Step(IntEnum):
+    """How far a node is in moving topics after a change of the ring; see moves.py."""
+
+    PAUSED = 1
+    """It has the new ring, and accepts no messages for the topics that move."""
+    HANDED_OVER = 2
+    """It has delivered its messages, and has passed its topics' positions on to their new primaries."""
+    SUBSCRIBED = 3
+    """The new primaries have confirmed its subscriptions."""
 
 
 class TopicTransport(Protocol):
@@ -53,4 +65,14 @@ class TopicTransport(Protocol):
         self, node_id: str, positions: Sequence[tuple[str, MessagePosition]], *, timeout_ms: int
     ) -> None:
         """Notifies the topics' primary that this node has published in its place, up to the positions."""
+        ...
+
+    async def hand_over(
+        self, node_id: str, positions: Sequence[tuple[str, MessagePosition]], *, timeout_ms: int
+    ) -> None:
+        """Calls `TopicPrimary.take_over` on the node. It must not be repeated."""
+        ...
+
+    async def announce(self, node_id: str, ring_epoch: int, step: Step, *, timeout_ms: int) -> None:
+        """Calls `Moves.announced` on the node."""
         ...

@@ -7,7 +7,7 @@ from typing import Final
 
 from cacheservice.errors import InvalidArgument
 from cacheservice.node.pubsub.backlog import NO_POSITION, Delivery, MessagePosition, Source, TopicPattern
-from cacheservice.node.pubsub.transport import Interest
+from cacheservice.node.pubsub.transport import Interest, Step
 from cacheservice.server.codecs.decode import key_
 from cacheservice.v1 import peer_pb2
 from cacheservice.v1 import topics_pb2 as pb
@@ -97,6 +97,12 @@ def interests(message: peer_pb2.TopicSession) -> list[Interest]:
         Interest(_source(each), each.subscribers, each.begins, position(each.position))
         for each in message.interests
     ]
+
+
+def step(message: peer_pb2.TopicStep) -> Step:
+    if not Step.PAUSED <= message.step <= Step.SUBSCRIBED:
+        raise InvalidArgument.of("step", f"{Step.PAUSED:d} to {Step.SUBSCRIBED:d}", str(message.step))
+    return Step(message.step)
 
 
 def positions_to_proto(positions: Sequence[tuple[str, MessagePosition]]) -> peer_pb2.TopicPositions:

@@ -94,9 +94,18 @@ async def test_a_gap_closes_the_connection(cluster: RedisCluster, redis: RedisCl
     assert await redis.until_closed() == []
 
 
-async def test_a_new_node_ends_the_subscriptions_to_patterns(
+@pytest.mark.slow
+async def test_subscriptions_outlast_a_node_that_joins_and_stops(
     cluster: RedisCluster, redis: RedisClient
 ) -> None:
-    await redis("PSUBSCRIBE *")
-    await cluster.add("n2")
-    assert await redis.until_closed() == []
+    channels = [f"room:{number}" for number in range(10)]
+    by_name, publisher = await cluster.connect(), await cluster.connect()
+    await redis("PSUBSCRIBE room:*")
+    for channel in channels:
+        await by_name(f"SUBSCRIBE {channel}")
+    for change in (cluster.add, cluster.remove):
+        await change("n2")
+        for channel in channels:
+            assert await publisher(f"PUBLISH {channel} hello") == 2
+            assert await redis.receive() == [b"pmessage", b"room:*", channel.encode(), b"hello"]
+            assert await by_name.receive() == [b"message", channel.encode(), b"hello"]
