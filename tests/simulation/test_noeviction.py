@@ -34,11 +34,17 @@ JOURNALS = pytest.mark.parametrize(
 )
 
 
-def simulate(story: Callable[[World], Awaitable[None]], journal: JournalMode, share: float) -> None:
-    """With a share of 0.95, two nodes cannot hold twice what three have accepted."""
+def simulate(
+    story: Callable[[World], Awaitable[None]], journal: JournalMode, share: float, **others: float
+) -> None:
+    """With a share of 0.95, two nodes cannot hold twice what three have accepted.
+
+    `others` are the shares of further noeviction namespaces, which have no journal.
+    """
 
     async def once() -> None:
-        namespaces = Namespaces(by_name={"s": NamespacePolicy(is_noeviction=True, journal=journal)})
+        policies = dict.fromkeys(others, NamespacePolicy(is_noeviction=True))
+        namespaces = Namespaces(by_name={"s": NamespacePolicy(is_noeviction=True, journal=journal), **policies})
         world = World(
             0,
             3,
@@ -46,7 +52,7 @@ def simulate(story: Callable[[World], Awaitable[None]], journal: JournalMode, sh
             max_bytes=int(200_000 / share),
             namespaces=namespaces,
             has_disks=True,
-            shares={"s": share},
+            shares={"s": share, **others},
         )
         try:
             await world.until_whole(30)
@@ -227,7 +233,7 @@ def test_only_writes_that_need_no_memory_go_without_a_full_replica() -> None:
         await call(world, "n1", transaction(f"RPUSH {key} {'a' * 200} b"))
         without_room(world, key)
         assert isinstance(await attempt(world, transaction(f"LPOP {key}")), TransactionResult)
-        assert isinstance(await attempt(world, Set(key, VALUE)), TooFewReplicas)
+        assert isinstance(await attempt(world, Set(key, VALUE)), (TooFewReplicas, NamespaceFull))
 
     simulate(story, JournalMode.NONE, 0.2)
 
@@ -243,3 +249,58 @@ def test_a_refused_transaction_leaves_no_old_value_of_an_evictable_key() -> None
         await world.until_whole(30)
 
     simulate(story, JournalMode.NONE, 0.2)
+
+
+@JOURNALS
+@pytest.mark.slow
+def test_writes_stop_at_the_limit_of_a_smaller_replica(journal: JournalMode) -> None:
+    async def story(world: World) -> None:
+        await world.drain(world.nodes["n3"])
+        world.max_bytes //= 2
+        small = world.start("n3").node.shard.part("s:")
+        await world.until_whole(30)
+        await asyncio.sleep(3)
+        keys = []
+        for key in (f"s:{number}" for number in range(100)):
+            result = await attempt(world, Set(key, VALUE))
+            keys += [key] if isinstance(result, SetResult) else []
+            assert isinstance(result, (SetResult, NamespaceFull))
+            await asyncio.sleep(0.1)
+        assert small.write_limit - len(VALUE) < small.bytes < small.max_bytes
+        assert sum(len(each.node.shard.store) for each in world.nodes.values()) == 2 * len(keys)
+        for key in keys:
+            await call(world, "n1", Delete(key))
+        await asyncio.sleep(0.3)
+        assert isinstance(await attempt(world, Set(key_on(world, "n1", "n3"), VALUE)), SetResult)
+
+    simulate(story, journal, 0.95)
+
+
+def test_no_write_follows_the_one_that_a_replica_has_refused() -> None:
+    async def story(world: World) -> None:
+        key = key_on(world, "n1", "n2")
+        without_room(world, key)
+        for number in range(5):
+            assert isinstance(await attempt(world, Set(f"s:{{{key}}}{number}", VALUE)), Exception)
+        assert len(world.nodes["n1"].node.shard.store) <= 1
+
+    simulate(story, JournalMode.NONE, 0.2)
+
+
+@pytest.mark.slow
+def test_journaled_keys_move_although_another_namespace_lacks_copies() -> None:
+    async def story(world: World) -> None:
+        keys = await fill(world)
+        for number in range(100):
+            await attempt(world, Set(f"other:{number}", VALUE))
+        world.crash("n3")
+        await world.until_whole(60)
+        await asyncio.sleep(3)
+        nodes = [each.node for each in world.nodes.values()]
+        assert nodes[0].ownership.configuration.awaits_room
+        for key in keys:
+            await call(world, "n1", Delete(key))
+        await until(lambda: not nodes[0].ownership.configuration.awaits_room)
+        assert any(each.anti_entropy.under_replicated["other"] for each in nodes)
+
+    simulate(story, JournalMode.WRITE, 0.49, other=0.49)

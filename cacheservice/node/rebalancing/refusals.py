@@ -2,10 +2,16 @@
 
 A replica that evicts simply drops the key. One that does not keeps its older entry, and would serve that
 after a failover. So the write fails, unless the replica is known not to count for the key.
+
+A failed write stays on the primary, where it takes the room of acknowledged ones. So once a replica has said
+that it is full, the primary refuses writes that need memory before it applies them.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
+from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.rebalancing.hints import Hints
 from cacheservice.node.shard.namespaces import Guarantee
@@ -15,7 +21,7 @@ from cacheservice.node.shard.shard import Shard
 class Refusals:
     """The copies that other nodes have refused this primary. Only for noeviction keys that are not strict."""
 
-    def __init__(self, shard: Shard, ownership: Ownership, hints: Hints) -> None:
+    def __init__(self, shard: Shard, ownership: Ownership, agreement: Agreement, hints: Hints) -> None:
         self.lacks_room = False
         """Whether a new owner lacks a journaled entry, so that the present owners must keep their keys."""
         self.count = 0
@@ -24,16 +30,28 @@ class Refusals:
         """Keys of the writes that have failed for it. As hints, they would hold up every handoff."""
         self._shard = shard
         self._ownership = ownership
+        self._full = agreement.full_namespaces
         self._hints = hints
+        shard.full_replica = self._full_replica
 
     def apply_to(self, key: str) -> bool:
         policy = self._shard.namespaces.of(key)
         return policy.is_noeviction and not policy.is_strict
 
+    def _full_replica(self, key: str) -> str:
+        if self._full and self.apply_to(key):
+            name = self._shard.store.part_of(key)
+            for node_id in self._ownership.holders(key).in_sync:
+                if name in self._full.get(node_id, ()):
+                    return node_id
+        return ""
+
     def record(self, node_id: str, key: str) -> None:
         """Keeps a node that has refused the key's state from taking the key over later."""
         holders = self._ownership.holders(key)
         self.count += 1
+        if node_id in holders.in_sync:  # Until its next heartbeat.
+            self._full[node_id] = self._full.get(node_id, frozenset()) | {self._shard.store.part_of(key)}
         if node_id in holders.in_sync or node_id not in holders.owners:
             return
         if self._ownership.configuration.is_lagging:
@@ -61,6 +79,11 @@ class Refusals:
             return False
         # Writes that need no memory must work, such as the pops that end the shortage.
         return not (is_in_sync and key in self._shard.growing)
+
+    def swept(self, short: Iterable[str]) -> None:
+        """Takes note of the partitions that still lack copies after all entries were compared."""
+        if not any(self.apply_to(f"{name}:") and self._is_journaled(f"{name}:") for name in short):
+            self.lacks_room = False
 
     def term_began(self, *, is_new_handoff: bool) -> None:
         """Sends the failed writes once more, since a key's owners must agree when its primary changes."""

@@ -126,8 +126,7 @@ class AntiEntropy:
             for keys in _grouped(hottest) if has_moved and part.evicts else ():
                 await self._repair(keys, term, are_read=True)
             seen += await self._sweep_part(name, part, term, is_thorough=is_thorough)
-        if not any(count for name, count in self.under_replicated.items() if not parts[name].evicts):
-            self._refusals.lacks_room = False
+        self._refusals.swept(name for name, count in self.under_replicated.items() if count)
         self._swept_refusals = refusals
         return seen
 

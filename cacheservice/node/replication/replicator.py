@@ -106,7 +106,7 @@ class Replicator:
         """Keys on which the owners may disagree: one was excluded, or a write was not acknowledged."""
         self.forked = ForkedWrites(shard, clock, ownership)
         self.in_flight = InFlight()
-        self.refusals = Refusals(shard, ownership, self.hints)
+        self.refusals = Refusals(shard, ownership, agreement, self.hints)
         self.copies = LargeCopies(
             shard, transport, ownership, pacer, self.refusals, self.hints.add, self.replicate
         )

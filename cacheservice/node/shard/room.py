@@ -5,9 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from cacheservice.errors import (
-    Overloaded,
-)
+from cacheservice.errors import NamespaceFull, Overloaded, format_key
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import (
     Packed,
@@ -55,13 +53,21 @@ def make_room(shard: Shard, entries: dict[str, Packed]) -> None:
 def check_headroom(shard: Shard, key: str, packed: Packed, pending: int = 0) -> int:
     """Raises NamespaceFull if a client's write would grow a nearly full namespace that never evicts.
 
-    Returns that growth in bytes. `pending` is the growth by other writes that are not stored yet.
+    It may be so here or on a replica. Returns that growth in bytes. `pending` is the growth by other writes
+    that are not stored yet.
     """
     if not shard.has_noeviction:
         return 0
     growth = _growth(shard, key, packed)
     if growth > 0:
         shard.part(key).check_client_growth(key, growth + pending)
+        if replica := shard.full_replica(key):
+            raise NamespaceFull(
+                f"{format_key(key)} needs {growth:,} more bytes, but its namespace is full on {replica} "
+                "and never evicts: delete entries, or raise its share or max_memory there",
+                field="value",
+                bound="at most what every replica has room for",
+            )
         shard.quota_usage.check_growth(key)
         shard.growing[key] = None
         if len(shard.growing) > MAX_GROWING:
