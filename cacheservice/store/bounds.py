@@ -49,3 +49,5 @@ MAX_LENT = 0.75
 HEADROOM = 0.25
 """Fraction of a store without eviction that is reserved for entries from other nodes. It lets three nodes
 take over the entries of a fourth."""
+GRACE = 1 / 16
+"""Fraction by which the workers of a full queue may exceed the limit for clients; see `Store.grace_limit`."""

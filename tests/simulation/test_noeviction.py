@@ -44,7 +44,9 @@ def simulate(
 
     async def once() -> None:
         policies = dict.fromkeys(others, NamespacePolicy(is_noeviction=True))
-        namespaces = Namespaces(by_name={"s": NamespacePolicy(is_noeviction=True, journal=journal), **policies})
+        namespaces = Namespaces(
+            by_name={"s": NamespacePolicy(is_noeviction=True, journal=journal), **policies}
+        )
         world = World(
             0,
             3,
@@ -216,6 +218,22 @@ def test_a_full_queue_can_be_moved_and_renamed() -> None:
         for command in ["LMOVE s:{q} s:{q}:work RIGHT LEFT"] * 3 + ["RENAME s:{q} s:{q}:old"]:
             assert isinstance(await attempt(world, transaction(command)), TransactionResult)
         assert isinstance(await attempt(world, transaction(push)), NamespaceFull)
+
+    simulate(story, JournalMode.NONE, 0.2)
+
+
+def test_a_worker_records_the_job_that_it_has_popped_from_a_full_queue() -> None:
+    async def story(world: World) -> None:
+        job = "j" * 2_000
+        for number in range(3):
+            while isinstance(await attempt(world, transaction(f"LPUSH s:{{q}} {job}")), TransactionResult):
+                pass
+            await asyncio.sleep(0.5)
+            record = transaction(f"ZADD s:{{q}}:index 1 {number}", f"HSET s:{{q}}:unacked {number} {job * 2}")
+            for operation in (transaction("RPOP s:{q}"), record):
+                assert isinstance(await attempt(world, operation), TransactionResult)
+        enqueue = transaction("SADD s:{q}:names q", f"LPUSH s:{{q}} {job}")
+        assert isinstance(await attempt(world, enqueue), NamespaceFull)
 
     simulate(story, JournalMode.NONE, 0.2)
 

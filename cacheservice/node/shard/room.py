@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Mapping
 from typing import Final
 
 from cacheservice.errors import NamespaceFull, Overloaded, format_key
@@ -14,6 +14,7 @@ from cacheservice.store.bounds import ROOM_BYTES
 
 MAX_GROWING: Final = 1_000
 """Maximum length of `Shard.growing`. A key is needed there only while its write is in flight."""
+_RECORD_KINDS: Final = frozenset(["hash", "set", "sorted_set", ""])
 
 
 def check_write(shard: Shard, key: str, packed: Packed) -> None:
@@ -24,20 +25,23 @@ def check_write(shard: Shard, key: str, packed: Packed) -> None:
     check_headroom(shard, key, packed)
 
 
-def check_room(shard: Shard, entries: dict[str, Packed], written: Iterable[str] = ()) -> None:
+def check_room(shard: Shard, entries: dict[str, Packed], written: Mapping[str, str]) -> None:
     """Raises ResourceExhausted unless a client may write the entries. A lone entry may still fail.
 
-    `written` are all keys that the transaction changes; those without an entry are deleted. One that only
-    moves contents, such as LMOVE or RENAME, needs no headroom: a full queue could not be emptied otherwise.
+    `written` has the kind of each key that the transaction changes; those without an entry are deleted.
+
+    A full queue must get emptied. So a transaction that only moves contents, such as LMOVE or RENAME, needs
+    no headroom. And one that writes several hashes or sets may use the grace: that is how the workers of
+    Celery and RQ record a job that they have popped, and which would otherwise be lost.
     """
     changes = [_growth(shard, key, entries.get(key)) for key in written] if shard.has_noeviction else []
     if min(changes, default=0) < 0 and sum(changes) <= ROOM_BYTES:
         for key in entries:
             shard.growing.pop(key, None)
     else:
-        growth = 0
+        growth, has_grace = 0, len(written) > 1 and _RECORD_KINDS.issuperset(written.values())
         for key, packed in entries.items():
-            growth += check_headroom(shard, key, packed, growth)
+            growth += check_headroom(shard, key, packed, growth, has_grace)
     if len(entries) > 1:
         make_room(shard, entries)
 
@@ -50,7 +54,7 @@ def make_room(shard: Shard, entries: dict[str, Packed]) -> None:
             part.make_room_for(own)
 
 
-def check_headroom(shard: Shard, key: str, packed: Packed, pending: int = 0) -> int:
+def check_headroom(shard: Shard, key: str, packed: Packed, pending: int = 0, has_grace: bool = False) -> int:
     """Raises NamespaceFull if a client's write would grow a nearly full namespace that never evicts.
 
     It may be so here or on a replica. Returns that growth in bytes. `pending` is the growth by other writes
@@ -60,7 +64,7 @@ def check_headroom(shard: Shard, key: str, packed: Packed, pending: int = 0) -> 
         return 0
     growth = _growth(shard, key, packed)
     if growth > 0:
-        shard.part(key).check_client_growth(key, growth + pending)
+        shard.part(key).check_client_growth(key, growth + pending, has_grace)
         if replica := shard.full_replica(key):
             raise NamespaceFull(
                 f"{format_key(key)} needs {growth:,} more bytes, but its namespace is full on {replica} "

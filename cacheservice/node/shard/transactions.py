@@ -183,7 +183,7 @@ def _commit(
         )
         if shard.unconfirmed.overflows(sizes, shard.max_response_bytes):
             raise Postponed(_GROUP_IS_FULL)
-    room.check_room(shard, entries, staged)
+    room.check_room(shard, entries, {key: item.kind for key, item in staged.items()})
     if staged and len(operation.writes) > 1 and shard.makes_deltas:
         # A write may have changed nothing only because of an earlier one, which a replica lacks.
         shard.unconfirmed.add(version, list(operation.writes))
