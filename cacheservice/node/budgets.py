@@ -2,8 +2,8 @@
 
 Each kind of shared state has a `Budget`, which counts towards max_memory through the `MemoryAccount`. State
 that a caller holds open (a stream, a wait, a queue) is refused beyond `Budget.room`. State that outlives a
-call (a tombstone, a lease) is kept in tables, which share one limit and evict from the largest account.
-Either way one application cannot displace the others.
+call (a tombstone, a lease) is kept in tables, which evict from the largest account. All held state shares one
+limit, and so do all tables. Either way one application cannot displace the others.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from typing import Final, Generic, TypeVar
 
 from cacheservice.errors import Overloaded
-from cacheservice.store.account import MemoryAccount
+from cacheservice.store.account import MIN_HELD_BYTES, MemoryAccount
 
 UNRESTRICTED: Final = ""
 """The account of operators and nodes, and of all callers if there is no access file."""
@@ -91,6 +91,10 @@ class Budget:
         own = self.held.get(account, 0)
         return (free + own) * 3 // 4 - own
 
+    def is_exceeded(self) -> bool:
+        """Whether the largest account must give up some of its bytes."""
+        return self.total > self.limit
+
     def charge(self, account: str, size: int) -> None:
         """Adds `size` bytes to the account, whatever its room. A negative size releases them."""
         self.total += size
@@ -116,7 +120,8 @@ class Budget:
         if size <= self.room(account):
             return
         if account == UNRESTRICTED:
-            why = f"this node's {self.limit:,} bytes for {self.resource} are in use"
+            limit = self.total + self.room(account)
+            why = f"this node's {max(0, limit):,} bytes for {self.resource} are in use"
         else:
             held = self.held.get(account, 0)
             why = (
@@ -144,6 +149,43 @@ class Budget:
         return largest
 
 
+class _HeldBudget(Budget):
+    """A kind of held state, which also needs room in the `common` budget of all kinds.
+
+    There, each application has one account for all kinds. The rest has one for each kind, so that no kind
+    leaves the others without room.
+    """
+
+    def __init__(
+        self,
+        resource: str,
+        limit: int,
+        on_refusal: Callable[[str, str], None] | None,
+        common: Budget,
+        memory: MemoryAccount,
+    ) -> None:
+        super().__init__(resource, limit, on_refusal, memory.charge_held)
+        self._common = common
+        self._memory = memory
+        self._kind = f" {resource}"
+        """Its account in the common budget."""
+
+    def room(self, account: str) -> int:
+        return min(super().room(account), self._common_room(account))
+
+    def is_exceeded(self) -> bool:
+        return self.total > self.limit or (self.total > 0 and self._common_room(self.largest()) < 0)
+
+    def charge(self, account: str, size: int) -> None:
+        super().charge(account, size)
+        self._common.charge(account or self._kind, size)
+
+    def _common_room(self, account: str) -> int:
+        unrefusable = self._memory.held - self._common.total
+        self._common.limit = max(MIN_HELD_BYTES, self._memory.held_limit - unrefusable)
+        return self._common.room(account or self._kind)
+
+
 class Budgets:
     """All memory budgets of a node, by resource. A resource's name appears in errors and metrics."""
 
@@ -155,6 +197,7 @@ class Budgets:
         """The shard replaces it with that of its store, before anything is counted."""
         self.by_resource: dict[str, Budget] = {}
         self._tables: dict[str, Budget] = {}
+        self._held = Budget("held state", 0)
         self._on_refusal = on_refusal
 
     def add(self, resource: str, limit: int, on_charge: Callable[[int], None] | None = None) -> Budget:
@@ -163,8 +206,14 @@ class Budgets:
         return budget
 
     def add_held(self, resource: str, limit: int) -> Budget:
-        """Returns a new budget for held state, of `limit` bytes, or less on a small node."""
-        return self.add(resource, min(limit, self.memory.max_held_bytes), self.memory.charge_held)
+        """Returns a new budget for held state, of `limit` bytes, or less on a small node.
+
+        What a node cannot refuse goes straight to `MemoryAccount.charge_held`, and leaves these less room.
+        """
+        limit = min(limit, self.memory.max_held_bytes)
+        budget = _HeldBudget(resource, limit, self._on_refusal, self._held, self.memory)
+        self.by_resource[resource] = budget
+        return budget
 
     def add_table(
         self, resource: str, evict: Callable[[str], bool] | None, limit: int = MAX_TABLE_BYTES
@@ -182,7 +231,7 @@ class Budgets:
         that holds at most 1/N of the limit never loses a row, and likewise among its tables.
         """
         if grown is not None:
-            while grown.total > grown.limit and _evict(grown, grown.largest(), 1):
+            while grown.is_exceeded() and _evict(grown, grown.largest(), 1):
                 pass
         if self.memory.tables <= self.memory.table_limit:
             return

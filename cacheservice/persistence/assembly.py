@@ -49,11 +49,13 @@ class Assembly:
         for key, part in rows:
             deltas, by_revision = decode_deltas(part), self._staged.setdefault(key, {})
             staged = by_revision.pop(deltas[0].base, None) if deltas[0].base else Large(0)
-            if staged is not None:
+            if staged is not None and deltas[0].revision:  # Revision 0 means that it was given up.
                 staged = follow(staged, deltas).committed()
                 by_revision[staged.revision] = staged
             if len(by_revision) > MAX_STAGED:
                 del by_revision[next(iter(by_revision))]
+            if not by_revision:
+                del self._staged[key]
 
     def forget(self, key: str) -> None:
         self._latest.pop(key, None)

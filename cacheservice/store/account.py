@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from cacheservice.store.bounds import MAX_LENT
+from cacheservice.store.bounds import HEADROOM, MAX_LENT
 from cacheservice.store.store import Store
 
 TABLE_PART: Final = 6
@@ -13,8 +13,9 @@ TABLE_PART: Final = 6
 MIN_TABLE_BYTES: Final = 4 << 20
 """What tables may take on any node. A small one has the difference from the memory of the program."""
 HELD_PART: Final = 3
-"""Each kind of held state takes at most one part in so many of the memory."""
+"""Held state takes at most one part in so many of the memory."""
 MIN_HELD_BYTES: Final = 8 << 20
+"""What held state may take on any node."""
 SMALLEST_SHARE: Final = 0.05
 """Fraction of its size that a partition keeps, whatever it owes."""
 
@@ -30,8 +31,9 @@ class MemoryAccount:
     - *held* state, which may only be refused, such as subscribers;
     - fragmentation.
 
-    Tables cost them at most their own TABLE_PART. That of the other partitions is available to tables only
-    while those do not use it, which HEADROOM makes the normal case.
+    They can afford their own TABLE_PART for tables, and HELD_PART of what they have not lent for held state.
+    Beyond that, these two may only use the HEADROOM of the other partitions while it is free: tables its
+    first TABLE_PART, and held state the rest. `table_limit` and `held_limit` are the sums.
 
     A lower limit takes effect with the partition's next write or `maintain`.
     """
@@ -44,19 +46,24 @@ class MemoryAccount:
         self.max_held_bytes = max(MIN_HELD_BYTES, self.max_bytes // HELD_PART)
         self.table_limit = self.max_table_bytes
         """What all tables together may take at present."""
+        self.held_limit = self.max_held_bytes
+        """What all held state together may take at present."""
         self.tables = self.held = self.fragmentation = 0
         self.charged = 0
         """Total of all bytes that tables and held state have ever taken."""
         self._lenders = [part for part in self.parts if part.evicts]
         self._borrowers = [part for part in self.parts if not part.evicts]
         self._lendable = sum([part.max_bytes for part in self._lenders])
-        self._allowance = self.max_table_bytes - self.max_bytes // TABLE_PART
-        self._payable = self._allowance + self._lendable // TABLE_PART
+        self._unpaid = self.max_table_bytes - self.max_bytes // TABLE_PART
+        """Bytes that cost no entries, because MIN_TABLE_BYTES exceeds the TABLE_PART of a small node."""
+        self._max_paid_tables = self._unpaid + self._lendable // TABLE_PART
+        """Bytes of tables beyond which they cost no more entries, because they lie in free headroom."""
         self._borrowed = self._owed = 0
         # Entries need all their copies, also on fewer nodes than they were written to.
         for part in self._borrowers:
             part.credit = int(MAX_LENT * self._lendable * part.max_bytes / (self.max_bytes - self._lendable))
             part.on_resize = self._count_borrowed
+        self._count_borrowed()
 
     def charge_tables(self, size: int) -> None:
         """Counts memory of tables. A negative size returns it."""
@@ -76,17 +83,19 @@ class MemoryAccount:
         self._divide()
 
     def _count_borrowed(self) -> None:
-        borrowed = unavailable = 0
+        borrowed = unavailable = spare = 0
         for part in self._borrowers:
             free, own = part.max_bytes - part.bytes, part.max_bytes // TABLE_PART
             borrowed += max(0, -free)
             unavailable += max(0, own - max(0, free))
+            spare += max(0, min(free, int(part.max_bytes * HEADROOM)) - own)
         self._borrowed = borrowed
         self.table_limit = max(MIN_TABLE_BYTES, self.max_table_bytes - unavailable)
+        self.held_limit = max(MIN_HELD_BYTES, (self._lendable - borrowed) // HELD_PART + spare)
         self._divide()
 
     def _divide(self) -> None:
-        counted = max(0, min(self.tables, self._payable) + self.held - self._allowance)
+        counted = max(0, min(self.tables, self._max_paid_tables) + self.held - self._unpaid)
         owed = self._borrowed + counted + self.fragmentation
         if owed != self._owed:
             self._owed = owed

@@ -136,12 +136,14 @@ def test_abandoned_scans_give_their_memory_to_an_export(monkeypatch: pytest.Monk
         for _ in range(4):
             await page_after(world)
         one_index = node.exporter.index_bytes // 4
+        others = node.shard.memory.held - node.exporter.index_bytes
+        assert others >= 0
         monkeypatch.setattr(exporter, "INDEX_BYTES", one_index)
         await asyncio.sleep(exporter.IDLE_MS / 1_000 + 1)
         exports, request = ClusterExport(node, AsyncMock(), 600), ExportRequest(columns=["key"])
         while token := (await exports.page(request, 1_000)).head.next_page_token:
             request.page_token = token
-        assert (node.exporter.passes, node.exporter.index_bytes) == (5, 0)
+        assert (node.exporter.passes, node.exporter.index_bytes, node.shard.memory.held) == (5, 0, others)
         world.stop()
 
     run(story())

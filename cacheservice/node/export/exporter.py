@@ -17,6 +17,7 @@ from typing import NamedTuple, Protocol
 
 from cacheservice.clock import Clock
 from cacheservice.errors import EntriesLost, NotReady, Overloaded
+from cacheservice.node.budgets import UNRESTRICTED
 from cacheservice.node.cluster.ownership import Holders, Layout, Ownership
 from cacheservice.node.collections.large import Large, large_in
 from cacheservice.node.export.index import KeyIndex, bound_at, point_of
@@ -31,7 +32,9 @@ from cacheservice.store.locators import Locators
 INDEX_BYTES = 16 << 20
 """Memory for all indexes. An export whose keys do not fit takes several passes over the store."""
 INDEX_BYTES_PER_ENTRY = 2
-"""The same for each stored entry, if that is more, so that the number of passes is bounded."""
+"""What indexes may always take for each stored entry, so that the number of passes is bounded."""
+MIN_INDEX_BYTES = 256 << 10
+"""What they may take however much other state the node holds."""
 MAX_EXPORTS = 32
 """Maximum number of indexes for the exports of an account. Its scans have as many of their own."""
 ID_BYTES = 16
@@ -151,6 +154,7 @@ class Exporter:
         self._turn = asyncio.Lock()
         self._turns: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._pins = Pins(shard)
+        self._budget = shard.budgets.add_held("export indexes", INDEX_BYTES)
         self._indexes: dict[_Name, _Cached] = {}
         """The least recently used first."""
         self._spans: dict[int, _Spans] = {}
@@ -315,6 +319,7 @@ class Exporter:
             self.passes += 1
         expiry = asyncio.get_running_loop().call_later(EXPIRY_SECONDS, self._drop, name)
         self._indexes[name] = _Cached(index, now, expiry)
+        self._budget.charge(UNRESTRICTED, index.size)
         return index
 
     def _new_index(self, prefix: str, start: bytes, end: bytes) -> KeyIndex:
@@ -325,12 +330,14 @@ class Exporter:
 
     def _build_step(self, index: KeyIndex) -> None:
         index.build_step()
-        while self.index_bytes > max(INDEX_BYTES, INDEX_BYTES_PER_ENTRY * len(self._shard.store)):
+        room = max(MIN_INDEX_BYTES, self._budget.total + self._budget.room(UNRESTRICTED))
+        while self.index_bytes > max(min(INDEX_BYTES, room), INDEX_BYTES_PER_ENTRY * len(self._shard.store)):
             names = self._of_largest_account()
             idle = [name for name in names if name.is_scan and self._is_idle(name)]
             largest = max(names, key=lambda name: self._indexes[name].keys.size)
             if idle or not self._indexes[largest].keys.shrink():
                 self._drop(idle[0] if idle else largest)
+        self._budget.resize(self.index_bytes)
 
     def _of_largest_account(self) -> list[_Name]:
         sizes: Counter[str] = Counter()
@@ -362,6 +369,7 @@ class Exporter:
         if cached is None:
             return None
         cached.expiry.cancel()
+        self._budget.charge(UNRESTRICTED, -cached.keys.size)
         return cached.keys
 
     def _span_at(self, point: int) -> tuple[Holders, int]:

@@ -2,7 +2,7 @@
 
 A pin is a reference to the immutable entry. It costs memory only where the collection has changed since, but
 that may be all of it. So the caller's account is charged the whole size at once, and the store the difference
-as it arises. Only partitions that evict pay for it.
+as it arises. A partition that evicts pays for it, if one is large enough.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ EVICTED_PER_REVIEW: Final = 4 << 20
 
 
 class _Pin:
-    def __init__(self, entry: bytes, large: Large, payer: Store | None, account: str) -> None:
+    def __init__(self, entry: bytes, large: Large, payer: Store, account: str) -> None:
         self.entry = entry
         self.large = large
         self.payer = payer
@@ -86,7 +86,7 @@ class Pins:
             large = large_in(entry)
             assert large is not None
             self._make_room(account, large.memory)
-            pin = self._pins[account, export_id, key] = _Pin(entry, large, self._payer(key), account)
+            pin = self._pins[account, export_id, key] = _Pin(entry, large, self._payer(key, large), account)
             self._budget.charge(account, large.memory)
         pin.used_at = self._shard.clock.now_ms()
         self._review_later()
@@ -114,13 +114,13 @@ class Pins:
                 raise Overloaded("other large collections are being exported", retry_after_ms="500")
             self.drop(account, name[1], name[2])
 
-    def _payer(self, key: str) -> Store | None:
-        """Returns the key's partition if it evicts, and otherwise the largest one that does."""
-        payer = self._shard.part(key)
+    def _payer(self, key: str, large: Large) -> Store:
+        """Returns the key's partition, unless that never evicts and another one can evict enough."""
+        payer, most = self._shard.part(key), large.memory
         for part in [] if payer.evicts else list(self._shard.store.parts.values()):
-            if part.evicts and (not payer.evicts or part.max_bytes > payer.max_bytes):
-                payer = part
-        return payer if payer.evicts else None
+            if part.evicts and part.limit > most:
+                payer, most = part, part.limit
+        return payer
 
     def _review_later(self) -> None:
         if self._pins and not self._is_reviewing:
@@ -143,11 +143,12 @@ class Pins:
     def _pay(self, pin: _Pin) -> None:
         """Brings `paid` closer to `cost`. It never takes the overdraft that the writes of clients need."""
         payer, due = pin.payer, pin.cost - pin.paid
-        if payer is None or not due:
+        if not due:
             return
         if due > 0:
             free = payer.limit - payer.bytes
-            evictable = min(EVICTED_PER_REVIEW, payer.max_bytes // 16) if free >= 0 and len(payer) else 0
+            may_evict = payer.evicts and free >= 0 and len(payer) > 0
+            evictable = min(EVICTED_PER_REVIEW, payer.max_bytes // 16) if may_evict else 0
             due = min(due, max(0, free) + evictable)
         if payer.set_aside(due):
             pin.paid += due

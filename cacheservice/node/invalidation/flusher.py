@@ -61,12 +61,12 @@ class Schedule:
             row = key.encode(errors="surrogatepass") + _SEPARATOR
             self._slots.setdefault(slot, bytearray()).extend(row)
             self._budget.charge(UNRESTRICTED, len(row))
-            if self._budget.total > self._budget.limit:
+            if self._budget.is_exceeded():
                 self._shorten()
 
     def _shorten(self) -> None:
         for slot in sorted(self._slots, reverse=True)[:-1]:
-            if self._budget.total > self._budget.limit * 7 // 8:
+            if self._budget.room(UNRESTRICTED) < self._budget.total // 7:
                 self._budget.charge(UNRESTRICTED, -len(self._slots.pop(slot)))
                 self.horizon = slot
 

@@ -47,7 +47,7 @@ class Announcements:
         self._namespaces = namespaces
         self._by_pattern: dict[str, list[tuple[RangeTombstone, int, str]]] = {}
         """Each range tombstone with the time at which its announcement expires, and its caller's account."""
-        self._budget = budgets.add("announced invalidations", MAX_ANNOUNCED_BYTES, budgets.memory.charge_held)
+        self._budget = budgets.add_held("announced invalidations", MAX_ANNOUNCED_BYTES)
         self._prefix_lengths: set[int] = set()
 
     def add(self, tombstones: Sequence[RangeTombstone], version: int, within_ms: int, account: str) -> None:

@@ -59,6 +59,9 @@ class Staging:
     def all_of(self, key: str) -> list[Large]:
         return [staged.large for staged in self._by_key.get(key, {}).values()]
 
+    def has(self, key: str, revision: int) -> bool:
+        return any(large.revision == revision for large in self.all_of(key))
+
     def everything(self) -> list[tuple[str, Large]]:
         return [(staged.key, staged.large) for staged in self._expiries]
 

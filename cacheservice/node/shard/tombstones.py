@@ -54,6 +54,7 @@ class Tombstones:
         self._retained: dict[str, int] = {}
         """By key: the version up to which entries are out of date."""
         self._retained_budget = budgets.add_held("writes during a restore", MAX_RETAINED_BYTES)
+        self._has_overflowed = False
         self._since = 0
 
     def __len__(self) -> int:
@@ -115,14 +116,14 @@ class Tombstones:
 
     def release(self) -> None:
         """Discards the versions that were retained for a restore, and stops retaining new ones."""
-        self.is_retaining = False
+        self.is_retaining = self._has_overflowed = False
         self._retained = {}
         self._retained_budget.resize(0)
 
     @property
     def has_retained_all(self) -> bool:
         """Whether every deletion and write since `retain` is remembered, within the memory limit."""
-        return self.is_retaining and self._retained_budget.total <= self._retained_budget.limit
+        return self.is_retaining and not self._has_overflowed
 
     def written(self, key: str, version: int) -> None:
         """Marks the key's older versions as outdated. During a restore, call it even for rejected writes."""
@@ -135,6 +136,7 @@ class Tombstones:
         if version > known and (known or self.has_retained_all):
             self._retained[key] = version
             self._retained_budget.charge(UNRESTRICTED, 0 if known else RETAINED_BYTES + text_bytes(key))
+            self._has_overflowed |= self._retained_budget.is_exceeded()
 
 
 RANGE_TOMBSTONE_MS = 600_000
@@ -353,9 +355,10 @@ class RangeTombstones:
         return True
 
     def _is_surplus(self, tombstone: RangeTombstone, now: int) -> bool:
-        """Whether it is an old one that a full table has no use for, because it has evicted later ones.
+        """Whether a range tombstone that is new here need not be stored, because the table is full.
 
-        It would displace a newer one, and so on through the whole table that another node is sending.
+        That holds for an old one if a later one of its application was evicted: `forgotten_for` stands for
+        both. Storing it would only evict a newer one, and another node may be sending thousands of them.
         """
         if now >= self._overflows_until or self.keeps_all or not self._is_old(tombstone.version):
             return False

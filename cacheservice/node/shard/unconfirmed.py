@@ -15,7 +15,7 @@ from typing import Final
 
 from cacheservice.errors import Overloaded
 from cacheservice.limits import MAX_BATCH
-from cacheservice.node.budgets import Budgets, text_bytes
+from cacheservice.node.budgets import UNRESTRICTED, Budgets, text_bytes
 from cacheservice.node.operations import Change
 from cacheservice.node.shard.colocation import Colocation
 
@@ -53,23 +53,21 @@ class Unconfirmed:
         """For each key in `by_key`, an upper bound of its bytes in a message."""
         self._total_size = 0
         self._own: dict[int, list[str]] = {}
-        self._own_bytes = 0
         self._received: dict[str, OrderedDict[str, int]] = {}
         """By primary, the version of each key's latest group; the last received last."""
         self._received_bytes = 0
-        # The same limit on all nodes, so that no replica forgets what a larger primary still admits.
-        self._budget = budgets.add(
-            "unconfirmed transactions", 3 * MAX_UNCONFIRMED_BYTES, budgets.memory.charge_held
-        )
+        """Outside the budget, so that no replica forgets what a larger primary still admits."""
+        self._budget = budgets.add_held("unconfirmed transactions", MAX_UNCONFIRMED_BYTES)
+        self._memory = budgets.memory
 
     def _count(self, own: int, received: int) -> None:
-        self._own_bytes += own
+        self._budget.charge(UNRESTRICTED, own)
         self._received_bytes += received
-        self._budget.resize(self._own_bytes + self._received_bytes)
+        self._memory.charge_held(received)
 
     def check_room(self) -> None:
         """Raises Overloaded unless another transaction may begin."""
-        if self._own_bytes >= MAX_UNCONFIRMED_BYTES:
+        if self._own and self._budget.room(UNRESTRICTED) <= 0:
             raise Overloaded("too many transactions wait for replicas", resource="unconfirmed transactions")
 
     def links_more_than(self, keys: Collection[str], max_bytes: int) -> bool:

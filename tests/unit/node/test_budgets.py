@@ -36,7 +36,7 @@ from cacheservice.node.pubsub.backlog import (
 from cacheservice.node.shard import events, merging, reading, writing
 from cacheservice.node.shard.completions import as_retried
 from cacheservice.node.shard.events import ChangeEvent, Events, Lost
-from cacheservice.node.shard.namespaces import Namespaces
+from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone
 from cacheservice.node.shard.version_table import ROW_BYTES, VersionTable
@@ -317,3 +317,26 @@ def test_messages_keep_their_order_when_their_topic_changes_its_account(budgets:
         queue.add(message("shop:1", number))
     numbers = [queue.take(1, 1)[0].position.sequence for _ in range(8)]
     assert numbers == sorted(numbers)
+
+
+@pytest.mark.parametrize("account", [UNRESTRICTED, "blog"])
+@pytest.mark.parametrize(("evicts", "limit"), [(True, 80 << 20), (False, 20 << 20)])
+def test_all_kinds_of_held_state_share_one_limit(account: str, evicts: bool, limit: int) -> None:
+    namespaces = Namespaces(NamespacePolicy(is_noeviction=not evicts))
+    budgets = Shard("n1", Store(240 << 20), ManualClock(), namespaces, Random(1)).budgets
+    kinds = [budgets.add_held(f"kind {number}", 64 << 20) for number in range(5)]
+    for kind in kinds:
+        kind.take(account, kind.room(account))
+    assert limit * 0.7 < budgets.memory.held < limit
+    assert all(kind.room("shop") > (limit // 8 if account else 0) for kind in kinds[1:])
+
+
+def test_a_restore_that_has_missed_a_write_does_not_go_on_once_there_is_room() -> None:
+    shard = Shard("n1", Store(1 << 20), ManualClock(), Namespaces(), Random(1))
+    other = shard.budgets.add_held("other", 64 << 20)
+    shard.tombstones.retain(0)
+    other.charge(UNRESTRICTED, other.limit)
+    shard.tombstones.written("a", 5)
+    shard.tombstones.written("b", 5)
+    other.resize(0)
+    assert not shard.tombstones.has_retained_all

@@ -85,7 +85,7 @@ async def test_keys_with_different_guarantees_are_refused() -> None:
 
 async def test_each_holder_journals_the_keys_together(cluster: Cluster) -> None:
     journals = {
-        name: Journal(name, Namespaces(NamespacePolicy(journal=JournalMode.SECOND)), DurableTags())
+        name: Journal(name, Namespaces(NamespacePolicy(journal=JournalMode.SECOND)), DurableTags(), 1 << 30)
         for name in ("n2", "n3")
     }
     for name, journal in journals.items():

@@ -10,7 +10,13 @@ from hypothesis import strategies as st
 
 from cacheservice.errors import NamespaceFull
 from cacheservice.store import Entry, Store, pack
-from cacheservice.store.account import MIN_TABLE_BYTES, TABLE_PART, MemoryAccount
+from cacheservice.store.account import (
+    MIN_HELD_BYTES,
+    MIN_TABLE_BYTES,
+    SMALLEST_SHARE,
+    TABLE_PART,
+    MemoryAccount,
+)
 
 MiB = 1 << 20
 
@@ -74,3 +80,15 @@ def test_a_transaction_that_was_admitted_is_stored_although_the_limit_falls() ->
     cache.make_room_for([("a", value(1)), ("b", value(50_000))])
     account.withhold(150_000)
     cache.set("b", value(50_000))
+
+
+@given(st.integers(0, 900), st.integers(0, 1_500))
+def test_held_state_fits_beside_full_tables_and_full_partitions(evicting: int, size: int) -> None:
+    cache, kept = store(evicting), store(600, evicts=False)
+    account = MemoryAccount([cache, kept])
+    with suppress(NamespaceFull):
+        kept.set("k", value(size))
+    account.charge_tables(account.table_limit)
+    account.charge_held(account.held_limit)
+    excess = MIN_TABLE_BYTES + MIN_HELD_BYTES + cache.max_bytes * SMALLEST_SHARE
+    assert cache.limit + kept.bytes + account.tables + account.held <= account.max_bytes + excess

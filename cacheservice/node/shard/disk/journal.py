@@ -12,7 +12,7 @@ from typing import Any, Final
 from zlib import crc32
 
 from cacheservice.errors import NotOnDisk
-from cacheservice.node.collections.large import Delta, Large
+from cacheservice.node.collections.large import Delta, Large, encode_deltas
 from cacheservice.node.deferred import Deferred, MaybeDeferred, T
 from cacheservice.node.shard.namespaces import JournalMode, Namespaces
 from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone, covered_policies, plain_kind
@@ -21,6 +21,10 @@ from cacheservice.telemetry.latency import CALL_WAITS, DISK
 
 MAX_PENDING_BYTES: Final = 32 << 20
 """Size of the pending records above which every journaled write waits for the disk."""
+MIN_PENDING_BYTES: Final = 2 << 20
+PENDING_PART: Final = 32
+"""Between these two, that size is one part in so many of max_memory. Records share their values with the
+store, and take memory only once it has replaced or removed them."""
 RECORD_BYTES: Final = 100
 """Approximate size of a record without its value, in bytes."""
 MAX_MISSED_KEYS: Final = 1_000
@@ -112,7 +116,7 @@ def _tag_hash(tag: str) -> int:
 class Journal:
     """Collects records until the writer calls `take`, which it must do at least once a second."""
 
-    def __init__(self, node_id: str, namespaces: Namespaces, tags: DurableTags) -> None:
+    def __init__(self, node_id: str, namespaces: Namespaces, tags: DurableTags, max_memory: int) -> None:
         self.failure = ""
         """The last disk error, until a snapshot covers the records that were lost; otherwise empty.
 
@@ -125,6 +129,7 @@ class Journal:
         self._node_id = node_id
         self._namespaces = namespaces
         self._tags = tags
+        self._max_pending = min(MAX_PENDING_BYTES, max(MIN_PENDING_BYTES, max_memory // PENDING_PART))
         self._pending = PendingRecords()
         self._writing = PendingRecords()
         self._missed: set[str] = set()
@@ -165,11 +170,24 @@ class Journal:
         mode = self._namespaces.of(key).journal
         if not mode or (base and self._staged.get(key) != base):
             return
-        if len(self._staged) >= MAX_MISSED_KEYS:
-            self._staged.clear()
+        if not base and key in self._staged:
+            self._abandon(key)
         self._staged[key] = revision
         self._pending.parts.append((key, part))
         self._account(mode, len(part))
+
+    def keep_staged(self, is_staged: Callable[[str, int], bool]) -> None:
+        """Records which collections were given up: those whose key and revision are no longer staged."""
+        for key, revision in list(self._staged.items()):
+            if not is_staged(key, revision):
+                self._abandon(key)
+
+    def _abandon(self, key: str) -> None:
+        """Has a replay free the key's staged collection, by a last part that leads to revision 0."""
+        revision = self._staged.pop(key)
+        if key not in self._pending.entries:  # It would be written after this part, and may need the others.
+            self._pending.parts.append((key, encode_deltas([Delta(revision, 0, b"")])))
+            self._pending.size += RECORD_BYTES
 
     def removed(self, key: str, version: int) -> None:
         """Records that the key was removed at that version, if its namespace has a journal."""
@@ -222,7 +240,7 @@ class Journal:
 
     def _account(self, mode: JournalMode, size: int) -> None:
         self._pending.size += RECORD_BYTES + size
-        if mode is JournalMode.WRITE or self._pending.size > MAX_PENDING_BYTES:
+        if mode is JournalMode.WRITE or self._pending.size > self._max_pending // 2:
             self.sync_requested.set()
 
     def take(self) -> PendingRecords:
@@ -253,7 +271,7 @@ class Journal:
         """Whether a write of the keys must wait for the next sync before it is acknowledged."""
         pending, writing = self._pending, self._writing
         for key in keys:
-            if pending.size > MAX_PENDING_BYTES and pending.has(key):
+            if pending.size > self._max_pending and pending.has(key):
                 return True
             is_unwritten = pending.has(key) or (not writing.is_durable and writing.has(key))
             if (is_unwritten or self.failure) and self._namespaces.awaits_disk(key):

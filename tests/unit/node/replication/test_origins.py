@@ -16,7 +16,6 @@ from cacheservice.node.operations import Delete, Increment, IncrementResult, Ope
 from cacheservice.node.replication.reconciliation import Reconciliation
 from cacheservice.node.shard import writing
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
-from cacheservice.node.shard.source_versions import MAX_ANNOUNCED_BYTES
 from cacheservice.node.shard.stats.traffic import CALLER
 from cacheservice.node.shard.tombstones import (
     RANGE_TOMBSTONE_BYTES,
@@ -27,6 +26,7 @@ from cacheservice.node.shard.tombstones import (
 )
 from cacheservice.server.codecs import collections as codec
 from cacheservice.store import is_plain
+from cacheservice.store.account import MIN_HELD_BYTES
 from cacheservice.v1 import collections_pb2 as pb
 from tests.simulation.workload import transaction
 from tests.unit.node.cluster import RING, TIMEOUT_MS, Cluster
@@ -34,7 +34,7 @@ from tests.unit.node.cluster import RING, TIMEOUT_MS, Cluster
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
 FILLER = RangeTombstone(RangeKind.TAG, "o" * (4_096 - RANGE_TOMBSTONE_BYTES), 0)
-ALL_THAT_FIT = [FILLER] * (MAX_ANNOUNCED_BYTES // 4_096)
+ALL_THAT_FIT = [FILLER] * (MIN_HELD_BYTES * 3 // 4 // 4_096)
 KEY, OTHER = "a:{k}", "a:{k}2"
 WINNER, LOSER = RING.owners(KEY, 2)
 LOSERS = RING.owners(KEY, 3)[1:]

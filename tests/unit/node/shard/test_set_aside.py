@@ -32,8 +32,8 @@ QUOTA = 200_000
 class Site:
     """A shard with a cache and with `jobs`, which never evicts. Only `blog` has a quota."""
 
-    def __init__(self) -> None:
-        self.clock, self.cache, self.jobs = ManualClock(), Store(SIZE), Store(SIZE)
+    def __init__(self, cache_bytes: int = SIZE) -> None:
+        self.clock, self.cache, self.jobs = ManualClock(), Store(cache_bytes), Store(SIZE)
         store = PartitionedStore(self.cache, {"jobs": self.jobs})
         namespaces = Namespaces(by_name={"jobs": NamespacePolicy(is_noeviction=True)})
         self.shard = shard = Shard("n1", store, self.clock, namespaces, Random(1))
@@ -145,6 +145,14 @@ async def test_a_pin_costs_the_cache_what_has_changed(key: str) -> None:
     assert large.memory + 10_000 * len(site.cache) < site.cache.bytes <= SIZE
     site.clock.advance(EXPIRY_MS)
     assert cost() == site.shard.budgets.by_resource["pinned collections"].total == 0
+
+
+async def test_without_a_cache_that_could_pay_a_pin_takes_the_room_of_its_own_namespace() -> None:
+    site, large = Site(cache_bytes=10_000), list_of(300)
+    site.pins.put("", b"id", "jobs:list", site.put("jobs:list", large))
+    site.jobs.delete("jobs:list")
+    site.pins.review()
+    assert (site.jobs.bytes, site.cache.bytes) == (large.memory, 0)
 
 
 @pytest.mark.parametrize(
