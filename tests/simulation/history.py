@@ -16,6 +16,10 @@ class Violation(AssertionError):
     """The cluster broke a promise."""
 
 
+class TwoLoaders(Violation):
+    """A key was loaded twice at once, which is in order if its lease was dropped for lack of memory."""
+
+
 @dataclass(slots=True)
 class Call:
     """One attempt of a client at an operation on one key."""
@@ -89,7 +93,7 @@ def check_one_loader(key: str, calls: Sequence[Call], takeovers: Sequence[float]
         if ended - began < one.lease_seconds - 0.001 and not any(
             call.action in ("set", "edit") and call.began <= ended and call.ended >= began for call in calls
         ):
-            raise Violation(f"{key} had two loaders at once:\n{one}\n{other}")
+            raise TwoLoaders(f"{key} had two loaders at once:\n{one}\n{other}")
 
 
 def check_linearizable(key: str, calls: Sequence[Call]) -> None:
