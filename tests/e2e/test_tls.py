@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import socket
 import ssl
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+import grpc
 import pytest
 from typer.testing import CliRunner, Result
 
@@ -22,6 +25,8 @@ from cacheservice.errors import Unavailable
 from cacheservice.testing import NodeProcess, ProcessCluster, wait_until
 from cacheservice.util.address import split_address
 from cacheservice.util.certificates import Tls
+from cacheservice.v1.cache_pb2 import GetRequest
+from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from tests.certificates import NAME, Authority, flags_of
 from tests.e2e.processes import patient_cluster
 
@@ -69,6 +74,25 @@ def test_values_that_fill_the_socket_arrive_whole(cluster: ProcessCluster, tls: 
     with SyncClient(cluster.addresses, tls=tls, timeout=30) as cache:
         cache.set_many(values)
         assert cache.get_many(values) == values
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+def test_connections_keep_no_memory_for_a_large_response(cluster: ProcessCluster, tls: Tls) -> None:
+    """TLS kept 0.7 MiB for each, which the node took from its entries."""
+    node, request = cluster.nodes[0], GetRequest(key="shared-by-many")
+    with SyncClient(node.address, tls=tls, timeout=30) as cache:
+        cache.set(request.key, bytes(1 << 20))
+    credentials = grpc.ssl_channel_credentials(
+        *(Path(each or "").read_bytes() for each in (tls.ca, tls.key, tls.cert))
+    )
+    sizes = []
+    with ExitStack() as stack:
+        for _ in range(50):
+            channel = grpc.secure_channel(node.address, credentials, [("grpc.use_local_subchannel_pool", 1)])
+            assert CacheServiceStub(stack.enter_context(channel)).Get(request, timeout=60).value
+            [kib] = re.findall(r"RssAnon:\s+(\d+)", Path(f"/proc/{node.process.pid}/status").read_text())
+            sizes.append(int(kib) << 10)
+    assert sizes[-1] - sizes[9] < 15 << 20
 
 
 def replicas(cache: SyncClient, prefix: str) -> set[int]:

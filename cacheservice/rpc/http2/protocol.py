@@ -39,6 +39,8 @@ CLOSE_SECONDS = 1.0
 """Time for queued data to be sent before the socket is closed regardless."""
 WRITE_BUFFER_BYTES = 1024 * 1024
 """Number of bytes that the socket may have buffered before the connection's streams are blocked."""
+TLS_WRITE_BYTES: Final = 64 * 1024
+"""Maximum size of one write of a large message over TLS."""
 
 READ_BYTES: Final = 250_000
 """Size from which received data has filled the event loop's buffer, so that the socket probably has more.
@@ -177,7 +179,9 @@ class Http2Protocol(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
-        writer = self._writer = CorkedWriter(self._transport.write, self._transport.writelines)
+        is_tls = self._transport.get_extra_info("sslcontext") is not None
+        write_many: WriteMany = self._write_in_pieces if is_tls else self._transport.writelines
+        writer = self._writer = CorkedWriter(self._transport.write, write_many)
         self.connection = Connection(
             writer.write, writer.write_many, self._max_message_bytes, self._accept, self._shared_budget
         )
@@ -190,14 +194,34 @@ class Http2Protocol(asyncio.Protocol):
         if isinstance(peer, tuple):
             self._expires_at += peer[1] % AGE_JITTER_SECONDS
         self._socket = self._transport.get_extra_info("socket")
-        is_plain = self._socket is not None and self._transport.get_extra_info("sslcontext") is None
-        if is_plain and os.name == "posix":
+        if self._socket is not None and not is_tls and os.name == "posix":
             writer.write_directly(self._socket.fileno(), self._transport.get_write_buffer_size)
         if self._accept is None and self._socket is not None:
             # Otherwise the kernel would go on sending the requests of a closed connection, for minutes.
             with suppress(OSError):
                 self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, NO_LINGER)
         self._on_open(self)
+
+    def _write_in_pieces(self, parts: list[bytes | memoryview]) -> None:
+        """Writes over TLS, whose buffer keeps the size of its largest write until the connection ends."""
+        transport = cast("asyncio.Transport", self._transport)
+        piece: list[bytes | memoryview] = []
+        room = TLS_WRITE_BYTES
+        for part in parts:
+            rest = memoryview(part)
+            while len(rest) > room:
+                piece.append(rest[:room])
+                transport.writelines(piece)
+                if transport.is_closing():
+                    return
+                piece = []
+                rest = rest[room:]
+                room = TLS_WRITE_BYTES
+            piece.append(rest)
+            room -= len(rest)
+        transport.writelines(piece)
+        if self._in_socket:  # An early piece may have paused the connection.
+            self._count_in_socket(transport.get_write_buffer_size())
 
     def use_tcp_keepalive(self) -> None:
         """Replaces this side's PINGs by TCP keepalive, which the kernel answers even for a hung peer."""
