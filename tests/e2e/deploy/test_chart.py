@@ -49,6 +49,9 @@ def compared(objects: list[Object]) -> dict[tuple[str, str], Object]:
     for field in ("env", "ports", "volumeMounts"):
         container[field].sort(key=itemgetter("name"))
     stateful_set["spec"]["template"]["spec"]["volumes"].sort(key=itemgetter("name"))
+    for certificate in (each["spec"] for each in of_kind(found, "Certificate") if "dnsNames" in each["spec"]):
+        # Only Helm knows the namespace.
+        certificate["dnsNames"] = [name for name in certificate["dnsNames"] if ".shop" not in name]
     for each in found:
         for label in OWN_LABELS:
             each["metadata"].get("labels", {}).pop(label, None)

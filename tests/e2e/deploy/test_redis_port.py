@@ -52,6 +52,15 @@ def test_who_opens_the_port_chooses_the_placement(tool: Tool) -> None:
     assert set(colocated) == {f"@db{number}" for number in (0, *range(2, 15))}
 
 
+def test_the_certificate_has_the_hosts_that_redis_clients_verify(tool: Tool) -> None:
+    made = charted(tool, "--set", "tls.enabled=true", release="blue")
+    [names] = [
+        each["spec"]["dnsNames"] for each in of_kind(made, "Certificate") if "dnsNames" in each["spec"]
+    ]
+    domains = ("", ".shop", ".shop.svc", ".shop.svc.cluster.local")
+    assert names == ["cacheservice", *(f"blue-cacheservice{domain}" for domain in domains)]
+
+
 @pytest.mark.parametrize(("more", "ports"), [("", {6379}), (",redis.openGrpc=true", {6379, 7700})])
 def test_a_password_closes_the_grpc_port_to_clients(tool: Tool, more: str, ports: set[int]) -> None:
     made = charted(tool, "--set", PASSWORD + more)

@@ -47,7 +47,11 @@ metadata:
 spec:
   secretName: {{ $name }}-nodes
   dnsNames:
-    - {{ .Values.tls.serverName | quote }}
+    {{- /* Redis clients verify the host of their URL, which is a name of the Service. */}}
+    {{- $service := printf "%s.%s" $name .Release.Namespace }}
+    {{- range list .Values.tls.serverName $name $service (print $service ".svc") (print $service ".svc.cluster.local") | uniq }}
+    - {{ quote . }}
+    {{- end }}
   usages:
     - server auth
     - client auth
