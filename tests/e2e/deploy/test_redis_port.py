@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.deploy.rendering import (
+    CHART,
     K8S,
     Tool,
     charted,
@@ -80,3 +81,10 @@ def test_a_password_closes_the_grpc_port_to_clients(tool: Tool, more: str, ports
 )
 def test_a_password_that_would_not_protect_the_entries_is_refused(tool: Tool, value: str) -> None:
     assert "redis.passwordSecret" in refusal(tool, "--set", f"{PASSWORD},{value}")
+
+
+def test_the_recommended_values_keep_sessions_and_jobs(tool: Tool) -> None:
+    chosen = settings(charted(tool, "--values", str(CHART / "values-production.yaml")))
+    assert chosen.colocated == ("@db15",)
+    for database in map(chosen.namespace, ("@db2", "@db15")):
+        assert (database.journal, database.policy) == ("write", "noeviction")
