@@ -24,7 +24,7 @@ each = (mkdir -p build/reports; for target in $(1); do began=$$(date +%s); $(2) 
 # The files of end-to-end tests with a marker. Each pytest process would otherwise import all others too.
 marked = $(shell grep -rlF --include '*.py' pytest.mark.$(1) tests/e2e)
 
-.PHONY: help run demo demo-fresh test test-all test-rest prepare unit newest compiled models slow network alone simulate faults accidents fuzz lint types arch breaking scan bench docs docs-serve proto proto-go proto-typescript settings redis-commands sync-client lock wheels tools clean
+.PHONY: help run demo demo-fresh test test-all test-rest prepare unit newest compiled models slow network alone simulate faults accidents soak fuzz lint types arch breaking scan bench docs docs-serve proto proto-go proto-typescript settings redis-commands sync-client lock wheels tools clean
 
 # Lists the targets whose comment begins with ##.
 help:
@@ -37,7 +37,7 @@ demo: $(VENV)/run ## Simulate a service with a slow database on those nodes, for
 demo-fresh: $(VENV)/benchmark # Plot how long old rows are served, with a delayed PostgreSQL standby and two regions
 	@$(BIN)/python -m benchmarks fresh
 test: lint arch unit ## Check style and imports, and run the fast tests (three minutes)
-test-all: test test-rest ## Run all checks and tests (about 30 minutes on two cores; SOAK=1 for longer runs)
+test-all: test test-rest ## Run all checks and tests (about 30 minutes on two cores; SOAK=1 makes the same tests longer)
 # Work without time limits uses the cores while other tests wait. Two runs of tests with time limits never share them.
 test-rest: $(VENV)/dev .venv-proto/done .tools/done
 	@$(call each,$(BUILD)/made prepare,nice -n 7) & builds=$$!; $(call each,models types,nice -n 10) & checks=$$!; \
@@ -72,6 +72,8 @@ faults: $(VENV)/test $(if $(STRICT),.tools/done) ## Check the consistency of rea
 accidents: $(VENV)/test ## Measure outages and lost entries of real nodes in accidents (ten minutes; needs root; see tests/faults)
 	@$(BIN)/python -m tests.faults.accidents $(SCENARIOS) $(JOBS:%=--jobs %) \
 	    $(if $(REDIS),--redis $(if $(filter only,$(REDIS)),only,beside)) $(if $(EXPLAIN),--explain)
+soak: $(VENV)/dev .tools/done ## Run applications on the recommended Helm values through an operator's weeks (an hour; needs root; see tests/soak)
+	@$(BIN)/python -m tests.soak $(SECONDS:%=--seconds %) $(MINUTES:%=--minutes %) $(if $(PATIENT),--patient)
 fuzz: $(VENV)/test # Feed the parsers with random bytes (ten minutes; SECONDS=60 for less)
 	$(PIP) atheris==3.0.0 && $(BIN)/python -m tests.fuzz $(or $(SECONDS),600)
 lint: $(VENV)/test # Check style and the proto files

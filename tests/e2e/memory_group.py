@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import os
 import re
+import signal
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
+
+from cacheservice.testing import wait_until
 
 _ROOT = Path("/sys/fs/cgroup")
 _VERSION_1 = _ROOT / "memory"
@@ -32,8 +35,16 @@ class MemoryGroup:
         return int((self._folder / self._peak_file).read_text())
 
     def close(self) -> None:
-        """Removes the group. Its processes must have ended."""
-        self._folder.rmdir()
+        """Kills the processes that are left, such as a node's Lua interpreter, and removes the group."""
+
+        def is_removed() -> bool:
+            with suppress(OSError):
+                for process in self.processes.read_text().split():
+                    os.kill(int(process), signal.SIGKILL)
+                self._folder.rmdir()
+            return not self._folder.exists()
+
+        wait_until(is_removed, f"{self._folder} is removed")
 
 
 def require_memory_groups() -> None:

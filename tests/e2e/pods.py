@@ -11,6 +11,7 @@ import itertools
 import os
 import signal
 import subprocess
+import sys
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -73,10 +74,17 @@ class Pod(NodeProcess):
         if "CACHESERVICE_DATA_DIR" in environment:
             self.volume.mkdir(exist_ok=True)
             environment["CACHESERVICE_DATA_DIR"] = str(self.volume)
+        secrets = {each["name"]: each["secret"] for each in template["spec"]["volumes"] if "secret" in each}
+        for mount in (each for each in container["volumeMounts"] if each["name"] in secrets):
+            for variable, path in environment.items():
+                if os.path.dirname(path) == mount["mountPath"]:
+                    secret = cluster.secret(secrets[mount["name"]]["secretName"])
+                    environment[variable] = str(secret / os.path.basename(path))
+        self._inside = ("unshare", "--mount", "sh", "-ec", _START, "sh", *joining)
         super().__init__(
             folder,
             name,
-            prefix=("unshare", "--mount", "sh", "-ec", _START, "sh", *joining),
+            prefix=self._inside,
             listen=None,
             source=cluster.source,
             variables=environment,
@@ -94,6 +102,11 @@ class Pod(NodeProcess):
             except grpc.RpcError:
                 return False
         return bool(answer.status == HealthCheckResponse.SERVING)
+
+    def execute(self, *arguments: str, stdin: bytes = b"") -> subprocess.CompletedProcess[bytes]:
+        """Runs `cacheservice` in the pod, and within its memory limit, as `kubectl exec` does."""
+        command = [*self._inside, sys.executable, "-m", "cacheservice", *arguments]
+        return subprocess.run(command, input=stdin, capture_output=True, env=self._environment, timeout=300)
 
     def terminate(self) -> int:
         """Stops it as Kubernetes does, and returns its exit code: -9 if it took longer than it may."""
@@ -155,7 +168,7 @@ class StatefulSet:
         """Waits until all pods are ready, and know each other."""
         names = {pod.node_id for pod in self.pods.values()}
         for pod in self.pods.values():
-            self._wait_ready(pod, seconds)
+            self.wait_for(pod, seconds)
         for pod in self.pods.values():
             wait_until(lambda pod=pod: pod.alive() == names, f"{pod.node_id} sees {names}")  # type: ignore[misc]
 
@@ -194,7 +207,7 @@ class StatefulSet:
         codes = []
         for ordinal in sorted(self.pods, reverse=True):
             codes.append(self.delete(ordinal))
-            self._wait_ready(self.create(ordinal), ready_within)
+            self.wait_for(self.create(ordinal), ready_within)
             time.sleep(found["spec"]["minReadySeconds"] / HASTE)
             on_ready()
         return codes
@@ -204,7 +217,9 @@ class StatefulSet:
             self.pods[ordinal].kill()
             self._forget(ordinal)
 
-    def _wait_ready(self, pod: Pod, seconds: float) -> None:
+    def wait_for(self, pod: Pod, seconds: float) -> None:
+        """Waits until the pod is ready."""
+
         def is_ready() -> bool:
             assert pod.process.poll() is None, f"{pod.node_id} ended:\n{pod.log.read_text()}"
             return pod.is_ready
@@ -261,6 +276,10 @@ class Kubernetes:
         made = StatefulSet(self, objects, replicas, namespace, machines)
         self._stack.callback(made.close)
         return made
+
+    def secret(self, name: str) -> Path:
+        """The folder with the files of a Secret, which the test provides."""
+        return self.folder / f"secret-{name}"
 
     def selected(self, namespace: str, selector: dict[str, str]) -> list[str]:
         """The addresses of the pods that a Service selects, of whichever installation."""

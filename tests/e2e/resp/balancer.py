@@ -13,22 +13,22 @@ from urllib.parse import urlsplit
 
 
 @contextmanager
-def balancer(backends: list[str]) -> Iterator[str]:
+def balancer(backends: list[str], address: tuple[str, int] = ("127.0.0.1", 0)) -> Iterator[str]:
     """Yields the balancer's URL. The list of the backends' URLs may change meanwhile."""
     turns = count()
 
     class Handler(BaseRequestHandler):
         def handle(self) -> None:
             urls = list(backends)
-            port = urlsplit(urls[next(turns) % len(urls)]).port or 0
-            with suppress(OSError), socket.create_connection(("127.0.0.1", port)) as backend:
+            url = urlsplit(urls[next(turns) % len(urls)])
+            with suppress(OSError), socket.create_connection((url.hostname, url.port or 0)) as backend:
                 _relay(self.request, backend)
 
-    with ThreadingTCPServer(("127.0.0.1", 0), Handler) as server:
+    with ThreadingTCPServer(address, Handler) as server:
         server.daemon_threads = True
         Thread(target=server.serve_forever, args=(0.05,)).start()
         try:
-            yield f"redis://127.0.0.1:{server.server_address[1]}"
+            yield f"redis://{address[0]}:{server.server_address[1]}"
         finally:
             server.shutdown()
 
