@@ -338,6 +338,8 @@ class Http2Protocol(asyncio.Protocol):
         self.connection.lost(self._reason)
         self._count_in_socket(0)
         self._on_close(self)
+        # This object waits for a full garbage collection, which is rare. The buffers of TLS should not.
+        self._transport = None
         if not self.closed.done():
             self.closed.set_result(None)
 

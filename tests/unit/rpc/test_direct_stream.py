@@ -74,8 +74,8 @@ class Caller:
         transport.write(window + frames.window_update(0, 2**30))
 
     def take(self) -> None:
-        transport: Any = self.protocol._transport
-        transport.resume_reading()
+        if self.protocol._transport is not None:
+            self.protocol._transport.resume_reading()
 
     async def status(self) -> tuple[int, str, bytes]:
         async with asyncio.timeout(20):

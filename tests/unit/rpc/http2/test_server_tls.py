@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import ssl
+import weakref
 from collections.abc import Callable, Coroutine
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -131,6 +132,27 @@ def test_over_tls_with_either_event_loop(tls: Tls, run: Callable[[Coroutine[Any,
         await made.close()
 
     run(asyncio.wait_for(call(), 20))
+
+
+def test_a_closed_connection_frees_its_buffers_while_its_protocol_lives(tls: Tls) -> None:
+    async def call() -> None:
+        certificates = Certificates(tls)
+        made = Echoes(lambda: certificates.server_context(ssl.CERT_REQUIRED))
+        reader, writer = await asyncio.open_connection(
+            "127.0.0.1", made.listen(), ssl=certificates.client_context(), server_hostname="127.0.0.1"
+        )
+        client = Client(reader, writer)
+        client.send(HELLO)
+        client.call()
+        assert await client.echoes()
+        [protocol] = made._open
+        assert protocol._transport is not None
+        state = weakref.ref(protocol._transport.get_extra_info("ssl_object"))
+        writer.close()
+        await until(lambda: state() is None)
+        await made.close()
+
+    uvloop.run(asyncio.wait_for(call(), 20))
 
 
 @pytest.mark.parametrize(
