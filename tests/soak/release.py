@@ -142,11 +142,10 @@ class Release:
         """Whether, by their metrics, all pods have used nearly all memory for entries that can be evicted."""
         return all(map(_is_full, self.pods.values()))
 
-    def logged_errors(self) -> list[str]:
-        """The errors in the logs of all pods that have ever run."""
+    def logged(self, pattern: str) -> list[str]:
+        """The matches of a regular expression in the logs of all pods that have ever run."""
         logs = sorted(self.kubernetes.folder.glob("*/*.log"))
-        error = re.compile(r"(?m)^(?:\S+ ){1,2}(?:ERROR|CRITICAL) .*|^Traceback .*")
-        return [f"{log}: {line}" for log in logs for line in error.findall(log.read_text())]
+        return [f"{log}: {line}" for log in logs for line in re.findall(pattern, log.read_text())]
 
     def _render(self, *flags: str) -> list[Object]:
         values = (

@@ -93,8 +93,11 @@ class Soak:
 
     def conclude(self) -> None:
         """Adds the faults that only the whole run shows."""
-        for error in self._release.logged_errors():
+        for error in self._release.logged(r"(?m)^(?:\S+ ){1,2}(?:ERROR|CRITICAL) .*|^Traceback .*"):
             self.complain(error)
+        # A node stays level by evicting its entries, which would hide a leak.
+        for line in self._release.logged("entries give up 100 %.*") if self.weeks > 1 else ():
+            self.complain(line)
         for name, sizes in self.memory.items():
             if len(sizes) >= MIN_WEEKS_FOR_TREND and (share := growth(sizes)) > MAX_GROWTH:
                 self.complain(f"the memory of {name} has grown by {share:.1%}")
