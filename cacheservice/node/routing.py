@@ -12,6 +12,7 @@ from cacheservice.errors import (
     AnswerTooLarge,
     CacheServiceError,
     DeadlineExceeded,
+    NoOwnerReachable,
     NotReady,
     OutcomeUnknown,
     Overloaded,
@@ -125,19 +126,21 @@ class Router:
             (node_id for node_id in node_ids if node_id not in unreachable and node_id not in down), None
         )
 
-    def is_hopeless(self, key: str, is_patient: bool) -> bool:
-        """Whether to fail a request for the key now, since this node is unlikely to find a primary soon.
+    def is_hopeless(self, key: str) -> bool:
+        """Whether to fail a request for the key before its deadline, because waiting cannot help.
 
-        The caller can then try another node. A stalled owner may return, and is worth waiting for. So is a
-        stalled majority while the request `is_patient`, because some callers have no other node.
+        It can while a missing node may only be stalled. Some callers have no other node to try.
         """
-        ownership, unreachable = self._ownership, self._agreement.unreachable
-        if not self._agreement.has_quorum:
-            are_dead = bool(unreachable) and not any(self._peers.may_be_stalled(each) for each in unreachable)
-            return are_dead or not is_patient
-        if ownership.holders(key).primary or not ownership.term:
+        ownership, missing = self._ownership, set(self._agreement.unreachable)
+        if self._agreement.has_quorum:
+            if ownership.holders(key).primary or not ownership.term:
+                return False
+            if ownership.is_minority:
+                return True
+            missing = ownership.configuration.records.keys() - ownership.configuration.members
+        elif not missing:
             return False
-        return ownership.is_minority or ownership.configuration.is_whole or any(unreachable.values())
+        return not any(self._peers.may_be_stalled(each) for each in missing)
 
     def attempt_timeout_ms(self, left_ms: int, sent_bytes: int, idempotent: bool) -> int:
         """Returns the milliseconds to wait for one attempt. An idempotent request keeps time for a retry."""
@@ -171,7 +174,7 @@ class Router:
             and not writing.is_repeatable(self._shard, operation)
         ):
             error = OutcomeUnknown(f"{result.message}; an earlier attempt may have been executed")
-            if isinstance(result, (NotReady, DeadlineExceeded, WrongOwner)):
+            if isinstance(result, (NotReady, NoOwnerReachable, DeadlineExceeded, WrongOwner)):
                 error.metadata[RETRY_KEY] = "true"
             return error
         return result
@@ -202,7 +205,7 @@ def result_from_peer(
     elif isinstance(result, OutcomeUnknown) and RETRY_KEY in result.metadata:
         return None if date_retry(budget, operation, sent_at) else result
     # The peer's deadline was that of one attempt. The caller may have time for another.
-    return None if isinstance(result, (NotReady, DeadlineExceeded)) else result
+    return None if isinstance(result, (NotReady, NoOwnerReachable, DeadlineExceeded)) else result
 
 
 def date_retry(budget: RequestBudget, operation: Operation, sent_at: int) -> bool:
