@@ -57,3 +57,6 @@ SLOW_SECONDS = 0.05
 """Time after which a batch in flight no longer delays the next one: its node probably awaits a peer."""
 TTL_FACTOR: Final = 10
 """Multiple of the time to live for which nodes count the misses that it would avoid."""
+
+HANDSHAKE_SECONDS = 20.0
+"""Time for the handshakes on a TCP connection, like gRPC's MIN_CONNECT_TIMEOUT. A second try is no faster."""

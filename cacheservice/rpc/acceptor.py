@@ -1,10 +1,11 @@
-"""Listens on a TCP port, and performs the TLS handshakes of new connections."""
+"""Listens on a TCP port, and performs the TLS handshakes of new connections, between the other work."""
 
 from __future__ import annotations
 
 import asyncio
 import errno
 import logging
+import select
 import socket
 import ssl
 import time
@@ -14,11 +15,17 @@ from contextlib import suppress
 from ipaddress import ip_address
 from typing import Any, Final, TypeVar
 
+from cacheservice.limits import HANDSHAKE_SECONDS
+from cacheservice.util.certificates import PEER_PROTOCOL
+
 _log = logging.getLogger(__name__)
 
-HANDSHAKE_SECONDS = 10.0
 TLS_SHUTDOWN_SECONDS = 1.0
-BACKLOG = 1_024
+BACKLOG = 4_096
+TLS_ACCEPTS = 32
+"""TLS connections to accept in one iteration of the event loop. In the backlog, peers cannot go first."""
+HELLO_BYTES = 4_096
+"""Size of the part of a ClientHello that is searched for PEER_PROTOCOL."""
 ACCEPT_PAUSE_SECONDS = 1.0
 ADDRESS_UNAVAILABLE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 """Errors that mean that the machine does not have one of a host's addresses, such as ::1 without IPv6."""
@@ -29,6 +36,68 @@ LOG_SECONDS = 10.0
 Item = TypeVar("Item")
 
 
+class HandshakeQueue:
+    """Lets one TLS handshake begin in each iteration of the event loop, as Redis does.
+
+    A handshake costs as much as a hundred calls, so open connections are served between any two. Other nodes
+    go first. Among the rest the newest does, because the oldest are about to give up (Maurer, "Fail at
+    Scale", 2015).
+    """
+
+    def __init__(self) -> None:
+        self._peers: dict[asyncio.Future[None], None] = {}
+        self._clients: dict[asyncio.Future[None], None] = {}
+        self._is_scheduled = False
+
+    async def wait(self, accepted: socket.socket) -> None:
+        """Waits for the caller's ClientHello, and then for its turn. Raises OSError if it has hung up."""
+        await _readable(accepted)
+        is_peer = PEER_PROTOCOL.encode() in accepted.recv(HELLO_BYTES, socket.MSG_PEEK)
+        waiting = self._peers if is_peer else self._clients
+        turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        waiting[turn] = None
+        self._schedule()
+        try:
+            await turn
+        finally:
+            waiting.pop(turn, None)
+        if _has_hung_up(accepted):
+            raise ConnectionAbortedError("it has hung up")
+
+    def _schedule(self) -> None:
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            asyncio.get_running_loop().call_soon(self._next)
+
+    def _next(self) -> None:
+        self._is_scheduled = False
+        if waiting := self._peers or self._clients:
+            _resolve(waiting.popitem()[0])
+            self._schedule()
+
+
+async def _readable(accepted: socket.socket) -> None:
+    loop = asyncio.get_running_loop()
+    readable: asyncio.Future[None] = loop.create_future()
+    loop.add_reader(accepted, _resolve, readable)
+    try:
+        await readable
+    finally:
+        loop.remove_reader(accepted)
+
+
+def _resolve(future: asyncio.Future[None]) -> None:
+    if not future.done():
+        future.set_result(None)
+
+
+def _has_hung_up(accepted: socket.socket) -> bool:
+    """Whether the caller has reset the connection or, on Linux, closed it, even if its data is unread."""
+    poll = select.poll()
+    poll.register(accepted, getattr(select, "POLLRDHUP", 0))
+    return bool(poll.poll(0))
+
+
 class Acceptor(ABC):
     """The base of a server. `tls` returns the TLS context for each new connection; None means plaintext."""
 
@@ -37,6 +106,7 @@ class Acceptor(ABC):
         self._refused = HandshakeFailureLog()
         self._logs_at = 0.0
         self._handshakes: dict[asyncio.Task[None], None] = {}
+        self._queue = HandshakeQueue()
         self._listening: list[socket.socket] = []
         self._pauses: dict[socket.socket, asyncio.TimerHandle] = {}
         self._is_going_away = False
@@ -100,8 +170,12 @@ class Acceptor(ABC):
     def _on_readable(self, listening: socket.socket) -> None:
         loop = asyncio.get_running_loop()
         try:
-            self._accept_connection(listening)
-            self._limit_handshakes()
+            for _ in range(1 if self._tls is None else TLS_ACCEPTS):
+                if not self._accept_connection(listening):
+                    break
+                if len(self._handshakes) > self._max_handshakes():
+                    self._abandon(pop_oldest(self._handshakes))
+                    break  # Otherwise a burst would displace all handshakes before any could end.
         except OSError as error:
             # For example, too many files are open.
             self._warn("cannot accept a connection: %s", error)
@@ -121,29 +195,34 @@ class Acceptor(ABC):
         task.add_done_callback(lambda _: self._handshakes.pop(task, None))
         return True
 
-    def _limit_handshakes(self) -> None:
-        if len(self._handshakes) > self._max_handshakes():
-            self._abandon(pop_oldest(self._handshakes))
-
     def _abandon(self, handshake: asyncio.Task[None]) -> None:
         """Cancels a TLS handshake. A plaintext one ends by itself, and its protocol may be in use."""
         if self._tls is not None:
-            handshake.cancel()
+            # A task that is cancelled before its first step would not close its socket.
+            asyncio.get_running_loop().call_soon(handshake.cancel)
 
     async def _handshake(self, accepted: socket.socket, caller: str) -> None:
         """Sets up a connection, over TLS with the current certificates."""
         loop = asyncio.get_running_loop()
-        options: dict[str, Any] = {}
-        if self._tls is not None:
-            options = {
-                "ssl": self._tls(),
-                "ssl_handshake_timeout": HANDSHAKE_SECONDS,
-                "ssl_shutdown_timeout": TLS_SHUTDOWN_SECONDS,
-            }
         try:
+            options = {} if self._tls is None else await self._await_turn(accepted, self._tls)
             await loop.connect_accepted_socket(self._protocol, accepted, **options)
         except OSError as error:
             self._refused.add(caller, error)
+
+    async def _await_turn(self, accepted: socket.socket, tls: Callable[[], ssl.SSLContext]) -> dict[str, Any]:
+        """Returns the options of a TLS handshake when it may begin. Closes the socket if it never may."""
+        try:
+            async with asyncio.timeout(HANDSHAKE_SECONDS):
+                await self._queue.wait(accepted)
+        except BaseException:
+            accepted.close()
+            raise
+        return {
+            "ssl": tls(),
+            "ssl_handshake_timeout": HANDSHAKE_SECONDS,
+            "ssl_shutdown_timeout": TLS_SHUTDOWN_SECONDS,
+        }
 
 
 def pop_oldest(items: dict[Item, None]) -> Item:

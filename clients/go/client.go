@@ -17,6 +17,7 @@ import (
 	"crypto/tls"
 	"log/slog"
 	"math"
+	"net"
 	"regexp"
 	"slices"
 	"strings"
@@ -107,6 +108,16 @@ var addressPattern = regexp.MustCompile(`^[^\s,/]*:\d+$|^(dns|unix|unix-abstract
 // isBadAddress catches mistakes that gRPC accepts. GetOrLoad would hide them by loading without the cache.
 func isBadAddress(address string) bool { return !addressPattern.MatchString(address) }
 
+// dial opens a connection to an address that gRPC has resolved. It gives up early, because TCP repeats a lost SYN
+// ever more rarely.
+func dial(ctx context.Context, address string) (net.Conn, error) {
+	dialer := net.Dialer{Timeout: 5 * time.Second}
+	if path, ok := strings.CutPrefix(address, "unix:"); ok {
+		return dialer.DialContext(ctx, "unix", strings.TrimPrefix(path, "//"))
+	}
+	return dialer.DialContext(ctx, "tcp", address)
+}
+
 func dialOptions(config Config) []grpc.DialOption {
 	transport := insecure.NewCredentials()
 	if config.TLS != nil {
@@ -114,9 +125,11 @@ func dialOptions(config Config) []grpc.DialOption {
 	}
 	// gRPC's own pauses grow to two minutes.
 	pauses := grpcbackoff.Config{BaseDelay: 50 * time.Millisecond, Multiplier: 2, Jitter: 0.2, MaxDelay: time.Second}
+	// Handshakes get gRPC's usual 20 s: a node that is slow with them would only be slower with more attempts.
 	options := []grpc.DialOption{
 		grpc.WithTransportCredentials(transport),
-		grpc.WithConnectParams(grpc.ConnectParams{Backoff: pauses, MinConnectTimeout: 5 * time.Second}),
+		grpc.WithConnectParams(grpc.ConnectParams{Backoff: pauses, MinConnectTimeout: 20 * time.Second}),
+		grpc.WithContextDialer(dial),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 5 * time.Second}),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(1 << 30)),
 		grpc.WithDisableServiceConfig(),

@@ -2,6 +2,8 @@ package cacheservice_test
 
 import (
 	"context"
+	"io"
+	"net"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -81,4 +83,27 @@ func TestAddressesThatCannotWorkAreRefused(t *testing.T) {
 	for _, address := range []string{"127.0.0.1:1", "[::1]:1", "dns:///127.0.0.1:1", "unix:/missing"} {
 		must(New(Config{Addresses: []string{address}})).Close()
 	}
+}
+
+func TestASlowHandshakeIsNotBegunAgain(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var attempts atomic.Int32
+		client, err := New(Config{Addresses: []string{seed}, DialOptions: []grpc.DialOption{
+			grpc.WithContextDialer(func(context.Context, string) (net.Conn, error) {
+				attempts.Add(1)
+				ours, theirs := net.Pipe()
+				go io.Copy(io.Discard, theirs)
+				return ours, nil
+			}),
+		}})
+		if err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(19 * time.Second)
+		if got := attempts.Load(); got != 1 {
+			t.Errorf("%d attempts to connect", got)
+		}
+		client.Close()
+		time.Sleep(time.Minute)
+	})
 }

@@ -7,9 +7,15 @@ from contextlib import suppress
 from typing import Protocol
 
 from cacheservice.client.batching.node_stream import NodeStream
-from cacheservice.client.cluster.channel import FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS, Backoff, NodeStubs
+from cacheservice.client.cluster.channel import (
+    FIRST_PAUSE_SECONDS,
+    LONGEST_PAUSE_SECONDS,
+    Backoff,
+    NodeStubs,
+    reconnect_pauses,
+)
 from cacheservice.client.cluster.nodes import stream_error
-from cacheservice.rpc.channel import CONNECT_SECONDS, CallFailed, ClientCall
+from cacheservice.rpc.channel import CONNECT_SECONDS, CallFailed, ClientCall, ConnectFailed
 
 
 class LinkState(Protocol):
@@ -26,16 +32,37 @@ async def keep_open(link: LinkState, stubs: NodeStubs) -> None:
     while True:
         failure = None
         try:
-            await _use(link, await stubs.exchange(stream.receive, stream.wake, CONNECT_SECONDS), backoff)
+            await _use(link, await _open(stream, stubs), backoff)
         except CallFailed as ended:
             failure = ended
         error, maybe_executed = stream_error(stream.address, failure)
         link.is_wanted.clear()
         stream.failed(error, maybe_executed=maybe_executed)
-        await asyncio.sleep(FIRST_PAUSE_SECONDS)
+        is_refused = isinstance(failure, ConnectFailed) and failure.is_refused
+        shortest, longest = reconnect_pauses(backoff, is_refused=is_refused)
+        await asyncio.sleep(shortest)
         with suppress(TimeoutError):
-            async with asyncio.timeout(backoff.next()):
+            async with asyncio.timeout(longest - shortest):
                 await link.is_wanted.wait()
+
+
+async def _open(stream: NodeStream, stubs: NodeStubs) -> ClientCall:
+    """Makes one attempt to open the stream. While it is slow, waiting batches go to other nodes."""
+    loop = asyncio.get_running_loop()
+    timer: asyncio.TimerHandle
+
+    def fail_over() -> None:
+        nonlocal timer
+        timer = loop.call_later(CONNECT_SECONDS, fail_over)
+        error, _ = stream_error(stream.address, ConnectFailed.late(stream.address, CONNECT_SECONDS))
+        stubs.connect_error = error.message
+        stream.failed(error, maybe_executed=False)
+
+    timer = loop.call_later(CONNECT_SECONDS, fail_over)
+    try:
+        return await stubs.exchange(stream.receive, stream.wake, CONNECT_SECONDS)
+    finally:
+        timer.cancel()
 
 
 async def _use(link: LinkState, call: ClientCall, backoff: Backoff) -> None:

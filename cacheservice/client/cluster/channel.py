@@ -106,3 +106,12 @@ class Backoff:
 
     def reset(self) -> None:
         self._bound = self._first
+
+
+def reconnect_pauses(backoff: Backoff, *, is_refused: bool) -> tuple[float, float]:
+    """Returns the seconds until an Exchange stream is reopened: if calls wait for it, and otherwise.
+
+    An attempt at a closed port costs nobody a handshake, so waiting calls need not back off from it.
+    """
+    pause = backoff.next()
+    return FIRST_PAUSE_SECONDS + (0 if is_refused else pause / 4), FIRST_PAUSE_SECONDS + pause

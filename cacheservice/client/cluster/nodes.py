@@ -23,7 +23,14 @@ from cacheservice.errors import (
     Unavailable,
 )
 from cacheservice.limits import MAX_ATTEMPT_SECONDS
-from cacheservice.rpc.channel import BlockingChannel, CallFailed, Channel, ConnectFailed, encode_headers
+from cacheservice.rpc.channel import (
+    CONNECT_SECONDS,
+    BlockingChannel,
+    CallFailed,
+    Channel,
+    ConnectFailed,
+    encode_headers,
+)
 from cacheservice.telemetry.otel import sdk
 from cacheservice.util.address import endpoint
 from cacheservice.util.certificates import Certificates
@@ -152,11 +159,11 @@ class Nodes:
             attempt = min(max_attempt, left / 2 if untried and idempotent else left)
             try:
                 node = self.at(address)
-                await node.connect(left / 2 if untried else left)
+                await node.connect(min(CONNECT_SECONDS, left / 2 if untried else left))
                 return await rpc(node, min(attempt, deadline - self.time()))
             except CallFailed as failure:
                 error, maybe_executed = error_of(failure)
-                max_rounds: float = _max_rounds(failure, error, maybe_executed=maybe_executed)
+                max_rounds = _max_rounds(failure, error, maybe_executed=maybe_executed)
                 if type(error) is DeadlineExceeded:
                     max_rounds = max(max_rounds, timeout / max_attempt - 1)
                     error = DeadlineExceeded(f"{address} did not answer within {attempt:.2g} s")
@@ -284,10 +291,10 @@ def stream_error(address: str, failure: CallFailed | None) -> tuple[CacheService
     return error, maybe_executed
 
 
-def _max_rounds(failure: CallFailed, error: CacheServiceError, *, maybe_executed: bool) -> int:
+def _max_rounds(failure: CallFailed, error: CacheServiceError, *, maybe_executed: bool) -> float:
     """Returns the number of extra rounds over all addresses, given the failure of the last attempt."""
     if isinstance(failure, ConnectFailed):
-        return 1
+        return inf if type(error) is DeadlineExceeded else 1  # A slow attempt to connect goes on.
     if not maybe_executed:
         return MAX_REFUSALS  # Its node is not ready, or about to stop.
     was_disconnected = type(error) is Unavailable

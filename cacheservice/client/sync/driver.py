@@ -13,10 +13,16 @@ from google.protobuf.message import DecodeError
 from cacheservice.client.batching.batch import Batch
 from cacheservice.client.batching.callers import Future
 from cacheservice.client.batching.node_stream import Driver, Link, NodeStream
-from cacheservice.client.cluster.channel import FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS, Backoff
+from cacheservice.client.cluster.channel import (
+    FIRST_PAUSE_SECONDS,
+    LONGEST_PAUSE_SECONDS,
+    Backoff,
+    reconnect_pauses,
+)
 from cacheservice.client.cluster.nodes import stream_error
 from cacheservice.client.sync.nodes import BlockingNodes
 from cacheservice.errors import Unavailable
+from cacheservice.limits import HANDSHAKE_SECONDS
 from cacheservice.rpc.channel import (
     CONNECT_SECONDS,
     CallFailed,
@@ -161,6 +167,8 @@ class BlockingLink(Link):
         """Why the connection has failed in `take_flat`."""
         self._retry_at = 0.0
         """The time before which no connection is opened."""
+        self._gives_up_at = 0.0
+        """The time until which the connection may take for its handshakes."""
 
     def is_blocked(self) -> bool:
         return self._call is None or self._call.stream.is_blocked
@@ -254,7 +262,7 @@ class BlockingLink(Link):
             address = self._stream.address
             connector = self._driver.nodes.at(address).connector
             connection = PolledConnection(connector, address, self._driver.poller, self._advance)
-            self._connection = connection
+            self._connection, self._gives_up_at = connection, real_time() + HANDSHAKE_SECONDS
             self._advance()
             self._expect_progress(connection, CONNECT_SECONDS)
 
@@ -272,10 +280,14 @@ class BlockingLink(Link):
         if self._stream.is_open:
             if connection.steps == steps:
                 self._lose(connection, "the peer did not respond to a PING")
-        elif connection.steps == steps:
-            self._end(ConnectFailed.late(self._stream.address, CONNECT_SECONDS))
-        else:
+        elif connection.steps != steps:
             self._expect_progress(connection, CONNECT_SECONDS)
+        elif connection.has_reached and real_time() < self._gives_up_at:
+            # The attempt goes on, while the waiting batches go to other nodes.
+            self._expect_progress(connection, CONNECT_SECONDS)
+            self._fail_over(ConnectFailed.late(self._stream.address, CONNECT_SECONDS))
+        else:
+            self._end(ConnectFailed.late(self._stream.address, CONNECT_SECONDS))
 
     def _advance(self) -> None:
         connection = self._connection
@@ -326,16 +338,22 @@ class BlockingLink(Link):
 
     def _end(self, failure: CallFailed | None) -> None:
         stream = self._stream
+        is_refused = self._connection is None or not self._connection.has_reached
         self.disconnect()
         self._driver.nodes.expire_topology()
         if stream.ended():
             self._backoff.reset()
             if stream.is_idle and stream.is_usable:
                 return  # Nodes close idle connections, whose PINGs nobody answers between calls.
-        error, maybe_executed = stream_error(stream.address, failure)
+        shortest, longest = reconnect_pauses(self._backoff, is_refused=is_refused)
+        self._retry_at = real_time() + shortest
+        self._driver.call_later(longest, partial(self._reconnect, self._retry_at))
+        self._fail_over(failure)
+
+    def _fail_over(self, failure: CallFailed | None) -> None:
+        address = self._stream.address
+        error, maybe_executed = stream_error(address, failure)
         if isinstance(failure, ConnectFailed):
-            self._driver.nodes.at(stream.address).connect_error = error.message
-        self._retry_at = real_time() + FIRST_PAUSE_SECONDS
-        pause = FIRST_PAUSE_SECONDS + self._backoff.next()
-        self._driver.call_later(pause, partial(self._reconnect, self._retry_at))
-        stream.failed(error, maybe_executed=maybe_executed)
+            self._driver.nodes.expire_topology()
+            self._driver.nodes.at(address).connect_error = error.message
+        self._stream.failed(error, maybe_executed=maybe_executed)

@@ -63,7 +63,6 @@ class RedisListener(Acceptor):
     async def stop(self, grace: float) -> None:
         """Answers the commands that have arrived, for up to `grace` seconds, and closes all connections."""
         self.unbind()
-        await asyncio.sleep(0)  # A handshake that is cancelled before its start would not close its socket.
         for handshake in self._handshakes:
             self._abandon(handshake)
         await asyncio.gather(*self._handshakes, return_exceptions=True)

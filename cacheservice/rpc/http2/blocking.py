@@ -82,6 +82,8 @@ class PolledConnection:
         self.http2 = Connection(self._write, self._write_many, connector.max_message_bytes)
         self.steps = 0
         """Number of times that the connection has advanced."""
+        self.has_reached = False
+        """Whether the TCP connection was established, so that the server has work with this one."""
         self._connector = connector
         self._address = endpoint(target)
         self._poller = poller
@@ -192,6 +194,7 @@ class PolledConnection:
             self._error = OSError(code, os.strerror(code))
             self._connect()
             return
+        self.has_reached = True
         tls, name = self._connector.tls_for(self._address)
         if tls is None:
             self._begin()

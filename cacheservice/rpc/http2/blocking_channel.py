@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, TypeVar
 
+from cacheservice.limits import HANDSHAKE_SECONDS
 from cacheservice.rpc.http2.blocking import PolledCall, PolledConnection, Poller, real_time
 from cacheservice.rpc.http2.calls import CallFailed, ConnectFailed
 from cacheservice.rpc.http2.channel import CONNECT_SECONDS, Connector
@@ -57,6 +58,8 @@ class BlockingChannel:
         self._connector = connector
         self._traceparent = traceparent
         self._idle: list[_Pooled] = []
+        self._opening: list[_Pooled] = []
+        """Connections whose handshakes took too long for one call. The next calls continue them."""
         self._is_closed = False
 
     @staticmethod
@@ -73,15 +76,14 @@ class BlockingChannel:
 
     def probe(self) -> None:
         """Closes the unused connections, which may be dead."""
-        with suppress(IndexError):
-            while True:
-                self._idle.pop().connection.close()
+        _close_all(self._idle)
 
     async def close(self, grace: float | None = None) -> None:
         """Closes the unused connections, and the others when their calls end."""
         del grace
         self._is_closed = True
-        self.probe()
+        _close_all(self._idle)
+        _close_all(self._opening)
 
     def unary_unary(
         self, path: str, serialize: Callable[[Any], bytes], parse: Callable[[bytes], Response]
@@ -125,18 +127,34 @@ class BlockingChannel:
             return pooled
         timeout = min(timeout, CONNECT_SECONDS)
         deadline = real_time() + timeout
-        pooled = _Pooled(self._connector, self._target)
+        pooled = self._resume() or _Pooled(self._connector, self._target)
         try:
-            pooled.connection.advance()
-            while not pooled.connection.http2.is_ready:
-                if not pooled.advance(deadline):
-                    raise ConnectFailed.late(self._target, timeout)
+            if not pooled.connection.has_reached:
+                pooled.connection.advance()
+            while not pooled.connection.http2.is_ready and pooled.advance(deadline):
+                pass
         except BaseException as error:
             pooled.connection.close()
             if isinstance(error, ConnectionError):
                 raise ConnectFailed(f"failed to connect to {self._target}: {error}") from None
             raise
-        return pooled
+        if pooled.connection.http2.is_ready:
+            return pooled
+        if pooled.connection.has_reached and len(self._opening) < MAX_IDLE:
+            self._opening.append(pooled)
+        else:
+            pooled.connection.close()
+        if self._is_closed:
+            _close_all(self._opening)
+        raise ConnectFailed.late(self._target, timeout)
+
+    def _resume(self) -> _Pooled | None:
+        """Takes an unfinished connection that has time left for its handshakes, if there is one."""
+        with suppress(IndexError):
+            while real_time() - (pooled := self._opening.pop()).used_at >= HANDSHAKE_SECONDS:
+                pooled.connection.close()
+            return pooled
+        return None
 
     def _put_back(self, pooled: _Pooled) -> None:
         if len(self._idle) >= MAX_IDLE or not pooled.connection.http2.accepts_streams:
@@ -146,3 +164,9 @@ class BlockingChannel:
         self._idle.append(pooled)
         if self._is_closed:
             self.probe()
+
+
+def _close_all(connections: list[_Pooled]) -> None:
+    with suppress(IndexError):
+        while True:
+            connections.pop().connection.close()

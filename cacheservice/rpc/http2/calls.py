@@ -147,6 +147,7 @@ class ClientCall:
         """Done when the server has sent its response headers. Its clock, if any, is known soon after."""
         self.clock = ServerClock()
         self.has_clock = False
+        self.patience = protocol.patience
         self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         """Done when the server has ended the call; raises CallFailed unless its status is OK."""
         self.stream = protocol.connection.open(head, self, request)

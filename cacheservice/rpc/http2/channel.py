@@ -6,10 +6,12 @@ import asyncio
 import os
 import ssl
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
 from functools import lru_cache
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Generic, Self, TypeVar, cast
 
+from cacheservice.limits import HANDSHAKE_SECONDS
 from cacheservice.rpc.http2.calls import ClientCall, ConnectFailed, UnaryCall
 from cacheservice.rpc.http2.headers import PERMISSION_DENIED, encode_headers, request_head
 from cacheservice.rpc.http2.memory_budget import MemoryBudget
@@ -17,6 +19,39 @@ from cacheservice.rpc.http2.protocol import PING_TIMEOUT_SECONDS, Http2Protocol
 from cacheservice.util.address import endpoint
 from cacheservice.util.error_copies import copy_error
 from cacheservice.util.futures import UPKEEP, running_loop
+
+TIMEOUT_STEPS = 10
+"""More iterations of the event loop than it takes to notice a TCP connection."""
+
+
+class _Dialed(asyncio.Protocol):
+    """Holds a new connection, and what happens on it, until an Http2Protocol takes it over."""
+
+    def __init__(self) -> None:
+        self._received = b""
+        self._error: Exception | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast("asyncio.Transport", transport)
+
+    def data_received(self, data: bytes) -> None:
+        self._received += data
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._error = error
+
+    async def hand_over(self, protocol: Http2Protocol, tls: ssl.SSLContext | None, name: str | None) -> None:
+        """Performs the TLS handshake, if any, and starts the protocol. Raises OSError."""
+        transport: asyncio.Transport | None = self.transport
+        if tls is not None and not self.transport.is_closing():
+            loop = asyncio.get_running_loop()
+            transport = await loop.start_tls(self.transport, self, tls, server_hostname=name)
+        if transport is None or self.transport.is_closing():
+            raise self._error or ConnectionError("the connection was closed")
+        transport.set_protocol(protocol)
+        protocol.connection_made(transport)
+        if self._received:
+            protocol.data_received(self._received)
 
 
 class Connector:
@@ -27,8 +62,9 @@ class Connector:
     Messages are charged to `shared_budget`. For each new call, `authorization` returns the value of the
     authorization header or "", and `more_headers` returns extra encoded headers.
 
-    With `redial_seconds`, another attempt to connect starts at that interval while the earlier ones go on,
-    because TCP repeats a lost SYN only after a second.
+    A `timeout` limits only the wait for a TCP connection. With `redial_seconds`, another one is tried at that
+    interval meanwhile, because TCP repeats a lost SYN only after a second. The handshakes are then performed
+    once, and have HANDSHAKE_SECONDS: the server is there, and more attempts would only add to its work.
     """
 
     def __init__(
@@ -67,8 +103,7 @@ class Connector:
         """Calls the method at `path` of the server at `target`, with these further encoded `headers`.
 
         `on_message` gets each message of the server; `on_writable` is called when the stream is no longer
-        blocked. Raises ConnectFailed if there is no connection after `timeout` seconds, or the server does
-        not speak HTTP/2.
+        blocked. Raises ConnectFailed like `connect`.
         """
         protocol = await self.connect(target, timeout)
         head = self.authorized(self.head(path, target) + headers)
@@ -83,11 +118,11 @@ class Connector:
         timeout: float,
         headers: bytes = b"",
     ) -> ClientCall:
-        """Like `open`, but then waits up to `timeout` for the response headers, with the server's clock."""
+        """Like `open`, but then waits for the response headers, with the server's clock."""
         call = await self.open(target, path, on_message, on_writable, timeout, headers)
         try:
             done, _ = await asyncio.wait(
-                (call.accepted, call.ended), timeout=timeout, return_when=asyncio.FIRST_COMPLETED
+                (call.accepted, call.ended), timeout=HANDSHAKE_SECONDS, return_when=asyncio.FIRST_COMPLETED
             )
             if call.has_clock:
                 await call.clock.is_known
@@ -96,7 +131,7 @@ class Connector:
             raise
         if not done:
             await call.close()
-            raise ConnectFailed.late(target, timeout)
+            raise ConnectFailed.late(target, HANDSHAKE_SECONDS)
         if not (call.has_clock or call.ended.done()):
             await call.close()
             raise ConnectFailed.without_clock(target)
@@ -136,13 +171,37 @@ class Connector:
         protocol.closed.add_done_callback(lambda _: self._accepted.discard(protocol))
 
     async def connect(self, target: str, timeout: float) -> Http2Protocol:
-        """Opens a connection. Raises ConnectFailed if there is none after `timeout` seconds."""
-        if not self._redial_seconds:
-            return await self._dial(target, timeout)
-        attempts: list[asyncio.Task[Http2Protocol]] = []
+        """Opens a connection. Raises ConnectFailed if that fails or takes too long."""
+        address = endpoint(target)
+        try:
+            async with _timeout_in_steps(timeout):
+                dialed = await (self._redial(address) if self._redial_seconds else _dial(address))
+            timeout = HANDSHAKE_SECONDS
+            protocol = Http2Protocol(self.max_message_bytes, shared_budget=self._shared_budget)
+            try:
+                async with asyncio.timeout(timeout):
+                    await dialed.hand_over(protocol, *self.tls_for(address))
+                    await protocol.ready
+                if self._accepts is not None:
+                    self._verify_peer(protocol, target, self._accepts)
+            except BaseException:
+                protocol.abort()
+                dialed.transport.abort()
+                raise
+        except TimeoutError:
+            raise ConnectFailed.late(target, timeout) from None
+        except (OSError, UnicodeError) as error:
+            # UnicodeError means that the host is not a valid name.
+            reason, is_refused = describe_error(error), isinstance(error, ConnectionRefusedError)
+        else:
+            return protocol
+        raise ConnectFailed(f"failed to connect to {target}: {reason}", is_refused=is_refused)
+
+    async def _redial(self, address: tuple[str, int] | str) -> _Dialed:
+        attempts: list[asyncio.Task[_Dialed]] = []
         try:
             while True:
-                attempts.append(asyncio.create_task(self._dial(target, timeout), name=UPKEEP))
+                attempts.append(asyncio.create_task(_dial(address), name=UPKEEP))
                 done, _ = await asyncio.wait(
                     attempts, timeout=self._redial_seconds, return_when=asyncio.FIRST_COMPLETED
                 )
@@ -155,42 +214,41 @@ class Connector:
                 attempt.cancel()
                 attempt.add_done_callback(_discard_connection)
 
-    async def _dial(self, target: str, timeout: float) -> Http2Protocol:
-        address = endpoint(target)
-        loop = asyncio.get_running_loop()
-        tls, server_hostname = self.tls_for(address)
-        opened: list[Http2Protocol] = []
 
-        def protocol() -> Http2Protocol:
-            opened.append(Http2Protocol(self.max_message_bytes, shared_budget=self._shared_budget))
-            return opened[-1]
+@asynccontextmanager
+async def _timeout_in_steps(seconds: float) -> AsyncIterator[None]:
+    """Like `asyncio.timeout`, but lasts for at least TIMEOUT_STEPS iterations of the event loop.
 
+    A busy process would otherwise drop connections that its kernel has opened, and begin them again.
+    """
+    loop = asyncio.get_running_loop()
+    timer: asyncio.TimerHandle
+
+    def step(left: int) -> None:
+        nonlocal timer
+        if left:
+            timer = loop.call_later(seconds / TIMEOUT_STEPS, step, left - 1)
+        else:
+            limit.reschedule(loop.time())
+
+    async with asyncio.timeout(None) as limit:
+        timer = loop.call_later(seconds / TIMEOUT_STEPS, step, TIMEOUT_STEPS - 1)
         try:
-            async with asyncio.timeout(timeout):
-                if isinstance(address, str):
-                    await loop.create_unix_connection(
-                        protocol, address, ssl=tls, server_hostname=server_hostname
-                    )
-                else:
-                    await loop.create_connection(protocol, *address, ssl=tls, server_hostname=server_hostname)
-                await opened[-1].ready
-                if self._accepts is not None:
-                    self._verify_peer(opened[-1], target, self._accepts)
-                return opened.pop()
-        except TimeoutError:
-            raise ConnectFailed.late(target, timeout) from None
-        except (OSError, UnicodeError) as error:
-            # UnicodeError means that the host is not a valid name.
-            reason, is_refused = describe_error(error), isinstance(error, ConnectionRefusedError)
+            yield
         finally:
-            for one in opened:
-                one.abort()
-        raise ConnectFailed(f"failed to connect to {target}: {reason}", is_refused=is_refused)
+            timer.cancel()
 
 
-def _discard_connection(attempt: asyncio.Task[Http2Protocol]) -> None:
+async def _dial(address: tuple[str, int] | str) -> _Dialed:
+    loop = asyncio.get_running_loop()
+    if isinstance(address, str):
+        return (await loop.create_unix_connection(_Dialed, address))[1]
+    return (await loop.create_connection(_Dialed, *address))[1]
+
+
+def _discard_connection(attempt: asyncio.Task[_Dialed]) -> None:
     if not attempt.cancelled() and attempt.exception() is None:
-        attempt.result().abort()
+        attempt.result().transport.abort()
 
 
 @lru_cache(maxsize=16)
@@ -206,7 +264,7 @@ def describe_error(error: Exception) -> str:
 
 
 CONNECT_SECONDS = 1.0
-"""Maximum duration of one attempt to connect."""
+"""Time to wait for a TCP connection, and for a server's handshakes before another server is tried."""
 RECONNECT_PAUSE_SECONDS = 0.1
 """Pause after a new connection that accepted no calls, as at a server that has too many connections."""
 MAX_WAITING = 100
@@ -234,7 +292,7 @@ class Channel:
     ) -> None:
         """`traceparent` returns the W3C trace header for each new unary call, or "" for none.
 
-        `connect_seconds` limits one attempt to connect; the default is CONNECT_SECONDS.
+        `connect_seconds` limits the wait for a TCP connection; the default is CONNECT_SECONDS.
         """
         self._connect_seconds = connect_seconds
         self._traceparent = traceparent
@@ -278,6 +336,11 @@ class Channel:
             if (failure := connecting.exception()) is not None:
                 raise copy_error(failure)
         return protocol
+
+    @property
+    def is_connecting(self) -> bool:
+        """Whether an attempt to connect is in progress, which `close` would waste."""
+        return self._connecting is not None
 
     def probe(self) -> None:
         """Pings the open connections. New calls avoid each one until it receives data again."""

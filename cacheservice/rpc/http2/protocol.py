@@ -25,6 +25,8 @@ PING_TIMEOUT_SECONDS = 5.0
 """Time to wait for data after a keepalive PING before the connection is closed."""
 PROBE_SECONDS = 2.0
 """Time to wait for data after a PING that was sent because a response is late."""
+SLOW_OPENING_SECONDS = 0.25
+"""Handshakes that take longer show a busy peer. A new connection to it would be no faster than the old."""
 
 MAX_AGE_SECONDS = 60.0
 """Age of a connection at which a server asks the client to open a new one for its next calls.
@@ -172,6 +174,9 @@ class Http2Protocol(asyncio.Protocol):
         """Whether the peer has closed the connection with a FIN, so that all its data has arrived."""
         self.stays_open = False
         """Whether a client's connection stays open while it has no streams."""
+        self.patience = 0.0
+        """Seconds for which the peer may be silent before a new connection is worth its handshakes."""
+        self._created_at = loop.time()
         self._expires_at = self._loop.time() + MAX_AGE_SECONDS
         self._timer: asyncio.TimerHandle | None = None
         self._transport: asyncio.Transport | None = None
@@ -260,7 +265,8 @@ class Http2Protocol(asyncio.Protocol):
     @property
     def accepts_calls(self) -> bool:
         """Whether a client should use this connection for its next call."""
-        return self.connection.accepts_streams and (self._has_received or not self._is_suspect)
+        is_trusted = self._has_received or not self._is_suspect or self.patience > 0
+        return self.connection.accepts_streams and is_trusted
 
     def data_received(self, data: bytes) -> None:
         if self._is_closing:
@@ -276,6 +282,8 @@ class Http2Protocol(asyncio.Protocol):
             self._fail("internal error; the log has the details")
         if self.connection.is_ready and not was_ready and not self.ready.done():
             self.ready.set_result(None)
+            if (took := self._loop.time() - self._created_at) > SLOW_OPENING_SECONDS:
+                self.patience = min(4 * took, PING_TIMEOUT_SECONDS)
         was_expensive = len(data) >= READ_BYTES or self.connection.headers.decoded - decoded >= DECODED_BYTES
         if was_expensive and self._accept is not None:
             self._yield_reading()
@@ -410,7 +418,7 @@ class Http2Protocol(asyncio.Protocol):
         self.close(reason)
 
     def probe(self, seconds: float = PROBE_SECONDS) -> None:
-        """Pings the peer, and ends the connection unless data arrives within `seconds`.
+        """Pings the peer, and ends the connection unless data arrives within `seconds`, or its `patience`.
 
         Callers use it when a response is late: a firewall may have dropped the connection silently.
         """
@@ -419,7 +427,7 @@ class Http2Protocol(asyncio.Protocol):
             self._awaits_ping_ack = self._is_suspect = True
             self._has_received = False
             self.connection.ping(PING)
-            self._timer = self._loop.call_later(seconds, self._keepalive)
+            self._timer = self._loop.call_later(max(seconds, self.patience), self._keepalive)
 
     def _keepalive(self) -> None:
         """Periodic check: pings a silent peer, and closes the connection if the last PING got no reply.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
 from contextlib import asynccontextmanager
 from contextvars import Context
@@ -143,6 +144,10 @@ class PeerChannels:
         self._opener = self._connector()
         self._openers: WeakSet[Connector] = WeakSet([self._opener])
         self._open: dict[str, Channel] = {}
+        self._temporary: dict[tuple[str, str], Channel] = {}
+        """The channels of `for_gossip` to addresses without a member, by address and host name."""
+        self._users: Counter[Channel] = Counter()
+        """The number of messages in flight on each of these."""
         self.streams = PeerStreams(self._stream_opener)
         self._closing: set[asyncio.Task[None]] = set()
 
@@ -162,17 +167,23 @@ class PeerChannels:
     async def for_gossip(self, address: str, *, keep: bool, host: str = "") -> AsyncIterator[Channel]:
         """Provides the channel for one gossip message.
 
-        Unless `keep`, the message gets a channel of its own, which is closed afterwards. The certificate
-        there may have the name `host`, if given, instead of the name in the address.
+        Unless `keep`, the channel is closed after its last message. One that is still connecting is left
+        for the next. The certificate there may have the name `host` instead of that in the address.
         """
         if keep or address in self._open:
             yield self.at(address)
             return
-        channel = Channel(address, self._connector(host=host))
+        channel = self._temporary.get((address, host))
+        if channel is None:
+            channel = self._temporary[address, host] = Channel(address, self._connector(host=host))
+        self._users[channel] += 1
         try:
             yield channel
         finally:
-            await channel.close()
+            self._users -= Counter([channel])
+            if not (self._users[channel] or channel.is_connecting):
+                self._temporary.pop((address, host), None)
+                await channel.close()
 
     def retain(self, addresses: Collection[str]) -> None:
         """Closes the connections to all addresses except `addresses`.
@@ -181,12 +192,20 @@ class PeerChannels:
         """
         known = self._open.keys() | {address for address, _, _ in self.streams}
         for address in known.difference(addresses):
-            task = asyncio.create_task(_close(self._open.pop(address, None), self.streams.take(address)))
-            self._closing.add(task)
-            task.add_done_callback(self._closing.discard)
+            self._close_soon(self._open.pop(address, None), self.streams.take(address))
+        for key, channel in list(self._temporary.items()):
+            if not (self._users[channel] or channel.is_connecting):
+                self._close_soon(self._temporary.pop(key), ())
+
+    def _close_soon(self, channel: Channel | None, streams: Iterable[PeerStream]) -> None:
+        task = asyncio.create_task(_close(channel, streams))
+        self._closing.add(task)
+        task.add_done_callback(self._closing.discard)
 
     async def close(self) -> None:
         self.retain(())
+        while self._temporary:
+            self._close_soon(self._temporary.popitem()[1], ())
         retired = self.streams.retired
         await asyncio.gather(*self._closing, *retired.values(), *(stream.close() for stream in retired))
 

@@ -168,6 +168,9 @@ class OpenCall(Protocol):
     @property
     def clock(self) -> ServerClock: ...
 
+    @property
+    def patience(self) -> float: ...
+
     def is_backing_off(self) -> bool: ...
 
     def cancel(self) -> None: ...
@@ -273,6 +276,8 @@ class RequestBatcher:
             return
         if self._call.is_backing_off():
             self._call.cancel()
+        elif now - self._silent_since < self._call.patience:
+            return
         elif self._on_silence is not None and any(each.deadline <= now for each in self.outstanding):
             self._on_silence()
 

@@ -31,7 +31,7 @@ from cacheservice.wire.status import from_call
 _log = logging.getLogger(__name__)
 
 CONNECT_SECONDS = 5.0
-"""Limit of an attempt to connect. DNS, TCP, TLS and HTTP/2 take a round trip each."""
+"""Time to wait for a connection. DNS, TCP, TLS and HTTP/2 take a round trip each."""
 RENEWAL_SECONDS = 0.75 * MAX_AGE_SECONDS
 """Age at which a connection in use is replaced. After the server's GOAWAY, calls would wait for a new one."""
 LOG_MS = 60_000
@@ -63,7 +63,7 @@ class _Link:
         try:
             response: pb.SynchronizeResponse = await self._stub.Synchronize(request, timeout=seconds)
         except CallFailed as failure:
-            if channel is self._channel:
+            if channel is self._channel and not channel.is_connecting:
                 self._retire(channel)
                 self._use(self._new_channel())
             raise from_call(*failure.status) from None

@@ -142,8 +142,12 @@ async def test_giving_up_at_any_time_leaves_nothing(
 
 @pytest.mark.parametrize("answer", USELESS[:3], ids=lambda answer: answer.__name__)
 async def test_there_is_no_connection_to_what_speaks_something_else(
-    opener: Connector, start: Callable[[Answer], Awaitable[int]], answer: Answer
+    opener: Connector,
+    start: Callable[[Answer], Awaitable[int]],
+    answer: Answer,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    monkeypatch.setattr("cacheservice.rpc.http2.channel.HANDSHAKE_SECONDS", 0.2)
     port = await start(answer)
     with pytest.raises(ConnectFailed, match=f"failed to connect to 127.0.0.1:{port}"):
         await opener.open(f"127.0.0.1:{port}", METHOD, lambda _: None, lambda: None, 0.2)

@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import socket
 import ssl
+import sys
 import weakref
 from collections.abc import Callable, Coroutine
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
@@ -172,3 +173,52 @@ def test_a_closed_connection_frees_its_buffers_while_its_protocol_lives(tls: Tls
 )
 def test_names_in_certificates(certificate: dict[str, object] | None, names: tuple[str, ...]) -> None:
     assert names_in(certificate) == names
+
+
+def client_hello(certificates: Certificates) -> bytes:
+    hello = ssl.MemoryBIO()
+    with suppress(ssl.SSLWantReadError):
+        certificates.client_context().wrap_bio(ssl.MemoryBIO(), hello, server_hostname="x").do_handshake()
+    return hello.read()
+
+
+async def test_peers_go_first_and_then_the_newest_one_in_each_iteration(tls: Tls) -> None:
+    queue, loop = acceptor.HandshakeQueue(), asyncio.get_running_loop()
+    of_client, of_peer = client_hello(Certificates(tls)), client_hello(Certificates(tls, is_node=True))
+    served: list[str] = []
+
+    async def wait(name: str, accepted: socket.socket) -> None:
+        await queue.wait(accepted)
+        served.append(name)
+        loop.call_soon(served.append, "other work")
+
+    with ExitStack() as sockets:
+        waits = []
+        for name in ("old", "peer", "middle", "new"):
+            accepted, caller = map(sockets.enter_context, socket.socketpair())
+            caller.sendall(of_peer if name == "peer" else of_client)
+            waits.append(wait(name, accepted))
+        await asyncio.gather(*waits)
+    assert served[::2] == ["peer", "new", "middle", "old"]
+    assert set(served[1::2]) == {"other work"}
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs POLLRDHUP")
+async def test_who_has_left_gets_no_handshake(tls: Tls, stack: AsyncExitStack) -> None:
+    certificates, handshakes = Certificates(tls), list[None]()
+
+    def context() -> ssl.SSLContext:
+        handshakes.append(None)
+        return certificates.server_context(ssl.CERT_REQUIRED)
+
+    made = Echoes(context)
+    stack.push_async_callback(made.close)
+    port = made.listen()
+    for _ in range(3):
+        with socket.create_connection(("127.0.0.1", port)) as caller:
+            caller.sendall(client_hello(certificates))
+    staying = await connected(stack, port, client_hello(certificates))
+    assert await staying.reader.read(1)
+    await until(lambda: len(made._handshakes) == 1)
+    assert len(handshakes) == 1
+    staying.writer.close()

@@ -28,6 +28,7 @@ class Call:
 
     is_blocked = False
     is_in_outage = False
+    patience = 0.0
 
     def __init__(self, on_message: Callable[[bytes], None]) -> None:
         self.sent: asyncio.Queue[peer_pb2.PeerServiceExchangeRequest] = asyncio.Queue()
@@ -349,6 +350,18 @@ async def test_a_silent_connection_ends_only_if_tcp_is_backing_off(is_in_outage:
     await let_pass(1)
     assert call.is_cancelled == is_in_outage
     call.answer(message)
+    await stream.close()
+
+
+async def test_a_stream_that_was_slow_to_open_may_be_silent_for_longer() -> None:
+    calls, key = Calls(), ("address", "n2", "copies")
+    streams = PeerStreams(lambda *_: calls)
+    stream = streams[key]
+    [request] = await asking(stream, copies(1))
+    (await calls.last()).patience = 600
+    await let_pass(61)
+    assert isinstance(request.exception(), TimeoutError)
+    assert streams[key] is stream
     await stream.close()
 
 
