@@ -176,6 +176,28 @@ def test_writes_that_overtake_each_other_or_meet_a_new_term_cause_no_copy() -> N
 
 
 @pytest.mark.usefixtures("tiny")
+@pytest.mark.parametrize("members", [0, 1], ids=["new", "small"])
+def test_one_that_never_evicts_is_not_lost_if_it_becomes_large_at_a_new_term(members: int) -> None:
+    async def story(world: World) -> None:
+        if members:
+            await fill(world, members)
+        primary, replica = holders(world)
+        world.delays[primary.node_id, replica.node_id] = 60
+        scores = " ".join(f"{number} player-{number}" for number in range(MEMBERS))
+        writing = asyncio.create_task(
+            redis(world, f"ZADD {KEY} {scores}", f"ZCARD {KEY}", via=primary.node_id)
+        )
+        await asyncio.sleep(0.01)
+        del world.delays[primary.node_id, replica.node_id]
+        primary.node.agreement.end_term(primary.node.ownership.term, replica.node_id)
+        await writing
+        world.crash(primary.node_id)
+        assert await redis(world, f"ZCARD {KEY}", via=replica.node_id) == b":%d" % MEMBERS
+
+    simulate(story, 3, NamespacePolicy(is_noeviction=True))
+
+
+@pytest.mark.usefixtures("tiny")
 def test_a_replica_that_is_ahead_of_a_new_primary_goes_back_without_a_copy() -> None:
     async def story(world: World) -> None:
         await fill(world)

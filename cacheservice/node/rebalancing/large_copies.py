@@ -166,10 +166,10 @@ class LargeCopies:
             return False
         if copy.state is _State.REFUSED and self._refusals.apply_to(copy.key):
             return self._refusals.may_lack(copy.node_id, copy.key, has_older=copy.has_older)
-        guarantee = self._shard.namespaces.of(copy.key).guarantee
+        policy = self._shard.namespaces.of(copy.key)
         return (
-            (guarantee is Guarantee.VOLATILE and not copy.has_older)
-            or (guarantee is not Guarantee.STRICT and copy.state is _State.REFUSED)
+            (policy.guarantee is Guarantee.VOLATILE and policy.evicts and not copy.has_older)
+            or (policy.guarantee is not Guarantee.STRICT and copy.state is _State.REFUSED)
             or copy.node_id not in self._ownership.holders(copy.key).in_sync
         )
 
