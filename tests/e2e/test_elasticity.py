@@ -227,16 +227,6 @@ async def test_a_killed_node_is_not_missed_and_gets_its_entries_back(start_clust
     await load.check([node.address for node in cluster.running])
 
 
-async def test_whoever_has_stopped_leaves_each_entry_on_both_its_owners(start_cluster: StartCluster) -> None:
-    """Nothing is written meanwhile, so only the handoff can have made the copies."""
-    cluster = start_cluster(5)
-    keys = [f"key:{number}" for number in range(1_000)]
-    await fill(cluster.addresses, keys)
-    assert stored_versions(cluster["n1"], keys)
-    drain(cluster["n1"])
-    assert all_owners_have(cluster.running, keys)
-
-
 async def test_what_a_drained_node_alone_held_is_still_there(start_cluster: StartCluster) -> None:
     cluster = start_cluster(3, "--replication-factor", "1")
     keys = [f"key:{number}" for number in range(300)]

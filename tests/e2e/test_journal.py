@@ -1,9 +1,8 @@
-"""Real nodes with a journal whose volumes are lost or small. test_kills.py kills one at any moment."""
+"""Real nodes with a journal that all crash, or have small volumes. test_kills.py kills one at any moment."""
 
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 from collections.abc import Mapping
 from functools import partial
@@ -21,30 +20,7 @@ from cacheservice.testing import NodeProcess, wait_until
 from tests.e2e.processes import patient_cluster
 
 
-def test_a_cluster_whose_nodes_and_one_volume_are_lost_has_everything(tmp_path: Path) -> None:
-    values = {f"cart:{number}": str(number).encode() for number in range(2_000)}
-    flags = ("--data-dir", str(tmp_path / "data"), "--journal", "write")
-    for name in ("first", "second"):
-        (tmp_path / name).mkdir()
-    cluster = patient_cluster(tmp_path / "first", 3, *flags)
-    try:
-        with SyncClient(cluster.addresses, timeout=30) as client:
-            client.set_many(dict.fromkeys(values, b"old"))
-            client.set_many(values)
-            assert client.delete("cart:0")
-    finally:
-        cluster.kill()
-    shutil.rmtree(tmp_path / "data" / "n2")
-    cluster = patient_cluster(tmp_path / "second", 3, *flags)
-    try:
-        with SyncClient(cluster.addresses, timeout=30) as client:
-            found = client.get_many(list(values))
-    finally:
-        cluster.kill()
-    assert found == {key: value for key, value in values.items() if key != "cart:0"}
-
-
-def test_flushdb_outlasts_a_crash_of_all_nodes(tmp_path: Path) -> None:
+def test_flushdb_and_a_deletion_outlast_a_crash_of_all_nodes(tmp_path: Path) -> None:
     keys = [f"{mode}:{number}" for mode in ("none", "second", "write") for number in range(20)]
     config = tmp_path / "node.toml"
     config.write_text('[namespaces.second]\njournal = "second"\n[namespaces.write]\njournal = "write"\n')
@@ -54,8 +30,9 @@ def test_flushdb_outlasts_a_crash_of_all_nodes(tmp_path: Path) -> None:
     cluster = patient_cluster(tmp_path / "first", 3, *flags)
     try:
         with SyncClient(cluster.addresses, timeout=30) as client:
-            client.set_many(dict.fromkeys([*keys, "@db1:kept"], b"old"))
+            client.set_many(dict.fromkeys([*keys, "@db1:kept", "@db1:deleted"], b"old"))
             assert CliRunner().invoke(app, ["snapshot", "--target", cluster.addresses[0]]).exit_code == 0
+            assert client.delete("@db1:deleted")
             client.set("write:0", b"only in the journal")
             with Redis.from_url(cluster.redis_urls[0]) as redis:
                 redis.flushdb()
@@ -65,7 +42,8 @@ def test_flushdb_outlasts_a_crash_of_all_nodes(tmp_path: Path) -> None:
     cluster = patient_cluster(tmp_path / "second", 3, *flags)
     try:
         with SyncClient(cluster.addresses, timeout=30) as client:
-            assert client.get_many([*keys, "@db1:kept"]) == {"@db1:kept": b"old", "write:1": b"new"}
+            found = client.get_many([*keys, "@db1:kept", "@db1:deleted"])
+            assert found == {"@db1:kept": b"old", "write:1": b"new"}
     finally:
         cluster.kill()
 

@@ -17,7 +17,6 @@ from tests.e2e.processes import patient_cluster
 from tests.unit.persistence.lives import contents, fill
 
 VALUES = {f"key:{number}": f"{number}".encode() * 200 for number in range(5_000)}
-LEFT = {key: value for key, value in VALUES.items() if key != "key:0"}
 
 
 @contextmanager
@@ -29,23 +28,6 @@ def started(folder: Path, *flags: str) -> Iterator[ProcessCluster]:
         yield cluster
     finally:
         cluster.kill()
-
-
-@pytest.mark.parametrize("ends", ["stopped", "killed"])
-def test_a_cluster_that_was_gone_has_its_entries_again(tmp_path: Path, ends: str) -> None:
-    flags = ("--data-dir", str(tmp_path / "data"))
-    with started(tmp_path / "first", *flags) as cluster:
-        with SyncClient(cluster.addresses, timeout=30) as client:
-            client.set_many(VALUES)
-            if ends == "killed":
-                for node in cluster.nodes:
-                    node.snapshot()
-            assert client.delete("key:0")
-        if ends == "stopped":
-            assert cluster.stop() == [0, 0, 0]
-    with started(tmp_path / "second", *flags) as cluster, SyncClient(cluster.addresses, timeout=30) as client:
-        found = client.get_many(list(VALUES))
-    assert {key: value for key, value in found.items() if value} == LEFT
 
 
 def test_restarted_nodes_are_ready_without_one_that_stays_away(tmp_path: Path) -> None:

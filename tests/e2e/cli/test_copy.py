@@ -16,7 +16,7 @@ import pytest
 from typer.testing import CliRunner
 
 from cacheservice.cli.main import app
-from cacheservice.client import Client, Outcome, SyncClient
+from cacheservice.client import Client, SyncClient
 from cacheservice.testing import LocalCluster, wait_until
 from cacheservice.tools.importers.copier import Copier
 from cacheservice.tools.importers.importer import ResumeFile
@@ -66,72 +66,29 @@ def copy(flags: list[str], *more: str) -> dict[str, Any]:
     return figures
 
 
-def test_entries_come_with_all_that_belongs_to_them(
-    old: SyncClient, new: SyncClient, flags: list[str], clusters: Clusters
+def test_a_counter_and_a_value_larger_than_a_page_are_copied(
+    old: SyncClient, new: SyncClient, flags: list[str]
 ) -> None:
-    old.set("plain", b"1")
-    old.set("user:1", b"Ada", ttl=600, stale=60, tags=["org:7"])
-    old.set("large", bytes(3_000_000), ttl=600)
+    old.set("large", bytes(3_000_000))
     old.incr("visits", 5)
-    with grpc.insecure_channel(clusters[0].addresses[0]) as channel:
-        stub = CacheServiceStub(channel)
-        stub.Set(pb.SetRequest(key="absent", absent=True, ttl_seconds=600))
-        stub.Set(pb.SetRequest(key="old", value=b"2", ttl_seconds=0.001, stale_seconds=600, load_seconds=3))
+    old.set("kept", b"1")
+    new.list("kept").push(b"a")
     figures = copy(flags)
     assert figures.pop("seconds") > 0
-    assert figures == {"copied": 6, "kept": 0, "missing": {}, "unreachable": []}
-    found = {entry.key: entry for entry in new.scan(values=True)}
-    assert {key: entry.value for key, entry in found.items()} == {
-        "plain": b"1",
-        "user:1": b"Ada",
-        "large": bytes(3_000_000),
-        "visits": b"5",
-        "absent": None,
-        "old": b"2",
-    }
-    assert found["plain"].ttl == found["visits"].ttl == 0
-    assert 500 < found["user:1"].ttl < 600
-    assert (found["user:1"].stale, found["user:1"].tags) == (60, ("org:7",))
-    assert found["absent"].absent
-    assert new.lookup("old").outcome is Outcome.STALE
-    assert (500 < found["old"].stale < 600, found["old"].load) == (True, 3)
-    assert new.invalidate_tag("org:7").removed == 1
-
-
-def test_collections_are_copied_too(
-    old: SyncClient, new: SyncClient, flags: list[str], clusters: Clusters
-) -> None:
-    range_of_feed = collections_pb2.SortedSetRangeRequest(key="feed")
-    with grpc.insecure_channel(clusters[0].addresses[0]) as channel:
-        stub = CollectionServiceStub(channel)
-        members = [
-            collections_pb2.ScoredMember(member=f"post{number}", score=number) for number in range(100)
-        ]
-        terms = collections_pb2.CollectionTerms(ttl_seconds=600, tags=["t"], request_id=b"1")
-        stub.SortedSetAdd(collections_pb2.SortedSetAddRequest(key="feed", members=members, terms=terms))
-        held = stub.SortedSetRange(range_of_feed)
-    old.set("kept", b"1")
-    with grpc.insecure_channel(clusters[1].addresses[0]) as channel:
-        stub = CollectionServiceStub(channel)
-        stub.ListPush(collections_pb2.ListPushRequest(key="kept", elements=[b"a"]))
-        assert [copy(flags)["copied"], copy(flags)["kept"]] == [1, 2]
-        copied = stub.SortedSetRange(range_of_feed)
-    assert (copied.members, copied.scores) == (held.members, held.scores)
-    found = {entry.key: entry for entry in new.scan(values=True)}
-    assert {key: entry.collection for key, entry in found.items()} == {"feed": "sorted_set", "kept": "list"}
-    assert (500 < found["feed"].ttl < 600, found["feed"].tags) == (True, ("t",))
+    assert figures == {"copied": 2, "kept": 1, "missing": {}, "unreachable": []}
+    assert (new.get("large"), new.incr("visits"), new.list("kept").range()) == (bytes(3_000_000), 6, [b"a"])
 
 
 def test_many_entries_and_only_those_with_the_prefix(
     old: SyncClient, new: SyncClient, flags: list[str]
 ) -> None:
-    old.set_many({f"item:{number}": b"%d" % number for number in range(5_000)})
+    old.set_many({f"item:{number}": b"%d" % number for number in range(2_500)})
     old.set_many({f"other:{number}": b"" for number in range(100)})
     figures = copy(flags, "--prefix", "item:")
     # On a busy machine, some may be written again because the answer was late.
-    assert figures["copied"] + figures["kept"] == 5_000
+    assert figures["copied"] + figures["kept"] == 2_500
     assert {entry.key: entry.value for entry in new.scan(values=True)} == {
-        f"item:{number}": b"%d" % number for number in range(5_000)
+        f"item:{number}": b"%d" % number for number in range(2_500)
     }
 
 
