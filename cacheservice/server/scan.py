@@ -13,7 +13,7 @@ from cacheservice.node.export.entries import EntryPage
 from cacheservice.node.node import Node
 from cacheservice.server.codecs import decode, encode
 from cacheservice.server.codecs import export as codec
-from cacheservice.server.export import from_primary, page_timeout_ms
+from cacheservice.server.export import PAGE_BYTES, from_primary, page_timeout_ms
 from cacheservice.server.peers.transport import GrpcTransport
 from cacheservice.v1.cache_pb2 import ScanRequest, ScanResponse
 
@@ -62,7 +62,9 @@ class ClusterScan:
     def _empty_page(self, request: ScanRequest) -> EntryPage:
         _, rows = decode.page_of_scan(request)
         compression = self._node.shard.compression
-        return EntryPage(compression, rows, self._max_bytes, with_values=request.include_values)
+        # Backups and restores hold a page many times over, and may run within a pod's memory limit.
+        size = min(PAGE_BYTES, self._max_bytes) if request.include_values else self._max_bytes
+        return EntryPage(compression, rows, size, with_values=request.include_values)
 
     # Redis's integer cursor
 

@@ -73,8 +73,12 @@ async def test_pages_of_a_scan_hold_each_entry_once(cache: Any) -> None:
     assert entry.version > 0
 
 
-async def test_a_scan_sends_values_when_asked_within_one_message(start_node: StartNode) -> None:
-    cache: Any = CacheServiceStub(await start_node(max_message_bytes=1 << 20, max_value_bytes=1 << 19))
+@pytest.mark.parametrize(("message_mib", "most"), [(1, 1), (16, 3)])
+async def test_a_scan_sends_values_when_asked_in_small_pages(
+    start_node: StartNode, message_mib: int, most: int
+) -> None:
+    limits = {"max_message_bytes": message_mib << 20, "max_value_bytes": 1 << 19}
+    cache: Any = CacheServiceStub(await start_node(**limits))
     for number in range(4):
         await cache.Set(pb.SetRequest(key=f"k{number}", value=bytes(300_000)))
     pages: list[list[int]] = []
@@ -83,7 +87,8 @@ async def test_a_scan_sends_values_when_asked_within_one_message(start_node: Sta
         page = await cache.Scan(pb.ScanRequest(include_values=True, page_token=token))
         pages.append([len(entry.value) for entry in page.entries])
         token = page.next_page_token
-    assert pages == [[300_000]] * 4
+    assert [size for page in pages for size in page] == [300_000] * 4
+    assert max(map(len, pages)) == most
 
 
 BAD = [
