@@ -17,6 +17,7 @@ from typer.testing import CliRunner
 
 from cacheservice.cli.main import app
 from cacheservice.client import Client, SyncClient
+from cacheservice.client.commands import parts
 from cacheservice.testing import LocalCluster, wait_until
 from cacheservice.tools.importers.copier import Copier
 from cacheservice.tools.importers.importer import ResumeFile
@@ -39,18 +40,23 @@ def clusters() -> Iterator[Clusters]:
         yield old, new
 
 
+def emptied(cache: SyncClient) -> SyncClient:
+    """Deletes in parts: the nodes share this process, and all at once may take them beyond one deadline."""
+    for keys in parts([entry.key for entry in cache.scan()], 1_000):
+        cache.delete_many(keys)
+    return cache
+
+
 @pytest.fixture
 def old(clusters: Clusters) -> Iterator[SyncClient]:
     with SyncClient(clusters[0].addresses, timeout=60) as cache:
-        cache.delete_many([entry.key for entry in cache.scan()])
-        yield cache
+        yield emptied(cache)
 
 
 @pytest.fixture
 def new(clusters: Clusters) -> Iterator[SyncClient]:
     with SyncClient(clusters[1].addresses, timeout=60) as cache:
-        cache.delete_many([entry.key for entry in cache.scan()])
-        yield cache
+        yield emptied(cache)
 
 
 @pytest.fixture
