@@ -21,7 +21,8 @@ def pieces_to_sort(report: Path) -> int:
     file = ctypes.c_void_p(libc.fopen(os.fsencode(report), b"w"))
     assert libc.malloc_info(0, file) == 0
     libc.fclose(file)
-    return sum(int(count) for count in re.findall(r'<unsorted .*count="(\d+)"', report.read_text()))
+    own, _, _ = report.read_text().partition("</heap>")  # The other arenas are of earlier tests' threads.
+    return sum(int(count) for count in re.findall(r'<unsorted .*count="(\d+)"', own))
 
 
 @pytest.mark.slow
