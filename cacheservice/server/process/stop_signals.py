@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
+import sys
 from collections.abc import Callable
 
 _STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
@@ -34,5 +35,13 @@ def on_stop_signal(stop: Callable[[], None]) -> None:
 
 def ignore_stop_signals() -> None:
     """Ignores SIGTERM and SIGINT, even during interpreter shutdown. Start no child process afterwards."""
+    report = sys.unraisablehook
+
+    def report_others(unraisable: sys.UnraisableHookArgs) -> None:
+        # CPython prints a traceback for a signal that arrives while its handler is being replaced (bpo-43406).
+        if "ignored due to race condition" not in str(unraisable.exc_value):
+            report(unraisable)
+
+    sys.unraisablehook = report_others
     for number in _STOP_SIGNALS:
         signal.signal(number, signal.SIG_IGN)

@@ -72,3 +72,29 @@ async def main():
 asyncio.run(main())
 """
     assert int(subprocess.check_output([sys.executable, "-c", program], timeout=60)) == -signal.SIGTERM
+
+
+@pytest.mark.slow
+def test_a_signal_that_was_on_its_way_is_ignored_in_silence() -> None:
+    # The C handler is called, as if another thread had entered it just before the change.
+    program = """
+import ctypes, os, signal
+from cacheservice.server.process.stop_signals import ignore_stop_signals
+
+signal.signal(signal.SIGTERM, lambda *_: None)
+ctypes.pythonapi.PyOS_getsig.restype = ctypes.c_void_p
+handler = ctypes.PYFUNCTYPE(None, ctypes.c_int)(ctypes.pythonapi.PyOS_getsig(signal.SIGTERM))
+ignore_stop_signals()
+handler(signal.SIGTERM)
+os.kill(os.getpid(), signal.SIGTERM)
+
+class Broken:
+    def __del__(self):
+        raise ValueError("others are still reported")
+
+Broken()
+"""
+    ended = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)
+    assert ended.returncode == 0
+    assert ended.stderr.count("Traceback") == 1
+    assert "others are still reported" in ended.stderr
