@@ -160,7 +160,7 @@ class Router:
             return None
         if not self.may_retry(operation):
             return OutcomeUnknown(f"{failure}; the operation may have been executed", node=failure.node_id)
-        date_retry(budget, operation, sent_at)
+        mark_as_retry(budget, operation, sent_at)
         return None
 
     def final_result(self, budget: RequestBudget, operation: Operation, result: Result) -> Result:
@@ -203,12 +203,12 @@ def result_from_peer(
     if isinstance(result, GetResult):
         result.hops += 1
     elif isinstance(result, OutcomeUnknown) and RETRY_KEY in result.metadata:
-        return None if date_retry(budget, operation, sent_at) else result
+        return None if mark_as_retry(budget, operation, sent_at) else result
     # The peer's deadline was that of one attempt. The caller may have time for another.
     return None if isinstance(result, (NotReady, NoOwnerReachable, DeadlineExceeded)) else result
 
 
-def date_retry(budget: RequestBudget, operation: Operation, sent_at: int) -> bool:
+def mark_as_retry(budget: RequestBudget, operation: Operation, sent_at: int) -> bool:
     """Marks a write as the retry of an attempt that may have been executed; False without a request id."""
     if not (isinstance(operation, Write) and operation.request_id):
         return False
@@ -218,7 +218,7 @@ def date_retry(budget: RequestBudget, operation: Operation, sent_at: int) -> boo
     return True
 
 
-def date_retries(operations: Sequence[Operation], deadline: int) -> None:
+def read_retry_windows(operations: Sequence[Operation], deadline: int) -> None:
     """Converts the retry windows of arriving operations, which end at `deadline`, to this node's clock."""
     for operation in operations:
         if isinstance(operation, Write) and operation.retry_window_ms and operation.first_sent_at is None:
@@ -226,7 +226,7 @@ def date_retries(operations: Sequence[Operation], deadline: int) -> None:
 
 
 def set_retry_windows(operations: Sequence[Operation], deadline: int) -> None:
-    """The reverse of `date_retries`, for operations that are forwarded with `deadline`."""
+    """The reverse of `read_retry_windows`, for operations that are forwarded with `deadline`."""
     for operation in operations:
         if isinstance(operation, Write) and operation.first_sent_at is not None:
             operation.retry_window_ms = max(1, deadline - operation.first_sent_at)
