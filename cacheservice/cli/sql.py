@@ -34,7 +34,7 @@ from cacheservice.client.values.keys import checked_keys
 from cacheservice.errors import CacheServiceError, InvalidArgument, Unavailable
 
 if TYPE_CHECKING:
-    from cacheservice.client.sql import Report, Result, Session, Table
+    from cacheservice.client.sql import QueryEngine, Report, Result, Table
 
 _SHOWN_ROWS = 1_000
 _PADDED_WIDTH = 80
@@ -75,7 +75,7 @@ def sql(
     The table `entries` has the metadata of all entries.
     """
     try:
-        from cacheservice.client.sql.session import Session, split_statements
+        from cacheservice.client.sql.engine import QueryEngine, split_statements
     except ImportError as error:
         fail(str(error), code=2)
     if query is None and (invalidate or output is Output.PARQUET):
@@ -84,18 +84,18 @@ def sql(
         fail("Parquet is binary: redirect the output to a file", code=2)
     cache = open_client(split_targets(target))
     table = partial(cache.table, on_misfit=on_misfit.value, partial=is_partial)
-    with Session(table, _read_tables(tables, table) if tables else {}) as session:
+    with QueryEngine(table, _read_tables(tables, table) if tables else {}) as engine:
         try:
             if query is None and sys.stdin.isatty():
-                _prompt(session, output)
+                _prompt(engine, output)
             elif query is not None and invalidate:
-                _invalidate(cache, session.run(query), yes)
+                _invalidate(cache, engine.run(query), yes)
             elif query is not None:
-                _print(session, query, output)
+                _print(engine, query, output)
             else:
                 statements, rest = split_statements(sys.stdin.read())
                 for statement in filter(None, [*statements, rest]):
-                    _print(session, statement, output)
+                    _print(engine, statement, output)
         except CacheServiceError as error:
             fail(_message(error), code=2 if isinstance(error, InvalidArgument) else 1)
         except BrokenPipeError:
@@ -111,8 +111,8 @@ def _read_tables(path: Path, table: Callable[..., Table]) -> dict[str, Table]:
         fail(f"--tables {path}: {error}", code=2)
 
 
-def _prompt(session: Session, output: Output) -> None:
-    from cacheservice.client.sql.session import split_statements
+def _prompt(engine: QueryEngine, output: Output) -> None:
+    from cacheservice.client.sql.engine import split_statements
 
     with suppress(ImportError):
         import_module("readline")
@@ -124,7 +124,7 @@ def _prompt(session: Session, output: Output) -> None:
             while True:
                 statements, rest = split_statements(line)
                 for statement in statements:
-                    _print(session, statement, output)
+                    _print(engine, statement, output)
                 if not rest:
                     break
                 line = f"{rest}\n{input('...> ')}"
@@ -136,11 +136,11 @@ def _prompt(session: Session, output: Output) -> None:
             return
 
 
-def _print(session: Session, query: str, output: Output) -> None:
+def _print(engine: QueryEngine, query: str, output: Output) -> None:
     from cacheservice.client.sql.fetching import first_rows_as_text, to_file
 
     if output is Output.TABLE:
-        result = session.run(query, fetch=partial(first_rows_as_text, _SHOWN_ROWS + 1))
+        result = engine.run(query, fetch=partial(first_rows_as_text, _SHOWN_ROWS + 1))
         _print_table(result.columns, result.rows()[:_SHOWN_ROWS])
         if len(result.arrow) > _SHOWN_ROWS:
             print(f"these are the first {_SHOWN_ROWS:,} rows; other formats print all", file=sys.stderr)
@@ -149,7 +149,7 @@ def _print(session: Session, query: str, output: Output) -> None:
         with TemporaryDirectory() as folder:
             path = Path(folder, "result")
             path.touch()
-            result = session.run(query, fetch=partial(to_file, path, output))
+            result = engine.run(query, fetch=partial(to_file, path, output))
             with path.open("rb") as file:
                 shutil.copyfileobj(file, sys.stdout.buffer)
             sys.stdout.flush()

@@ -21,7 +21,7 @@ import pytest
 
 import cacheservice
 from cacheservice import JsonCodec, SyncClient
-from cacheservice.client.sync import driver, session
+from cacheservice.client.sync import driver, multiplexer
 from cacheservice.errors import OutcomeUnknown
 from cacheservice.testing import ProcessCluster
 from cacheservice.testing.processes import DEADLINE_SECONDS
@@ -254,7 +254,7 @@ def test_a_signal_handler_may_use_the_client_amid_a_call(cache: SyncClient, nest
     assert totals == list(range(1, len(totals) + 1))
 
 
-SESSION = (session.__file__, driver.__file__)
+MULTIPLEXER = (multiplexer.__file__, driver.__file__)
 each_end = pytest.mark.parametrize("is_handed_over", [False, True], ids=["answered", "handed over"])
 
 
@@ -275,7 +275,7 @@ def test_an_interrupted_lone_write_is_applied_at_most_once_and_not_later(
     def increment() -> None:
         lone.incr("lone:once")
 
-    for _ in at_each_line(increment, ring, 1 + is_handed_over, SESSION):
+    for _ in at_each_line(increment, ring, 1 + is_handed_over, MULTIPLEXER):
         with lone:
             assert [lone.incr("lone:once", 10) for _ in range(2)] in ([10, 20], [11, 21])
             assert lone.delete("lone:once")
@@ -292,7 +292,7 @@ def test_an_interrupted_lone_pop_loses_nothing(cache: SyncClient, is_handed_over
     cache.delete("lone:jobs")
     jobs.push(b"1", b"2")
     prepare_lone_call(cache, is_handed_over=is_handed_over)
-    for _ in at_each_line(lambda: popped.extend(jobs.pop().elements), ring, 1, SESSION):
+    for _ in at_each_line(lambda: popped.extend(jobs.pop().elements), ring, 1, MULTIPLEXER):
         if popped:
             jobs.push(popped.pop())
         assert jobs.range() == [b"1", b"2"]
@@ -308,7 +308,7 @@ def test_a_signal_handler_may_read_amid_a_lone_call(cache: SyncClient, is_handed
     totals: list[int] = []
     cache.delete("lone:count")
     prepare_lone_call(cache, is_handed_over=is_handed_over)
-    for _ in at_each_line(lambda: totals.append(cache.incr("lone:count")), get, 3, SESSION):
+    for _ in at_each_line(lambda: totals.append(cache.incr("lone:count")), get, 3, MULTIPLEXER):
         prepare_lone_call(cache, is_handed_over=is_handed_over)
     assert totals == list(range(1, len(totals) + 1))
 
@@ -359,7 +359,7 @@ def test_a_child_that_returns_into_a_lone_call_leaves_the_answer_to_its_parent(
     assert os.waitpid(children[0], 0)[1] == 0
 
 
-def test_the_calls_that_interrupt_a_leader_share_a_session(cache: SyncClient) -> None:
+def test_the_calls_that_interrupt_a_leader_share_a_multiplexer(cache: SyncClient) -> None:
     """A connection for each finalizer of a garbage collection would hold up the followers for long."""
     inspect = cache._commands._inspect
     outer, first, second = inspect(lambda router: [router, *(inspect(lambda each: each) for _ in range(2))])
@@ -367,7 +367,7 @@ def test_the_calls_that_interrupt_a_leader_share_a_session(cache: SyncClient) ->
 
 
 def test_close_does_not_fail_behind_a_stuck_leader(cache: SyncClient) -> None:
-    stuck = cache._sessions.current()
+    stuck = cache._multiplexers.current()
     stuck.is_retired = True
     cache.close()
     stuck.retire()

@@ -355,7 +355,7 @@ def test_refusals(cache: SyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
         cache.table("a:", columns={"a": "FLOAT"})
     monkeypatch.setitem(sys.modules, "duckdb", None)
     monkeypatch.delitem(sys.modules, "cacheservice.client.sql")
-    monkeypatch.delitem(sys.modules, "cacheservice.client.sql.session")
+    monkeypatch.delitem(sys.modules, "cacheservice.client.sql.engine")
     with pytest.raises(ImportError, match=r"cacheservice\[sql\]"):
         cache.table("a:")
 

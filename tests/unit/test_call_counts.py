@@ -14,7 +14,7 @@ import pytest
 
 import cacheservice
 from cacheservice import SyncClient
-from cacheservice.client.sync import session
+from cacheservice.client.sync import multiplexer
 from cacheservice.rpc.builtin.pipelines import PipelinedCall
 from tests.unit.client.lone import prepare_lone_call
 from tests.unit.server.serving import address_of, started
@@ -52,7 +52,7 @@ def counting(first: Callable[..., object]) -> Iterator[list[int]]:
 
 
 @pytest.mark.skipif(
-    not inspect.getfile(session).endswith(".py"), reason="compiled functions cannot be counted"
+    not inspect.getfile(multiplexer).endswith(".py"), reason="compiled functions cannot be counted"
 )
 @pytest.mark.usefixtures("ignore_stalls", "patient_connections")
 @pytest.mark.parametrize(

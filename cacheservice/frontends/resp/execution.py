@@ -39,7 +39,7 @@ from cacheservice.server.gateway import (
 RENAME_ATTEMPTS: Final = 5
 
 
-class Session(Protocol):
+class CommandContext(Protocol):
     """The part of `Connection` that this module needs."""
 
     gateway: Gateway
@@ -50,52 +50,52 @@ class Session(Protocol):
     database: int
 
 
-async def run_command(session: Session, args: list[bytes]) -> Reply:
+async def run_command(context: CommandContext, args: list[bytes]) -> Reply:
     """Executes one command of the table, which may remain unfinished. Raises Error or CacheServiceError."""
     try:
-        return (await run_commands(session, [args]))[0]
+        return (await run_commands(context, [args]))[0]
     except CrossSlot:
-        keys = (key_of(session.database, name) for name in args[1:3])
-        if args[0].lower() not in (b"rename", b"copy") or any(map(session.gateway.is_strict, keys)):
+        keys = (key_of(context.database, name) for name in args[1:3])
+        if args[0].lower() not in (b"rename", b"copy") or any(map(context.gateway.is_strict, keys)):
             raise
     if args[0].lower() == b"rename":
-        return await _rename(session, args[1], args[2])
-    replaces = copy_replaces(args, session.database)
-    dump = await _dump(session, args[1])
-    return int(dump is not None and await _restore(session, args[2], dump, replaces))
+        return await _rename(context, args[1], args[2])
+    replaces = copy_replaces(args, context.database)
+    dump = await _dump(context, args[1])
+    return int(dump is not None and await _restore(context, args[2], dump, replaces))
 
 
 async def run_commands(
-    session: Session, commands: list[list[bytes]], watched: dict[str, int] | None = None
+    context: CommandContext, commands: list[list[bytes]], watched: dict[str, int] | None = None
 ) -> list[Reply]:
     """Returns the commands' replies; none if a watched key has changed. After CrossSlot, nothing has run."""
     try:
-        response = await _transact(session, commands, watched)
+        response = await _transact(context, commands, watched)
     except CrossSlot:
         if watched or not may_split(commands):
             raise
         args = commands[0]
         if len(commands) == 1 and len(args) > SLICE_KEYS + 1 and args[0].lower() in SLICED:
             starts = range(1, len(args), SLICE_KEYS)
-            return [await run_slices(session, ([args[0], *args[at : at + SLICE_KEYS]] for at in starts))]
-        return await _run_split(session, Split(commands, session.database, session.gateway.colocation))
+            return [await run_slices(context, ([args[0], *args[at : at + SLICE_KEYS]] for at in starts))]
+        return await _run_split(context, Split(commands, context.database, context.gateway.colocation))
     for at in range(len(commands), len(response), 2):
-        await reply_to(session, [b"publish", response[at], response[at + 1]])
+        await reply_to(context, [b"publish", response[at], response[at + 1]])
     return [Encoded(reply) for reply in response[: len(commands)]]
 
 
-async def run_slices(session: Session, slices: Iterable[list[bytes]]) -> Reply:
+async def run_slices(context: CommandContext, slices: Iterable[list[bytes]]) -> Reply:
     """Executes slices of DEL or EXISTS, not atomically. Returns the number of keys, or the first error."""
     tally = Tally()
     for args in slices:
         try:
             if args[0].lower() in DELETIONS:
-                tally.add(await _delete(session, args[1:]))
+                tally.add(await _delete(context, args[1:]))
             else:
                 [reply] = await _run_split(
-                    session, Split([args], session.database, session.gateway.colocation)
+                    context, Split([args], context.database, context.gateway.colocation)
                 )
-                encoded = encode(reply, session.version)
+                encoded = encode(reply, context.version)
                 _check(encoded)
                 tally.add(int(encoded[1:]))
         except (Error, CacheServiceError) as error:
@@ -103,19 +103,19 @@ async def run_slices(session: Session, slices: Iterable[list[bytes]]) -> Reply:
     return tally.reply
 
 
-async def _delete(session: Session, names: list[bytes]) -> int:
+async def _delete(context: CommandContext, names: list[bytes]) -> int:
     """Unlike a transaction, a `Delete` has no completion record: after a failover, the count may be low."""
 
     def begin() -> MaybeDeferred[list[Result]]:
         deletes: list[Delete] = []
         for name in names:
             with suppress(Error):  # A key that is too long is missing.
-                deletes.append(Delete(key_of(session.database, name)))
+                deletes.append(Delete(key_of(context.database, name)))
                 deletes[-1].request_id = next_request_id()
-        return session.gateway.execute(session.caller, deletes, None) if deletes else []
+        return context.gateway.execute(context.caller, deletes, None) if deletes else []
 
     count = 0
-    for result in await resolve(await session.turns.call(begin)):
+    for result in await resolve(await context.turns.call(begin)):
         if isinstance(result, CacheServiceError):
             raise result
         assert isinstance(result, DeleteResult)
@@ -123,13 +123,13 @@ async def _delete(session: Session, names: list[bytes]) -> int:
     return count
 
 
-async def reply_to(session: Session, args: list[bytes]) -> Reply:
+async def reply_to(context: CommandContext, args: list[bytes]) -> Reply:
     """Executes a command of the front end, and waits for its reply, which may be an error."""
     await asyncio.sleep(0)  # A transaction may have thousands.
     try:
         local = find_local(args)
         assert local is not None
-        reply = local.run(session, args)
+        reply = local.run(context, args)
         while isinstance(reply, Deferred) or asyncio.iscoroutine(reply):
             reply = await (resolve(reply) if isinstance(reply, Deferred) else reply)
     except (Error, CacheServiceError) as error:
@@ -137,36 +137,36 @@ async def reply_to(session: Session, args: list[bytes]) -> Reply:
     return reply
 
 
-async def versions_of(session: Session, keys: Iterable[str]) -> dict[str, int]:
+async def versions_of(context: CommandContext, keys: Iterable[str]) -> dict[str, int]:
     """Returns the present versions of the keys, to be passed on as `watched`."""
-    reads = [build([], session.version, 0, {key: 0}) for key in keys]
-    outcomes = await _execute(session, reads)
+    reads = [build([], context.version, 0, {key: 0}) for key in keys]
+    outcomes = await _execute(context, reads)
     return {read.key: int(_response(each)[0]) for read, each in zip(reads, outcomes, strict=True)}
 
 
 async def _transact(
-    session: Session, commands: list[list[bytes]], watched: dict[str, int] | None = None
+    context: CommandContext, commands: list[list[bytes]], watched: dict[str, int] | None = None
 ) -> list[bytes]:
-    transaction = build(commands, session.version, session.database, watched, session.gateway.colocation)
-    [outcome] = await _execute(session, [transaction])
+    transaction = build(commands, context.version, context.database, watched, context.gateway.colocation)
+    [outcome] = await _execute(context, [transaction])
     return _response(outcome)
 
 
-async def _run_split(session: Session, split: Split) -> list[Reply]:
+async def _run_split(context: CommandContext, split: Split) -> list[Reply]:
     size = split.part_count * PART_BYTES
-    if size > MAX_WINDOW_BYTES and not session.budget.has_room(size):
+    if size > MAX_WINDOW_BYTES and not context.budget.has_room(size):
         raise no_room()
-    session.budget.hold(size)
+    context.budget.hold(size)
     try:
         for left in range(split.part_count, 0, -MAX_WINDOW_KEYS):
-            await session.turns.call(_add_parts, split, min(left, MAX_WINDOW_KEYS))
+            await context.turns.call(_add_parts, split, min(left, MAX_WINDOW_KEYS))
         outcomes = await _execute(
-            session, (build(indivisible(group), session.version, session.database) for group in split.groups)
+            context, (build(indivisible(group), context.version, context.database) for group in split.groups)
         )
     finally:
-        session.budget.free(size)
+        context.budget.free(size)
     responses = [
-        outcome if isinstance(outcome, list) else [encode(error_reply(outcome), session.version)] * len(group)
+        outcome if isinstance(outcome, list) else [encode(error_reply(outcome), context.version)] * len(group)
         for group, outcome in zip(split.groups, outcomes, strict=True)
     ]
     return split.replies(responses)
@@ -178,18 +178,18 @@ def _add_parts(split: Split, count: int) -> None:
 
 
 async def _execute(
-    session: Session, transactions: Iterable[Transaction]
+    context: CommandContext, transactions: Iterable[Transaction]
 ) -> list[list[bytes] | CacheServiceError]:
     """Executes independent transactions, a window at a time. Returns the response or error of each."""
-    gateway, size = session.gateway, 0
-    execute = partial(gateway.execute, session.caller)
+    gateway, size = context.gateway, 0
+    execute = partial(gateway.execute, context.caller)
     outcomes: list[list[bytes] | CacheServiceError] = []
     for window in _windows(transactions):
-        results = await resolve(await session.turns.call(execute, window, None))
+        results = await resolve(await context.turns.call(execute, window, None))
         for transaction, first in zip(window, results, strict=True):
             result = first
             if isinstance(result, (AnswerTooLarge, Postponed)):
-                [result] = await resolve(await session.turns.call(execute, [transaction], None))
+                [result] = await resolve(await context.turns.call(execute, [transaction], None))
             if isinstance(result, CacheServiceError):
                 outcomes.append(result)
                 continue
@@ -222,20 +222,20 @@ def _response(outcome: list[bytes] | CacheServiceError) -> list[bytes]:
     return outcome
 
 
-async def _rename(session: Session, source: bytes, target: bytes) -> Reply:
+async def _rename(context: CommandContext, source: bytes, target: bytes) -> Reply:
     """Copies the entry, and deletes the source unless it has changed. A failure may leave both keys."""
     # Renaming a key to itself checks that it exists, and that the caller may delete it.
-    _check((await _transact(session, [[b"rename", source, source]]))[0])
+    _check((await _transact(context, [[b"rename", source, source]]))[0])
     copied = None
     for attempt in range(RENAME_ATTEMPTS):
-        watched = await versions_of(session, [key_of(session.database, source)])
-        dump = await _dump(session, source)
+        watched = await versions_of(context, [key_of(context.database, source)])
+        dump = await _dump(context, source)
         if dump is None:
             return OK if attempt else Error(NO_SUCH_KEY)
         if dump != copied:  # A new term also fails the watch, and a second copy could undo later writes.
-            await _restore(session, target, dump, True)
+            await _restore(context, target, dump, True)
             copied = dump
-        if await _transact(session, [[b"del", source]], watched):
+        if await _transact(context, [[b"del", source]], watched):
             return OK
     raise Error("ERR the key was copied but not removed, because it keeps changing; use a common hash tag")
 
@@ -247,10 +247,10 @@ class _Dump:
     ttl_ms: int = field(compare=False)
 
 
-async def _dump(session: Session, source: bytes) -> _Dump | None:
+async def _dump(context: CommandContext, source: bytes) -> _Dump | None:
     """Raises CrossSlot for an entry with tags, whose copy could escape a concurrent invalidation."""
     dump, expiry, ttl = await _transact(
-        session, [[name, source] for name in (b"dump", b"expiretime", b"pttl")]
+        context, [[name, source] for name in (b"dump", b"expiretime", b"pttl")]
     )
     ttl_ms = int(ttl[1:])
     if ttl_ms < -1:
@@ -259,15 +259,15 @@ async def _dump(session: Session, source: bytes) -> _Dump | None:
     if has_tags(payload):
         raise CrossSlot(
             "CROSSSLOT An entry with invalidation tags can be copied only within its hash tag, "
-            f"unless you {how_to_colocate(session.database)}"
+            f"unless you {how_to_colocate(context.database)}"
         )
     return _Dump(payload, expiry, max(0, ttl_ms))
 
 
-async def _restore(session: Session, target: bytes, dump: _Dump, replaces: bool) -> bool:
+async def _restore(context: CommandContext, target: bytes, dump: _Dump, replaces: bool) -> bool:
     restore = [b"restore", target, b"%d" % dump.ttl_ms, dump.payload]
-    [reply] = await _transact(session, [[*restore, b"replace"] if replaces else restore])
-    if reply == encode(Error(BUSY_KEY), session.version):
+    [reply] = await _transact(context, [[*restore, b"replace"] if replaces else restore])
+    if reply == encode(Error(BUSY_KEY), context.version):
         return False
     _check(reply)
     return True

@@ -11,7 +11,7 @@ from typing import Final, Protocol
 
 from cacheservice.errors import CacheServiceError
 from cacheservice.frontends.resp.errors import error_reply
-from cacheservice.frontends.resp.execution import Session, run_command
+from cacheservice.frontends.resp.execution import CommandContext, run_command
 from cacheservice.frontends.resp.requests import Request
 from cacheservice.resp.protocol import Encoded, Error, Reply, encode
 from cacheservice.resp.rows import ROWS_FOLLOW, CopiedRows
@@ -22,7 +22,7 @@ _ANY_LENGTH: Final = (b"hdel", b"sadd", b"srem", b"zrem")
 """The commands that may exceed MAX_ARGUMENTS. Libraries empty the index of a tag with one of them."""
 
 
-class Receiver(Session, Protocol):
+class Receiver(CommandContext, Protocol):
     """The part of `Connection` that this module needs."""
 
     is_closed: bool

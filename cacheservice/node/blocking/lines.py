@@ -25,7 +25,7 @@ Wake = Callable[[str, int, Sequence[int]], Awaitable[bool]]
 """`Transport.wake`, also for this node."""
 
 
-class _Session:
+class _WaiterSession:
     """The places of one node's waiters."""
 
     def __init__(self, node_id: str, number: int) -> None:
@@ -41,7 +41,7 @@ class _Session:
 class _Place:
     __slots__ = ("is_called", "session", "since", "ticket")
 
-    def __init__(self, session: _Session, ticket: Ticket, since: int) -> None:
+    def __init__(self, session: _WaiterSession, ticket: Ticket, since: int) -> None:
         self.session = session
         self.ticket = ticket
         self.since = since
@@ -74,7 +74,7 @@ class Lines:
         self._ownership = ownership
         self._wake = wake
         self._spawn = spawn
-        self._sessions: dict[str, _Session] = {}
+        self._sessions: dict[str, _WaiterSession] = {}
         self._lines: dict[str, _Line] = {}
         self._changed: dict[str, None] = {}
         """The keys to examine in the next turn of the event loop, when their transaction is complete."""
@@ -95,7 +95,7 @@ class Lines:
         if not may_serve:
             return None
         if session is None or is_new:
-            session = self._sessions[node_id] = _Session(node_id, number)
+            session = self._sessions[node_id] = _WaiterSession(node_id, number)
             self._spawn(self._send_calls(session))
         session.renewed_at = self._clock.now_ms()
         for gone in left:
@@ -123,7 +123,7 @@ class Lines:
     def invalidated(self, tombstone: RangeTombstone) -> None:
         """Does nothing, because no element is added."""
 
-    def _add(self, session: _Session, tickets: Sequence[Ticket]) -> None:
+    def _add(self, session: _WaiterSession, tickets: Sequence[Ticket]) -> None:
         unsorted: dict[_Line, None] = {}
         for ticket in tickets:
             if ticket.number in session.places:
@@ -165,7 +165,7 @@ class Lines:
         if not self._lines:
             self._shard.changes.listeners.remove(self)
 
-    def _end(self, session: _Session) -> None:
+    def _end(self, session: _WaiterSession) -> None:
         if self._sessions.get(session.node_id) is session:
             del self._sessions[session.node_id]
             session.has_calls.set()
@@ -201,7 +201,7 @@ class Lines:
         stored = keyspace.collection(key)
         return kind, count_in(stored.packed, stored.start)
 
-    async def _send_calls(self, session: _Session) -> None:
+    async def _send_calls(self, session: _WaiterSession) -> None:
         """Wakes the session's waiters. Ends it if its node fails, so that the next in line gets the turn."""
         with suppress(PeerUnreachable):
             while self._sessions.get(session.node_id) is session:

@@ -46,7 +46,7 @@ CompileGlob = Callable[[bytes], Callable[[str], bool]]
 Spawn = Callable[[Coroutine[Any, Any, None]], object]
 
 
-class Session:
+class SubscriberSession:
     """One node's subscriptions here. The session ends when the node stops responding or opens a new one."""
 
     def __init__(self, node_id: str, number: int, memory: DeliveryMemory, now: int) -> None:
@@ -75,7 +75,7 @@ class Numbering:
     def __init__(self, epoch: int) -> None:
         self.epoch = epoch
         self.sequence = 0
-        self.sessions: dict[Session, None] = {}
+        self.sessions: dict[SubscriberSession, None] = {}
         self.reported = 0
         """The last sequence number reported to the primary, while the primary is another node."""
 
@@ -129,7 +129,7 @@ class TopicPrimary:
         self._compile_glob = compile_glob
         self._patterns: dict[TopicPattern, tuple[Numbering, Callable[[str], bool]]] = {}
         """Sequence state and compiled glob of each pattern with subscribers."""
-        self._sessions: dict[str, Session] = {}
+        self._sessions: dict[str, SubscriberSession] = {}
         self._unreported: dict[str, None] = {}
         """Topics with messages of which their primary does not know yet."""
         self._has_unreported = asyncio.Event()
@@ -204,7 +204,7 @@ class TopicPrimary:
         if is_new:
             if session is not None:
                 self._end(session)
-            session = Session(node_id, number, self._memory, self._clock.now_ms())
+            session = SubscriberSession(node_id, number, self._memory, self._clock.now_ms())
             self._spawn(self._send(session))
             self._sessions[node_id] = session
         elif session is None or session.number != number:
@@ -339,7 +339,7 @@ class TopicPrimary:
             if numbering.sessions:
                 self._topics[topic] = numbering
 
-    def _add_interest(self, session: Session, interest: Interest) -> None:
+    def _add_interest(self, session: SubscriberSession, interest: Interest) -> None:
         topic = interest.topic
         if not interest.begins and topic in session.interests:
             position = session.interests[topic].position
@@ -351,7 +351,7 @@ class TopicPrimary:
         now = numbering.position
         session.queue.add(Delivery(topic, now, None, lost_since(interest.position, now)))
 
-    def _remove_interest(self, session: Session, topic: Source) -> None:
+    def _remove_interest(self, session: SubscriberSession, topic: Source) -> None:
         if session.interests.pop(topic, None) is None:
             return
         session.accepted.pop(topic, None)
@@ -361,7 +361,7 @@ class TopicPrimary:
         if not (numbering.sessions or isinstance(topic, str)):
             del self._patterns[topic]
 
-    def _end(self, session: Session) -> None:
+    def _end(self, session: SubscriberSession) -> None:
         session.is_open = False
         session.has_deliveries.set()
         for topic in list(session.interests):
@@ -370,7 +370,7 @@ class TopicPrimary:
         if self._sessions.get(session.node_id) is session:
             del self._sessions[session.node_id]
 
-    async def _send(self, session: Session) -> None:
+    async def _send(self, session: SubscriberSession) -> None:
         """Sends the session's deliveries, one message at a time, until one is not accepted."""
         while session.is_open:
             deliveries = session.queue.take(MAX_COMBINED_BYTES, MAX_DELIVERIES)
@@ -391,7 +391,7 @@ class TopicPrimary:
                     break
         self._end(session)
 
-    async def _deliver(self, session: Session, deliveries: Sequence[Delivery]) -> bool:
+    async def _deliver(self, session: SubscriberSession, deliveries: Sequence[Delivery]) -> bool:
         if session.node_id == self._peers.node_id:
             return self._deliver_here(session.number, deliveries)
         try:

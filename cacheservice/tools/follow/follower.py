@@ -51,7 +51,7 @@ class Config:
 
 
 class Follower:
-    """Checks a database, and starts a new Session after each failure."""
+    """Checks a database, and starts a new FeedSession after each failure."""
 
     def __init__(self, source: Source, config: Config, cache: Invalidator, status: Status) -> None:
         self.failures: tuple[type[Exception], ...] = (*source.failures, CacheServiceError, CannotFollow)
@@ -96,12 +96,12 @@ class Follower:
     def _follow(self, stop: Event) -> None:
         cluster_id = self._cache.cluster_id()  # First, so that there is no slot while the cache is down.
         with self._source.open(self._config.tables) as feed:
-            session = Session(self._config, feed, self._cache, self._status, cluster_id)
+            session = FeedSession(self._config, feed, self._cache, self._status, cluster_id)
             while not stop.is_set():
                 session.step()
 
 
-class Session:
+class FeedSession:
     """Follows a feed until the first failure."""
 
     def __init__(

@@ -13,7 +13,7 @@ import pytest
 
 from cacheservice.client import Client, SyncClient
 from cacheservice.client.batching.operations import MAX_ON_STREAM, Get
-from cacheservice.client.sync.session import call_of
+from cacheservice.client.sync.multiplexer import call_of
 from cacheservice.errors import NotReady, OutcomeUnknown, Unavailable
 from cacheservice.testing.relay import Relay
 from cacheservice.util.address import split_address
@@ -231,12 +231,12 @@ async def test_an_attempt_counts_for_as_long_as_it_was_sent_for(stack: AsyncExit
     """With a second node, later attempts get only half of the timeout."""
     relay, address = await relayed(stack)
     cache = await alone_in_a_thread(stack, address, timeout=18)
-    session = await asyncio.to_thread(cache._sessions.current)
+    multiplexer = await asyncio.to_thread(cache._multiplexers.current)
     cache._commands.nodes.addresses = [address, "127.0.0.1:1"]
     relay.holds_at = b"held"
     writing = asyncio.create_task(asyncio.to_thread(cache.set, "k", b"held"))
-    await until(lambda: relay.is_holding and session._sent)
-    [batch] = session._sent.values()
+    await until(lambda: relay.is_holding and multiplexer._sent)
+    [batch] = multiplexer._sent.values()
     seconds = batch.expires_at - batch.sent_at
     relay.release()
     await writing
@@ -247,5 +247,5 @@ async def test_a_traced_call_carries_its_context(play: Play, stack: AsyncExitSta
     node, address = await play(hits)
     cache, call = await alone_in_a_thread(stack, address), call_of(Get("a", False))
     call.traceparent = f"00-{'1' * 32}-{'2' * 16}-01"
-    await asyncio.to_thread(lambda: cache._sessions.current().run(call))
+    await asyncio.to_thread(lambda: cache._multiplexers.current().run(call))
     assert node.requests[-1].traceparents == [call.traceparent]

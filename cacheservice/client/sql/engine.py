@@ -45,7 +45,7 @@ class Result:
         return self.arrow.__arrow_c_stream__(requested_schema)
 
 
-class Session:
+class QueryEngine:
     """A DuckDB database in memory, which runs one query at a time.
 
     `table` is `cache.table`, for `entries` and for the prefixes that queries name. Queries run in a thread,

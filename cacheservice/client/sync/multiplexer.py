@@ -57,7 +57,7 @@ class Call:
         self.began = real_time()
         self.traceparent = ""
         self.thread = 0
-        self.session: Session | None = None
+        self.multiplexer: Multiplexer | None = None
         self.stream: NodeStream | None = None
         """The stream on which the caller has sent the operation itself."""
         self.router: Router | None = None
@@ -66,8 +66,8 @@ class Call:
         self.is_cancelled = False
         self.gate: Any = None
         """The lock that the call's thread waits for while it is a follower."""
-        self.nested: Session | None = None
-        """The session of the signal handlers and finalizers that interrupt this call while it leads."""
+        self.nested: Multiplexer | None = None
+        """The multiplexer of the signal handlers and finalizers that interrupt this call while it leads."""
 
     def wake(self, _: object = None) -> None:
         if self.gate is not None:
@@ -86,7 +86,7 @@ def call_of(operation: Operation, is_shielded: bool = False) -> Call:
     return call
 
 
-class Session:
+class Multiplexer:
     """Runs the calls of any threads or greenlets. It connects at the first one."""
 
     def __init__(
@@ -127,7 +127,7 @@ class Session:
             self._run_nested(call, leader)
             return
         try:
-            is_new, call.session = call.session is None, self
+            is_new, call.multiplexer = call.multiplexer is None, self
             self._calls[call] = None
             if not (is_new and call.began < self._quiet_until and self._run_alone(call)):
                 self._queue.append(call)
@@ -186,7 +186,7 @@ class Session:
     def _run_nested(self, call: Call, leader: Call) -> None:
         """Runs the call of a signal handler or finalizer that has interrupted the leader."""
         if leader.nested is None:
-            nested = Session(self._nodes, self._new_router, self._timeout)
+            nested = Multiplexer(self._nodes, self._new_router, self._timeout)
             self.copy_abandoned(nested._router.abandoned)
             leader.nested = leader.nested or nested
         leader.nested.run(call)
