@@ -182,7 +182,7 @@ class _Calls:
         )
         for name in reads | writes:
             key = self._db.key(name)
-            if not self._keyspace.is_within_reach(key):
+            if not self._keyspace.has_same_owners(key):
                 raise self._refuse(self._out_of_reach(key))
             self._keyspace.use(key, reads=name in reads, writes=name in writes, may_write=self._may_write)
         return self._db.call(args)

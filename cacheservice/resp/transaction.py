@@ -10,7 +10,7 @@ from typing import Final
 from cacheservice.keys import RESERVED
 from cacheservice.limits import MAX_BATCH
 from cacheservice.node.counters import format_integer
-from cacheservice.node.operations import Reach, Transaction
+from cacheservice.node.operations import Transaction, UndeclaredKeys
 from cacheservice.node.shard.colocation import Colocation
 from cacheservice.node.shard.keyspace import Keyspace
 from cacheservice.resp import bitmaps, blocking, hashes, keys, lists, scripting, sets, sorted_sets, strings
@@ -147,8 +147,8 @@ def build(
             continue
         _declare(reads, database, names_in(args, found.reads), False)
         _declare(writes, database, names_in(args, found.writes), found.name not in DELETIONS)
-    reach = _reach(reads, writes, database, has_eval) if has_script else None
-    operation = Transaction(reads, writes, request.run, request, reach)
+    undeclared_keys = _undeclared_keys(reads, writes, database, has_eval) if has_script else None
+    operation = Transaction(reads, writes, request.run, request, undeclared_keys)
     if len(operation.keys) > 1:
         _check_keys(operation.keys, database, colocation)
     check_command_count(commands)
@@ -161,14 +161,16 @@ def next_request_id() -> int:
     return next(_REQUEST_IDS)
 
 
-def _reach(reads: dict[str, None], writes: dict[str, None], database: int, may_write: bool) -> Reach:
+def _undeclared_keys(
+    reads: dict[str, None], writes: dict[str, None], database: int, may_write: bool
+) -> UndeclaredKeys:
     """Gives scripts without keys a placeholder in their database. If they may write, the operation does."""
     placeholder = "" if reads or writes else prefix_of(database) + RESERVED
     if placeholder:
         reads[placeholder] = None
     if may_write and not writes:
         writes[next(iter(reads))] = None
-    return Reach(reads, writes, placeholder)
+    return UndeclaredKeys(reads, writes, placeholder)
 
 
 def check_command_count(commands: list[list[bytes]]) -> None:

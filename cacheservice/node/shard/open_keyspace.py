@@ -13,7 +13,7 @@ from typing import Final
 from cacheservice.clock import Clock
 from cacheservice.errors import InvalidArgument, PermissionDenied, format_key
 from cacheservice.limits import MAX_BATCH
-from cacheservice.node.operations import GetOutcome, Reach, Transaction, TransactionResult
+from cacheservice.node.operations import GetOutcome, Transaction, TransactionResult, UndeclaredKeys
 from cacheservice.node.shard.completions import pack_result, unpack_result
 from cacheservice.node.shard.keyspace import Keyspace
 from cacheservice.node.shard.shard import Shard, outcome_of
@@ -27,30 +27,35 @@ _WRITTEN: Final = b"w"
 
 
 class OpenKeyspace(Keyspace):
-    """The keyspace of a transaction with a `Reach`. It forgets the keys that earlier attempts have used."""
+    """The keyspace of a script. It starts from the declared keys, whatever earlier attempts have used."""
 
     def __init__(
-        self, shard: Shard, clock: Clock, operation: Transaction, reach: Reach, drop_stale: DropStale | None
+        self,
+        shard: Shard,
+        clock: Clock,
+        operation: Transaction,
+        undeclared_keys: UndeclaredKeys,
+        drop_stale: DropStale | None,
     ) -> None:
         super().__init__(shard, clock, operation)
-        operation.reads, operation.writes = dict(reach.reads), dict(reach.writes)
-        operation.keys = list(reach.writes | reach.reads)
+        operation.reads, operation.writes = dict(undeclared_keys.reads), dict(undeclared_keys.writes)
+        operation.keys = list(undeclared_keys.writes | undeclared_keys.reads)
         self.first_key = operation.key
-        self.has_placeholder = bool(reach.placeholder)
-        self._reach = reach
+        self.has_placeholder = bool(undeclared_keys.placeholder)
+        self._undeclared_keys = undeclared_keys
         self._drop_stale = drop_stale
 
-    def is_within_reach(self, key: str) -> bool:
+    def has_same_owners(self, key: str) -> bool:
         return self._shard.colocation.first_apart(self.first_key, [key]) is None
 
     def use(self, key: str, *, reads: bool, writes: bool, may_write: bool) -> None:
-        """Declares a key within reach, for a command that needs these rights.
+        """Declares a key, for a command that needs these rights.
 
         A script that `may_write` is replicated together with the keys that it has only read, since its writes
         may derive from them. Raises PermissionDenied and InvalidArgument.
         """
-        is_writable = key.startswith(self._reach.writable)
-        if (writes and not is_writable) or (reads and not key.startswith(self._reach.readable)):
+        is_writable = key.startswith(self._undeclared_keys.writable)
+        if (writes and not is_writable) or (reads and not key.startswith(self._undeclared_keys.readable)):
             right = "write" if writes and not is_writable else "read"
             raise PermissionDenied(f"the script's caller may not {right} {format_key(key)}", right=right)
         if key not in self._operation.reads:
@@ -72,9 +77,11 @@ class OpenKeyspace(Keyspace):
 
     def pack_undeclared(self) -> bytes:
         """Returns what follows the result in its completion record."""
-        operation, reach = self._operation, self._reach
-        written = [key for key in operation.writes if key not in reach.writes]
-        read = [key for key in operation.reads if key not in reach.reads and key not in operation.writes]
+        operation, undeclared_keys = self._operation, self._undeclared_keys
+        written = [key for key in operation.writes if key not in undeclared_keys.writes]
+        read = [
+            key for key in operation.reads if key not in undeclared_keys.reads and key not in operation.writes
+        ]
         parts = [_WRITTEN + key.encode() for key in written] + [_READ + key.encode() for key in read]
         return pack_result(TransactionResult(parts)) if parts else b""
 
@@ -119,7 +126,7 @@ class OpenKeyspace(Keyspace):
 
     def listed_kind(self, key: str) -> str:
         """Returns `kind` without declaring the key; "" if the caller may not read it."""
-        if not key.startswith(self._reach.readable):
+        if not key.startswith(self._undeclared_keys.readable):
             return ""
         if key in self.staged:
             return self.staged[key].kind

@@ -54,10 +54,10 @@ def execute(
     """
     keyspace: Keyspace
     is_retry = operation.first_sent_at is not None
-    if operation.reach is None:
+    if operation.undeclared_keys is None:
         keyspace = Keyspace(shard, clock, operation)
     else:
-        opened = OpenKeyspace(shard, clock, operation, operation.reach, drop_stale)
+        opened = OpenKeyspace(shard, clock, operation, operation.undeclared_keys, drop_stale)
         keyspace = opened
         is_retry = (operation.request_id > 0 and opened.declare_recorded()) or is_retry
     if len(operation.keys) > 1:
@@ -164,7 +164,7 @@ def _commit(
     """Stores the staged writes. Returns a change for every key; replicas confirm the unchanged ones."""
     staged, now, version = keyspace.staged, keyspace.now, shard.next_version()
     # A write that found no entry may still outdate a load in progress, or a copy in a near cache.
-    placeholder = "" if operation.reach is None else operation.reach.placeholder
+    placeholder = "" if operation.undeclared_keys is None else operation.undeclared_keys.placeholder
     missed = [
         key for key in operation.writes if not (key in staged or key == placeholder or keyspace.kind(key))
     ]

@@ -62,10 +62,13 @@ class Transactions:
         if is_listed:
             run = partial(self._run_listed, operation, replaced)
         placeholder = ""
-        if operation.reach is None:
+        if operation.undeclared_keys is None:
             max_keys = len(operation.keys)
         else:
-            run, placeholder = partial(_run_open, run, operation, observer), operation.reach.placeholder
+            run, placeholder = (
+                partial(_run_open, run, operation, observer),
+                operation.undeclared_keys.placeholder,
+            )
         observer.begin_transaction(operation)
         try:
             result, changes = transactions.execute(
@@ -110,7 +113,7 @@ class Transactions:
 
 
 def _run_open(run: Run, operation: Transaction, observer: CommitObserver, keyspace: Keyspace) -> list[bytes]:
-    """Runs a transaction with a `Reach`, and shows the observer all its keys before any is stored."""
+    """Runs a transaction with `UndeclaredKeys`, and shows the observer all its keys before any is stored."""
     response = run(keyspace)
     observer.begin_transaction(operation)
     return response

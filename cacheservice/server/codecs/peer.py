@@ -161,9 +161,9 @@ def fill_operation(message: peer_pb2.Operation, operation: Operation) -> None:
                 transaction.commands.add(arguments=args)
             for watched, version in sent.watched.items():
                 transaction.watched.add(key=watched, state=version)
-            if operation.reach is not None:
-                transaction.readable.extend(operation.reach.readable)
-                transaction.writable.extend(operation.reach.writable)
+            if operation.undeclared_keys is not None:
+                transaction.readable.extend(operation.undeclared_keys.readable)
+                transaction.writable.extend(operation.undeclared_keys.writable)
 
 
 def fill_request_ids(forward: peer_pb2.ForwardRequest, operations: list[Operation]) -> None:
@@ -313,6 +313,9 @@ def _transaction(request: peer_pb2.Transaction, bounds: Bounds) -> Transaction:
         )
     except Error as error:
         raise InvalidArgument.of("commands", "valid on the key's primary", ascii(error.text)) from None
-    if operation.reach is not None:
-        operation.reach.readable, operation.reach.writable = tuple(request.readable), tuple(request.writable)
+    if operation.undeclared_keys is not None:
+        operation.undeclared_keys.readable, operation.undeclared_keys.writable = (
+            tuple(request.readable),
+            tuple(request.writable),
+        )
     return operation

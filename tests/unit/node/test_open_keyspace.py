@@ -8,7 +8,7 @@ import pytest
 
 from cacheservice.errors import AnswerTooLarge, OutcomeUnknown, PermissionDenied
 from cacheservice.limits import MAX_BATCH
-from cacheservice.node.operations import Reach, Transaction, TransactionResult
+from cacheservice.node.operations import Transaction, TransactionResult, UndeclaredKeys
 from cacheservice.node.shard import transactions
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.open_keyspace import OpenKeyspace
@@ -26,7 +26,7 @@ DECLARED, READ, WRITTEN = (f"{{{key_owned_by('n2', 'n3')}}}{name}" for name in "
 def script(run: Callable[[OpenKeyspace], list[bytes]], *, may_write: bool = True) -> Transaction:
     reads = {DECLARED: None}
     writes = reads if may_write else {}
-    operation = Transaction(reads, writes, run, None, Reach(reads, writes, ""))
+    operation = Transaction(reads, writes, run, None, UndeclaredKeys(reads, writes, ""))
     operation.request_id = 7 if may_write else 0
     return operation
 
@@ -85,17 +85,17 @@ async def test_they_count_towards_a_message_and_are_checked_for_stale_entries(cl
 
 async def test_the_callers_rights_reach_the_primary_and_hold_for_each_key(cluster: Cluster) -> None:
     sent = build([[b"eval", b"return", b"1", DECLARED.encode()]], 2, 0)
-    assert sent.reach is not None
-    sent.reach.readable, sent.reach.writable = (DECLARED, READ), ()
+    assert sent.undeclared_keys is not None
+    sent.undeclared_keys.readable, sent.undeclared_keys.writable = (DECLARED, READ), ()
     message = peer_pb2.Operation()
     peer.fill_operation(message, sent)
     received = peer.operation_from_proto(message, Bounds(1_000, 2, True))
     assert isinstance(received, Transaction)
-    assert received.reach is not None
+    assert received.undeclared_keys is not None
     for key in (READ, WRITTEN):
         await cluster.write("n1", key, b"v")
     shard = cluster.nodes["n2"].shard
-    keyspace = OpenKeyspace(shard, shard.clock, received, received.reach, None)
+    keyspace = OpenKeyspace(shard, shard.clock, received, received.undeclared_keys, None)
     assert [keyspace.listed_kind(key) for key in (READ, WRITTEN)] == ["value", ""]
     keyspace.use(READ, reads=True, writes=False, may_write=True)
     assert READ not in received.writes
