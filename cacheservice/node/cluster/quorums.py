@@ -30,8 +30,8 @@ class Tally:
     votes: int
     silent: int
     """The absent voters that may be running."""
-    is_needed: bool = False
-    """Whether the participants have waited long enough for the silent voters; see `Survey.is_needed`."""
+    has_waited_enough: bool = False
+    """Whether clients have waited PATIENCE_MS for the silent voters, or all participants are new."""
     continues: bool = False
     """Whether the last term had no majority, and all its members take part."""
     has_unsaved_votes: bool = False
@@ -51,7 +51,7 @@ def default_quorum(tally: Tally) -> Quorum:
     """
     if tally.is_majority:
         return Quorum.MAJORITY
-    if tally.is_needed or tally.votes > tally.silent or not tally.silent:
+    if tally.has_waited_enough or tally.votes > tally.silent or not tally.silent:
         return Quorum.MINORITY
     return Quorum.HALF if tally.votes == tally.silent else Quorum.NONE
 

@@ -214,7 +214,7 @@ def test_a_minority_waits_for_a_voter_that_may_have_seen_another_one_stop() -> N
     nodes.update("b", process=1, ring_member=None)
     survey = Survey({name: nodes.statuses[name] for name in "ab"}, stopped=frozenset("b"))
     assert successor(survey, frozenset("a"), 9) is None
-    for patient in replace(survey, stopped=frozenset("bc")), replace(survey, is_needed=True):
+    for patient in replace(survey, stopped=frozenset("bc")), replace(survey, has_waited_enough=True):
         assert served(successor(patient, frozenset("a"), 9)) == {VOLATILE}
 
 

@@ -202,7 +202,7 @@ class History:
             dead=absent if self.chance(0.4) else frozenset(),
             forgotten=frozenset(wiped if may_forget and (is_calm or self.chance(self.forget_rate)) else ()),
             stopped=absent.difference(self.running),
-            is_needed=self.chance(0.3),
+            has_waited_enough=self.chance(0.3),
         )
 
     def propose(self, reached: list[str], *, is_calm: bool) -> bool:
