@@ -5,7 +5,7 @@
  */
 
 #define STEPS 5
-#define NO_BASE 255  /* An edit that began with a missing key. */
+#define NO_SOURCE 255  /* An edit that began with a missing key. */
 
 typedef Entry {
     byte version;  /* 0 if the key is missing. */
@@ -66,7 +66,7 @@ inline merge_listed() {
 #ifdef NO_EDIT_FLAG
     offer.created = time;
 #else
-    offer.source_version = (LOSER.replaced_at -> 0 : (LOSER.base -> LOSER.base : NO_BASE));
+    offer.source_version = (LOSER.replaced_at -> 0 : (LOSER.base -> LOSER.base : NO_SOURCE));
 #endif
     if
     :: !OURS.version -> if :: IS_UNTOUCHED || IS_UNWRITTEN -> take() :: else fi

@@ -23,7 +23,7 @@ LISTED_BYTES: Final = 200
 """Approximate size of a listed key, without its text."""
 
 
-class Listed:
+class ForkedWrite:
     """What this side has done to a key."""
 
     __slots__ = ("base", "began_at", "linked", "replaced_at")
@@ -47,7 +47,7 @@ class ForkedWrites:
         """Whether default keys are listed in this term; see `Configuration.listed_since`."""
         self.has_gap = False
         """Whether more keys were written than fit into the budget."""
-        self.keys: dict[str, Listed] = {}
+        self.keys: dict[str, ForkedWrite] = {}
         self._first_layout: Layout | None = None
         """That of the first term without a majority, if this node has received all its keys' writes since."""
         self._budget = shard.budgets.add_held("writes without a majority", MAX_FORKED_BYTES)
@@ -65,7 +65,7 @@ class ForkedWrites:
         if not (self.is_listing or self._ownership.is_minority):
             self.take()
 
-    def take(self) -> dict[str, Listed]:
+    def take(self) -> dict[str, ForkedWrite]:
         """Returns the list, and begins an empty one."""
         keys, self.keys = self.keys, {}
         self.has_gap, self._first_layout = False, None
@@ -146,7 +146,7 @@ class ForkedWrites:
             if not all(change.replaces for change in group):
                 self.link([change.key for change in group])
 
-    def _add(self, key: str) -> Listed | None:
+    def _add(self, key: str) -> ForkedWrite | None:
         listed = self.keys.get(key)
         if listed is None:
             size = LISTED_BYTES + text_bytes(key)
@@ -154,7 +154,7 @@ class ForkedWrites:
                 self.has_gap = True
                 return None
             self._budget.charge(UNRESTRICTED, size)
-            listed = self.keys[key] = Listed(self._shard.stored_version(key), self._clock.now_ms())
+            listed = self.keys[key] = ForkedWrite(self._shard.stored_version(key), self._clock.now_ms())
         return listed
 
 

@@ -35,7 +35,7 @@ from cacheservice.node.operations import Change
 from cacheservice.node.rebalancing.large_copies import LargeCopies
 from cacheservice.node.rebalancing.plan import ENTRY_BYTES, MAX_BATCH_KEYS, batches
 from cacheservice.node.rebalancing.transfer import TIMEOUT_MS, Transfer
-from cacheservice.node.replication.forked_writes import ForkedWrites, Listed
+from cacheservice.node.replication.forked_writes import ForkedWrite, ForkedWrites
 from cacheservice.node.replication.written_keys import WrittenKeys
 from cacheservice.node.shard import large, merging, room
 from cacheservice.node.shard.namespaces import Guarantee
@@ -45,7 +45,7 @@ from cacheservice.store import Entry, Packed, pack
 
 _log = logging.getLogger(__name__)
 
-NO_BASE = 1
+NO_SOURCE = 1
 """The source version of an offered edit that began without an entry. A plain write has none."""
 
 
@@ -81,7 +81,7 @@ class Reconciliation:
         self._copies = copies
         self._diverged_at = 0
         """The version from which the cluster lacks this node's writes; 0 if it has them all."""
-        self._lists: list[dict[str, Listed]] = []
+        self._lists: list[dict[str, ForkedWrite]] = []
         """The written keys that are yet to be offered, for each partition that this node has lost."""
         self._copies_of: Layout | None = None
         """While this node has copies to offer, the layout under which they were up to date."""
@@ -143,7 +143,7 @@ class Reconciliation:
             await self._offer_copies(self._copies_of)
             self._copies_of = None
 
-    async def _offer_listed(self, listed: dict[str, Listed], kind: OfferKind) -> None:
+    async def _offer_listed(self, listed: dict[str, ForkedWrite], kind: OfferKind) -> None:
         while part := list(islice(listed.items(), MAX_BATCH_KEYS)):
             alone = {key: each for key, each in part if each.linked is None}
             await self._offer(self._offers_of(alone, listed), kind)
@@ -155,7 +155,7 @@ class Reconciliation:
                     for other in each.linked:
                         del listed[other]
 
-    async def _offer_linked(self, keys: list[str], listed: dict[str, Listed], kind: OfferKind) -> None:
+    async def _offer_linked(self, keys: list[str], listed: dict[str, ForkedWrite], kind: OfferKind) -> None:
         """Offers the keys in one message. If that is impossible, their edits are discarded."""
         if kind is not OfferKind.WRITES or not await self._offer_together(self._offers_of(keys, listed)):
             offers = self._offers_of(keys, listed)
@@ -182,16 +182,16 @@ class Reconciliation:
             await self._transport.offer(primary, offers, kind=OfferKind.LINKED, timeout_ms=timeout_ms)
         return True
 
-    def _offers_of(self, keys: Iterable[str], listed: dict[str, Listed]) -> Iterator[Change]:
+    def _offers_of(self, keys: Iterable[str], listed: dict[str, ForkedWrite]) -> Iterator[Change]:
         return filter(None, (self._offer_of(key, listed[key]) for key in keys))
 
-    def _offer_of(self, key: str, listed: Listed) -> Change | None:
+    def _offer_of(self, key: str, listed: ForkedWrite) -> Change | None:
         state, time = merging.state_of(self._shard, key), listed.replaced_at
         entry = state.entry or Entry(b"", state.version, self._clock.now_ms(), absent=True)
         if time is None:
             if state.version <= listed.base or not (listed.base or state.size):
                 return None  # No edit has changed anything.
-            entry.source_version = listed.base or NO_BASE
+            entry.source_version = listed.base or NO_SOURCE
             if not listed.base:
                 entry.created = min(entry.created, listed.began_at)
         elif self._is_volatile(key):
@@ -365,7 +365,7 @@ class Reconciliation:
             return False
         if self._forked.is_untouched(key) and not self._shard.knows(key):
             return True
-        if written is None or written.source_version > NO_BASE:  # Its contents may be of any age.
+        if written is None or written.source_version > NO_SOURCE:  # Its contents may be of any age.
             return False
         return self._written_keys.lacks(key, _valid_at(written))
 
@@ -399,7 +399,7 @@ class Reconciliation:
     def _written(self, key: str, theirs: Entry) -> int:
         """Returns the version of the offered contents, to be compared with this side's range tombstones."""
         written = theirs.source_version or theirs.version
-        if written == NO_BASE and not theirs.tags:  # Tags may have come with an older entry of another key.
+        if written == NO_SOURCE and not theirs.tags:  # Tags may have come with an older entry of another key.
             written = theirs.version
         if self._is_volatile(key):  # The other side's clock may be ahead of this side's range tombstones.
             age_ms = self._clock.now_ms() - _valid_at(theirs)

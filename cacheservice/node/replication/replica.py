@@ -41,7 +41,7 @@ class Replica:
         replicator: Replicator,
     ) -> None:
         """`has_offers` returns `Reconciliation.is_pending`."""
-        self.borrowed = Hints(shard.budgets, "fallback keys")
+        self.fallback_keys = Hints(shard.budgets, "fallback keys")
         """Keys that this node has stored as the fallback for an excluded owner."""
         self.observer = CommitObserver()
         self._node_id = node_id
@@ -66,7 +66,7 @@ class Replica:
         if not ownership.is_stable:
             for key in keys:
                 if self._node_id not in ownership.holders(key).owners:
-                    self.borrowed.add(key)
+                    self.fallback_keys.add(key)
             if ownership.configuration.is_moving:
                 # Otherwise these writes would evict the entries that this node is about to serve.
                 size = 2 * bytes_in(changes)
@@ -178,15 +178,15 @@ class Replica:
 
     def term_began(self, is_new_handoff: bool) -> None:
         """Drops the entries that this node held as a fallback, once their owners have caught up."""
-        ownership, borrowed = self._ownership, self.borrowed
+        ownership, fallback_keys = self._ownership, self.fallback_keys
         if ownership.joined and (is_new_handoff or not ownership.configuration.is_lagging):
-            for key in borrowed.keys:
+            for key in fallback_keys.keys:
                 holders = ownership.holders(key)
                 if holders.primary and self._node_id not in holders.owners:
                     self._shard.drop_unowned(key, self._shard.version(key))
-            if is_new_handoff and borrowed:
+            if is_new_handoff and fallback_keys:
                 ownership.stale_below = ownership.first_version  # It was not a fallback all the time.
-            borrowed.clear()
+            fallback_keys.clear()
 
     def versions(
         self, keys: Sequence[str], sender: str, term: int, *, are_used: bool, timeout_ms: int

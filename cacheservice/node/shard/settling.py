@@ -52,7 +52,7 @@ class ChangeTimes:
         return [(digest >> (part * SLOT_BITS)) % len(self._slots) for part in range(3)]
 
 
-class Terms:
+class RoleHistory:
     """Remembers for which keys this node had a role, such as that of a holder, in the latest terms."""
 
     def __init__(self, known_since: int) -> None:
@@ -98,8 +98,8 @@ class Settling:
         self._prefix_lengths: dict[int, int] = {}
         """By length, when a prefix was last invalidated."""
         self._database_0_flushed_at = LONG_AGO
-        self._as_holder = Terms(clock.now_ms())
-        self._as_primary = Terms(LONG_AGO)
+        self._as_holder = RoleHistory(clock.now_ms())
+        self._as_primary = RoleHistory(LONG_AGO)
 
     def covers(self, key: str) -> bool:
         """Whether the key's namespace has settle windows."""
