@@ -1,4 +1,4 @@
-"""The calls to nodes that loading needs: reading with a lease, waiting, storing, and releasing."""
+"""Builds the requests that loading sends to nodes, so that the rest of the package needs no connection."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ CallPrimary = Callable[[Callable[[NodeStubs, float], Awaitable[Any]], str, float
 
 
 class LoadHost(Protocol):
-    """What loading asks of a client. Those of a SyncClient block their thread instead of suspending.
+    """The methods of a client that loading uses. In a SyncClient they block the thread and never suspend.
 
     `extra_seconds` adds to the client's timeout.
     """
@@ -52,7 +52,7 @@ class LoadHost(Protocol):
         """Waits until the event is done, or the time has passed."""
 
     def wake_upkeep(self) -> None:
-        """Has the client's event loop call `UpkeepRunner.run`."""
+        """Makes the client's event loop call `UpkeepRunner.run` soon."""
 
 
 class Fill(NamedTuple):
@@ -67,6 +67,8 @@ class Fill(NamedTuple):
 
 
 class FillOutcome(Enum):
+    """What a node did with a loaded value that was sent to it."""
+
     STORED = auto()
     NOT_STORED = auto()
     """The lease was still valid, but the loader found no value, and absences are not cached."""
@@ -75,7 +77,7 @@ class FillOutcome(Enum):
 
 
 class ValueBackend:
-    """Reads and stores plain values for SingleFlight."""
+    """Reads, stores and releases leased keys with values. `CollectionBackend` adapts it to collections."""
 
     def __init__(self, host: LoadHost) -> None:
         self.host = host
@@ -89,7 +91,10 @@ class ValueBackend:
     async def poll(
         self, tickets: Mapping[str, int], seconds: float, *, in_loader: bool, exclusive: bool = False
     ) -> list[LeasedRead | CacheServiceError]:
-        """Reads keys with their tickets. For a single key, the node may wait up to `seconds` for its load."""
+        """Reads keys again that the caller is waiting for, each with its ticket. Returns a result for each.
+
+        `seconds` is how long the node may hold the response until the load ends; above 0, only for one key.
+        """
         lease = pb.LeaseOptions(wait_ms=round(seconds * 1_000), short_first=True, exclusive=exclusive)
         requests = [
             pb.GetRequest(key=key, lease=lease, ticket=ticket, in_loader=in_loader)
@@ -102,7 +107,7 @@ class ValueBackend:
             return list(map(self._polled, found))
         [request] = requests
         try:
-            # The first node that is tried gets half of the call's time.
+            # The first node that is tried gets only half of the timeout, so add twice the wait.
             response = await self.host.call_primary(
                 lambda node, timeout: node.cache.Get(request, timeout=timeout), request.key, 2 * seconds
             )
@@ -168,14 +173,14 @@ class ValueBackend:
             _log.debug("could not renew %d leases: %s", len(leases), error)
 
     async def remove(self, key: str, cause: pb.DeleteCause.ValueType, if_version: int | None = None) -> None:
-        """Deletes an entry although the application has not asked for that. Raises the node's error."""
+        """Deletes an entry on the client's own initiative, for the given `cause`. Raises the node's error."""
         request = pb.DeleteRequest(key=key, if_version=if_version, cause=cause)
         [result] = await self.host.execute_many([RpcOperation(OperationBatch, key, request)])
         if isinstance(result, CacheServiceError):
             raise result
 
     async def remove_undecodable(self, keys: list[str], values: Values[Any]) -> None:
-        """Removes the entries that `values` cannot decode, as far as the nodes respond."""
+        """Deletes the keys whose entries `values` cannot decode. Errors of nodes are ignored."""
         reads = [RpcOperation(LookupBatch, key, pb.GetRequest(key=key)) for key in keys]
         deletions = []
         for key, found in zip(keys, await self.host.execute_many(reads), strict=True):

@@ -18,7 +18,7 @@ FAILURES = 3
 OPEN_SECONDS = 1.0
 """Interval at which the nodes are tried again while the circuit is open."""
 IMPATIENT_SECONDS = 0.5
-"""Interval at which cancelled calls count as failures. A burst of them says nothing about the nodes."""
+"""Minimum time between two cancelled calls that count as failures. A burst says nothing about the nodes."""
 
 
 class CacheBreaker:
@@ -40,7 +40,10 @@ class CacheBreaker:
         return self._failures >= FAILURES
 
     def partial_result(self, began: float, error: BaseException) -> Any:
-        """Records the error of a read. In an outage, returns what it has found; otherwise raises it."""
+        """Records the error of a read that started at `began`, and raises it unless it is one of NO_CACHE.
+
+        For those, returns the results of the keys that were read before the error, or None.
+        """
         if isinstance(error, NO_CACHE):
             self.failed(began, error)
             _log.debug("loading without the cache: %s", error)
@@ -76,7 +79,10 @@ class CacheBreaker:
         self._count_failure(error, is_news=True)
 
     def cancelled(self, began: float) -> None:
-        """Records a call that ended at its caller's deadline, which may always come before the timeout."""
+        """Counts a cancelled call as a failure, at most once in IMPATIENT_SECONDS.
+
+        Otherwise callers whose deadlines are shorter than the client's timeout would never open the circuit.
+        """
         if began > self._succeeded_at and time.monotonic() >= self._cancelled_at + IMPATIENT_SECONDS:
             self._cancelled_at = time.monotonic()
             is_last = self._failures >= FAILURES - 1

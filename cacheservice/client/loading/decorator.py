@@ -109,9 +109,10 @@ def result_view(
     codec: Codec[Any] | None,
     view: Callable[[Values[Any]], T],
 ) -> Callable[[], T]:
-    """Returns a getter of the client's view for the function's results: by `codec`, or else by their type.
+    """Returns a function that gives the view of the client which encodes the cached function's results.
 
-    The return type may be defined after the function, so only the getter raises TypeError for a bad one.
+    The view uses `codec`, or else the codec for the return annotation. That type may be defined after the
+    function, so only the returned function raises TypeError for a bad one.
     """
     getter = _ResultView(function, values, codec, view)
     with suppress(TypeError):
@@ -183,7 +184,7 @@ class CachedMethod:
     """
 
     def __init__(self, anchor: Any, before: tuple[Any, ...]) -> None:
-        """`anchor.call` is the caching function. `key` and `invalidate` insert the arguments `before`."""
+        """`anchor.call` is the caching wrapper. `key` and `invalidate` get `before` as first arguments."""
         functools.update_wrapper(self, anchor.call)
         self.__wrapped__ = anchor.call.__wrapped__
         self._anchor, self._before = anchor, before
@@ -192,7 +193,7 @@ class CachedMethod:
     @classmethod
     def of(cls, call: Any) -> CachedMethod:
         def anchor() -> None:
-            """Is pickled like the plain method, by name or by value. Only functions get that choice."""
+            """Carries `call` through pickling: only functions are pickled by name or by value, as needed."""
 
         anchor.__module__, anchor.__qualname__ = call.__module__, f"{call.__qualname__}._anchor"
         vars(anchor)["call"], vars(call)["_anchor"] = call, anchor
@@ -366,7 +367,7 @@ class CallKeys:
         return self.call(arguments, keywords).key
 
     def call(self, arguments: Sequence[Any], keywords: Mapping[str, Any]) -> Call:
-        """Converts the arguments in the templates to their declared types, and names the call.
+        """Converts the arguments in the templates to their declared types, and builds the call's key.
 
         Raises TypeError if the function does not accept them, if one cannot be converted, or if the text form
         of one may be the same for different values.
@@ -471,7 +472,7 @@ class _Field:
     format: str
 
     def text(self, named: Mapping[str, Any], declared: Declared) -> str:
-        """`declared` is the type of the parameter, to which its argument has been converted."""
+        """Returns the text of this placeholder in a key. `declared` is the type of its parameter."""
         value = named[self.name] if self.name in named else Formatter().get_field(self.name, (), named)[0]
         if self.conversion:
             return format(Formatter().convert_field(value, self.conversion), self.format)
@@ -499,7 +500,10 @@ class _Field:
         return attribute_type(owner.__class__, attribute, value.__class__)
 
     def _equal_value(self, value: Any, declared: type) -> Any:
-        """The function gets the attribute as it is, so only an equal value may stand for it in the key."""
+        """Converts an attribute to its declared type for the key. Raises TypeError unless it stays equal.
+
+        The function itself gets the unconverted attribute, so a different value would name the wrong entry.
+        """
         fitting = converted(value, declared, self.name)
         if fitting is not value and fitting != value:
             raise TypeError(

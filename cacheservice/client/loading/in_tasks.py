@@ -1,4 +1,4 @@
-"""What read-through needs in asyncio: cancellation, loads in the background, and closing the client."""
+"""Adapts read-through to asyncio: handles cancellation, background loads, and the closing of the client."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ MAX_REFRESHES = 1_000
 
 
 class _CancelledLoader(BaseException):
-    """Ends a load without a failure. `found` is what its loader has returned all the same."""
+    """Signals that a loader returned although its task may have been cancelled. `found` is not cached."""
 
     def __init__(self, found: dict[str, Any]) -> None:
         self.found = found
@@ -104,7 +104,11 @@ class AsyncReadThrough(ReadThrough):
             return {}
 
     async def _ask_origin(self, loads: Sequence[Load], loader: Loader) -> dict[str, Any]:
-        """What a cancelled loader returns or raises all the same may be incomplete, so it does not count."""
+        """Calls the loader in a scope that `close` can cancel.
+
+        A cancelled loader may still return or raise. That outcome may be incomplete, so it is neither cached
+        nor reported as a failure.
+        """
         cancellations = _count_cancellations()
         try:
             async with asyncio.timeout(None) as scope:
@@ -124,7 +128,10 @@ class AsyncReadThrough(ReadThrough):
         return found
 
     async def _end_write(self, key: str, last_step: Awaitable[None]) -> None:
-        """Makes `close` wait for the step. If that is cancelled, deletes the key ahead of later writes."""
+        """Runs the last step of a write-through, for which `close` waits.
+
+        If the step is cancelled, the key is deleted in the background, before any later write of it.
+        """
         ended = asyncio.Future[None]()
         self._delay_close(ended)
         try:
@@ -184,7 +191,10 @@ async def wait_in_task(event: Completion, seconds: float) -> None:
 
 
 def _count_cancellations() -> int:
-    """Before Python 3.13, a TaskGroup whose child has failed also counts as a cancellation of its task."""
+    """Returns the number of pending cancellations of the current task.
+
+    Before Python 3.13, a TaskGroup whose child has failed also counts as one.
+    """
     task = asyncio.current_task()
     return task.cancelling() if task else 0
 

@@ -1,4 +1,7 @@
-"""The declared types of the parameters and attributes in a template, and the conversion of values to them."""
+"""Converts the arguments of a cached function to their annotated types, so that equal ones share a key.
+
+With `user_id: int`, both 42 and "42" become 42 in the key template "user:{user_id}".
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,10 @@ from cacheservice.util.interruptions import raise_if_interrupted
 _STANDARD_NAMES: Final = {kind.__name__: kind for kind in (UUID, Decimal, date, datetime, time)}
 """Types that are known even if the application imports them only for type checkers."""
 _WITH_NOTATIONS: Final = (UUID, datetime, time, float)
-"""Types whose values have several texts that mean the same. "007" may mean more than the int 7."""
+"""Types to which a string is converted even if they print differently, such as a UUID in capitals.
+
+int is not among them, because "007" may be an id that differs from 7.
+"""
 _STANDARD_MODULE: Final = re.compile(r"\b(uuid|decimal|datetime|dt)\.")
 
 
@@ -34,7 +40,9 @@ class Unresolved:
 
 
 Declared = type | Unresolved | None
-"""A subclass of one of SCALARS, or an enum of such values. None stands for any other annotation, or none."""
+"""An annotated type that arguments can be converted to: a subclass of one of SCALARS, or an enum of such
+values. None stands for any other annotation, or none.
+"""
 
 
 def signature_of(function: Callable[..., Any]) -> inspect.Signature:
@@ -119,9 +127,10 @@ def _only(kinds: set[type | None]) -> type | None:
 
 
 def converted(value: Any, declared: type, name: str) -> Any:
-    """Returns the value itself if it is None or of the declared type, and otherwise its counterpart there.
+    """Converts an argument to the declared type without loss. Returns None and fitting values unchanged.
 
-    The counterpart is spelled the same, or is an equal number. Raises TypeError if there is none.
+    The result has the same text as `value`, or is an equal number; but see _WITH_NOTATIONS. Raises TypeError
+    otherwise.
     """
     if value is None or _fits(value, declared):
         return value

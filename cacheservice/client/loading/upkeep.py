@@ -1,7 +1,7 @@
-"""The work of a client that no caller waits for: renewing leases and locks, and repeating failed calls.
+"""Does a client's background work: renews leases and locks, releases leases, and repeats failed calls.
 
-Callers in any thread only put it on a list. The client's event loop looks at the lists four times a second
-while it has had work lately, so only the first load after a quiet time wakes it.
+Callers in any thread only add the work to an `Upkeep`. The client's event loop checks that four times a
+second until it has been idle for IDLE_SECONDS, so only the first load after a quiet time has to wake it.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from cacheservice.util.futures import UPKEEP
 from cacheservice.v1 import cache_pb2 as pb
 
 IDLE_SECONDS = 3.0
-"""Time without a load or a lock after which the lists are no longer looked at, and a thread can end."""
+"""Time without new work after which the periodic checks stop, so that a SyncClient's thread can end."""
 RETRY_DELAYS_SECONDS = (0.1, 0.5, 2.0)
 """Pauses before each new attempt to store a loaded value or to release a lease.
 
@@ -37,11 +37,11 @@ MAX_UNWANTED = 100_000
 """Maximum number of leases that wait to be released. Beyond it the oldest ones are left to expire."""
 
 Job = Callable[[Any], Coroutine[Any, Any, object]]
-"""Gets the host of the client whose event loop runs it."""
+"""A piece of background work. Its argument is the `LoadHost` of the client whose event loop runs it."""
 
 
 class Upkeep:
-    """The lists of one client. They take no lock, and outlast the event loop of a SyncClient."""
+    """Holds the pending background work of one client. It takes no lock, and outlives a SyncClient's loop."""
 
     def __init__(self) -> None:
         self._reset()
@@ -52,11 +52,12 @@ class Upkeep:
         self.jobs: dict[object, tuple[float, Job]] = {}
         """Each job with the time at which it starts, under a name by which it can be withdrawn."""
         self.unwanted: deque[pb.ReleaseLeaseRequest] = deque(maxlen=MAX_UNWANTED)
+        """The requests to release leases that no caller uses any more."""
         self.must_not_linger = False
-        """Whether the caller that has started the thread has to end it, because uWSGI may fork next."""
+        """Whether a SyncClient must end its background thread after the call, because uWSGI may fork next."""
         self.used_at = -math.inf
         self.runs_at = math.inf
-        """When the lists are looked at next, at the latest."""
+        """The `real_time` by which `UpkeepRunner.run` is called next; infinite if no timer is set."""
         self.is_woken = False
         self.lacks_thread = False
         """Whether the last attempt to start the event loop's thread has failed."""
@@ -78,18 +79,18 @@ class Upkeep:
 
     @property
     def is_due(self) -> bool:
-        """Whether the event loop has been woken for the lists, or no timer looks after their work."""
+        """Whether `UpkeepRunner.run` needs a call: one was requested, or there is work but no timer."""
         return self.is_woken or (self.has_work and not self.is_active)
 
     def renew(self, flight: Flight, host: LoadHost) -> None:
-        """Has the lease renewed for as long as it is in `leased`."""
+        """Registers the load's lease, which is then renewed until the load is removed from `leased`."""
         self.leased[flight] = None
         self.used_at = flight.began
         if flight.renews_at < self.runs_at or self.lacks_thread:
             self.wake(host)
 
     def schedule(self, name: object, seconds: float, job: Job, host: LoadHost) -> None:
-        """Has the job started after that time, unless it is removed from `jobs` before."""
+        """Schedules a job to start in `seconds`. Removing `name` from `jobs` before that cancels it."""
         self.detect_fork()
         self.used_at = now = real_time()
         self.jobs[name] = now + seconds, job
@@ -97,7 +98,7 @@ class Upkeep:
             self.wake(host)
 
     def wake(self, host: LoadHost) -> None:
-        """Has the lists looked at now."""
+        """Asks the client's event loop to do the pending work now."""
         try:
             if self.lacks_thread or not self.is_woken:
                 self.is_woken, self.lacks_thread = True, False
@@ -146,7 +147,7 @@ class UpkeepRunner:
         self._timer = loop.call_later(next_time - now, self.run, context=untraced_context())
 
     def release(self, key: str, token: bytes) -> None:
-        """Releases a lease that no caller has taken."""
+        """Releases, in the background, a lease that arrived when no caller was waiting for it any more."""
         if not self._is_closed:
             self._upkeep.unwanted.append(pb.ReleaseLeaseRequest(key=key, lease_token=token))
             self._start_releasing()

@@ -12,13 +12,18 @@ from cacheservice.util.interruptions import raise_if_interrupted
 from cacheservice.v1 import cache_pb2 as pb
 
 MAX_COMPARED_OBJECTS = 50_000
-"""Beyond it, values whose encodings differ count as different. The comparison blocks the event loop."""
+"""Maximum number of objects that one comparison visits, since it blocks the event loop. Larger values
+count as different if their encodings differ.
+"""
 _NUMBERS = (int, float)
 _PICKLE_PROTOCOL = 4
 
 
 def compare(values: Values[Any], key: str, cached: bytes | None, loaded: bytes | None) -> pb.Verification:
-    """Takes two encoded values that can be decoded; None stands for an absence."""
+    """Returns whether a reloaded value differs from the cached one, as a report for the primary.
+
+    Both are encoded, and must be decodable. None stands for an absence.
+    """
     if cached == loaded:
         return pb.Verification()
     if cached is not None and loaded is not None and _are_equal(values, key, cached, loaded):
@@ -27,7 +32,7 @@ def compare(values: Values[Any], key: str, cached: bytes | None, loaded: bytes |
 
 
 def _are_equal(values: Values[Any], key: str, cached: bytes, loaded: bytes) -> bool:
-    """Another process may encode an equal value differently."""
+    """Whether two different encodings mean the same value, as when another process has encoded one."""
     try:
         one, other = values.decode(key, cached), values.decode(key, loaded)
         return values.encode(key, one) == values.encode(key, other) or _have_same_state(one, other)
@@ -37,7 +42,7 @@ def _are_equal(values: Values[Any], key: str, cached: bytes, loaded: bytes) -> b
 
 
 def _have_same_state(first: object, second: object) -> bool:
-    """Compares objects as pickle sees them. Their `==` may not do: that of Django's models compares ids."""
+    """Compares objects by their pickled state. `==` is not enough: Django's models compare only ids."""
     pairs: list[tuple[Any, Any]] = [(first, second)]
     seen: set[tuple[int, int]] = set()
     for one, other in pairs:  # The list grows, and keeps the ids in `seen` from being used again.
@@ -52,7 +57,7 @@ def _have_same_state(first: object, second: object) -> bool:
 
 
 def _parts(one: Any, other: Any) -> list[tuple[Any, Any]] | None:
-    """Returns the pairs on which the equality of the two depends; None if they differ in any case."""
+    """Returns the pairs of components that must be equal too; None if the two objects already differ."""
     kind = type(one)
     if kind in _NUMBERS and type(other) in _NUMBERS:
         return [] if one == other or (one != one and other != other) else None  # NaN.

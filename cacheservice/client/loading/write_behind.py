@@ -195,7 +195,7 @@ class WriteBehind:
             self._task = asyncio.create_task(self._write_all())
 
     async def _until_written(self) -> None:
-        """Waits for the values that are pending now: they are written in order. Needs the lock."""
+        """Waits until the values that are pending now have been written. Needs the lock of `_changed`."""
         last = self._last_position
 
         def is_written() -> bool:
@@ -264,7 +264,7 @@ class WriteBehind:
 
     async def _verify_all(self) -> None:
         pause = FIRST_PAUSE_SECONDS
-        # While `flush` verifies, it has the keys. It puts them back if it fails or is cancelled.
+        # `flush` takes the keys out of `_unverified`, and puts them back if it fails or is cancelled.
         while self._unverified or self._verifying.locked():
             if not await self._verify():
                 if self._is_closed and (self._usage_error or not self.pending):
