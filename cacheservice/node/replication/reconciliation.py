@@ -430,7 +430,7 @@ class Reconciliation:
         if change is None:
             shard.remove(key, version, Deleter.PEER)
             change = Change(key, version, None)
-        shard.completions.lose(key, version, now)
+        shard.completions.mark_incomplete(key, version, now)
         change.attach(shard.completions.unchanged(key, now))
         return change
 

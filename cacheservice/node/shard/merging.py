@@ -91,7 +91,7 @@ def reject(shard: Shard, key: str, version: int) -> int:
             shard.discard(key)
         shard.tombstones.written(key, version)
         shard.outdate_on_disk(key)
-        shard.completions.lose(key, version, shard.clock.now_ms())
+        shard.completions.mark_incomplete(key, version, shard.clock.now_ms())
     return NOT_DURABLE if guarantee is Guarantee.DURABLE else 0
 
 
@@ -100,12 +100,12 @@ def _merge_completions(shard: Shard, change: Change, held: int, now: int) -> Non
     if held > change.version:
         shard.completions.backfill(change.key, change.completions, now)
     elif held == change.version:
-        shard.completions.follow(change.key, change.completions, now)
+        shard.completions.apply_replicated(change.key, change.completions, now)
         if not change.kind:
-            shard.completions.stored(change.key, held)
+            shard.completions.record_version(change.key, held)
     elif change.patch is None and change.kind != CHECK and held != NO_BASE:  # Otherwise the entry follows.
-        shard.completions.follow(change.key, change.completions, now)  # For the ids of retries.
-        shard.completions.lose(change.key, change.version, now)
+        shard.completions.apply_replicated(change.key, change.completions, now)  # For the ids of retries.
+        shard.completions.mark_incomplete(change.key, change.version, now)
 
 
 def _merge(shard: Shard, change: Change, now: int, has_range_tombstones: bool, cold: bool) -> int:
@@ -146,7 +146,7 @@ def _merge(shard: Shard, change: Change, now: int, has_range_tombstones: bool, c
     if packed is None:
         shard.remove(key, version, Deleter.PEER)
         return version
-    if current is None and (written := shard.completions.written(key)) > version:
+    if current is None and (written := shard.completions.recorded_version(key)) > version:
         return written
     if is_collection(packed):
         return _merge_collection(shard, change, packed, current, cold)
