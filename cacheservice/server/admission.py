@@ -33,9 +33,9 @@ def require_cluster(cluster_id: str, next_check: CallCheck | None) -> CallCheck:
 
 
 class Admission:
-    """Admits requests once the node is open, and at most `limit` at a time.
+    """Admits requests once the node has joined its cluster, and at most `limit` at a time.
 
-    Each request is charged to an account, and `Budget.room` keeps one application from taking all places.
+    Each request is charged to an account, and `Budget.room` keeps one application from using the whole limit.
     """
 
     def __init__(self, limit: int) -> None:
@@ -58,7 +58,7 @@ class Admission:
             raise NotReady(f"this node is not ready: {self.closed_because}")
 
     def check(self, account: str = UNRESTRICTED) -> None:
-        """Raises NotReady before the node has joined, and Overloaded if the account has no free place."""
+        """Raises NotReady before the node has joined, and Overloaded at the limit or the account's share."""
         self.check_open()
         budget = self._in_flight
         if budget.total >= budget.limit:

@@ -68,7 +68,10 @@ class Explainer:
         return response
 
     def too_large(self, key: str) -> None:
-        """Has the key's primary count later misses under this cause. Nobody waits for that."""
+        """Reports a value that was refused for its size to the key's primary, in the background.
+
+        The primary then gives that as the cause of the key's misses.
+        """
         if len(self._refusals) < MAX_REFUSALS_IN_FLIGHT:
             release = Release(key, b"", too_large=True)
             sent = self._node.coordinator.execute([release], self._node.forward_timeout_ms)

@@ -1,4 +1,4 @@
-"""Exports of the whole cluster: gets each page from the primary of the first unread range."""
+"""Serves exports, which read all entries of the cluster page by page, each page from its keys' primary."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ PAGE_BYTES = 1 << 20
 ATTEMPT_MS = 2_000
 RETRY_MS = 100
 _MIN_ROW_BYTES = 8
-"""The least that a row with a column takes of a page. So a page uses at most a second of a caller's rate."""
+"""Minimum size of a row in a page. It converts a caller's limit in rows a second into a page size."""
 
 T = TypeVar("T")
 
@@ -31,7 +31,7 @@ def page_timeout_ms(node: Node) -> int:
 async def from_primary(
     node: Node, cursor: Cursor, ask: Callable[[str, int], Awaitable[T]], deadline: int
 ) -> T:
-    """Returns `ask(node id, timeout in ms)` for the next page's node. If that fails, waits for another.
+    """Returns `ask(node id, timeout in ms)` for the primary of the cursor's next keys, retrying failures.
 
     Raises NoOwnerReachable or NotReady at the deadline, and EntriesLost and Overloaded like `Exporter.fill`.
     """

@@ -98,7 +98,7 @@ def store_of(settings: Settings) -> Store | PartitionedStore:
 
 
 def _store(max_bytes: int, policy: str) -> Store:
-    """Entries that are never evicted still have an order, in which they are handed off and restored."""
+    """Creates a store. One with noeviction still needs an order, LRU, to hand off and restore its entries."""
     return Store(max_bytes, "lru" if policy == "noeviction" else policy)
 
 

@@ -1,4 +1,8 @@
-"""Scans of the whole cluster: exports of whole entries. Only Redis's integer cursor has its own order."""
+"""Serves the rpc Scan and Redis's SCAN, which list the entries of the whole cluster page by page.
+
+A scan is an export (export.py) of whole entries. Redis's cursor is an integer, too small for an export's page
+token, so SCAN visits the nodes one after the other instead.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,9 @@ from cacheservice.v1.cache_pb2 import ScanRequest, ScanResponse
 
 _FINGERPRINTS = 1 << 20
 _DROPPED_BITS = 42
-"""Low bits of a position that an integer cursor omits. It is below 2**53 up to 2,048 partitions in all."""
+"""Low bits of a position in a store that an integer cursor omits. The cursor then stays below 2**53 while
+the stores of all nodes have at most 2,048 partitions together.
+"""
 
 
 class ClusterScan:
@@ -32,7 +38,7 @@ class ClusterScan:
         self._page_timeout_ms = page_timeout_ms(node)
 
     async def page(self, request: ScanRequest, timeout_ms: int) -> ScanResponse:
-        """Returns the next page. It reads on past empty pages for half of the time. Raises like an export."""
+        """Returns the next page, skipping empty ones for half the timeout. Raises like `from_primary`."""
         node, began = self._node, self._node.now_ms()
         deadline = began + timeout_ms * 4 // 5  # Leaves time to tell the caller why.
         if not request.page_token:

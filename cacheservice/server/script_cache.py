@@ -24,7 +24,7 @@ SCRIPT_BYTES: Final = 400
 
 
 class ScriptCache:
-    """Sources by account and SHA-1 digest. The largest account loses its least recently used ones."""
+    """Keeps scripts by account and SHA-1 digest. When full, evicts from the largest account, in LRU order."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""Keeps track of what this node serves, for the rpc `Status` and the gauges, and logs each change."""
+"""Finds out which keys this node serves and why not others, for the rpc `Status`, metrics and the log."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ _SERVED = {Served.NONE: pb.SERVED_NONE, Served.PARTLY: pb.SERVED_PARTLY, Served.
 
 
 def facts_of(node: Node, starting: str | None = None, name_of: Callable[[str], str] = str) -> Facts:
-    """Returns what the node knows now. `name_of` gives the name of the node at a seed's address."""
+    """Collects the node's current state for `assess`. `name_of` names the node at a seed's address."""
     ownership, agreement = node.ownership, node.agreement
     own_disk = [node.node_id] if node.progress().has_failing_disk else []
     kept = {name: part for name, part in node.shard.store.parts.items() if not part.evicts}
@@ -70,9 +70,10 @@ def facts_of(node: Node, starting: str | None = None, name_of: Callable[[str], s
 
 
 class NodeStatus:
-    """`run` must run in the background. `starting` returns `Facts.starting`.
+    """Reports the node's availability, and logs its changes while `run` runs in the background.
 
-    `port_warnings` returns what the front ends warn of. They log that themselves.
+    `starting` describes what a starting node waits for. `port_warnings` returns the warnings of the front
+    ends, which log them themselves.
     """
 
     def __init__(
@@ -126,7 +127,7 @@ class NodeStatus:
         )
 
     async def run(self) -> None:
-        """Samples the state for the debouncer and the log, forever. `NodeServer` logs start and drain."""
+        """Assesses the node periodically and logs changes, forever, except while it starts or drains."""
         logged, started_at = Availability({}), self._clock.now_ms()
         while True:
             found, now = self.current(), self._clock.now_ms()
@@ -140,7 +141,7 @@ class NodeStatus:
             await asyncio.sleep(HEARTBEAT_MS / 1_000)
 
     def _missing_pods(self) -> frozenset[str]:
-        """Only the first pod exists at any size of the StatefulSet."""
+        """Returns the first initial pod unless gossip knows it. The others may have been scaled away."""
         known = (member.node_id for member in self._gossip.members)
         return frozenset(self._settings.initial_node_ids[:1]).difference(known)
 
@@ -149,7 +150,7 @@ class NodeStatus:
         return next(known, "") or self._gossip.pod_names.name_of(seed)
 
     def _is_news(self, warning: Problem, served_ms: int) -> bool:
-        """Whether to log a warning. A small cluster, and a node that is meant to be alone, are a choice."""
+        """Whether to log a warning. Few nodes, or one node without seeds, are taken as intended."""
         if warning.cause is not Cause.MISSING_REPLICAS:
             return warning.cause is not Cause.FEW_NODES
         settings = self._settings
@@ -171,7 +172,7 @@ def _to_proto(problem: Problem) -> pb.Problem:
 
 
 def _log_changes(before: Availability, after: Availability, silent: set[str]) -> None:
-    """Logs a line for each new reason and each recovery. An action that counts down is no change."""
+    """Logs each new problem and each recovery. Only reasons are compared: advice may contain a countdown."""
     changed: dict[Outage | None, list[Guarantee]] = {}
     for guarantee, outage in after.outages.items():
         if _reason(outage) != _reason(before.outages.get(guarantee)):

@@ -1,4 +1,4 @@
-"""Watch streams: events in this node's store and, if requested, in those of all other nodes."""
+"""Serves the rpc Watch, which streams the changes of keys so that near caches can drop their copies."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ _RECONNECT_SECONDS = 0.25
 
 
 class Relay:
-    """Watches other nodes, each on a stream of its own, and adds their events to a backlog.
+    """Watches the other nodes for one watcher, with a stream to each, and adds their events to its backlog.
 
-    A peer gets a gap whenever it is newly followed or its stream breaks, and heartbeats only while it is
-    connected.
+    The watcher gets a gap, which says that it may have missed events, whenever a peer is newly followed or
+    its stream breaks. It gets a peer's heartbeats only while that peer is connected.
     """
 
     def __init__(
@@ -181,7 +181,7 @@ class Watches:
                 heartbeat_at = self._clock.now_ms() + HEARTBEAT_MS
 
     def _announce(self, relay: Relay, backlog: Backlog) -> None:
-        """Reports this node's ring before the events of others, so that watchers know who is in it."""
+        """Queues this node's heartbeat, with the ring's epoch, and then a heartbeat or gap for each peer."""
         alive = self._events.alive()
         backlog.add(alive)
         relay.follow(self._peers, alive.ring_epoch)

@@ -69,7 +69,7 @@ class Permission:
         return self._error(format_key(key))
 
     def batch_error(self, key: str, earlier_errors: int) -> PermissionDenied:
-        """Returns a forbidden row's error. Late rows share one: encoding 10,000 would stall the node."""
+        """Returns the error for a forbidden key of a batch. After MAX_DISTINCT_ERRORS, keys share one."""
         return self.error(key) if earlier_errors < MAX_DISTINCT_ERRORS else self._shared_error
 
     def _error(self, subject: str) -> PermissionDenied:
@@ -238,7 +238,7 @@ class Rules:
 
 
 def _accounts(applications: dict[str, _Application]) -> Accounts:
-    """Charges each prefix to the application that may write or invalidate it; several share an account."""
+    """Maps each prefix to the account of the applications that may write or invalidate it, joined by "+"."""
     names: dict[str, set[str]] = {}
     for name, application in applications.items():
         for prefix in (*application.write, *application.invalidate):

@@ -1,4 +1,8 @@
-"""Decodes CollectionService requests into operations, which build their responses on the key's owner."""
+"""Decodes CollectionService requests into operations.
+
+Each operation carries a function, which the key's primary calls with the stored collection. It returns the
+response, with the edit for a write or the response's size for a read.
+"""
 
 from __future__ import annotations
 

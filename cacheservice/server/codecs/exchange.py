@@ -1,4 +1,4 @@
-"""Encodes the responses of Exchange streams within the limits and dictionaries of their callers."""
+"""Encodes what the responses on Exchange streams share: common fields, size limits and dictionaries."""
 
 from __future__ import annotations
 
@@ -66,9 +66,9 @@ def pending_response(
 
 
 class ReceiveLimit:
-    """Keeps a stream from carrying both pops and a response that its caller cannot receive.
+    """Keeps responses within what the caller can receive, on a stream that carries pops of lists.
 
-    Such a response ends the stream, and popped elements in flight are lost. gRPC does not announce a caller's
+    A larger response would end the stream, and lose popped elements in flight. gRPC does not announce a
     receive limit, but the `max_bytes` of a pop implies it. A stream without pops has no limit.
     """
 

@@ -1,4 +1,4 @@
-"""Decodes HASH_GET and HASH_SET, and encodes their results.
+"""Converts the flat messages HASH_GET and HASH_SET, so that common calls on hashes avoid protobuf's cost.
 
 Protobuf's objects appear only if the operation is forwarded, or its result is large or that of a retry.
 """
@@ -30,7 +30,7 @@ _RESPONSE_TYPE: Final[Any] = pb.HashSetResponse
 
 
 class HashSetResponse:
-    """Stands in for the message of this name, also in completion records, which go by the name."""
+    """A cheap substitute for `pb.HashSetResponse`. It must keep the name, which results for retries store."""
 
     def __init__(self, added: int) -> None:
         self.added = added
@@ -44,7 +44,7 @@ class _FieldRead:
         self._request = request
 
     def read(self, opened: Sequence[StoredCollection]) -> tuple[Any, int]:
-        """The response is just the value, or None, if it fits into a flat message."""
+        """Returns the field's value, or None, and its size. A large value comes in a HashGetResponse."""
         value = collections.hash_value(opened[0], self._request.value)
         size = 0 if value is None else len(value)
         if size < MAX_FLAT_BYTES:

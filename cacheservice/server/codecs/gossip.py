@@ -17,7 +17,7 @@ _MAX_COUNTER = 2**62
 _MAX_ACCUSERS = 16
 _MAX_VIRTUAL_NODES = 4096
 _MAX_REPLICATION_FACTOR = 5
-"""Upper bound of the setting replication_factor, as _MAX_VIRTUAL_NODES is of vnodes."""
+"""Upper bound of the setting replication_factor. _MAX_VIRTUAL_NODES is that of the setting vnodes."""
 
 _STATES = {
     cluster_pb2.MEMBER_STATE_ALIVE: State.ALIVE,

@@ -1,4 +1,7 @@
-"""Encodes and decodes the records of an outbox. Their numbers are packed, which is faster than protobuf."""
+"""Converts outbox records, which list the changes that other regions still lack, to and from protobuf.
+
+For speed, their numbers are packed into one byte string, and the fields that many share form a *shape*.
+"""
 
 from __future__ import annotations
 

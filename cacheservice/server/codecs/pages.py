@@ -1,4 +1,4 @@
-"""Bounds what CollectionService reads of a collection, in elements and in bytes.
+"""Cuts the reads of collections into pages, so that no response exceeds its limit in elements or bytes.
 
 A page reads little more than it returns, and has at least one element if any follows.
 """

@@ -66,7 +66,10 @@ _RANGE_FIELDS: Final[dict[RangeKind, tuple[str, ...]]] = {
     RangeKind.DURABLE_TAG: ("tag", "spares_volatile"),
     RangeKind.DURABLE_PREFIX: ("prefix", "spares_volatile"),
 }
-"""The field of the pattern, and the flags by field number. A new kind needs a new field, to be refused."""
+"""The protobuf fields that encode each kind of range tombstone: its pattern, then its flags by field number.
+
+A new kind needs a new field, so that older nodes refuse it instead of misreading it.
+"""
 _RANGE_KINDS: Final = {(fields, kind in DATABASE_0_KINDS): kind for kind, fields in _RANGE_FIELDS.items()}
 
 

@@ -28,7 +28,7 @@ def request_to_proto(request: Request, now: int) -> peer_pb2.RegionRequest:
 
 
 def request_from_proto(message: peer_pb2.RegionRequest, now: int, bounds: decode.Bounds) -> Request:
-    """An entry that violates `bounds` is left out, so that its record only removes the older one."""
+    """Decodes a region's request. An entry beyond `bounds` is dropped, so its change only removes the key."""
     if not 1 <= message.action <= len(Action):
         raise InvalidArgument.of("action", f"1 to {len(Action)}", str(message.action))
     _check_sizes(names=message.names, clocks=message.clocks)

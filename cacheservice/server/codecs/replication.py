@@ -147,7 +147,7 @@ def to_flat(change: Change, now: int) -> FlatPeerRequest | None:
 
 
 def from_flat(request: FlatPeerRequest, now: int, bounds: decode.Bounds) -> Change | None:
-    """Decodes a copy. Returns None if it violates a limit, and raises InvalidArgument if it is malformed."""
+    """Decodes a flat change. Returns None if it violates a limit; raises InvalidArgument if malformed."""
     version, ttl_ms = request.version, request.ttl_ms
     change: Change | None
     if (
@@ -265,7 +265,7 @@ def _checked(replica: peer_pb2.ReplicaEntry, now: int, bounds: decode.Bounds) ->
 
 
 def _fill_entry(message: peer_pb2.ReplicaEntry, change: Change, now: int) -> None:
-    """Fills an empty message. Most entries have few of the fields, and a default costs as much as a value."""
+    """Encodes a change into an empty message. Skips defaults, since setting any field takes time."""
     message.key = change.key
     entry = change.entry
     if entry is None:

@@ -41,6 +41,8 @@ MAX_REPORTED_NAMESPACES = 100
 
 
 class AdminServicer:
+    """Implements AdminService; admin.proto documents each rpc."""
+
     def __init__(
         self,
         node: Node,

@@ -1,4 +1,4 @@
-"""ClusterService: the cluster as this node sees it."""
+"""Implements ClusterService, from which clients learn the members and the ring in order to route keys."""
 
 from __future__ import annotations
 
@@ -56,6 +56,7 @@ class ClusterServicer:
         )
 
     def _protected_keys(self) -> pb.ProtectedKeys:
+        """Tells clients which namespaces are strict or have journal = "write"."""
         namespaces = self._node.shard.namespaces
         by_default = namespaces.default.guarantee is not Guarantee.VOLATILE
         exceptions = [

@@ -1,4 +1,4 @@
-"""PeerService: requests from other nodes."""
+"""Implements PeerService, which receives gossip, lifelines and all other requests of other nodes."""
 
 from __future__ import annotations
 
@@ -131,7 +131,7 @@ class PeerServicer:
     async def _offer(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:
         offer = request.offer
         decode.batch_size("copies", range(replication.size_of(offer.copies)))
-        # Ages decide between two writes, so an offer must not become younger by arriving late.
+        # The entries' ages decide between conflicting writes, so count them from the time of sending.
         left_ms = remaining_ms(request.timeout_ms, request.deadline_ms) or 0
         sent_at = self._node.now_ms() - max(0, request.timeout_ms - left_ms)
         changes = replication.from_proto(offer.copies, sent_at, self._exchange.replica_bounds)

@@ -1,4 +1,4 @@
-"""RegionService: requests from other regions."""
+"""Implements RegionService, which checks the requests of other regions and passes them to node/regions."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""Calls to other nodes."""
+"""Connects a node to its peers: implements the core's `Transport` over gRPC, and carries gossip."""

@@ -26,6 +26,7 @@ from cacheservice.util.certificates import Certificates
 from cacheservice.wire.status import PEER_EXCHANGE, from_call
 
 REFUSAL_SECONDS = 0.1
+"""Time after a failed attempt to connect during which new requests fail at once."""
 REDIAL_SECONDS = 0.25
 """Interval between attempts to connect to a node that does not respond."""
 
@@ -147,7 +148,7 @@ class PeerChannels:
         self._temporary: dict[tuple[str, str], Channel] = {}
         """The channels of `for_gossip` to addresses without a member, by address and host name."""
         self._users: Counter[Channel] = Counter()
-        """The number of messages in flight on each of these."""
+        """The number of messages in flight on each channel in `_temporary`."""
         self.streams = PeerStreams(self._stream_opener)
         self._closing: set[asyncio.Task[None]] = set()
 
@@ -168,7 +169,7 @@ class PeerChannels:
         """Provides the channel for one gossip message.
 
         Unless `keep`, the channel is closed after its last message. One that is still connecting is left
-        for the next. The certificate there may have the name `host` instead of that in the address.
+        open for the next message. The peer's certificate may name `host` instead of the address's host.
         """
         if keep or address in self._open:
             yield self.at(address)

@@ -168,8 +168,8 @@ class Gossip:
     ) -> list[str]:
         """Returns the seeds and sibling workers that neither respond nor refuse connections.
 
-        With `or_closed`, returns all at which none of the given members responds, and unresolved names.
-        With `or_running`, also returns those at which another member than the given ones responds.
+        With `or_closed`, returns every seed at which none of `node_ids` responds, even if its port is closed
+        or its name is unresolved. With `or_running`, also returns those where another node responds.
         """
         reached = {member.address for member in self._core.members if member.node_id in node_ids}
         # A member may advertise another address than the one that its seed resolves to.

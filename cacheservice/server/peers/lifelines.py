@@ -23,7 +23,7 @@ _PATH = "/cacheservice.v1.PeerService/Lifeline"
 
 
 class Lifelines:
-    """Calls PeerService/Lifeline of each member, and reports the responses to `Agreement.record_lifeline`."""
+    """Keeps such a connection, a lifeline, to each member, and reports it to `Agreement.record_lifeline`."""
 
     def __init__(self, cluster_id: str, node_id: str, channels: PeerChannels, agreement: Agreement) -> None:
         self._headers = PeerHeaders(cluster_id, node_id)
@@ -57,7 +57,7 @@ class Lifelines:
         last = LifelineResponse()
 
         def record(*, has_ended: bool) -> None:
-            # Late news from an earlier address says nothing about the node's present process.
+            # A connection to the node's former address says nothing about its present process.
             if self._addresses.get(node_id, address) == address:
                 self._agreement.record_lifeline(Lifeline(node_id, last.disk, last.has_gone_on, has_ended))
 

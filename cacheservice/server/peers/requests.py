@@ -94,7 +94,7 @@ class PeerRequest(PendingReply[Any]):
         return rows
 
     def to_flat(self) -> FlatPeerRequest | None:
-        """Returns the flat form of a request with one row, if it has one."""
+        """Returns a request of one row as a flat message (wire/flat.py); None if it cannot be one."""
         return None
 
     def flat_result_of(self, response: FlatResponse) -> Any:
@@ -212,7 +212,7 @@ class RequestBatcher:
         self._last_id = 0
         self._is_scheduled = False
         self._was_idle = False
-        """Whether the latest request found no other one queued or in flight."""
+        """Whether nothing was queued or in flight when the latest request was submitted."""
 
     @property
     def are_waiting(self) -> bool:
@@ -224,7 +224,7 @@ class RequestBatcher:
         return [*(each for batch in self._in_flight.values() for each in batch), *self._pending]
 
     def submit(self, request: PeerRequest) -> None:
-        """Queues the request, or sends it at once if it has one row and is unlikely to get company.
+        """Queues the request for a batch. Sends it at once if it has one row and the stream has been idle.
 
         It fails with StreamEnded if the stream ends first, with TimeoutError after its timeout_ms, or with
         the error in the peer's response.
@@ -238,7 +238,7 @@ class RequestBatcher:
             self._connect()
         request.deadline = now + request.timeout_ms / 1_000
         self._expire_by(request.deadline)
-        # The first request of a burst finds the stream idle too, and the others would have to wait for it.
+        # The first request of a burst also finds the stream idle, so the previous one must have, too.
         is_idle = not (self._pending or self._in_flight)
         is_alone = is_idle and self._was_idle and len(request.rows) == 1
         self._was_idle = is_idle
@@ -271,7 +271,7 @@ class RequestBatcher:
         self._expire_by(max(earliest, now + EXPIRY_SECONDS))
 
     def _check_connection(self, now: float) -> None:
-        """Gives up a connection in an outage, after which TCP would pause for as long as the outage took."""
+        """Replaces a connection that is silent. After a network outage, TCP would back off for too long."""
         if self._call is None or now - self._silent_since < SILENT_SECONDS:
             return
         if self._call.is_backing_off():

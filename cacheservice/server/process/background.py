@@ -36,7 +36,7 @@ async def supervise(name: str, work: Callable[[], Awaitable[None]]) -> None:
 
 
 async def maintain_store(shard: Shard, clock: Clock) -> None:
-    """Removes expired entries and rows of tables, and what no entry needs any more."""
+    """Removes expired entries, leases, tombstones and other leftovers from the shard in steps, forever."""
     while True:
         more = shard.store.maintain(clock.now_ms())
         more |= shard.leases.maintain()

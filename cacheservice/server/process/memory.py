@@ -31,7 +31,7 @@ MAX_GROWTH = 1.11
 """Levels of the resident memory without SLACK_BYTES, as multiples of max_memory; see `MemoryLimiter`. The
 documented limit is 1.15, which leaves room for what is written during a TRIM_PAUSE."""
 GAIN = 3
-"""Bytes that entries give up for each byte between WITHHOLD_ABOVE and MAX_GROWTH."""
+"""Bytes that are withheld from the entries for each byte by which the process exceeds WITHHOLD_ABOVE."""
 CHECK_PAUSE = 0.01
 TRIM_PAUSE = 0.04
 COMPACTION_PAUSE = 0.1
@@ -124,7 +124,7 @@ class NodeBuffers:
 
 
 class MemoryLimiter:
-    """Keeps fragmentation from taking the process beyond its limit. All else is counted where it arises.
+    """Keeps fragmentation, which no budget counts, from taking the process beyond its memory limit.
 
     The allocator cannot always reuse the holes that evicted entries leave, especially after the typical size
     of values has changed. As the process grows, the limiter first returns free pages and compacts the store.
@@ -154,7 +154,7 @@ class MemoryLimiter:
         self._measure(resident)
         if self._level > COMPACT_ABOVE:
             if written - self._trimmed < TRIM_PAUSE:
-                return True  # The last evictions do not show before the next trim.
+                return True  # Recent evictions lower the resident memory only at the next trim.
             self._trimmed = written
             return_free_memory()
             self._measure(resident)
@@ -166,7 +166,7 @@ class MemoryLimiter:
         return True
 
     def _measure(self, resident: Callable[[], int]) -> None:
-        """Entries that are about to be evicted do not count."""
+        """Sets `_level` to the resident memory over max_memory, without slack and pending evictions."""
         doomed = sum(max(0, part.bytes - part.limit) for part in self._account.parts if part.evicts)
         self._level = (resident() - self._slack - doomed) / self._account.max_bytes
 

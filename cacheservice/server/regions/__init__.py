@@ -1,1 +1,1 @@
-"""The network between regions. What they tell each other is decided in node/regions."""
+"""Carries messages between regions over gRPC. node/regions decides what they contain."""

@@ -1,4 +1,4 @@
-"""Calls other regions.
+"""Implements `RegionTransport`: sends batches of changes to the clusters of other regions.
 
 Each batch is a unary call. It thus has an HTTP/2 flow-control window of its own, and the batches in flight do
 not wait for window updates, which take a round trip.
@@ -39,7 +39,7 @@ LOG_MS = 60_000
 FLUSH_SECONDS = 10.0
 """Longest time for which a stopping node waits for other regions."""
 TRIM_SECONDS = 1.0
-"""Time for which it also waits for the changes that it holds as a replica."""
+"""Longest time for which a stopping node waits only for the queued changes that it holds as a replica."""
 _FLUSH_POLL_SECONDS = 0.02
 
 
@@ -106,7 +106,7 @@ class _Link:
 
 
 class RegionLinks:
-    """The RegionTransport over gRPC."""
+    """Calls other regions, with one connection to each, and counts the traffic."""
 
     def __init__(self, settings: Settings, clock: Clock, bounds: Bounds, budget: MemoryBudget) -> None:
         self._region = settings.region

@@ -13,7 +13,7 @@ from cacheservice.errors import InvalidArgument
 from cacheservice.rpc.server import ConnectionBudget, MemoryBudget, no_room
 
 COPIES = 2
-"""A message's values are in memory twice: parsed, and as entries."""
+"""Factor by which a message is charged to the budget: its values exist both parsed and as entries."""
 
 M = TypeVar("M", bound=Message)
 

@@ -117,7 +117,7 @@ class ClusterReport:
     async def _member_report(
         self, member: Member, shares: Mapping[str, float], stats: list[admin_pb2.StatsResponse]
     ) -> dict[str, Any]:
-        """Also appends the member's statistics to `stats`."""
+        """Returns one member's part of the report, and appends its statistics to `stats`."""
         report: dict[str, Any] = {
             "node_id": member.node_id,
             "state": member.label,

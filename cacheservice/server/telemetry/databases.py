@@ -22,19 +22,19 @@ from cacheservice.v1.admin_pb2 import RedisDatabase, StatsRequest
 
 FEW_ENTRIES: Final = 1_000
 RECOUNT_PAUSE_FACTOR: Final = 100
-"""With more than FEW_ENTRIES, a node keeps its numbers for this many times the CPU time of counting."""
+"""Above FEW_ENTRIES, the pause before the next count, as a multiple of the CPU time that the last took."""
 TIMEOUT_SECONDS: Final = 5.0
-"""Time after which a node's previous numbers are used."""
+"""Time to wait for a node's counts. After that, its previous counts are used."""
 HASTY_SECONDS: Final = 0.1
-"""The same for a caller in a hurry."""
+"""The shorter time that a plain INFO waits, which some clients send on each new connection."""
 FRESH_SECONDS: Final = 1.0
-"""Age up to which such a caller gets the previous numbers at once."""
+"""Age up to which a plain INFO reuses the previous counts without asking the nodes."""
 
 _NUMBERS: Final = {namespace_of(prefix_of(number)): number for number in range(1, DATABASES)}
 
 
 class DatabaseSizes:
-    """Counts only on demand. Each key counts at its primary."""
+    """Counts the keys of each Redis database when asked to. Each node counts those whose primary it is."""
 
     def __init__(self, node: Node, gossip: Gossip, channels: PeerChannels) -> None:
         self._node = node

@@ -19,7 +19,7 @@ from cacheservice.v1.admin_pb2 import Problem, RedisRefusal
 _log = logging.getLogger(__name__)
 
 RECENT_MINUTES = 15
-"""Time for which the status warns of a refusal; the same as that of the alert."""
+"""Time for which `cacheservice status` warns of a refusal. The Prometheus alert uses the same time."""
 
 
 class Refusals:
@@ -34,7 +34,7 @@ class Refusals:
     def check_reply(self, args: list[bytes], reply: Reply) -> None:
         """Counts a reply to a client if it is a refusal.
 
-        An encoded reply of a script may be any error that the script returns. Its primary counts for it.
+        A script's reply is skipped, as it may be any error. The primary that runs it counts its refusals.
         """
         if isinstance(reply, Error):
             self.check_error(args, reply.text)
@@ -77,7 +77,7 @@ class Refusals:
         return sorted(self._rows.values(), key=lambda row: row.seconds_ago)
 
     def warnings(self) -> list[Problem]:
-        """Returns the recent refusals for the status; without counts, so that those of all nodes merge."""
+        """Returns a warning for each recent refusal, without a count, so that those of all nodes merge."""
         return [
             Problem(
                 cause="redis-commands-are-refused",

@@ -36,7 +36,7 @@ _BATCH_OF_KIND: Final = {
     flat.SET: "set",
     flat.DELETE: "delete",
 }
-"""A lone operation is logged under the same name as in a batch."""
+"""The name in the log for each kind of flat message: that of the batch with the same operation."""
 
 
 class SlowCall(NamedTuple):
@@ -103,7 +103,7 @@ class SlowCalls:
         return self._add_of_node
 
     def _add_of_node(self, request: Any, waits: CallWaits, queued: float, seconds: float) -> None:
-        # Heartbeats and votes are no calls of an application.
+        # Messages of the agreement protocol are not logged, since no application sends them.
         if isinstance(request, FlatPeerRequest) or not request.HasField("agree"):
             self.add(describe_peer_request, request, waits, queued, seconds)
 

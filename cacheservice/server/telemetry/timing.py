@@ -143,7 +143,7 @@ class TimedBatches:
         started = perf_counter()
         work = self._begin(request, caller)
         if isinstance(work, PendingResponse):
-            # Replication needs no task. Other waits do, except the forwarding of a single operation.
+            # A batch that is being forwarded, or runs in a task, counts as waiting for the owners.
             waits = CALL_WAITS.get()
             is_forwarded = waits is not None and waits.is_waiting(OWNERS)
             waited = self._others if is_forwarded or isinstance(work.future, asyncio.Task) else self._replicas
