@@ -15,7 +15,7 @@ from typing import Final, Literal
 
 from cacheservice import SyncClient
 from cacheservice.client.commands import delete_unstored, parts
-from cacheservice.client.loading.circuit_breaker import CacheBreaker
+from cacheservice.client.loading.circuit_breaker import CircuitBreaker
 from cacheservice.client.sync import forking
 from cacheservice.client.sync.client import SyncClientHost
 from cacheservice.errors import CacheServiceError, InvalidArgument, PermissionDenied
@@ -47,7 +47,7 @@ class FailedWrites:
     child inherits them, since its parent may exit.
     """
 
-    def __init__(self, client: SyncClient, circuit: CacheBreaker) -> None:
+    def __init__(self, client: SyncClient, circuit: CircuitBreaker) -> None:
         self._client, self._circuit = client, circuit
         self._pending: dict[Kind, dict[str, _Failure]] = {"prefix": {}, "tag": {}, "key": {}}
         self._bytes = 0

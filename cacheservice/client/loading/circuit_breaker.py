@@ -21,7 +21,7 @@ IMPATIENT_SECONDS = 0.5
 """Minimum time between two cancelled calls that count as failures. A burst says nothing about the nodes."""
 
 
-class CacheBreaker:
+class CircuitBreaker:
     """Opens after FAILURES consecutive calls without a response. A probe in each second may close it.
 
     A failed call counts only if no other call has succeeded since it began. So if one node of several
