@@ -155,7 +155,7 @@ class LeaseMutex(CacheMutex):
         except IndexError:
             return
         if load is not None:
-            self._host.load(self._host.loads.give_back(load))
+            self._host.load(self._host.loads.release_load(load))
 
     def locked(self) -> bool:
         if not self._holds and self.acquire(wait=False):

@@ -31,7 +31,7 @@ class Warming:
         if rate is not None and not rate > 0:
             raise ValueError(f"rate must be above 0, not {rate}")
         self.pacer = Pacer(rate)
-        self._cached = self._run_loader = self._absent = self._failed = 0
+        self._cached = self._loaded = self._absent = self._failed = 0
         self._errors: dict[str, Exception] = {}
         self._on_progress = on_progress
 
@@ -51,9 +51,7 @@ class Warming:
         """
         errors = {key: value for key, value in found.items() if isinstance(value, CacheServiceError)}
         outages = [error for error in errors.values() if not isinstance(error, InvalidArgument)]
-        if len(outages) == len(keys) and not (
-            self._cached or self._run_loader or self._absent or self._failed
-        ):
+        if len(outages) == len(keys) and not (self._cached or self._loaded or self._absent or self._failed):
             raise outages[0]
         for key, error in errors.items():
             self.fail(key, error)
@@ -66,7 +64,7 @@ class Warming:
         if value is None:
             self._absent += 1
         else:
-            self._run_loader += 1
+            self._loaded += 1
         self._report_progress()
 
     def fail(self, key: str, error: Exception) -> None:
@@ -78,7 +76,7 @@ class Warming:
 
     @property
     def result(self) -> Warmed:
-        return Warmed(self._run_loader, self._cached, self._absent, self._failed, self._errors)
+        return Warmed(self._loaded, self._cached, self._absent, self._failed, self._errors)
 
     def _report_progress(self) -> None:
         if self._on_progress is not None:
