@@ -18,7 +18,7 @@ def rpc_servers(
 ) -> tuple[Server, Server]:
     """Returns a node's gRPC servers: the main one, and the plaintext one for `health_listen`."""
     # Without an access file there is one account, and the builtin server's `budget` already limits its calls.
-    if access.is_limited or settings.transport == "grpcio":
+    if access.has_rules or settings.transport == "grpcio":
         open_calls = access.budgets.add("open calls", budget.limit // 2)
         options = options._replace(accounts=CallerAccounts(access.account_of_call, open_calls))
     plaintext = ServerOptions(options.max_message_bytes, accounts=options.accounts)

@@ -94,7 +94,7 @@ class PeerServicer:
 
     def Exchange(self, context: PipelineContext) -> Pipeline:
         access, exchange, begin = self._access, self._exchange, self._begin
-        stream = exchange.open_stream(partial(access.check_sender, context) if access.is_limited else None)
+        stream = exchange.open_stream(partial(access.check_sender, context) if access.has_rules else None)
         return Pipeline(
             lambda request: begin(request, stream),
             read=read_peer_request,

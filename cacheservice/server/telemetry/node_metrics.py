@@ -656,7 +656,7 @@ class NodeMetrics:
     def _credentials(self, series: Series) -> None:
         failed: dict[str, int] = {}
         expiry: dict[str, float] = {}
-        if self._access.is_limited:
+        if self._access.has_rules:
             failed["access"] = int(self._access.reload_failed)
         of_regions = {f"regions.{name}.tls": each for name, each in self._links.certificates.items()}
         for name, certificates in {"tls": self._certificates, **of_regions}.items():
