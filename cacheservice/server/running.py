@@ -49,7 +49,7 @@ async def serve(
             if _tls(settings) == "required"
             else "Authentication is off: anyone who can connect",
         )
-    server.own_process()
+    server.limit_process_memory()
     stop_requested = asyncio.create_task(stopped.wait())
     joining = asyncio.create_task(_get_ready(server))
     await asyncio.wait((stop_requested, joining, server.name_taken), return_when=asyncio.FIRST_COMPLETED)

@@ -221,7 +221,7 @@ class Gossip:
             self._changed.clear()
             await self._changed.wait()
 
-    async def holds_id(self) -> None:
+    async def until_id_is_unique(self) -> None:
         """Waits until no other process is known to have this node's id; for ever if one is running."""
         if (rival := self._core.rival) is not None:
             _log.info(
