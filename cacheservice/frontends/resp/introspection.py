@@ -56,7 +56,7 @@ async def info(connection: Connection, args: list[bytes]) -> Reply:
     sections = dict(_sections(connection))
     if wants_all or b"keyspace" in wanted:
         # Some clients send a plain INFO on each new connection.
-        sections["Keyspace"] = await _keyspace(connection, is_hasty=b"keyspace" not in wanted)
+        sections["Keyspace"] = await _keyspace(connection, allows_stale=b"keyspace" not in wanted)
     return Verbatim(
         "\r\n".join(
             f"# {section}\r\n" + "".join(f"{name}:{value}\r\n" for name, value in fields.items())
@@ -66,7 +66,7 @@ async def info(connection: Connection, args: list[bytes]) -> Reply:
     )
 
 
-async def _keyspace(connection: Connection, *, is_hasty: bool) -> Mapping[str, object]:
+async def _keyspace(connection: Connection, *, allows_stale: bool) -> Mapping[str, object]:
     gateway = connection.gateway
     readable = [
         number for number in range(DATABASES) if gateway.may_read(connection.caller, prefix_of(number))
@@ -76,7 +76,7 @@ async def _keyspace(connection: Connection, *, is_hasty: bool) -> Mapping[str, o
     return {
         f"db{each.number}": f"keys={each.keys},expires={each.expiring_keys},"
         f"avg_ttl={each.ttl_seconds * 1_000 / (each.expiring_keys or 1):.0f}"
-        for each in await connection.port.databases.of_cluster(is_hasty=is_hasty)
+        for each in await connection.port.databases.of_cluster(allows_stale=allows_stale)
         if each.number in readable
     }
 

@@ -25,7 +25,7 @@ RECOUNT_PAUSE_FACTOR: Final = 100
 """Above FEW_ENTRIES, the pause before the next count, as a multiple of the CPU time that the last took."""
 TIMEOUT_SECONDS: Final = 5.0
 """Time to wait for a node's counts. After that, its previous counts are used."""
-HASTY_SECONDS: Final = 0.1
+SHORT_TIMEOUT_SECONDS: Final = 0.1
 """The shorter time that a plain INFO waits, which some clients send on each new connection."""
 FRESH_SECONDS: Final = 1.0
 """Age up to which a plain INFO reuses the previous counts without asking the nodes."""
@@ -46,14 +46,14 @@ class DatabaseSizes:
         self._asked_at = 0.0
         self._by_node: dict[str, list[RedisDatabase]] = {}
 
-    async def of_cluster(self, *, is_hasty: bool) -> list[RedisDatabase]:
+    async def of_cluster(self, *, allows_stale: bool) -> list[RedisDatabase]:
         """Returns the databases that have keys, in order. A slow node's numbers may be old or missing."""
-        is_fresh = is_hasty and monotonic() < self._asked_at + FRESH_SECONDS
+        is_fresh = allows_stale and monotonic() < self._asked_at + FRESH_SECONDS
         if self._asking is None or (self._asking.done() and not is_fresh):
             self._asking, self._asked_at = asyncio.create_task(self._ask_all()), monotonic()
         if not self._asking.done():
-            left = max(0.0, self._asked_at + HASTY_SECONDS - monotonic())
-            await asyncio.wait([self._asking], timeout=left if is_hasty else None)
+            left = max(0.0, self._asked_at + SHORT_TIMEOUT_SECONDS - monotonic())
+            await asyncio.wait([self._asking], timeout=left if allows_stale else None)
         totals: dict[int, RedisDatabase] = {}
         for parts in self._by_node.values():
             for part in parts:
