@@ -1,1 +1,30 @@
-"""The logic of a node, without I/O and without a clock of its own."""
+"""The logic of a node, without I/O and without a clock of its own.
+
+The modules here use these words, in addition to those of ARCHITECTURE.md:
+
+- member: a node that takes part in writes in the present term. A node that fails or is late is *excluded*.
+- holders: the members that receive a key's writes: its owners, and a *fallback* for each excluded owner.
+- in sync: said of an owner that has all acknowledged writes of a key. The first one is its primary.
+- read lease: the time for which a member may serve after another member has confirmed its term.
+- hint: a key that an owner may have missed a write of. Its state is sent again once no node is excluded.
+- handoff: the transfer of entries to their owners in the *target ring*, after nodes have joined or left.
+- volatile, durable, strict: the `Guarantee` of default keys, of keys with `journal = "write"`, and of strict
+  keys.
+- side: the nodes that can reach each other during a network partition. A side without a majority *lists* the
+  keys that it writes, and *offers* them to the winning side afterwards (replication/reconciliation.py).
+- change: a write as replicas get it. A key's *state* is its entry, its tombstone or its absence, as a change.
+- attempt: one sending of a request. A *retry* is an attempt after one that may have been executed. It may
+  *overtake* that one. A *completion record* keeps a write's result for its other attempts
+  (shard/completions.py).
+- plain write: an unconditional write of a value. A *row* is a position in a batch.
+- load: a caller's query of the *origin*, such as a database, for a missing value.
+- negative entry: an entry which says that the origin has no such value.
+- range tombstone: the record of an invalidation by tag or prefix. A *sweep* removes the entries that it
+  covers.
+- together: said of keys that always have the same owners, by their hash tag or a colocated namespace.
+- group: transactions that share keys and that a replica may still lack (shard/unconfirmed.py).
+- revision: one state of a large collection. A *delta* leads from one revision, its *base*, to the next.
+- partition of the store (`Shard.part`): the memory of a namespace that has its own share, or of all the
+  others.
+- account: the application that is charged for a piece of memory (budgets.py).
+"""

@@ -74,11 +74,17 @@ class Router:
         return RequestBudget(self._clock, self._clock.now_ms() + timeout_ms, hops_left, term)
 
     def term_of_attempt(self, left_ms: int, timeout_ms: int) -> int:
-        """Returns `RequestBudget.term` for an attempt that has `left_ms` of its `Write.timeout_ms` left."""
+        """Returns the `RequestBudget.term` of a write, by working out when its caller sent it.
+
+        `timeout_ms` is the time that the caller gave the attempt, or 0 if unknown; `left_ms` is what remains.
+        """
         return self._ownership.term_at(self._clock.now_ms() + left_ms - timeout_ms) if timeout_ms else 0
 
     def can_read_locally(self, keys: Collection[str], min_version: int = 0) -> bool:
-        """Whether this node is in sync for all keys, as their primary or as a replica with an entry."""
+        """Whether this node may answer a `nearest` read of the keys: as their primary, or from a replica.
+
+        A replica must be in sync, and have an entry of at least `min_version`. Strict keys never qualify.
+        """
         for key in keys:
             holders = self._ownership.holders(key)
             if self.node_id not in holders.in_sync or self._ownership.is_strict(key):
@@ -129,7 +135,7 @@ class Router:
     def is_hopeless(self, key: str) -> bool:
         """Whether to fail a request for the key before its deadline, because waiting cannot help.
 
-        It can while a missing node may only be stalled. Some callers have no other node to try.
+        Waiting can help while a missing node may only be stalled, and some callers have no other node to try.
         """
         ownership, missing = self._ownership, set(self._agreement.unreachable)
         if self._agreement.has_quorum:
@@ -164,7 +170,10 @@ class Router:
         return None
 
     def final_result(self, budget: RequestBudget, operation: Operation, result: Result) -> Result:
-        """Keeps the failure of a retry from claiming that the operation was not executed."""
+        """Returns the result for the caller: OutcomeUnknown if an error would hide an earlier attempt.
+
+        An error such as Unavailable promises that nothing was written, which a retry cannot know.
+        """
         if (
             isinstance(operation, Write)
             and operation.first_sent_at is not None
@@ -190,7 +199,7 @@ class Router:
 def _implies_not_executed(budget: RequestBudget, operation: Operation, error: CacheServiceError) -> bool:
     """Whether the caller would conclude from this error that no attempt was executed."""
     if isinstance(error, (AnswerTooLarge, Postponed)):
-        # The caller resends it. Only this node's Redis front end does so with our `first_sent_at`.
+        # The caller sends it again. Only this node's Redis front end keeps `first_sent_at` when it does.
         is_local = isinstance(operation, Transaction) and budget.hops_left == MAX_HOPS
         return budget.in_flight_until > 0 and not is_local
     return isinstance(error, (Unavailable, DeadlineExceeded, Overloaded))
@@ -209,7 +218,10 @@ def result_from_peer(
 
 
 def mark_as_retry(budget: RequestBudget, operation: Operation, sent_at: int) -> bool:
-    """Marks a write as the retry of an attempt that may have been executed; False without a request id."""
+    """Marks a write as the retry of an attempt that was sent at `sent_at` and may have been executed.
+
+    Returns False, and changes nothing, unless the operation is a write with a request id.
+    """
     if not (isinstance(operation, Write) and operation.request_id):
         return False
     if operation.first_sent_at is None:
@@ -219,14 +231,14 @@ def mark_as_retry(budget: RequestBudget, operation: Operation, sent_at: int) -> 
 
 
 def read_retry_windows(operations: Sequence[Operation], deadline: int) -> None:
-    """Converts the retry windows of arriving operations, which end at `deadline`, to this node's clock."""
+    """Sets `first_sent_at` of arriving retries from `retry_window_ms`, which ends at their `deadline`."""
     for operation in operations:
         if isinstance(operation, Write) and operation.retry_window_ms and operation.first_sent_at is None:
             operation.first_sent_at = deadline - operation.retry_window_ms
 
 
 def set_retry_windows(operations: Sequence[Operation], deadline: int) -> None:
-    """The reverse of `read_retry_windows`, for operations that are forwarded with `deadline`."""
+    """Sets `retry_window_ms` of retries that are about to be forwarded, since nodes share no clock."""
     for operation in operations:
         if isinstance(operation, Write) and operation.first_sent_at is not None:
             operation.retry_window_ms = max(1, deadline - operation.first_sent_at)

@@ -21,7 +21,7 @@ Reroute: TypeAlias = Callable[[RequestBudget, list[Operation]], "asyncio.Future[
 
 
 class Takeover:
-    """The second attempt of a commit, on the node that the client has called.
+    """Executes operations again on a key's new primary, if this node loses the key during their commit.
 
     `select` gets the rows of the changes that were not confirmed. It returns the operations that may be
     executed again, by their position in the request.

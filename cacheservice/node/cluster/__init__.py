@@ -1,1 +1,1 @@
-"""The view of the cluster, the choice of the node to ask, and the interface to call other nodes."""
+"""Agrees on which nodes are members and up to date, and defines the interface for calls to other nodes."""

@@ -55,7 +55,7 @@ class Served(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """Nodes that see the same problem use the same words, so that a report of all nodes can merge them."""
+    """Why keys are refused or at risk, and what to do. All nodes use the same words, so reports can merge."""
 
     cause: Cause
     reason: str
@@ -238,7 +238,7 @@ def _waits_for(facts: Facts, cause: Cause, what: str, absent: Collection[str]) -
 
 
 def _away(facts: Facts, absent: Collection[str]) -> str:
-    """Describes nodes that are missed. One that is a member and responds has another folder than it had."""
+    """Says of each absent node that it is away or, if it is a member, that it runs without its data."""
     emptied = facts.configuration.members.intersection(absent) - facts.unreachable
     parts = [
         _subject(names, *verbs)
@@ -308,7 +308,7 @@ def _failing_disks(nodes: Collection[str]) -> Problem:
 
 
 def _warnings(facts: Facts, blamed: set[str]) -> Iterator[Problem]:
-    """`blamed` are the silent nodes that an outage names already."""
+    """Yields the warnings, the most urgent first. `blamed` are the silent nodes that an outage names."""
     current, view = facts.configuration, facts.view
     in_ring = {each.node_id for each in view.ring.members}
     down = (view.dead & facts.recently_dead) | (facts.unreachable & in_ring) | facts.missing_pods
@@ -384,7 +384,7 @@ def _is_address(name: str) -> bool:
 
 
 def _best_names(missed: frozenset[str]) -> frozenset[str]:
-    """Omits the addresses if there are node ids, which may stand for the same nodes."""
+    """Returns the node ids among the names, or else the addresses, which may stand for the same nodes."""
     return frozenset(each for each in missed if not _is_address(each)) or missed
 
 

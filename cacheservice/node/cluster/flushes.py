@@ -66,7 +66,8 @@ def has_room(flushes: Sequence[Flush], asked: Sequence[Flush]) -> bool:
 
 
 def _pool(flush: Flush) -> str:
-    """Operators have room of their own. Without an access file, at least their flushes of all keys have."""
+    """Returns the name of the pool whose limits a flush counts towards."""
+    # Operators have room of their own. Without an access file, at least flushes of all keys do.
     return "applications" if flush.account != UNRESTRICTED else "patterns" if flush.pattern else "all keys"
 
 
@@ -80,14 +81,15 @@ def _fits(flushes: Sequence[Flush]) -> bool:
 
 
 def is_carried(flush: Flush) -> bool:
-    """Whether a node may still return with covered entries, and be brought up to date by hints alone."""
+    """Whether the configuration must keep a flush, because a node may still return with covered entries."""
     return flush.elapsed_ms < flush.over_ms + RANGE_TOMBSTONE_MS
 
 
 def estimated(configuration: Configuration, wall_ms: int) -> list[Flush]:
-    """Returns the flushes as they are at that time of day, for when no running node knows better.
+    """Returns the configuration's flushes with their progress at `wall_ms`, by the wall clock alone.
 
-    None has ended for long, because the nodes must still record its end.
+    It is used if no running node has measured the progress. A flush counts as just ended at most, because the
+    nodes must still record its end.
     """
     passed_ms = max(0, wall_ms - (configuration.first_version >> LOGICAL_BITS))
     return [
@@ -107,7 +109,7 @@ def _continued(last: Configuration, reported: list[Flush], first_version: int) -
 
 
 def _lost(status: Status, winner: Configuration) -> list[Flush]:
-    """Returns the flushes that began on the losing side of a partition. The winners may have any version."""
+    """Returns the flushes that the node's side began before it lost a partition, which must begin again."""
     own = status.vote.accepted
     since = own.volatile.diverged_at(winner.volatile) if own.flushes else 0
     return [flush for flush in own.flushes if 0 < since <= flush.version]

@@ -55,7 +55,7 @@ class InFlight:
         self._notify(delivery)
 
     def ahead_of(self, delivery: Delivery, node_id: str, lane: object, key: str) -> Delivery | None:
-        """Returns a delivery that a planned value could overtake if it were sent on this lane now."""
+        """Returns an earlier delivery of the key that `delivery` could overtake on this lane, or None."""
         planned = self._planned[node_id, key]
         if planned[0] is not delivery:
             return planned[planned.index(delivery) - 1]
@@ -113,7 +113,8 @@ class InFlight:
             asyncio.get_running_loop().call_soon(self._run_ready)
 
     def _run_ready(self) -> None:
-        """Also runs those that become ready meanwhile. At one per turn, a hot key's queue would never end."""
+        """Calls the callbacks that are ready, including those that become ready meanwhile."""
+        # At one callback per turn of the event loop, a hot key's queue would never end.
         while self._ready:
             self._ready.popleft()()
 

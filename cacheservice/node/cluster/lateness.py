@@ -14,7 +14,7 @@ LATE_TICKS: Final = 8
 HELD_TICKS: Final = 3
 """Number of heartbeats for which a late request counts, unless the next one is in time."""
 WARMING_TICKS: Final = 80
-"""Number of heartbeats for which a warming node is not judged after it has stored entries of a handoff."""
+"""Number of heartbeats for which a new node may be late after it has stored entries of a handoff."""
 FIRST_BACKOFF_MS: Final = 10_000
 MAX_BACKOFF_MS: Final = 320_000
 """An accusation lasts twice as long as the previous one, unless that ended this long ago."""
@@ -33,7 +33,7 @@ class _Peer:
         self.late_for = 0
         """The heartbeats without requests for which the last verdict "late" still holds."""
         self.warming_for = 0
-        """What is left of WARMING_TICKS."""
+        """The heartbeats for which the node's lateness is still excused; see WARMING_TICKS."""
         self.accused_until = 0
         self.backoff_ms = 0
 
@@ -56,7 +56,7 @@ class _Peer:
 
 
 class Lateness:
-    """This node's record of the others' work. A new process starts with a clean one."""
+    """Scores how often each other node answers late, and accuses the worst. A restart clears the scores."""
 
     def __init__(self, node_id: str) -> None:
         self.accused: frozenset[str] = frozenset()
@@ -88,10 +88,10 @@ class Lateness:
             peer.warming_for = WARMING_TICKS if is_taken else 0
 
     def excuse_warming(self, node_id: str) -> None:
-        """Forgets the recent requests to a node that is still receiving its entries, if it takes them.
+        """Forgets the recent requests to a node that is busy storing the entries of a handoff.
 
-        The handoff is what makes it late. An exclusion would begin that again, and so would the next one.
-        For the same reason, such a node does not judge the others.
+        The handoff is what makes the node late. Excluding it would restart the handoff, again and again. For
+        the same reason, such a node does not judge the others.
         """
         peer = self._peers.get(node_id)
         if node_id == self._node_id:
@@ -120,7 +120,8 @@ class Lateness:
         self.accused = frozenset([each for each, peer in self._peers.items() if now < peer.accused_until])
 
     def _culprits(self, members: Mapping[str, int]) -> list[str]:
-        """If many nodes are late, the cause is the load. If many do not answer at all, it is this node."""
+        """Returns the nodes to accuse: the late ones, if they are fewer than half of the members."""
+        # If many nodes are late, the cause is the load. If many do not answer at all, it is this node.
         peers = self._peers
         late = [each for each in members if peers[each].score >= LATE_TICKS // 2]
         if 2 * len(late) < len(members):

@@ -73,6 +73,7 @@ class ViewBuilder:
 
 
 NOWHERE: frozenset[str] = frozenset()
+"""The empty set of node ids, for a request that has found no node unreachable."""
 
 
 def timeout_for_size_ms(limit_ms: int, size: int) -> int:
@@ -100,7 +101,7 @@ class RequestBudget:
         self.deadline = deadline
         self.hops_left = hops_left
         self.term = term
-        """When the caller sent the request, as `Ownership.term_at` gives it; 0 if unknown."""
+        """The term in which the caller sent the request, from `Ownership.term_at`; 0 if unknown."""
         self.in_flight_until = 0
         """Until this time, an attempt with an unknown outcome may still be executed; 0 if there is none."""
 
@@ -153,7 +154,7 @@ class Peers:
         return bool(ended) and all(ended)
 
     def failed(self, failure: PeerUnreachable, waited_ms: int) -> None:
-        """Has a peer checked that did not respond. A very short timeout says nothing, and is ignored."""
+        """Reports a failed request to gossip and `Agreement`, unless its timeout was too short to count."""
         if waited_ms >= MIN_FAILURE_WAIT_MS or not failure.maybe_executed:
             self.probe(failure.node_id)
             self._suspect(failure.node_id)

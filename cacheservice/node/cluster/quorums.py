@@ -26,7 +26,7 @@ class Tally:
     """The votes of one set of voters for the next term."""
 
     voters: int
-    """Without those whose disks are given up."""
+    """The number of voters, without those whose disks are given up."""
     votes: int
     silent: int
     """The absent voters that may be running."""
@@ -45,7 +45,7 @@ class Tally:
 
 
 def default_quorum(tally: Tally) -> Quorum:
-    """Whoever is alive serves, but waits first if a larger side may be serving.
+    """Returns the quorum for default keys: any side serves, but waits first if a larger one may be serving.
 
     Otherwise a node that is unplugged for some seconds would begin counters and locks anew.
     """
@@ -57,10 +57,11 @@ def default_quorum(tally: Tally) -> Quorum:
 
 
 def journaled_quorum(tally: Tally) -> Quorum:
-    """A half may go on if the other half has certainly stopped. Any later majority overlaps with it.
+    """Returns the quorum for journaled keys: a majority, or a half if the other has certainly stopped.
 
-    Two halves do not overlap. Without a witness, a and b of four could acknowledge a write and stop, and
-    c and d could restart and acknowledge another.
+    Any later majority overlaps with that half, but two halves do not. So a half also needs a witness
+    (`Tally.has_witness`). Otherwise a and b of four could acknowledge a write and stop, and c and d could
+    restart and acknowledge another.
     """
     if tally.is_majority:
         return Quorum.MAJORITY
@@ -71,7 +72,7 @@ def journaled_quorum(tally: Tally) -> Quorum:
 
 
 def strict_quorum(tally: Tally) -> Quorum:
-    """Only a majority serves."""
+    """Returns the quorum for strict keys: only a majority serves."""
     return Quorum.MAJORITY if tally.is_majority else Quorum.NONE
 
 

@@ -1,1 +1,1 @@
-"""Replicates writes, and keeps hints for replicas that missed them."""
+"""Replicates writes, and repairs what replicas have missed, dropped, or written during a partition."""

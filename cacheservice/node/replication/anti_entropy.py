@@ -88,9 +88,10 @@ class AntiEntropy:
             was_needed = is_needed
 
     async def follow_reads(self) -> None:
-        """Has the replicas count the reads since the last call, and resends the entries that they lack.
+        """Tells the replicas which keys were read since the last call, and resends those that they lack.
 
-        These take the place of the replicas' coldest entries. Raises PeerUnreachable or _Interrupted.
+        The resent entries take the place of the replicas' coldest ones. Raises PeerUnreachable or
+        _Interrupted.
         """
         term = self._ownership.term
         self._check(term)
@@ -131,7 +132,8 @@ class AntiEntropy:
         return seen
 
     async def _sweep_part(self, name: str, part: Store, term: int, *, is_thorough: bool) -> int:
-        """Repairs segments until a replica is full. Unless `is_thorough`, a flawless first one is enough."""
+        """Repairs a partition's segments until a replica is full. Returns the number of keys seen."""
+        # Unless `is_thorough`, it stops after the first segment if that lacked no copy.
         is_thorough = is_thorough or self.under_replicated[name] > 0
         seen = missing = 0
         for position, keys in part.ranked_keys_around(self._positions[name]):
@@ -187,7 +189,7 @@ def _size(change: Change) -> int:
 
 
 def _grouped(lists: Iterator[list[str]]) -> Iterator[list[str]]:
-    """Regroups the keys into full comparisons."""
+    """Yields the keys in lists of KEYS_PER_COMPARISON."""
     keys = chain.from_iterable(lists)
     while group := list(islice(keys, KEYS_PER_COMPARISON)):
         yield group

@@ -40,7 +40,7 @@ class ForkedWrite:
 
 
 class ForkedWrites:
-    """The keys that this node has written as their primary, or as a replica: the primary may be lost."""
+    """The list of keys written without a majority. Replicas keep it too, because the primary may be lost."""
 
     def __init__(self, shard: Shard, clock: Clock, ownership: Ownership) -> None:
         self.is_listing = False
@@ -49,7 +49,7 @@ class ForkedWrites:
         """Whether more keys were written than fit into the budget."""
         self.keys: dict[str, ForkedWrite] = {}
         self._first_layout: Layout | None = None
-        """That of the first term without a majority, if this node has received all its keys' writes since."""
+        """The layout of the first term without a majority; None if this node may have missed writes."""
         self._budget = shard.budgets.add_held("writes without a majority", MAX_FORKED_BYTES)
         self._shard = shard
         self._clock = clock
@@ -89,7 +89,7 @@ class ForkedWrites:
         return listed is not None and not listed.base and listed.replaced_at is None
 
     def edited(self, key: str) -> None:
-        """Lists a key. Call it before the key is written."""
+        """Adds a key to the list, with its present version. Call it before the key is written."""
         if self.lists(key):
             self._add(key)
 
@@ -111,9 +111,10 @@ class ForkedWrites:
                     self.keys[other].linked = largest
 
     def mark_transaction(self, operation: Transaction, changes: Sequence[Change], replaced: set[str]) -> None:
-        """Marks the `replaced` keys' changes.
+        """Sets `Change.replaces` for the keys that a transaction has set or deleted without reading them.
 
-        A retry is not run again, so its deletions count too, except of keys whose contents it may have moved.
+        A retry may not be run again, and then `replaced` is empty. Its deletions are marked all the same,
+        except of keys whose contents it may have moved to another key.
         """
         for change in changes:
             is_repeated = operation.first_sent_at is not None and change.key in operation.writes

@@ -50,6 +50,8 @@ NO_SOURCE = 1
 
 
 class _Verdict(Enum):
+    """What an offer does to a key: keep this side's entry, take the offered one, remove both, or add none."""
+
     KEEP = auto()
     TAKE = auto()
     REMOVE = auto()
@@ -105,7 +107,10 @@ class Reconciliation:
         self._diverged_at = SEPARATELY_FOUNDED
 
     def term_began(self) -> int:
-        """Returns the version from which the new term lacks this node's writes; 0 if it has them all."""
+        """Notes what this node must offer if its side has lost a partition.
+
+        Returns the version from which the new term lacks this node's writes; 0 if it has them all.
+        """
         current, served = self._ownership.configuration, self._ownership.served_under
         if not self._ownership.joined:
             return 0
@@ -272,7 +277,7 @@ class Reconciliation:
     # The winner.
 
     def all_edits_or_none(self, offers: Sequence[Change]) -> Sequence[Change]:
-        """Returns which offers of linked keys to `apply`: no edits, unless all keys get their states."""
+        """Returns the offers of linked keys to `apply`: all if each would be taken, else the plain writes."""
         entries: dict[str, Packed] = {}
         for offer in offers:
             theirs, ours = offer.entry, merging.state_of(self._shard, offer.key).entry
@@ -334,6 +339,7 @@ class Reconciliation:
         return changes
 
     def _judge_default(self, key: str, ours: Entry | None, theirs: Entry) -> _Verdict:
+        """Decides between this side's entry of a default key and the offered one, by the module's rules."""
         # Either side may have loaded from a lagging origin, unaware of the other's settle window.
         take = _Verdict.REMOVE if self._shard.namespaces.of(key).settle_ms else _Verdict.TAKE
         if ours is None:
@@ -351,7 +357,8 @@ class Reconciliation:
         return _Verdict.KEEP if is_known and not ours.source_version else _Verdict.REMOVE
 
     def _judge_copy(self, key: str, ours: Entry | None, theirs: Entry) -> _Verdict:
-        """A counter or a lock that this minority has begun anew gives way to the majority's."""
+        """Decides whether this minority takes the old majority's entry of a key of which it had no copy."""
+        # A counter or a lock that this minority has begun anew gives way to the majority's.
         if not self._forked.had_no_copy(key) or (ours is not None and ours.source_version == theirs.version):
             return _Verdict.KEEP
         if self._forked.has_begun_anew(key):
@@ -377,7 +384,8 @@ class Reconciliation:
         return take if take is _Verdict.REMOVE or _valid_at(theirs) > _valid_at(ours) else _Verdict.KEEP
 
     def _judge_foreign(self, key: str, ours: Entry | None, theirs: Entry, discarded: list[str]) -> _Verdict:
-        """Another cluster began its keys anew, so only files from before this one replace durable entries."""
+        """Decides on an entry of a separately founded cluster: the more recent one wins."""
+        # That cluster began its keys anew, so a durable entry only yields to one from before this cluster.
         if ours is None:
             return _Verdict.TAKE if self._shard.version(key) < theirs.version else _Verdict.STAY_MISSING
         if _valid_at(theirs) <= _valid_at(ours):

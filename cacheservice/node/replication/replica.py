@@ -1,4 +1,4 @@
-"""Stores the entries that other nodes replicate or hand over to this one."""
+"""A node's role as a replica: stores the entries that other nodes replicate or hand over to it."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Replica:
         has_offers: Callable[[], bool],
         replicator: Replicator,
     ) -> None:
-        """`has_offers` returns `Reconciliation.is_pending`."""
+        """`has_offers` tells whether this node has yet to offer its writes from a network partition."""
         self.fallback_keys = Hints(shard.budgets, "fallback keys")
         """Keys that this node has stored as the fallback for an excluded owner."""
         self.observer = CommitObserver()
@@ -85,9 +85,9 @@ class Replica:
         return disk.when_durable(keys, self._merge_all(changes, sender), timeout_ms, _reject_not_durable)
 
     def _without_doubts(self, changes: Sequence[Change]) -> Sequence[Change]:
-        """Replaces by absences the entries that an evicted range tombstone may cover.
+        """Returns the changes, with an absence for each entry that an evicted range tombstone may cover.
 
-        Raises NotReady for one that must not be lost. The sender then tries again, if it still has the entry.
+        Raises NotReady if such an entry must not be lost. The sender tries again if it still has the entry.
         """
         shard = self._shard
         if not shard.range_tombstones.has_doubts():
@@ -118,7 +118,7 @@ class Replica:
                 # The clocks differ too much to store this version, or to remember it.
                 versions[row] = merging.reject(self._shard, change.key, self._shard.next_version())
             elif change.kind == CHECK and change.version < versions[row] < self._ownership.first_version:
-                versions[row] = 0  # Asks for the whole entry, which will replace the one here.
+                versions[row] = 0  # Makes the primary send the whole entry, to replace the one here.
         return versions
 
     def _merge(self, changes: Sequence[Change]) -> list[int]:
@@ -127,7 +127,7 @@ class Replica:
         return merging.merge_many(self._shard, self._discard_unacknowledged(changes))
 
     def _merge_group(self, changes: list[Change], sender: str) -> list[int]:
-        """Merges changes with the same mark: all or none, if they have one and this node may take over."""
+        """Merges changes that have the same `GroupMark`, or none. An in-sync replica stores all or none."""
         mark, in_sync = changes[0].group, self._ownership.holders(changes[0].key).in_sync
         if mark is None or self._node_id not in in_sync:
             return self._merge(changes)
@@ -140,9 +140,10 @@ class Replica:
         return transactions.merge(self._shard, changes)
 
     def _merge_or_postpone(self, change: Change) -> int:
-        """Keeps an earlier term's state, or an edit of it, from replacing a write that is yet to be offered.
+        """Merges a change, unless it is old and could replace a write that this node has yet to offer.
 
-        The node is not in sync for such a key, and its hint has the state sent again before it is.
+        An old change carries a state from an earlier term, or an edit of one. It is confirmed without being
+        stored, and leaves a hint, so that the key's state is sent again before this node counts as in sync.
         """
         key, packed, ownership = change.key, change.packed, self._ownership
         is_durable = self._shard.namespaces.awaits_disk(key)
@@ -154,9 +155,10 @@ class Replica:
         return merging.merge(self._shard, self._discard_unacknowledged((change,))[0])
 
     def _discard_unacknowledged(self, changes: Sequence[Change]) -> Sequence[Change]:
-        """Lets the primary's state replace an unacknowledged write of an earlier term.
+        """Discards the writes of earlier terms that the primary lacks, so that its older state can be merged.
 
-        Returns the changes to merge, in which a large collection no longer needs the discarded one.
+        Such writes were never acknowledged. Returns the changes to merge. A large collection among them has
+        been rebuilt already, because its base may be the discarded entry.
         """
         first_version = self._ownership.first_version
         for row, change in enumerate(changes):
@@ -185,7 +187,7 @@ class Replica:
                 if holders.primary and self._node_id not in holders.owners:
                     self._shard.drop_unowned(key, self._shard.version(key))
             if is_new_handoff and fallback_keys:
-                ownership.stale_below = ownership.first_version  # It was not a fallback all the time.
+                ownership.stale_below = ownership.first_version  # It may have missed writes of them.
             fallback_keys.clear()
 
     def versions(
@@ -229,13 +231,16 @@ class Replica:
         current = self._ownership.configuration
         if current.is_moving:
             versions = self.restore(changes, if_room=if_room, is_drain=not current.is_in_target(sender))
-        else:  # See anti_entropy.py.
+        else:  # Outside a handoff, only anti_entropy.py sends entries.
             versions = self.restore_if_room(changes) if if_room else merging.merge_many(self._shard, changes)
         self._shard.copies_dropped += versions.count(0)
         return self._shard.disk.when_durable(keys, versions, timeout_ms, _reject_not_durable, is_handoff=True)
 
     def stage(self, key: str, part: bytes, sender: str, *, size: int, if_room: bool) -> list[int] | None:
-        """Stages a part of a large collection; see `Transport.stage`. Raises InvalidArgument."""
+        """Keeps a part of a large collection until all have come; see `Transport.stage`.
+
+        Raises InvalidArgument if the part is damaged.
+        """
         current, evicts = self._ownership.configuration, not if_room
         if current.is_moving and self._shard.namespaces.awaits_disk(key):
             evicts = self._may_evict_for_durable(key, is_drain=not current.is_in_target(sender))
@@ -247,7 +252,7 @@ class Replica:
         return revisions
 
     def _make_room(self, key: str, size: int, *, is_hot: bool) -> None:
-        """Drops spare replicas for an entry that this node is about to serve, or for a hotter replica."""
+        """Drops spare replicas to fit an entry that is hot, or of which this node will be the primary."""
         if (is_hot and self._shard.part(key).evicts) or self._is_next_primary(key):
             self._spare_replicas.make_room(key, size)
 
@@ -282,9 +287,10 @@ class Replica:
         return len(store.parts) == 1 and store.has_room("", size)
 
     def _may_evict_for_durable(self, key: str, *, is_drain: bool) -> bool:
-        """Whether a journaled entry from a handoff may evict others, as a write does.
+        """Whether a journaled entry that arrives in a handoff may evict other entries.
 
-        A drain must not be the first to evict journaled entries, because all nodes may be stopping in turn.
+        It may, unless the sender is leaving (`is_drain`) and the key is new to a journaled partition that has
+        never evicted. All nodes may be stopping in turn, and that must not cost journaled entries.
         """
         shard = self._shard
         is_shared = not shard.namespaces.awaits_disk(f"{shard.store.part_of(key)}:")

@@ -60,7 +60,7 @@ class _Write:
         self.must_restart = False
         """Whether a replica needs the present state of a key that may only travel with its group."""
         self.baseless: dict[tuple[str, str], None] = {}
-        """The replicas and keys that lack the base of a large collection, until which the write waits."""
+        """The (replica, key) pairs that lack the base of a large collection. The write waits for them."""
         self.takeover: Takeover | None = None
         self.is_taken_over = False
         self.delivery: Delivery | None = None
@@ -72,7 +72,7 @@ class _Write:
         self.sent_at = began
         """When the latest requests were sent."""
         self.is_listed = False
-        """Whether the write began while writes were listed."""
+        """Whether the write began while this side listed its writes; see forked_writes.py."""
         self.late_at = late_at
         self.deadline = deadline
         self.acks: Acks = [1] * len(changes)
@@ -99,7 +99,7 @@ class Replicator:
         timeout_ms: int,
         pacer: Pacer,
     ) -> None:
-        """A replica is late after `timeout_ms`, or after half of the caller's time."""
+        """A replica counts as late after `timeout_ms`, or after half of the write's own timeout."""
         self.failures = 0
         """Number of changes that a replica has missed or refused."""
         self.hints = Hints(shard.budgets, "hints")
@@ -166,6 +166,7 @@ class Replicator:
         return primary if is_in_line else None
 
     def _restart(self, write: _Write, is_unbroken: bool) -> None:
+        """Sends a waiting write again, as its keys' present states. Keys that were taken over fail."""
         self._end_delivery(write)
         changes = list(write.original)
         for row, change in enumerate(changes):
@@ -353,7 +354,8 @@ class Replicator:
     def _adapted(
         self, write: _Write, node_id: str, rows: list[int], changes: Sequence[Change]
     ) -> list[Change]:
-        """Applies `LargeCopies.adapt`. A replica that confirms an absence in its place is no copy."""
+        """Returns the changes in a form for a replica that is still receiving a large collection."""
+        # A replica that is sent an absence in place of the collection does not count as a copy.
         adapted: list[Change] = self.copies.adapt(node_id, changes)
         for position, row in enumerate(rows):
             count = write.acks[row]
@@ -414,7 +416,8 @@ class Replicator:
             self._end_round(write)
 
     def _late_ms(self) -> int:
-        """A handoff keeps its receivers busy, and would never end if they were excluded for that."""
+        """Returns the time after which a response counts as late."""
+        # A handoff keeps its receivers busy, and would never end if they were excluded for that.
         percent = LATE_PERCENT if self._ownership.is_stable else 100
         return timeout_for_size_ms(self._timeout_ms * percent // 100, self._bytes_in_flight)
 
@@ -433,7 +436,8 @@ class Replicator:
         return states
 
     def _not_durable(self, write: _Write, row: int, node_id: str) -> None:
-        """Fails a change that is not on a replica's disk. A hint must not keep that node from leaving."""
+        """Fails a change that is not on a replica's disk."""
+        # If that replica is leaving, no hint is added, because it would keep the node from leaving.
         key = write.changes[row].key
         holders = self._ownership.holders(key)
         error = NotOnDisk(f"written, but not to the disk of {node_id}; check its disk, clock and size limits")
@@ -445,9 +449,10 @@ class Replicator:
             self._fail(write, row, error)
 
     def _refused_strict(self, write: _Write, row: int, node_id: str) -> None:
-        """Fails a strict change for which a replica has no room, unless it need only confirm the term.
+        """Handles a change of a strict key for which a replica has no room: usually it fails.
 
-        That holds for reads if the replica is not in sync. The hint keeps it from counting as in sync.
+        A read only needs the term confirmed, so it succeeds if the replica is not in sync. A hint then keeps
+        the replica from counting as in sync.
         """
         key, is_needed = write.changes[row].key, False
         if row < len(write.original):

@@ -21,13 +21,13 @@ FILTER_BYTES: Final = 1 << 20
 
 
 class WrittenKeys:
-    """Listens to the change feed from the loss of a node until the handoff after its return has ended."""
+    """Records the keys written from the loss of a node until the handoff after its return has ended."""
 
     def __init__(self, shard: Shard, clock: Clock, ownership: Ownership) -> None:
         self._bits = bytearray()
         self._since = 0
         self._layout: Layout | None = None
-        """That of the last term before `_since`; None while nothing is recorded."""
+        """The layout of the last term before recording began; None while nothing is recorded."""
         self._ring: set[str] = set()
         self._shard = shard
         self._clock = clock
