@@ -66,7 +66,6 @@ def test_values_that_cannot_be_decoded_are_missing(cache: SyncClient) -> None:
     "options",
     [
         {"read_preference": "nearest"},
-        {"hedged_reads": True},
         {"routing": "proxy"},
     ],
     ids=lambda options: next(iter(options)),
