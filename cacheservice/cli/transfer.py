@@ -90,8 +90,7 @@ def import_(
         str,
         typer.Argument(
             help="redis://HOST:PORT/DATABASE (also for Valkey; rediss:// with TLS),"
-            " memcached://HOST:PORT,HOST:PORT, or the path of an RDB file, an AOF or an appendonlydir"
-            " (- for the standard input).",
+            " memcached://HOST:PORT,HOST:PORT, or the path of an RDB file (- for the standard input).",
         ),
     ],
     match: MatchOption = None,

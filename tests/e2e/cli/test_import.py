@@ -286,7 +286,7 @@ def test_a_password_from_the_environment(
 def test_missing_packages_are_named(node: NodeProcess, source: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("redis", "crcmod"):
         monkeypatch.setitem(sys.modules, name, None)
-    for name in ("redis_server", "redis_files", "aof", "rdb"):
+    for name in ("redis_server", "redis_files", "rdb"):
         monkeypatch.delitem(sys.modules, f"cacheservice.tools.importers.{name}", raising=False)
     done = cli(node, source)
     assert (done.exit_code, done.stdout) == (2, "")
