@@ -285,32 +285,6 @@ def cli(*arguments: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_replay_while_a_node_is_killed(own_cluster: ProcessCluster, tmp_path: Path) -> None:
-    log = tmp_path / "log.csv"
-    random = Random(3)
-    log.write_text("".join(f"{int(random.paretovariate(0.9)) % 2_000},100\n" for _ in range(12_000)))
-    origin = tmp_path / "origin.db"
-    targets = ",".join(own_cluster.addresses)
-    replay = subprocess.Popen(
-        [
-            *(sys.executable, "-m", "cacheservice", "replay", "--target", targets),
-            *("--trace", str(log), "--origin", f"sqlite:{origin}", "--json"),
-        ],
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-    )
-    wait_until(lambda: all(node.stats().sets > 100 for node in own_cluster.nodes), "the replay has begun")
-    assert replay.poll() is None
-    own_cluster.nodes[1].kill()
-    out, err = replay.communicate(timeout=3 * DEADLINE_SECONDS)
-    assert replay.returncode == 0, err
-    figures = json.loads(out)
-    assert (figures["requests"], figures["failed"], figures["wrong_values"]) == (12_000, 0, 0), out
-    assert figures["hits"] + figures["origin_queries"] == figures["gets"] == 12_000
-    assert 0.5 < figures["hit_ratio"] < 1
-
-
 def invoke(*arguments: str) -> Result:
     """Runs the command in this process."""
     return CliRunner().invoke(app, arguments)
@@ -364,21 +338,15 @@ def test_commands(shared_cluster: ProcessCluster) -> None:
         (["incr", "k", "99999999999999999999"], 1, "delta"),
         (["set", "k", "v", "--if-version", "-1"], 1, "if_version"),
         (["get", b"\xff".decode(errors="surrogateescape")], 1, "UTF-8"),
-        (["replay", "--trace", "TRACE", "--origin", "sqlite:/"], 1, "sqlite:/"),
-        (["replay", "--trace", "TRACE", "--origin", f"sqlite:{__file__}"], 1, "not a database"),
-        (["replay", "--trace", "TRACE", "--origin", "sqlite:/", "--format", "arc"], 1, "line 1"),
         (["simulate", "--trace", __file__, "--max-entries", "5"], 1, "line 1"),
     ],
 )
 @pytest.mark.usefixtures("patient_connections")
 def test_failing_commands(
-    shared_cluster: ProcessCluster, tmp_path: Path, arguments: list[str], code: int, words: str
+    shared_cluster: ProcessCluster, arguments: list[str], code: int, words: str
 ) -> None:
-    log = tmp_path / "log.csv"
-    log.write_text("a\n")
-    arguments = [str(log) if argument == "TRACE" else argument for argument in arguments]
-    if arguments[0] in ("get", "set", "incr", "replay") and "--target" not in arguments:
-        arguments += ["--target", shared_cluster.nodes[0].address]
+    if arguments[0] in ("get", "set", "incr") and "--target" not in arguments:
+        arguments = [*arguments, "--target", shared_cluster.nodes[0].address]
     result = invoke(*arguments)
     assert (result.exit_code, result.stdout) == (code, "")
     assert isinstance(result.exception, SystemExit)
@@ -431,7 +399,7 @@ def test_binary_values_go_through_pipes_unchanged(shared_cluster: ProcessCluster
 
 def test_version_and_help() -> None:
     assert cli("--version").stdout == f"{version('cacheservice')}\n"
-    assert "Replay an access log" in cli("-h").stdout
+    assert "Estimate the hit ratio" in cli("-h").stdout
 
 
 def test_of_two_processes_of_one_name_the_first_stays(tmp_path: Path) -> None:
