@@ -217,3 +217,7 @@ def test_both_transports_read_the_same_names(tmp_path: Path, common_name: str | 
     names = names_in(Certificates(Tls(tmp_path / "ca", tmp_path / "own", tmp_path / "own")).own())
     assert len(names) == 4 + bool(common_name)
     assert names_in_pem(issued.cert_chain_pems[0].bytes()) == names
+
+
+def test_a_certificate_that_cannot_be_decoded_has_no_names() -> None:
+    assert names_in_pem(b"-----BEGIN CERTIFICATE-----\nMAA=\n-----END CERTIFICATE-----\n") == ()

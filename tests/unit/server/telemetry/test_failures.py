@@ -107,6 +107,11 @@ def test_a_certificate_that_cannot_be_parsed_counts_as_expired(content: bytes) -
     assert expiry_of(b"-----BEGIN CERTIFICATE-----\n%s\n-----END CERTIFICATE-----\n" % content) == 0
 
 
+def test_a_certificate_that_cannot_be_parsed_does_not_hide_the_others() -> None:
+    damaged = b"-----BEGIN CERTIFICATE-----\nMAA=\n-----END CERTIFICATE-----\n"
+    assert expiry_of(damaged + certificate("a.test", 2040)) == new_year(2040).timestamp()
+
+
 async def test_members_that_are_missing_for_min_members(stack: AsyncExitStack) -> None:
     first = await node(stack, min_members=2)
     assert await metric(first, "cacheservice_cluster_members_missing") == 1
