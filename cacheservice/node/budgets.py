@@ -1,9 +1,9 @@
-"""Bounds the memory that callers share on a node, and charges each byte to an account.
+"""Bounds the memory that callers share on a node, and charges each byte to an application's *account*.
 
-Each kind of shared state has a `Budget`, which counts towards max_memory through the `MemoryAccount`. State
-that a caller holds open (a stream, a wait, a queue) is refused beyond `Budget.room`. State that outlives a
-call (a tombstone, a lease) is kept in tables, which evict from the largest account. All held state shares one
-limit, and so do all tables. Either way one application cannot displace the others.
+Each kind of shared state has a `Budget`, which counts towards max_memory through the `MemoryAccount`. *Held*
+state, which a caller holds open (a stream, a wait, a queue), is refused beyond `Budget.room`. State that
+outlives a call (a tombstone, a lease) is kept in *tables*, which evict from the largest account. All held
+state shares one limit, and so do all tables. Either way one application cannot displace the others.
 """
 
 from __future__ import annotations
@@ -150,10 +150,10 @@ class Budget:
 
 
 class _HeldBudget(Budget):
-    """A kind of held state, which also needs room in the `common` budget of all kinds.
+    """The budget of one kind of held state, which also needs room in the `common` budget of all kinds.
 
-    There, each application has one account for all kinds. The rest has one for each kind, so that no kind
-    leaves the others without room.
+    In the common budget, an application has one account for all kinds. Unrestricted use has one account for
+    each kind, so that no kind leaves the others without room.
     """
 
     def __init__(

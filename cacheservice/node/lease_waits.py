@@ -171,7 +171,7 @@ def _name_of(read: Get) -> tuple[str, int, int, bool]:
 
 
 def _goes_on(read: Get, result: Result | None) -> bool:
-    """Whether a wait goes on after this result. A new primary's ticket ends it, to reach the caller."""
+    """Whether the caller must keep waiting. A new ticket ends the wait, so that the client gets it."""
     return (
         isinstance(result, GetResult) and result.is_awaited and read.ticket in (BLANK_TICKET, result.ticket)
     )

@@ -18,7 +18,7 @@ TAG: Final = 2
 PREFIX: Final = 3
 """Kind of record: a prefix was invalidated."""
 GAP: Final = 4
-"""Kind of record: others for the named region were lost."""
+"""Kind of record: records for the named region were lost, so it must compare its entries."""
 WARMING: Final = 5
 """Kind of record: entries are to be pulled from the named region. It never leaves its cluster."""
 
@@ -87,7 +87,7 @@ class OutboxRecord:
         )
 
     def within(self, over_ms: int) -> OutboxRecord:
-        """Returns a copy whose flush takes at most that long."""
+        """Returns a copy whose gradual flush takes at most `over_ms`."""
         record = self.reissued(self.serial, self.known)
         record.over_ms = min(self.over_ms, over_ms)
         return record

@@ -45,14 +45,14 @@ class Action(IntEnum):
     FILL = 4
     """Store pulled entries, where their keys have none."""
     HOLD = 5
-    """Let no value travel that these records cover, for `serial` ms. Refuse gaps until they are repaired.
+    """Stop exchanging the values that these records cover, for `serial` ms. Refuse unrepaired gaps.
 
     `version` identifies the hold, which a SHARE record with the same `version` ends.
     """
     SHARE = 6
     """Add the records to the outbox."""
     TRIM = 7
-    """Forget the copies of the sender's records. Each names a region, which has all below its `serial`."""
+    """Drop the copies of the sender's records. Each record here names a region with all below `serial`."""
 
 
 class Cursor(NamedTuple):
@@ -120,7 +120,7 @@ class PeerStatus:
     sent: int = 0
     received: int = 0
     deferred: int = 0
-    """Records that had to be sent again, mostly because they crossed another change."""
+    """Records that had to be sent again, mostly because a concurrent change went the other way."""
     gaps: int = 0
     dropped: int = 0
     """Entries that comparisons have removed here."""

@@ -99,7 +99,7 @@ class _Admission:
 
 @contextmanager
 def before_any_effect(*, is_first: bool = True) -> Iterator[None]:
-    """Marks errors as REFUSED, so that clients need not repeat the call; unless an earlier pass has run."""
+    """Marks errors as REFUSED if `is_first`: nothing was invalidated, so clients need not repeat the call."""
     try:
         yield
     except CacheServiceError as error:
@@ -156,7 +156,7 @@ class Invalidations:
         self.flusher.term_began()
 
     def _may_have_other_side(self) -> bool:
-        """Whether other nodes may be serving separately. A majority expects that of the nodes it has lost."""
+        """Whether other nodes may be serving separately. A majority assumes that of any node it has lost."""
         current = self._ownership.configuration
         return current.may_be_split or not current.is_whole or bool(self.recently_dead())
 
@@ -198,7 +198,7 @@ class Invalidations:
     def invalidate_here(
         self, kind: RangeKind, patterns: list[str], timeout_ms: int, over_ms: int = 0
     ) -> Coroutine[Any, Any, InvalidationResult]:
-        """Like `invalidate`, but the observer does not learn of it."""
+        """Like `invalidate`, but only in this region: the observer does not learn of it."""
         deadline = self._clock.now_ms() + timeout_ms
         if over_ms:
             return self._flush(kind, patterns, over_ms, timeout_ms, deadline)
@@ -331,7 +331,8 @@ class Invalidations:
     async def _execute(
         self, announcement: _Announcement, deadline: int, give_up_at: int
     ) -> tuple[InvalidationResult, bool]:
-        """Applies the range tombstones on all nodes. Also returns False if an edit may have escaped them."""
+        """Applies the range tombstones on all nodes. Returns the result, and False if a pass must follow."""
+        # That is so if the announcement has expired or missed a member, because an edit may have escaped.
         tombstones, unreachable = announcement.tombstones, announcement.unreachable
         covered = self._require_available(tombstones)
         for tombstone in tombstones:
@@ -431,7 +432,8 @@ class Invalidations:
         return covered
 
     def _may_invalidate(self, guarantee: Guarantee) -> bool:
-        """A range tombstone may remove unavailable keys at any later time. Only volatile keys allow that."""
+        """Whether keys with this guarantee may be invalidated now."""
+        # A range tombstone may reach unavailable keys at any later time. Only volatile keys allow that.
         current = self._ownership.configuration
         if guarantee is Guarantee.VOLATILE:
             return current.has_quorum(guarantee)
@@ -470,7 +472,10 @@ class Invalidations:
         return []
 
     def next_version(self, above: int, within_ms: int, tombstones: Sequence[RangeTombstone]) -> int:
-        """Serves `Transport.next_version`. Raises NotReady if this node could not apply `tombstones`."""
+        """Records an announcement, and returns a version above `above`; see `Transport.next_version`.
+
+        Raises NotReady if this node could not apply the announced `tombstones`.
+        """
         version = self._shard.version_above(above)
         if version <= above:
             raise NotReady(f"not invalidated: the clock of {self._node_id} is over ten years behind another")
@@ -505,7 +510,7 @@ class Invalidations:
     async def _applied(
         self, removed: int, tombstones: Sequence[RangeTombstone], durable: Deferred[str] | None
     ) -> Applied:
-        """Waits for the disk. Raises NotReady if one that has not failed yet is too slow."""
+        """Waits for the disk, and returns this node's confirmation. Raises NotReady if the disk is slow."""
         disk = self._shard.disk
         if durable is None:
             return Applied(removed)

@@ -42,7 +42,7 @@ _SEPARATOR = b"\xff"  # Not in UTF-8.
 
 
 class Schedule:
-    """Keys by the slot of their moment. The store cannot list them so: its hash differs in each process."""
+    """The keys to remove, by time slot. The store cannot list them in that order: it uses another hash."""
 
     def __init__(self, budgets: Budgets) -> None:
         self.horizon = inf
@@ -173,7 +173,7 @@ class Flusher:
     # Carrying it out.
 
     def term_began(self) -> None:
-        """Takes up the term's flushes. Only a member gets the term promptly enough to trust their times."""
+        """Starts the term's flushes on a member. Other nodes learn of terms too late to trust their times."""
         if not self._ownership.joined:
             return
         now, current = self._clock.now_ms(), self._ownership.configuration

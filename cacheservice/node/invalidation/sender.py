@@ -1,11 +1,11 @@
-"""Gets range tombstones to the other nodes, and knows which of them still lack some.
+"""Sends range tombstones to the other nodes, and knows which nodes still lack some.
 
 `send_now` serves a client that waits. It bypasses the backlogs, so that the count of removed entries is the
 client's own, and no other sweep delays it. All else that a peer may lack is in that peer's backlog, which
 `send_backlogs` delivers in batches.
 
-A peer has caught up once it has what was in its backlog when the term began. What a member misses later
-need not count: that invalidation is acknowledged only after another term has excluded the member.
+A peer has caught up once it has what was in its backlog when the term began. What a member misses later need
+not count: that invalidation is acknowledged only after another term has excluded the member.
 """
 
 from __future__ import annotations
@@ -35,7 +35,8 @@ RELAYED_TOMBSTONES = 16_000
 
 
 def _travels(tombstone: RangeTombstone) -> bool:
-    """The end of a gradual flush does not: the other side of a partition would lose its entries at once."""
+    """Whether a range tombstone is sent to other nodes. One that ends a gradual flush is not."""
+    # The other side of a partition would lose all its covered entries at once.
     return tombstone.kind not in FLUSHED_KINDS.values()
 
 
@@ -94,7 +95,8 @@ class RangeTombstoneSender:
         return {node_id: records[node_id].process if node_id in records else 0 for node_id in sorted(others)}
 
     def term_began(self, before: Configuration) -> None:
-        """Makes the backlogs due. Only some nodes may have the latest range tombstones of a lost member."""
+        """Requires the backlogs to be delivered. If a member was lost, adds the latest range tombstones."""
+        # The lost member may have sent its range tombstones to only some of the nodes.
         self._update_peers()
         relayed = []
         if not self._ownership.configuration.keeps_members_of(before):
@@ -138,20 +140,20 @@ class RangeTombstoneSender:
         await asyncio.gather(*(self._drain(peer[0], self._backlogs[peer], timeout_ms) for peer in waiting))
 
     def _update_peers(self) -> None:
-        """A new process starts with the whole table."""
+        """Keeps a backlog for each other process. That of a new process starts with the whole table."""
         peers = self.processes().items()
         tombstones = list(self._table) if peers - self._backlogs.keys() else []
         self._backlogs = {peer: self._backlogs.get(peer) or _Backlog(tombstones) for peer in peers}
         self._charge()
 
     def _charge(self) -> None:
-        """Backlogs share their range tombstones, so the largest one counts."""
+        """Charges the memory of the largest backlog, since all backlogs share their range tombstones."""
         size = max((backlog.size for backlog in self._backlogs.values()), default=0)
         self._memory.charge_held(size - self._charged)
         self._charged = size
 
     def _queue(self, peer: tuple[str, int], tombstones: Sequence[RangeTombstone]) -> None:
-        """A backlog that grows to twice the bytes of the table is replaced by the table."""
+        """Adds range tombstones to a backlog. If that grows to twice the table, the table replaces it."""
         backlog = self._backlogs[peer]
         backlog.extend(tombstones)
         if backlog.size > 2 * self._table.size + TOMBSTONES_PER_REQUEST * RANGE_TOMBSTONE_BYTES:

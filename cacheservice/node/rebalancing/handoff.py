@@ -55,7 +55,7 @@ class _Pass:
 
 
 _HOT_PASS = _Pass(0.0, 1 / QUARTERS, if_room=False)
-"""Compares the hottest quarter again. A new owner gets no reads yet, so it evicts its first entries first."""
+"""Compares the hottest quarter again: a new owner gets no reads yet, and may have evicted these first."""
 _LAST_PASS = _Pass(0.0, 1.0, if_room=True)
 """Compares all entries, because some move from one quarter to another while the quarters are sent."""
 _PASSES = (
@@ -131,14 +131,14 @@ class Handoff:
             is_interrupted = before.is_moving and self._passes_done + self._position > 0
             self._compares_first = is_interrupted or before.records.keys() == current.records.keys()
             self._passes_done = self._position = self.refused = 0
-        else:  # Without it, terms that are shorter than a round would resend the same entries for ever.
+        else:  # Otherwise terms that are shorter than a round would resend the same entries for ever.
             self._compares_first = True
         if not current.is_moving and (before.is_moving or current.handoff != before.handoff):
             self.has_unowned, self.verified, self._position = True, current.handoff, 0
         self.wake()
 
     def is_spare(self, key: str) -> bool:
-        """Whether the key's entry here is a volatile replica, both before and after the handoff."""
+        """Whether this node's entry is a second copy of a volatile key, before and after the handoff."""
         holders = self._ownership.holders(key)
         return (
             holders.primary not in ("", self._node_id)

@@ -1,9 +1,8 @@
-"""Gives another node the base that it lacks for a large collection: the missed deltas, or a copy in parts.
+"""Brings another node up to date on a large collection: sends the deltas that it missed, or a copy in parts.
 
-The parts are staged there, and an ordinary change then makes them an entry. While they are on their way, the
-replica is told that the key is absent, so writes need not wait. But they do wait for a replica that is in
-sync, if it would have to give up an older revision, or the key is journaled or strict.
-See docs/design/collections.md.
+The node stages the parts, and an ordinary change then makes them an entry. Meanwhile it is told that the key
+is absent, so that writes need not wait. Writes do wait if the node is in sync, and either has an older
+revision, or the key is journaled, strict or never evicted. See docs/design/collections.md.
 """
 
 from __future__ import annotations
@@ -63,7 +62,7 @@ class _Copy:
         self.outcome: asyncio.Future[int | PeerUnreachable | None] = (
             asyncio.get_running_loop().create_future()
         )
-        """The result of the first `LargeCopies._attempt`."""
+        """The result of the first attempt: a revision that the node has, None for no room, or a failure."""
 
 
 class LargeCopies:
@@ -135,7 +134,7 @@ class LargeCopies:
             self._wake(copy)
 
     def adapt(self, node_id: str, changes: Sequence[Change]) -> list[Change]:
-        """Returns the changes in the form that the node can use, given what it is `lacking`."""
+        """Returns the changes for a node that lacks large collections: with more deltas, or as absences."""
         adapted, room = list(changes), self._shard.max_response_bytes // 2
         for row, change in enumerate(changes):
             lack = self.lacking.get((node_id, change.key))

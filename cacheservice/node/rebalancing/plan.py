@@ -39,9 +39,9 @@ def keys_by_replica(node_id: str, ownership: Ownership, keys: Sequence[str]) -> 
 def sort_unverified(
     node_id: str, ownership: Ownership, changes: Sequence[Change]
 ) -> tuple[list[Change], ByNode]:
-    """Returns the entries that the node should not hold, and by primary those for which it is not in sync.
+    """Sorts out the entries for which the node is not in sync: those to drop, and by primary those to check.
 
-    Entries without a primary are in neither, because they may turn out to be the last copies.
+    Entries without a primary are in neither result, because they may turn out to be the last copies.
     """
     unowned: list[Change] = []
     by_primary: ByNode = {}

@@ -19,7 +19,7 @@ from cacheservice.node.shard.shard import Shard
 
 
 class Refusals:
-    """The copies that other nodes have refused this primary. Only for noeviction keys that are not strict."""
+    """Tracks the copies that replicas had no room for. Only for noeviction keys that are not strict."""
 
     def __init__(self, shard: Shard, ownership: Ownership, agreement: Agreement, hints: Hints) -> None:
         self.lacks_room = False
@@ -27,7 +27,7 @@ class Refusals:
         self.count = 0
         """Number of copies that were refused."""
         self.failed = Hints(shard.budgets, "refused writes")
-        """Keys of the writes that have failed for it. As hints, they would hold up every handoff."""
+        """The keys of writes that failed because a replica was full. As hints, they would block handoffs."""
         self._shard = shard
         self._ownership = ownership
         self._full = agreement.full_namespaces
@@ -35,6 +35,7 @@ class Refusals:
         shard.full_replica = self._full_replica
 
     def apply_to(self, key: str) -> bool:
+        """Whether the rules of this module apply to the key."""
         policy = self._shard.namespaces.of(key)
         return policy.is_noeviction and not policy.is_strict
 
@@ -81,7 +82,7 @@ class Refusals:
         return not (is_in_sync and key in self._shard.growing)
 
     def swept(self, short: Iterable[str]) -> None:
-        """Takes note of the partitions that still lack copies after all entries were compared."""
+        """Clears `lacks_room` after a full comparison, unless a journaled partition is `short` of copies."""
         if not any(self.apply_to(f"{name}:") and self._is_journaled(f"{name}:") for name in short):
             self.lacks_room = False
 

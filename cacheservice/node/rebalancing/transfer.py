@@ -116,7 +116,7 @@ class Transfer:
         return [change for change, theirs in zip(changes, held, strict=True) if theirs != change.version]
 
     async def lacking(self, node_id: str, keys: Sequence[str], term: int, *, are_used: bool) -> list[str]:
-        """Returns the keys of which the node has an older version, or none. `are_used` is as for `held`."""
+        """Returns the keys of which the node has an older version, or none; see `Transport.held`."""
         versions = self._shard.versions(keys)
         held: list[int] = []
         for start in range(0, len(keys), KEYS_PER_COMPARISON):
@@ -199,7 +199,7 @@ class Transfer:
         ]
 
     def _without_groups(self, changes: list[Change]) -> list[Change]:
-        """Leaves the keys of unconfirmed transactions to hints, which are sent with their whole groups."""
+        """Leaves out the keys of unconfirmed transactions, and adds hints, which send their whole groups."""
         unconfirmed = self._shard.unconfirmed.by_key
         if not unconfirmed:
             return changes

@@ -7,7 +7,7 @@ from typing import Final
 from cacheservice.node.budgets import BudgetedTable, Budgets, text_bytes
 
 MAX_ABSENCE_BYTES: Final = 8 << 20
-"""Memory limit for all absences; beyond it, the least recently watched of the largest account end."""
+"""Memory limit for absences. Beyond it, the largest account loses its least recently watched ones."""
 ABSENCE_BYTES: Final = 400
 """Approximate size of an absence without its key."""
 

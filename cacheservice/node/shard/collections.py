@@ -206,7 +206,7 @@ def _size(packed: bytes, start: int) -> int:
 
 
 def put_whole(shard: Shard, key: str, head: Entry, value: Edit, now: int) -> Change:
-    """Stores a collection that no operation on its elements has made. `value` includes the request ids."""
+    """Stores a complete collection in place of the key's entry. `value` includes the request ids."""
     packed, contents = pack_collection(head, value, now, shard.clock.wall_ms()), value.large
     if contents is not None:
         large.check_write(shard, key, contents, large.stored(shard, key))

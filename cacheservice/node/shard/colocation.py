@@ -1,4 +1,7 @@
-"""Which keys have the same holders by rule, and so may be used together: by hash tag, or by colocation."""
+"""Tells which keys are *together*: they always have the same owners, by hash tag or by colocation.
+
+Only such keys may be used in one transaction or read, because one primary executes it.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ from cacheservice.node.shard.namespaces import Guarantee, Namespaces
 from cacheservice.ring import colocated_in, placement_tag
 
 TOGETHER: Final = "keys with the same hash tag, such as {user:1}:a, or of one namespace with colocate = true"
-"""The bound in the error for keys that are apart."""
+"""What the error for keys that are not together says they must be."""
 
 
 class Colocation:
@@ -29,7 +32,7 @@ class Colocation:
         self._is_changing = False
 
     def adopt(self, placed: dict[Guarantee, frozenset[str]], target: frozenset[str]) -> None:
-        """Takes `Ring.colocated` of each guarantee's placement, and of the target ring."""
+        """Sets the colocated namespaces: those of each guarantee's present ring, and of the target ring."""
         self._placed, self._target = placed, target
         self._is_changing = any(each != target for each in placed.values())
         named = {name for each in placed.values() for name in each}
@@ -43,11 +46,11 @@ class Colocation:
         return f"{len(wanted)}:{wanted}{placement_tag(key, self._placed_for(key))}"
 
     def placed_in(self, key: str) -> str:
-        """Returns the colocated namespace on whose holders the key is now; "" if there is none."""
+        """Returns the key's namespace if that is colocated in the present ring; otherwise ""."""
         return colocated_in(key, self._placed_for(key))
 
     def namespace_of(self, key: str) -> str:
-        """Returns the colocated namespace with all of whose keys this one is together; or ""."""
+        """Returns the key's namespace if that is colocated in the present and the target ring; or ""."""
         wanted = colocated_in(key, self._target)
         return "" if self._is_changing and self.placed_in(key) != wanted else wanted
 

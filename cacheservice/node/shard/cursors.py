@@ -19,12 +19,12 @@ CURSOR_BYTES: Final = 300
 
 
 class Cursors:
-    """Used cursors have a table of their own, so that a fast scan does not evict the cursor of a slow one."""
+    """The cursors that this node has given out. Used ones are kept apart, so they evict no open ones."""
 
     def __init__(self, budgets: Budgets) -> None:
         self._open: BudgetedTable[int, bytes] = BudgetedTable(budgets, "open cursors", MAX_OPEN_BYTES)
         self._used: BudgetedTable[int, bytes] = BudgetedTable(budgets, "used cursors", MAX_USED_BYTES)
-        """They serve retries, and other scans of the same key."""
+        """Cursors that were used already. A retry, or another scan of the same key, may use them again."""
 
     def open(self, key: str, name: bytes) -> int:
         """Returns the cursor for the page after a member or field."""

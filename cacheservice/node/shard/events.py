@@ -71,7 +71,7 @@ class BacklogAccount:
         return self._budget.room(self._account)
 
     def count(self, notification: Notification, size: int, change: int) -> None:
-        """Records that the message has entered a queue (`change` is 1) or left one (-1)."""
+        """Records that a message of `size` bytes has entered a queue (`change` is 1) or left one (-1)."""
         before = self._references.pop(id(notification), 0)
         if before + change:
             self._references[id(notification)] = before + change

@@ -69,7 +69,8 @@ def expiry_times(
 
 
 def limit_to_window(shard: Shard, key: str, entry: Entry, token: bytes = b"") -> None:
-    """Applies `Settling.limit` to a client's new entry. Even without a lease it may have been loaded."""
+    """Shortens the life of a new entry whose load began in a settle window; see settling.py."""
+    # Even a value that is written without a lease may have been loaded.
     began, earlier_ms = entry.created, 0
     if token or shard.namespaces.of(key).load_wait_ms:
         began = shard.leases.began(key, token, began)
@@ -79,7 +80,7 @@ def limit_to_window(shard: Shard, key: str, entry: Entry, token: bytes = b"") ->
 
 
 def implicit_load_ms(shard: Shard, key: str) -> int:
-    """Returns the time since the key's lease was granted, in a namespace with `load_wait_ms`; else 0."""
+    """Returns how long a caller that sends no lease has been loading the key; 0 without `load_wait_ms`."""
     began = shard.leases.running_since(key) if shard.namespaces.of(key).load_wait_ms else []
     return max(1, shard.clock.now_ms() - began[-1]) if began else 0
 

@@ -45,7 +45,7 @@ class Item:
         self.start = start
         """Offset of the value in `data`."""
         self.parts = parts
-        """For a collection, `data` in terms of the stored entry, from which replicas get a patch."""
+        """For a collection: `data` as an edit of the stored entry, from which replicas get a patch."""
 
     @property
     def size(self) -> int:
@@ -61,9 +61,9 @@ _MISSING: Final = Item("", Entry(b"", 0, 0), b"")
 
 
 class Keyspace:
-    """Reads and writes the keys that a transaction has declared. Any other key raises InvalidArgument.
+    """The view of a transaction's declared keys. Using any other key raises InvalidArgument.
 
-    Time stands still. Stale and negative entries count as missing. Times are in milliseconds.
+    The clock stands still while it runs. Stale and negative entries count as missing. Times are in ms.
     """
 
     def __init__(self, shard: Shard, clock: Clock, operation: Transaction) -> None:
@@ -96,10 +96,10 @@ class Keyspace:
         return self._shard.version(key) * 2 + (1 if self.kind(key) else 0)
 
     def watch_state(self, key: str) -> int:
-        """Returns a digest that changes with `version`, when a hash field expires, and with the term.
+        """Returns a digest of the key's state for WATCH, which changes whenever the key may have changed.
 
-        A new term may roll back a write that the watcher has read, and so restore the watched version.
-        So does the expiry of an entry that was created since, which is why absences are numbered.
+        It includes the term, because a new term may roll back a write and so restore the watched version. It
+        includes the number of a missing key's absence, because the key may be created and expire again.
         """
         absence = 0 if self.kind(key) else self._shard.absences.number_of(key)
         fields = 0
@@ -126,7 +126,7 @@ class Keyspace:
     def set(self, key: str, value: bytes, ttl_ms: int = 0, exact: bool = False) -> None:
         """Replaces the entry, under the namespace's expiry policy.
 
-        The time to live is as in `expire` if it is `exact`, or if the transaction reads the key too.
+        If `exact`, or if the transaction also reads the key, `ttl_ms` applies without jitter, as in `expire`.
         """
         self.check_value_size(key, len(value))
         head = Entry(b"", 0, self.now, load_ms=expiry.implicit_load_ms(self._shard, key))
@@ -261,9 +261,10 @@ class Keyspace:
             self._shard.on_script_error(args, text)
 
     def begin_command(self, reads: bool) -> bool:
-        """Lets the next command on the only key behave as if the earlier ones were committed.
+        """Begins the next command of a pipeline on one key, as if the earlier commands were committed.
 
-        Returns False if they must be, because a deletion opens the key's settle window only then.
+        `reads` says whether the command reads the key. Returns False if the earlier commands really must be
+        committed first: they have deleted the key, and only a commit opens its settle window.
         """
         self._may_read, key = reads, self._operation.key
         item = self.staged.get(key)

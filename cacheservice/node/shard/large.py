@@ -64,7 +64,7 @@ def check_write(shard: Shard, key: str, large: Large, before: Large | None) -> N
 
 
 def put(shard: Shard, key: str, packed: Packed, large: Large, source: str = "", cold: bool = False) -> Change:
-    """Stores an entry with these contents like `Shard.put`, and returns the change for the replicas.
+    """Stores a large collection's entry like `Shard.put`, and returns the change for the replicas.
 
     `source` is the key whose collection the pending deltas change, if that is another one.
     """
@@ -84,10 +84,10 @@ def put(shard: Shard, key: str, packed: Packed, large: Large, source: str = "", 
 def rebuilt(
     shard: Shard, key: str, packed: Packed, start: int, others: Sequence[Large] = ()
 ) -> Packed | None:
-    """Returns another node's entry, whose summary begins at `start`, with its contents.
+    """Applies the deltas in another node's entry to a revision held here, and returns the complete entry.
 
-    Returns None if this node has no revision to apply the deltas to, nor among the `others`, which come
-    first. Raises ValueError if they are damaged.
+    The entry's summary begins at `start`. The revision may also be one of `others`, which are tried first.
+    Returns None if there is no revision that the deltas apply to. Raises ValueError if they are damaged.
     """
     if large_in(packed) is not None:
         return packed
@@ -103,7 +103,7 @@ def rebuilt(
 
 
 def resolved(shard: Shard, change: Change, others: Sequence[Large] = ()) -> Change:
-    """Returns a change whose entry has its contents, so that its base may go before it is merged.
+    """Returns the change with its large collection `rebuilt`, so that it no longer depends on its base.
 
     Its kind is UNRESOLVED if the base is missing. See `rebuilt` for `others`.
     """
@@ -129,7 +129,7 @@ def comparable_value(packed: Packed) -> bytes:
 
 
 def stage(shard: Shard, key: str, sender: str, part: bytes, size: int, *, evicts: bool) -> list[int] | None:
-    """Adds a part, if any, to what the sender has staged. Returns the staged and the stored revision, or 0.
+    """Adds a part to the collection that `sender` is sending; see `Transport.stage` for the result.
 
     Returns None if there is no room for the `size` bytes of the whole collection. Raises InvalidArgument.
     """

@@ -30,7 +30,7 @@ class LazyFree:
             self._held[key] = large
 
     def maintain(self, now: int) -> bool:
-        """Does one step; returns True if more is waiting. Nodes that are still in use stay, of course."""
+        """Frees some tree nodes of collections that have left the store; returns True if more are waiting."""
         unfreed = self._unfreed
         if not unfreed:
             for key, large in list(self._held.items()):

@@ -56,9 +56,10 @@ random() is at most 1 - 2**-53, so the logarithm of the remainder is at least -3
 """
 
 MAX_VOID_LOADS: Final = 2
-"""Number of running loads of a key from which a deletion lets no further one begin."""
+"""Maximum number of running loads of a key. A deletion voids them, but beyond this admits no new one."""
 MAX_EXTRA_LOADS: Final = 2
-"""Number of loads that a node allows beside overdue ones. Those that are overdue in turn do not count."""
+"""Maximum number of extra leases on a node: those granted because another load of the key is overdue."""
+# An extra load that becomes overdue itself no longer counts.
 MAX_TOKENS: Final = 5
 """Maximum number of tokens per key that may still store a value."""
 RESERVED_MS: Final = 250
@@ -106,7 +107,7 @@ class _Load:
         self.is_inherited = False
         """Whether its caller had waited before it got the lease."""
         self.is_awaited = False
-        """Whether there is a sign of callers that were waiting when it began."""
+        """Whether callers seem to have been waiting when the load began, so its value is kept for them."""
         self.is_void = False
         """Whether the key was deleted since. An invalidated tag or prefix shows only when the load ends."""
 
@@ -140,15 +141,15 @@ class UnstoredLoads:
         """Number of failures in a row, up to the latest load."""
         self.slow_failures = 0
         self.failed_number = 0
-        """That of the latest load, if it has failed."""
+        """The number of the latest load if it has failed; otherwise 0."""
         self.reserved_until = 0
         """Until then, only a caller that has not waited gets a lease."""
         self.paused_until = 0
         self.version = 0
-        """That of the failed load's lease. A later invalidation of the key or its `tags` ends the pause."""
+        """The version of the failed load's lease. A later invalidation of key or `tags` ends the pause."""
         self.tags: tuple[str, ...] = ()
         self.number = 0
-        """That of the latest load that has decided for waiting callers."""
+        """The number of the latest load that has set `decision`."""
         self.decision: AwaitedLoad | LoadFailure = AwaitedLoad.FAILED
         """What callers with a lower ticket get, unless there is a `_SharedValue` for them."""
 
@@ -282,7 +283,8 @@ class Leases:
         return LoadFailure(TOO_MANY_LOADS, wait_ms, may_wait=True)
 
     def pause_of(self, key: str, has_entry: bool) -> LoadFailure | None:
-        """Returns the failure for which the key is not loaded now. With an old entry, a quick one counts."""
+        """Returns the failure for which loads of the key are paused; None if it may be loaded."""
+        # Without an old entry to serve (`has_entry`), only two slow failures in a row pause a key.
         past = self._unstored.rows.get(key)
         if past is None or not (has_entry or past.slow_failures > 1):
             return None
@@ -310,7 +312,7 @@ class Leases:
     # Waiting
 
     def ticket(self, key: str, previous: int = 0) -> int:
-        """Returns the ticket for a caller: its `previous` one, if that is from this node."""
+        """Returns a caller's ticket: the number of the key's latest load, or its valid `previous` ticket."""
         if self._precedes(previous, self._last_number + 1):
             return previous
         held, past, shared = self._held.get(key), self._unstored.rows.get(key), self._shared.rows.get(key)
@@ -334,7 +336,7 @@ class Leases:
         return self.pause_of(key, True) or LoadFailure(past.reason, 0)
 
     def decision(self, key: str, ticket: int, limit: LoadLimit | None) -> GetResult | None:
-        """Returns what a load that has no value to share has decided for the ticket's caller, if any has."""
+        """Returns the result for a caller whose awaited load has ended without a value; otherwise None."""
         past, now = self._unstored.rows.get(key), self._clock.now_ms()
         if past is None or not self._precedes(ticket, past.number):
             return None
@@ -380,7 +382,7 @@ class Leases:
             self._shared.trim()
 
     def release(self, key: str, token: bytes) -> bool:
-        """Ends a load that was given up, and decides nothing. Returns False if the token is unknown."""
+        """Ends a load that its caller gave up, so that another may load. False if the token is unknown."""
         load = self._end(key, token)
         if load is not None and load.is_inherited:
             # The other waiting callers have used up their time too, and would inherit the lease for ever.
@@ -434,9 +436,9 @@ class Leases:
         self._unstored.trim()
 
     def written(self, key: str, version: int) -> None:
-        """Ends the key's loads and forgets their failures, because it has an entry with this version.
+        """Ends the key's loads and forgets their failures, because an entry with this version was stored.
 
-        A version from before the leases is only a copy of the stale entry.
+        A version below those of the leases ends nothing: it is only a copy of the entry that they refresh.
         """
         if version >= self.oldest_version(key):
             self._forget(key)

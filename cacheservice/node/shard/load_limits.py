@@ -11,8 +11,7 @@ from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.ring import Ring, colocated_in
 
 SLACK_MS: Final = 50
-"""Burst tolerance of the load rate limit. Waiting callers poll, so without it the time until the next poll
-would be lost for each load."""
+"""Time by which a load may begin early. Waiting callers poll, and would otherwise each begin too late."""
 _SECOND_MS: Final = 1_000
 _LONGEST_POLL_MS: Final = 2_000
 """Time within which a caller whose load was delayed asks again."""

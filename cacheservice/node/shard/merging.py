@@ -104,7 +104,7 @@ def _merge_completions(shard: Shard, change: Change, held: int, now: int) -> Non
         if not change.kind:
             shard.completions.record_version(change.key, held)
     elif change.patch is None and change.kind != CHECK and held != NO_BASE:  # Otherwise the entry follows.
-        shard.completions.apply_replicated(change.key, change.completions, now)  # For the ids of retries.
+        shard.completions.apply_replicated(change.key, change.completions, now)  # Keeps retries' ids.
         shard.completions.mark_incomplete(change.key, change.version, now)
 
 
@@ -246,7 +246,8 @@ def confirmation(shard: Shard, key: str) -> Change:
 
 
 def confirm_error(shard: Shard, operation: Operation, key: str, error: CacheServiceError) -> Change:
-    """Returns the `confirmation` for a failed operation. Other attempts of a retry will fail alike."""
+    """Returns the `confirmation` for a failed operation. For a retry, it also records the error."""
+    # The retry's other attempts then fail in the same way.
     change = confirmation(shard, key)
     if isinstance(operation, Write) and operation.request_id and operation.first_sent_at is not None:
         now = shard.clock.now_ms()

@@ -75,7 +75,7 @@ class NamespacePolicy:
     verify: float = 0
     """Share of the hits whose values are loaded again, and compared."""
     verify_grace_ms: int = 5_000
-    """Time that an invalidation may take, and that a difference must therefore outlast."""
+    """Time that an invalidation may take. A hit counts as stale only if it differs for longer than this."""
     verify_loads_per_second: float = 20
     """Maximum number of loads for verification in a second, on all nodes together."""
     journal: JournalMode = JournalMode.NONE
@@ -87,7 +87,7 @@ class NamespacePolicy:
     """Whether writes are refused when the namespace's memory is full, so that entries are never evicted."""
     regions: RegionMode = RegionMode.LOCAL
     nx_is_fill: bool = False
-    """Whether SET NX takes no locks here, and so may travel to other regions."""
+    """Whether SET NX only fills the cache and takes no locks, so that it may travel to other regions."""
 
     @property
     def evicts(self) -> bool:

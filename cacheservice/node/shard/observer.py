@@ -24,43 +24,43 @@ class ShardObserver(StoreObserver):
     """Does nothing; a feature overrides the methods. They must not raise."""
 
     def deleted(self, key: str, by: Deleter, had_entry: bool) -> None:
-        """Gets each deletion."""
+        """Is called for each deletion, also if the key had no entry."""
 
     def discarded(self, key: str, cause: DeleteCause) -> None:
-        """Follows `deleted` if a client library has deleted the key on its own."""
+        """Is called after `deleted` if a client library, and not the application, has deleted the key."""
 
     def invalidated(self, key: str, tombstones: Sequence[RangeTombstone]) -> None:
-        """Gets the key of an entry that was removed for one of the tombstones, which have the same kind."""
+        """Is called when an entry was removed for one of the range tombstones, which are of one kind."""
 
     def dropped(self, key: str) -> None:
-        """Gets the key of an entry that other nodes hold instead, or that may have missed writes."""
+        """Is called when an entry was dropped: other nodes hold it instead, or it may have missed writes."""
 
     def refused(self, key: str) -> None:
-        """Gets the key of a value that was too large to be stored."""
+        """Is called when a value was too large to be stored."""
 
     def missed(self, name: str, key: str, weight: int, now: int) -> None:
-        """Gets a sampled miss that stands for `weight` misses. `name` is `Traffic.name_of(key)`."""
+        """Is called for a sampled miss that stands for `weight` misses. `name` is `Traffic.name_of(key)`."""
 
     def forget(self, name: str) -> None:
-        """Gets a `Traffic.name_of` that is no longer counted separately."""
+        """Is called when a namespace is no longer counted separately, because others are busier."""
 
 
 class HitVerifier:
-    """Verifies nothing; a feature overrides the methods, and sets `is_on`."""
+    """Has callers reload some hits, to find stale ones. A feature overrides the methods, and sets `is_on`."""
 
     def __init__(self) -> None:
         self.is_on = False
 
     def lease_for(self, key: str, packed: bytes, short_first: bool, now: int) -> Lease | None:  # noqa: ARG002
-        """Gets a hit on a fresh entry, by a caller that can verify it. Returns a lease if it is to."""
+        """Returns a lease if the caller of this hit is to load the value and compare it; otherwise None."""
         return None
 
     def has_granted(self, key: str, token: bytes) -> bool:  # noqa: ARG002
-        """Whether the token is that of such a lease."""
+        """Whether the token is that of a lease from `lease_for`."""
         return False
 
     def report(self, key: str, token: bytes, found: Verification, now: int) -> bool:  # noqa: ARG002
-        """Gets the result of a load under such a lease. Returns whether the key's entry is stale."""
+        """Records the result of a caller's comparison. Returns whether the key's entry is stale."""
         return False
 
     def forget(self, name: str) -> None:

@@ -1,8 +1,8 @@
-"""The shard as a script sees it: with all keys that are together with its own, declared or not.
+"""The shard as a script sees it: it may use any key with the same owners as its own, declared or not.
 
 A key becomes declared when it is first used. From then on, replication, the journal and completion records
-treat it like any other key of the transaction. The record of the result names such keys, because a retry
-does not run the script again.
+treat it like any other key of the transaction. The record of the result names such keys, because a retry does
+not run the script again.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ class OpenKeyspace(Keyspace):
             operation.writes[key] = None
 
     def pack_undeclared(self) -> bytes:
-        """Returns what follows the result in its completion record."""
+        """Encodes the keys that the script used without declaring them, for its completion record."""
         operation, undeclared_keys = self._operation, self._undeclared_keys
         written = [key for key in operation.writes if key not in undeclared_keys.writes]
         read = [
@@ -86,7 +86,7 @@ class OpenKeyspace(Keyspace):
         return pack_result(TransactionResult(parts)) if parts else b""
 
     def declare_recorded(self) -> bool:
-        """Declares the keys that an earlier attempt has used, if its record is here. Returns whether it is.
+        """Declares the keys that an earlier attempt has used. Returns False if there is no record of one.
 
         Raises like `unpack_result`.
         """
@@ -109,9 +109,9 @@ class OpenKeyspace(Keyspace):
         return name != "" and colocation.namespace_of(prefix) == name
 
     def scan(self, prefix: str, start: int) -> Iterator[tuple[int, list[tuple[int, str]]]]:
-        """Yields candidates for `listed_kind`, with their positions, in steps like `Store.scan`.
+        """Yields the keys with the prefix and their positions, in steps like `Store.scan`.
 
-        Keys that only this transaction has written come first, at position 0.
+        Keys that only this transaction has written come first, at position 0. Check each with `listed_kind`.
         """
         store = self._shard.store
         if not start:

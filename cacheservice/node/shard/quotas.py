@@ -17,7 +17,7 @@ PAUSE_SECONDS = 0.05
 RECOUNT_PAUSE_FACTOR = 50
 """Unless urgent, the pause after measuring an application's usage is this many times the time it took."""
 REFUSING_PAUSE_FACTOR = 5
-"""The same while its writes are refused."""
+"""Replaces RECOUNT_PAUSE_FACTOR while the application's writes are refused."""
 URGENT_SHARE = 0.125
 """Measuring is urgent if an application may have exceeded its quota by this fraction of the store."""
 
@@ -38,7 +38,7 @@ class QuotaUsage:
         """Returns the current quotas."""
         self.namespaces = namespaces or Namespaces()
         self.set_aside: dict[str, int] = {}
-        """Bytes of uploads and pins by account; see `Store.set_aside`."""
+        """Bytes of unfinished uploads and exports, by account; see `Store.set_aside`."""
         self.kept: dict[Quota, int] = {}
         """Bytes of the entries in `noeviction` namespaces, when they were last measured."""
 
@@ -80,8 +80,8 @@ class _Due(NamedTuple):
 class Quotas:
     """Enforces quotas in the background, so that reads and writes need not know of them.
 
-    Where entries can be evicted, writes are never refused: that would leave outdated values in the cache.
-    They make room for the application's `QuotaUsage`. Strict entries are exempt.
+    Where entries can be evicted, writes are never refused: that would leave outdated values in the cache. An
+    application's entries are evicted until they and its `QuotaUsage` fit. Strict entries are exempt.
     """
 
     def __init__(

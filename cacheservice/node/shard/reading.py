@@ -86,7 +86,7 @@ def get(shard: Shard, operation: Get) -> GetResult:
 
 
 def _poll(shard: Shard, operation: Get, now: int) -> GetResult:
-    """Answers a caller that waits for a load. Its first read has been counted, so this one is not."""
+    """Answers the repeated read of a caller that waits for a load. Statistics count only its first read."""
     key, leases = operation.key, shard.leases
     packed = _without_collection(shard, shard.store.peek(key, now))
     outcome = outcome_of(packed, now)

@@ -26,13 +26,15 @@ def check_write(shard: Shard, key: str, packed: Packed) -> None:
 
 
 def check_room(shard: Shard, entries: dict[str, Packed], written: Mapping[str, str]) -> None:
-    """Raises ResourceExhausted unless a client may write the entries. A lone entry may still fail.
+    """Raises ResourceExhausted unless there is room for the entries that a transaction writes.
 
-    `written` has the kind of each key that the transaction changes; those without an entry are deleted.
+    `written` has the kind of each key that it changes; those without an entry are deleted. If there is only
+    one entry, storing it may still fail.
 
-    A full queue must get emptied. So a transaction that only moves contents, such as LMOVE or RENAME, needs
-    no headroom. And one that writes several hashes or sets may use the grace: that is how the workers of
-    Celery and RQ record a job that they have popped, and which would otherwise be lost.
+    Workers must be able to empty a full queue. So a transaction that only moves contents, such as LMOVE or
+    RENAME, needs no free memory. And one that writes several hashes or sets may go up to `Store.grace_limit`:
+    that is how the workers of Celery and RQ record a job that they have popped, which would otherwise be
+    lost.
     """
     changes = [_growth(shard, key, entries.get(key)) for key in written] if shard.has_noeviction else []
     if min(changes, default=0) < 0 and sum(changes) <= ROOM_BYTES:
@@ -47,7 +49,7 @@ def check_room(shard: Shard, entries: dict[str, Packed], written: Mapping[str, s
 
 
 def make_room(shard: Shard, entries: dict[str, Packed]) -> None:
-    """Raises ResourceExhausted unless `put` will accept all entries."""
+    """Makes room in the store, so that `Shard.put` will accept all entries. Raises ResourceExhausted."""
     for part in shard.store.parts.values():
         own = [(key, packed) for key, packed in entries.items() if shard.part(key) is part]
         if own:
@@ -55,10 +57,10 @@ def make_room(shard: Shard, entries: dict[str, Packed]) -> None:
 
 
 def check_headroom(shard: Shard, key: str, packed: Packed, pending: int = 0, has_grace: bool = False) -> int:
-    """Raises NamespaceFull if a client's write would grow a nearly full namespace that never evicts.
+    """Returns the bytes that a write adds to a namespace that never evicts; 0 for other namespaces.
 
-    It may be so here or on a replica. Returns that growth in bytes. `pending` is the growth by other writes
-    that are not stored yet.
+    Raises NamespaceFull if the namespace is too full for that, here or on a replica. `pending` is the growth
+    by other writes that are not stored yet.
     """
     if not shard.has_noeviction:
         return 0

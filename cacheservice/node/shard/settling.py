@@ -24,7 +24,7 @@ SLOT_BITS: Final = 18
 """A table has up to 2**18 slots. With 20,000 names in a window, about 1 % of the others then seem changed."""
 SLOT_BYTES: Final = 8
 TABLES_PART: Final = 3
-"""These tables together take at most one part in so many of the memory for all tables."""
+"""The tables of change times together take at most 1/TABLES_PART of the memory for all tables."""
 MAX_TERMS: Final = 16
 """Number of past terms for which a node remembers which keys it held."""
 LONG_AGO: Final = -(1 << 50)
@@ -111,7 +111,7 @@ class Settling:
             self._times(key).record(key, self._clock.now_ms())
 
     def stored(self, key: str, packed: Packed) -> None:
-        """Opens the window that an entry implies. A replica may get it instead of an earlier deletion."""
+        """Opens the key's window if a stored entry shows a recent change: a replica may miss the deletion."""
         now, settle_ms = self._clock.now_ms(), self._namespaces.of(key).settle_ms
         if not settle_ms:
             return
@@ -132,12 +132,12 @@ class Settling:
                 self._prefix_lengths[len(tombstone.pattern)] = self._clock.now_ms()
 
     def term_began(self, is_holder: Callable[[str], bool], *, has_gap: bool) -> None:
-        """Notes whose changes this node receives from now on. With `has_gap`, it may have missed any."""
+        """Notes the keys that this node holds from now on. With `has_gap`, it may have missed any change."""
         if self.is_on:
             self._as_holder.began(is_holder, self._clock.now_ms(), has_gap)
 
     def primaries_changed(self, is_primary: Callable[[str], bool], *, has_gap: bool) -> None:
-        """Notes whose leases this node grants from now on. With `has_gap`, another may have granted any."""
+        """Notes the keys whose primary this node now is. With `has_gap`, another may have leased any key."""
         if self.is_on:
             self._as_primary.began(is_primary, self._clock.now_ms(), has_gap)
 
@@ -169,7 +169,7 @@ class Settling:
         return changed + settle_ms if changed > horizon else None
 
     def limit(self, key: str, entry: Entry, began: int, earlier_ms: int = 0) -> None:
-        """Makes a new entry provisional if its load began within a window. It may then be dead already."""
+        """Makes an entry *provisional* if its load began in a window: it expires when the window ends."""
         end = self.window_end(key, entry.tags, began, earlier_ms)
         if end is not None:
             self.provisional += 1

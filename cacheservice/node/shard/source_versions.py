@@ -1,15 +1,14 @@
 """Keeps a read-modify-write from carrying an entry's contents past an invalidation.
 
-A range tombstone's version is chosen before it arrives. A touch or an edit in between gives old contents a
-higher version, so the new entry keeps its *source version*, and range tombstones compare that.
-That happens only while an announced range tombstone covers the source. So one that arrives after its
-invalidation has failed spares the edits that were made since.
+A range tombstone gets its version before it arrives here. A touch or an edit in between would give old
+contents a higher version, and so save them. Therefore the new entry keeps the version that it derives from,
+its *source version*, and range tombstones are compared with that. An entry gets one in three cases:
 
-A gradual flush needs no announcement. If an entry derives from a covered one although its own key's moment
-has passed, its source version is the flush's version, and it is removed at the end.
-
-The other side of a partition announces nothing, so all edits of volatile keys get a source version
-during one.
+- An invalidation was announced, and covers the source. If it fails and its range tombstone still arrives
+  later, that spares the edits that were made after the announcement had expired.
+- A gradual flush covers the source. If the key's own moment in the flush has passed, the source version is
+  that of the flush, and the entry is removed when the flush ends.
+- The network may be partitioned, and the key is volatile. The other side announces nothing.
 """
 
 from __future__ import annotations
@@ -138,7 +137,7 @@ class SourceVersions:
         return self.is_split or now < self._joining_until
 
     def is_known(self, entry: Entry) -> bool:
-        """Whether a volatile entry has a source version if it derives from another."""
+        """Whether a volatile entry was written while source versions were recorded for all edits."""
         return self._records_all(self._clock.now_ms()) and entry.version >= self._since
 
     def inherit(self, key: str, entry: Entry, source: int, now: int) -> None:

@@ -66,7 +66,8 @@ class Staging:
         return [(staged.key, staged.large) for staged in self._expiries]
 
     def put(self, key: str, sender: str, large: Large) -> bool:
-        """Replaces another node's collection, and evicts for it. Without room, drops it and returns False."""
+        """Stores what another node has sent of a collection so far, and evicts entries to make room."""
+        # Without room, the collection is dropped, and the result is False.
         staged = self._by_key.get(key, {}).get(sender) or self._add(key, sender, large)
         if self._resize(staged, _size(key, large)):
             self._renew(staged, sender, large)
@@ -75,9 +76,9 @@ class Staging:
         return False
 
     def put_upload(self, key: str, previous: str, sender: str, large: Large, account: str) -> None:
-        """Replaces what a client has staged as `previous`, if anything, and evicts for it.
+        """Stores what a client has uploaded so far as `sender`, in place of its `previous` state, if any.
 
-        Raises ResourceExhausted, and then has dropped it.
+        Evicts entries to make room. Raises ResourceExhausted, and then has dropped the upload.
         """
         staged = self._by_key.get(key, {}).get(previous)
         if staged is None:

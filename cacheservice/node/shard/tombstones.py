@@ -46,7 +46,7 @@ class Tombstones:
         now = clock.now_ms()
         self._others = VersionTable(budgets, "tombstones", now, TOMBSTONE_MS)
         self._journaled = VersionTable(budgets, "journaled tombstones", now, TOMBSTONE_MS, self._dropped)
-        """A table of their own, so that other deletions cause no doubt in `may_be_deleted_since`."""
+        """The tombstones of durable keys. Other deletions must not evict them; see `may_be_deleted_since`."""
         self._dropped_until = -(1 << 60)
         """The time of the latest journaled deletion whose tombstone was dropped."""
         self.is_retaining = False
@@ -142,19 +142,19 @@ class Tombstones:
 RANGE_TOMBSTONE_MS = 600_000
 """Time for which an invalidation is remembered; longer than any entry can be in flight."""
 DOUBT_MS = 10_000
-"""Time after an invalidation in which a covered entry may arrive. A request that takes longer has ended its
-term, and is refused."""
+"""Time after an invalidation in which an entry that it covers may still arrive from another node."""
+# A request that takes longer has ended its term, and is refused.
 RANGE_TOMBSTONE_BYTES = ROW_BYTES + 1
 """Approximate size of a range tombstone without its pattern."""
 
 
 class RangeKind(IntEnum):
-    """A type of pattern (`plain_kind`) and a scope (`spares`). Files contain these numbers."""
+    """What a range tombstone matches (`plain_kind`), and which keys it `spares`. Files hold the numbers."""
 
     TAG = 1
     PREFIX = 2
     SHARED_TAG = 3
-    """From another region, like the next one: spares the namespaces that are local to this region."""
+    """A tag, or with SHARED_PREFIX a prefix, from another region. Spares this region's local namespaces."""
     SHARED_PREFIX = 4
     UNCOPIED = 5
     """Covers all keys of the namespaces with `RegionMode.INVALIDATE`. Its pattern is empty."""
@@ -163,14 +163,14 @@ class RangeKind(IntEnum):
     DATABASE_0 = 7
     """Covers all keys except those of the other Redis databases. Its pattern is empty."""
     SHARED_DATABASE_0 = 8
-    """The same from another region."""
+    """Like DATABASE_0, but from another region."""
     FLUSHED_TAG = 9
-    """Ends a gradual flush, like the next three, and covers only volatile keys. Each node makes its own."""
+    """The FLUSHED kinds end a gradual flush. They cover only volatile keys, and each node makes its own."""
     FLUSHED_PREFIX = 10
     FLUSHED_SHARED_TAG = 11
     FLUSHED_SHARED_PREFIX = 12
     DURABLE_TAG = 13
-    """Covers the keys that a gradual flush spares, like the next one: those that are not volatile."""
+    """The DURABLE kinds cover the keys that a gradual flush spares: those that are not volatile."""
     DURABLE_PREFIX = 14
 
 
@@ -238,6 +238,7 @@ class Ramp(NamedTuple):
 
 
 def _moment(ramp: Ramp, key: str) -> int:
+    """Returns the time at which a gradual flush invalidates the key."""
     # The seed makes the moment independent of the key's place in the ring.
     return ramp.began + 1 + xxh3_64_intdigest(key.encode("utf-8", "surrogatepass"), 1) % ramp.over_ms
 
@@ -304,13 +305,13 @@ class RangeTombstones:
         self._forgotten: dict[tuple[RangeKind, str], int] = {}
         """Highest version of the dropped range tombstones, by kind and by their application's key prefix."""
         self._doubted_until: dict[tuple[RangeKind, str], int] = {}
-        """In the same way, until when an entry that they cover may arrive."""
+        """With the same keys as `_forgotten`: until when an entry that those covered may still arrive."""
         self._highest = 0
         self._overflows_until = clock.now_ms()
         self._budgets = budgets or Budgets()
         self.ramps: list[Ramp] = []
         self.ramped_until = 0
-        """The moments up to this time have passed. `Flusher` sets it, and the ramps."""
+        """Gradual flushes cover the keys whose moment is at or before this time. `Flusher` advances it."""
         self._clock = clock
         self._sweeping = sweeping
         self._table = VersionTable(self._budgets, "fences", clock.now_ms(), RANGE_TOMBSTONE_MS, self._dropped)
@@ -365,7 +366,8 @@ class RangeTombstones:
         return tombstone.version <= self._forgotten.get(self._scope_of(tombstone.kind, tombstone.pattern), 0)
 
     def _is_old(self, version: int) -> bool:
-        """A new node gets all range tombstones at once, so only their versions tell their age."""
+        """Whether a version is DOUBT_MS or more behind the latest range tombstone's."""
+        # A new node gets all range tombstones at once, so only their versions tell their age.
         return (self._highest - version) >> LOGICAL_BITS >= DOUBT_MS
 
     def above(self, key: str, tags: Sequence[str] = ()) -> int:

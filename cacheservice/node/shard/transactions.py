@@ -95,7 +95,7 @@ def merge(shard: Shard, group: list[Change]) -> list[int]:
 
 
 def resolved(shard: Shard, group: list[Change]) -> list[Change]:
-    """Returns the changes as from `large.resolved`, so that all bases are checked before any applies."""
+    """Applies `large.resolved` to a group's changes, so that a missing base shows before any is stored."""
     # After RENAME, the base is another key's collection, perhaps as an earlier change of the group leaves it.
     found = [large.stored(shard, each.key) for each in group]
     known = {contents.revision: contents for contents in found if contents is not None}
@@ -125,7 +125,7 @@ def _fits(shard: Shard, changes: list[Change]) -> bool:
 
 
 def _check_keys(shard: Shard, operation: Transaction, *, is_retry: bool) -> None:
-    """Raises unless all keys have the same holders. They may have had them in an earlier attempt's term."""
+    """Raises unless all keys have the same holders: OutcomeUnknown for a retry, else InvalidArgument."""
     others = operation.keys[1:]
     if is_retry and shard.colocation.first_apart(operation.key, others) is not None:
         raise OutcomeUnknown("the keys are no longer together, and an earlier attempt may have been executed")

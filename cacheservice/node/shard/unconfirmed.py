@@ -1,4 +1,4 @@
-"""Transactions on several keys that some replica may lack.
+"""Tracks the transactions on several keys that some replica may lack, so that no replica gets half of one.
 
 Such a transaction, and all others that are linked to it by common keys, form a *group*. A group is replicated
 only as a whole, and to the replicas in their order of succession. So no successor holds a part of a
@@ -56,7 +56,7 @@ class Unconfirmed:
         self._received: dict[str, OrderedDict[str, int]] = {}
         """By primary, the version of each key's latest group; the last received last."""
         self._received_bytes = 0
-        """Outside the budget, so that no replica forgets what a larger primary still admits."""
+        """The memory of `_received`. It has no budget: a replica must keep what a larger primary admits."""
         self._budget = budgets.add_held("unconfirmed transactions", MAX_UNCONFIRMED_BYTES)
         self._memory = budgets.memory
 

@@ -28,7 +28,7 @@ def is_stored(shard: Shard, packed: bytes | None, upload: Upload) -> bool:
 
 
 def stage(shard: Shard, key: str, upload: Upload, piece: bytes) -> NotStored | None:
-    """Adds a piece. Returns None if the upload is to be stored now, and otherwise why not.
+    """Adds a piece to an upload. Returns None if it is to be stored now, and otherwise why it is not.
 
     Raises InvalidArgument, WrongKind or ResourceExhausted, and then has given the upload up.
     """

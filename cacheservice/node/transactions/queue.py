@@ -16,13 +16,13 @@ from cacheservice.node.shard.unconfirmed import MAX_LINKED_BYTES
 from cacheservice.node.transactions.time_share import TimeShare
 
 MAX_QUEUED_MS: Final = 250
-"""Time after which a transaction goes back to its coordinator, to which silence would look like a failure."""
+"""Longest wait in the queue. The coordinator then sends it again; silence would look like a failure."""
 
 Outcome = MaybeDeferred[list[Result]] | None
 
 
 class TransactionQueue:
-    """A multilevel queue: other transactions do not wait behind those on slow keys."""
+    """Queues postponed transactions. Those on slow keys have their own queue, and hold up no others."""
 
     def __init__(self, shard: Shard, clock: Clock, share: TimeShare, queued: dict[str, int]) -> None:
         self._shard = shard

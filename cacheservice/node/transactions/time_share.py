@@ -7,12 +7,13 @@ from typing import Final
 PAUSE_RATIO: Final = 0.25
 """Time that is left to other work for each millisecond of transactions."""
 SLOW_PAUSE_RATIO: Final = 0.5
-"""The same for transactions on slow keys. Those on other keys may use this pause."""
+"""Like PAUSE_RATIO, for transactions on slow keys. Transactions on other keys may run in this pause."""
 MAX_DEBT_MS: Final = 250
-"""Limit of the debt, since a transaction also seems slow if the process was suspended."""
+"""Limit of the pause that transactions owe, since one also seems slow if the process was suspended."""
 TOLERATED_MS: Final = 10
-"""Debt above which all transactions wait."""
+"""Transactions run without waiting until they owe a pause of this length."""
 SLOW_MS: Final = 2
+"""A key counts as slow once a transaction on it has taken this long."""
 MAX_SLOW_KEYS: Final = 256
 
 

@@ -100,7 +100,7 @@ class Transactions:
             self._in_turn = None
 
     def _run_listed(self, operation: Transaction, replaced: set[str], keyspace: Keyspace) -> list[bytes]:
-        """Runs a transaction, and adds the keys that it sets or deletes unread to `replaced`."""
+        """Runs a transaction while writes are listed. Adds the keys it overwrites unread to `replaced`."""
         response = operation.run(keyspace)
         replaced.update([key for key in keyspace.replaced if key in keyspace.staged])
         if self._ownership.is_contested and not replaced.issuperset(operation.keys):

@@ -23,8 +23,10 @@ MAX_PENDING_BYTES: Final = 32 << 20
 """Size of the pending records above which every journaled write waits for the disk."""
 MIN_PENDING_BYTES: Final = 2 << 20
 PENDING_PART: Final = 32
-"""Between these two, that size is one part in so many of max_memory. Records share their values with the
-store, and take memory only once it has replaced or removed them."""
+"""Journaled writes wait once the pending records exceed max_memory / PENDING_PART, within the bounds above.
+
+Records share their values with the store, and take memory only once it has replaced or removed them.
+"""
 RECORD_BYTES: Final = 100
 """Approximate size of a record without its value, in bytes."""
 MAX_MISSED_KEYS: Final = 1_000
@@ -64,7 +66,7 @@ class PendingRecords:
         self.entries: dict[str, bytes] = {}
         """Packed entries by key."""
         self.edits: dict[str, Edits] = {}
-        """For large collections in `entries`. One without them is written as a whole."""
+        """The deltas of the large collections in `entries`. A collection without any is written whole."""
         self.parts: list[tuple[str, bytes]] = []
         """The keys and parts of large collections that are arriving from other nodes."""
         self.removals: dict[str, int] = {}
@@ -147,9 +149,9 @@ class Journal:
                 self._tags.add(packed)
 
     def edited(self, key: str, before: int, deltas: list[Delta], large: Large) -> None:
-        """Follows `wrote` for a large collection, to write only its deltas if the disk has their base.
+        """Records a large collection's deltas after `wrote`, so that it need not be written as a whole.
 
-        `before` is the revision that it has replaced, or 0.
+        `before` is the revision that it has replaced, or 0. The deltas are used if the disk has their base.
         """
         mode, edits = self._namespaces.of(key).journal, self._pending.edits
         if not mode:

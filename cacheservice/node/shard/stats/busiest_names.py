@@ -10,7 +10,7 @@ from cacheservice.node.shard.stats.space_saving import SpaceSaving
 MARGIN: Final = 8
 """Uses that a name needs beyond twice those of a member to take its place, so that equals do not swap."""
 HALF_LIFE: Final = 200
-"""Number of uses for each place after which all counts are halved."""
+"""All counts are halved after this many uses for each row of the table."""
 
 
 class BusiestNames:

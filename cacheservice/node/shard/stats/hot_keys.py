@@ -27,9 +27,9 @@ Below it, spreading the reads relieves the node so little that the callers' smal
 limits the number of hot keys: to 40, because of HYSTERESIS.
 """
 HYSTERESIS = 0.5
-"""Hysteresis: a hot key stays hot down to this fraction of MIN_RATE and MIN_SHARE.
+"""A hot key stays hot down to this fraction of MIN_RATE and MIN_SHARE.
 
-The key then has fewer operations here, because its other owners take over reads, and callers share them.
+A hot key has fewer operations here, because its other owners take over reads, and callers share reads.
 """
 
 DECAY_MS = 5_000
