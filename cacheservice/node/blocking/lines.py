@@ -1,4 +1,4 @@
-"""The order in which waiters get the elements of the keys whose primary this node is."""
+"""Keeps the order in which waiters get the elements of the keys whose primary this node is."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class _Place:
         self.ticket = ticket
         self.since = since
         self.is_called = False
-        """Whether its waiter has been told to pop. It then leaves, or sends its ticket again."""
+        """Whether the waiter was told to pop. It then leaves the line, or sends its ticket again."""
 
 
 class _Line:
@@ -56,7 +56,7 @@ class _Line:
         self.places: OrderedDict[_Place, None] = OrderedDict()
         """The longest waiting first."""
         self.advised: dict[_Place, None] = {}
-        """The advisory places that were called since the key last changed."""
+        """The called places whose clients pop by themselves (`Ticket.is_advisory`), until the key changes."""
 
 
 class Lines:

@@ -29,11 +29,11 @@ RETRY_MS = 50
 PATIENCE_MS = 10_000
 """Time without a primary after which a waiter pops anyway, and so gets the error of an ordinary pop."""
 ADVISORY_MS = 250
-"""Time for which the turn of an advisory waiter is kept for its client's pop."""
+"""Time for which a waiter keeps its turn if its client pops by itself; see `Ticket.is_advisory`."""
 
 
 class _Claim:
-    """A waiter's claim on one of its keys."""
+    """A waiter's ticket for one of its keys, as the waiter's own node sees it."""
 
     __slots__ = ("is_asked", "is_due", "key", "link", "number", "patient_until", "waiter", "was_sent")
 
@@ -252,7 +252,7 @@ class Waiters:
             del self._links[link.node_id]
 
     async def _send(self, link: _Link) -> bool:
-        """Returns False if the primary has not responded, or has refused a new session."""
+        """Sends the link's new and ended tickets. Returns False if the primary is silent or refuses."""
         claims, now = list(islice(link.unsent.values(), MAX_COMBINED)), self._clock.now_ms()
         tickets = [_ticket(claim, now) for claim in claims]
         for claim in claims:
@@ -277,7 +277,8 @@ class Waiters:
         return True
 
     def _failed(self, link: _Link) -> None:
-        """Lets new and impatient waiters pop, which waits for a failover or says what is wrong."""
+        """Handles an unreachable primary: lets new waiters pop, and those that have waited PATIENCE_MS."""
+        # Their ordinary pop waits for a failover, or tells the caller what is wrong.
         now = self._clock.now_ms()
         for claim in link.claims.values():
             is_due = claim.patient_until is not None and claim.patient_until <= now
@@ -305,7 +306,8 @@ class Waiters:
 
 
 def _ticket(claim: _Claim, now: int) -> Ticket:
-    """A first ticket has no age of its own, so that rounding cannot put it ahead of one that is in line."""
+    """Returns the ticket to send for a claim."""
+    # Its first ticket adds no waiting time, so that rounding cannot put it ahead of one that is in line.
     waiter = claim.waiter
     waited_ms = waiter.waited_ms + (now - waiter.began if claim.was_sent else 0)
     return Ticket(claim.number, claim.key, waiter.kind, waited_ms, waiter.is_advisory)

@@ -1,4 +1,4 @@
-"""The latest deltas of a node's large collections, with which another node catches up or one goes back."""
+"""Keeps the latest deltas of large collections, so that a replica can catch up, or this node undo some."""
 
 from __future__ import annotations
 

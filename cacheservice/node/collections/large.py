@@ -94,7 +94,7 @@ class Large:
         self.base = revision
         """The stored revision from which this one derives."""
         self.replaces = 0
-        """The key's revision when this one was built, in case that is discarded before this is stored."""
+        """The key's stored revision when this one was built, since a replica may discard that first."""
         self.last: Delta | None = None
         """The last of the deltas since the stored revision."""
         self.pending_bytes = 0
@@ -155,7 +155,7 @@ class Large:
         return b"".join([header, _SUMMARY.pack(self.revision, 0, 0), _PADDING])
 
     def attached_to(self, packed: bytes) -> Packed:
-        """Returns an entry that ends with `summary` as one that has these contents."""
+        """Returns the packed entry, which must end with `summary`, with a reference to these contents."""
         entry = LargeEntry(packed)
         entry.contents, entry.contents_bytes = self, self.memory
         return Packed(entry)
@@ -206,7 +206,7 @@ def encode_splices(splices: Splices) -> bytes:
 
 
 def decode_splices(encoded: bytes) -> Splices:
-    """Raises ValueError if the splices are incomplete."""
+    """Returns the splices of each tree. Raises ValueError if they are incomplete."""
     rows: list[Splice] = []
     order: list[Splice] = []
     at = 0

@@ -1,4 +1,4 @@
-"""Pieces: the packed collections in which a large one leaves a cluster, and enters one."""
+"""Splits and joins *pieces*: the packed collections in which clients export and upload a large one."""
 
 from __future__ import annotations
 

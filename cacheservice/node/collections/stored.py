@@ -123,7 +123,7 @@ class StoredCollection:
         self._ids = min(value_start + _COUNT_BYTES, self.start)
 
     def as_sorted_set(self) -> SortedSetView:
-        """Like the next three methods, it raises WrongKind for another kind of collection."""
+        """Returns a view of the sorted set. Each `as_` method raises WrongKind for another kind."""
         large = self.large
         return (
             PackedSortedSet(self.packed, self.start)

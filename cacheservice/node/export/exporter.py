@@ -32,9 +32,9 @@ from cacheservice.store.locators import Locators
 INDEX_BYTES = 16 << 20
 """Memory for all indexes. An export whose keys do not fit takes several passes over the store."""
 INDEX_BYTES_PER_ENTRY = 2
-"""What indexes may always take for each stored entry, so that the number of passes is bounded."""
+"""Memory that indexes may always take for each stored entry, so that the number of passes is bounded."""
 MIN_INDEX_BYTES = 256 << 10
-"""What they may take however much other state the node holds."""
+"""Memory that indexes may take however much other state the node holds."""
 MAX_EXPORTS = 32
 """Maximum number of indexes for the exports of an account. Its scans have as many of their own."""
 ID_BYTES = 16
@@ -122,7 +122,7 @@ class _Spans:
     def __init__(self, layout: Layout, node_id: str, common_prefix: str) -> None:
         self.ends: list[int] = []
         self.holders: list[Holders] = []
-        """Those of each span's first arc."""
+        """The holders of each span's first arc."""
         position, last = 0, None
         while position < 1 << 64:
             holders, position = _arc_at(layout, common_prefix, position)

@@ -1,8 +1,8 @@
 """Keeps one version of each large collection that is being read in pieces, while writes go on.
 
 A pin is a reference to the immutable entry. It costs memory only where the collection has changed since, but
-that may be all of it. So the caller's account is charged the whole size at once, and the store the difference
-as it arises. A partition that evicts pays for it, if one is large enough.
+that may be all of it. So the caller's account is charged the whole size at once, and the store is charged for
+the changed part as it grows. A partition that evicts bears that cost, if one is large enough.
 """
 
 from __future__ import annotations
@@ -21,8 +21,10 @@ from cacheservice.store import Store
 MAX_PINS: Final = 64
 """Maximum number of pins of an account."""
 PINNED_SHARE: Final = 4
-"""Beyond its first, an account gets no pin while its others take more than this part of the store's memory.
-Applications share that part."""
+"""Pins may take 1/PINNED_SHARE of the store's memory, shared by all applications.
+
+An account's first pin is always granted.
+"""
 IDLE_MS: Final = 5_000
 """Time without a request after which a pin gives way to another one of its account."""
 EXPIRY_MS: Final = 30_000
@@ -141,7 +143,7 @@ class Pins:
         self._review_later()
 
     def _pay(self, pin: _Pin) -> None:
-        """Brings `paid` closer to `cost`. It never takes the overdraft that the writes of clients need."""
+        """Sets aside store memory for a pin's `cost`, as far as the store's limit allows."""
         payer, due = pin.payer, pin.cost - pin.paid
         if not due:
             return

@@ -1,8 +1,9 @@
-"""Records why each entry goes, and counts misses by that cause.
+"""Records why each entry is removed, and counts misses by that cause.
 
-A miss of a key whose removal is in the table, or cannot have been forgotten, is counted exactly. Any other
-stays unattributed until a key of the table's sample misses whose removal is as old, or which has none. That
-miss is a fair draw from the same kind, so all that were waiting get its cause.
+The table of removals has a fixed size, so it forgets old ones, except for a sample of the keys. A miss is
+counted exactly if its key's removal is in the table, or cannot have been forgotten. Any other miss stays
+unattributed until the next *draw*: the miss of a sampled key whose removal is as old, or which has none. A
+draw is a fair sample of the unattributed misses, so they all get its cause.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from cacheservice.store import (
 )
 
 MEMORY_SHARE: Final = 256
-"""The table of removals takes one part in so many of the store's memory, within the next two bounds."""
+"""The table of removals takes 1/MEMORY_SHARE of the store's memory, within the next two bounds."""
 MIN_REMOVALS: Final = 1 << 15
 MAX_REMOVALS: Final = 1 << 20
 MAX_NOTES: Final = 256
@@ -83,7 +84,7 @@ class MissCounts:
         self.compared = 0
         """Expiries of a value that followed another expired one."""
         self.unchanged = 0
-        """Those of `compared` whose two values were equal."""
+        """The expiries counted in `compared` whose two values were equal."""
 
 
 class Explanation(NamedTuple):
@@ -110,7 +111,7 @@ class MissCauses(ShardObserver):
         self._notes: dict[tuple[str, str], int] = {}
         """A number for each pattern and caller, which is their removals' `extra`; the oldest first."""
         self._last_number = 0
-        # Those of the previous removal, which the next one usually shares.
+        # The caller, pattern and note of the previous removal, which the next one usually shares.
         self._caller = self._pattern = ""
         self._note = 0
         self._is_by_follower = False
@@ -127,7 +128,7 @@ class MissCauses(ShardObserver):
         self.removals.put(key, MissCause.TOO_LARGE, self._clock.now_ms())
 
     def expired(self, key: str, packed: bytes) -> None:
-        """`Removal.extra` is how much later it would have expired with TTL_FACTOR times the time to live."""
+        """Records an expiry. Its `extra` is how much later TTL_FACTOR times the time to live would end."""
         at, created = expires_at(packed), created_at(packed)
         before = self.removals.get(key)
         if before is not None and before.cause == _EXPIRED and before.at == at:
@@ -235,7 +236,7 @@ class MissCauses(ShardObserver):
 
 
 def _oldest_note(notes: dict[tuple[str, str], int]) -> tuple[str, str]:
-    """Prefers one with a pattern: callers are few and stay, while patterns come and go."""
+    """Returns the note to forget: the oldest with a pattern, since callers are few and patterns many."""
     for note in notes:
         if note[0]:
             return note

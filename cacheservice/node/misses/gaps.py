@@ -11,7 +11,7 @@ from cacheservice.node.cluster.ownership import Layout
 from cacheservice.node.shard.namespaces import Guarantee
 
 GAP_MS: Final = 3_600_000
-"""For how long after such a change it may explain a miss. Later, most keys that are in use have been read."""
+"""Time for which a loss or handoff may explain a miss. Later, most keys that are in use have been read."""
 MAX_LOSSES: Final = 4
 
 

@@ -1,4 +1,4 @@
-"""A table of fixed size with the last removal of each key: of all keys lately, and of a sample for a day."""
+"""Remembers each key's last removal in a table of fixed size: all recent ones, and a sample for a day."""
 
 from __future__ import annotations
 
@@ -109,7 +109,7 @@ class Removals:
         return key_hash & self._sample_mask == 0
 
     def forgotten_until(self, key: str) -> int:
-        """Returns the time up to which a removal of this key is forgotten, were it not sampled; or 0."""
+        """Returns the time up to which the key's bucket has forgotten removals of unsampled keys; or 0."""
         return self._forgotten[self._bucket(hash(key))]
 
     def _bucket(self, key_hash: i64) -> i64:

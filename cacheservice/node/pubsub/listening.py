@@ -1,4 +1,4 @@
-"""Subscriptions that cannot report a gap, and so end at the first one. They may be for a pattern."""
+"""Subscriptions for callers that cannot be told of lost messages: they end at the first gap instead."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ class Listening:
             self._add(source, [])
 
     def add_nodes(self, nodes: Collection[str]) -> None:
-        """Subscribes a pattern at those that have joined, from their first message on."""
+        """Subscribes a pattern at the nodes that have joined, from their first message on."""
         try:
             for source in self._sources(nodes):
                 if source not in self._held and self._listener is not None:
@@ -71,7 +71,7 @@ class Listening:
             self.end(str(error))
 
     def keep_nodes(self, nodes: Collection[str]) -> None:
-        """Unsubscribes a pattern at all others. That is a gap, unless they have left in order."""
+        """Unsubscribes a pattern at all nodes but these. That is a gap, unless a node has left in order."""
         for source in list(self._held):
             if not isinstance(source, str) and source.node_id not in nodes:
                 self._queues.pop(source, None)

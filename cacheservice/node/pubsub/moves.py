@@ -70,7 +70,7 @@ class Moves:
         return node_id in peers.view.active and not (node_id in peers.unreachable or node_id in self._silent)
 
     async def take(self, step: Step, ring: Ring) -> bool:
-        """Announces a step, and waits until the other nodes have taken it. Returns like `until`."""
+        """Announces a step, and waits until the others have taken it. Returns False if `until` gives up."""
         others = sorted(filter(self.takes_part, self._peers.view.active - {self._peers.node_id}))
         await asyncio.gather(*(self._announce(node_id, ring.epoch, step) for node_id in others))
 

@@ -203,7 +203,7 @@ class Topics:
                 return subscribers
 
     async def _flush(self, owner: str, topic: str, deadline: int) -> None:
-        """Gives up after a while, so that a node that hangs does not stop the publisher."""
+        """Waits until the subscribed nodes have the topic's messages, for two seconds at most."""
         timeout_ms = max(1, min(2 * FLUSH_MS, (deadline - self._clock.now_ms()) // 2))
         if owner == self._peers.node_id:
             await self.primary.flush(topic, timeout_ms // 2)

@@ -43,7 +43,7 @@ class TopicTransport(Protocol):
         ...
 
     async def flush(self, node_id: str, topic: str, *, timeout_ms: int) -> None:
-        """Calls `TopicPrimary.flush` on the node, with half of the timeout."""
+        """Has the node wait, up to half the timeout, until subscribed nodes have the topic's messages."""
         ...
 
     async def subscribe(
@@ -70,9 +70,9 @@ class TopicTransport(Protocol):
     async def hand_over(
         self, node_id: str, positions: Sequence[tuple[str, MessagePosition]], *, timeout_ms: int
     ) -> None:
-        """Calls `TopicPrimary.take_over` on the node. It must not be repeated."""
+        """Has the node continue the numbering of the topics from these positions. It must not be repeated."""
         ...
 
     async def announce(self, node_id: str, ring_epoch: int, step: Step, *, timeout_ms: int) -> None:
-        """Calls `Moves.announced` on the node."""
+        """Tells the node that this one has taken a step of the move to the ring with that epoch."""
         ...

@@ -1,4 +1,8 @@
-"""Asynchronous replication between clusters; docs/design/regions.md has the rules and defines the words.
+"""Asynchronous replication between clusters, called regions; docs/design/regions.md has the rules.
+
+A *record* names a change, and waits in the *outbox* until each other region (*peer*) has acknowledged it. Two
+changes *cross* if each was made before the other had arrived. A *gap* stands for records that were lost. The
+*leader* is the member with the lowest id, and does the work that belongs to no key.
 
 A write passes these modules in turn:
 

@@ -40,7 +40,8 @@ def _is_malformed(packed: Packed) -> bool:
 
 
 def is_repetition(record: OutboxRecord, known: OutboxRecord) -> bool:
-    """Whether a removal was applied before. Its origin is believed even if its clock has gone back."""
+    """Whether a removal or invalidation was applied before, as the `known` record."""
+    # An older stamp straight from its origin counts as new, because that region's clock may have gone back.
     return record.stamp == known.stamp or (record.stamp < known.stamp and len(record.path) > 1)
 
 
@@ -52,7 +53,7 @@ def removal(shard: Shard, key: str, now: int) -> Change:
 
 
 class Arrival:
-    """The application of one message, which was read at `read_at` or later."""
+    """Applies one message, whose sender read its values at `read_at` or later, by this node's clock."""
 
     def __init__(
         self, shard: Shard, outbox: Outbox, peer: Peer, read_at: int, now: int, is_suspect: bool
@@ -145,7 +146,8 @@ class Arrival:
     def _is_doubtful_winner(self, record: OutboxRecord, packed: Packed | None, slot: Slot) -> bool:
         """Whether the record displaces a write of this region, although its origin may keep an older value.
 
-        A load or touch has only inherited its rank, and a record without a value may be of a failed write.
+        A load or a touch only inherits its rank from an earlier write. A record without a value may stand for
+        a write that has failed.
         """
         own, origin = slot.record, self._outbox.by_name.get(record.path[0], self._peer)
         if len(own.path) > 1 or own.written in (0, record.written) or slot.acked_at[origin.index] != PENDING:

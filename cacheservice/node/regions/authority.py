@@ -1,7 +1,7 @@
 """Keeps a node that has missed a removal from bringing the value back in other regions.
 
-They take any value of this cluster for later than the removals that it has sent or acknowledged before. That
-holds only while all nodes that send values are in the same term.
+Other regions assume that a value from this cluster is later than every removal that this cluster has sent or
+acknowledged before. That holds only while all nodes that send values are in the same term.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from cacheservice.node.cluster.agreement import READ_LEASE_MS
 from cacheservice.node.cluster.configuration import Configuration
 
 LASTING_MS = 60_000
-"""Time after which a minority takes it that the other nodes are lost, and sends values again."""
+"""Time after which a minority assumes that the other nodes are lost, and sends values again."""
 
 
 class Authority:
-    """Whether this node speaks for its whole cluster."""
+    """Decides whether this node may send values to other regions on behalf of its whole cluster."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -33,13 +33,14 @@ class Authority:
             self._old_read_leases_end = self._clock.now_ms() + READ_LEASE_MS
 
     def may_send_values(self) -> bool:
-        """False while another side of a partition is likely to have changes that this one lacks.
+        """Whether values may be sent: not while another side of a partition is likely to have later changes.
 
-        If a lasting minority meets one after all, the merge removes its keys from the other regions.
+        If a minority sends after LASTING_MS and then meets another side, the merge removes the merged keys
+        from the other regions.
         """
         return self._split_at is None or self._clock.now_ms() - self._split_at >= LASTING_MS
 
     async def outwait_deposed(self) -> None:
-        """Waits until no deposed primary can read a value. Call it before sending or acknowledging."""
+        """Waits until excluded nodes' read leases have ended. Call it before sending or acknowledging."""
         if (left_ms := self._old_read_leases_end - self._clock.now_ms()) > 0:
             await asyncio.sleep(left_ms / 1_000)

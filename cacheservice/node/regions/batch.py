@@ -26,7 +26,8 @@ def valid_entry(shard: Shard, key: str, now: int) -> Packed | None:
 
 
 def may_leave(shard: Shard, key: str, packed: Packed) -> bool:
-    """Whether the entry is no large collection, and no flush covers it, which it would escape elsewhere."""
+    """Whether an entry may be sent to another region: not if it is a large collection or under a flush."""
+    # In the other region, the entry would escape the gradual flush.
     return not summary_start(packed) and not (
         shard.range_tombstones.ramps
         and shard.range_tombstones.flushed_by(key, tags_of(packed), source_version_of(packed))
@@ -49,7 +50,8 @@ class Batch:
         """The positions of the records whose values have to follow later."""
 
     def fill(self, queue: Queue, max_records: int, now: int, with_values: bool) -> None:
-        """Takes about `max_records`. The rest of a transaction follows as removals, to hide old values."""
+        """Takes about `max_records` from the queue, and reads their values."""
+        # If the batch is full within a transaction, its other keys go as removals, to hide their old values.
         self._read_at = now
         for slot in queue.slots:
             earlier = self._earlier_value(slot) if with_values else None
@@ -99,7 +101,7 @@ class Batch:
         return again
 
     def _take_attempt(self, queue: Queue, slot: Slot) -> bool:
-        """Returns False if the value is given up, so that its record only removes the older one."""
+        """Counts an attempt to send a large value. Returns False after too many; only the record is sent."""
         attempts = queue.attempts[slot] = queue.attempts.get(slot, 0) + 1
         return attempts <= MAX_ATTEMPTS
 
@@ -125,6 +127,8 @@ class Batch:
         return packed if packed is not None and version_of(packed) == record.version else None
 
     def _may_travel(self, slot: Slot, packed: Packed) -> bool:
-        """A failover may undo an uncommitted value, and a removal that it overtook would remove it."""
+        """Whether a value may be sent now: it is committed, and the region has all earlier removals of it."""
+        # A failover may undo an uncommitted value, and a removal that arrives after the value would remove
+        # it.
         cleared_at = self._outbox.cleared_at(self._peer, slot.record.name, tags_of(packed))
         return slot.is_committed and cleared_at != PENDING

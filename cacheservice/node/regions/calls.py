@@ -1,4 +1,4 @@
-"""Requests to the members of this cluster, and to other regions."""
+"""Sends the requests of replication between regions: to this cluster's members, and to other regions."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class Members:
         return self.ownership.is_serving() and self.all()[:1] == [self.node_id]
 
     async def call(self, node_id: str, request: Request, term: int, timeout_ms: int = 0) -> Response:
-        """Raises PeerUnreachable if the node does not respond, refuses, or is in another term."""
+        """Calls a member. Raises PeerUnreachable if it is silent, refuses, or is in another term."""
         timeout_ms = timeout_ms or MEMBER_TIMEOUT_MS
         if node_id != self.node_id:
             return await self._transport.regions(node_id, request, term=term, timeout_ms=timeout_ms)
@@ -56,7 +56,7 @@ class Members:
             raise PeerUnreachable(node_id, error.message, maybe_executed=True) from None
 
     async def broadcast(self, request: Request, term: int, timeout_ms: int = 0) -> list[Response]:
-        """Raises PeerUnreachable unless this node is a member, and all members respond."""
+        """Calls all members. Raises PeerUnreachable unless this node is one, and all of them respond."""
         node_ids = sorted({self.node_id, *self.all()})
         return await asyncio.gather(*(self.call(each, request, term, timeout_ms) for each in node_ids))
 
@@ -106,7 +106,7 @@ class Link:
         }
 
     async def call(self, request: Request) -> Response:
-        """Raises PeerUnreachable."""
+        """Calls the region, and notes the clocks in its response. Raises PeerUnreachable."""
         status = self.peer.status
         try:
             response = await self._transport.call(self.peer.name, request, timeout_ms=TIMEOUT_MS)

@@ -130,7 +130,8 @@ class RegionInvalidations:
         return refused
 
     def _held(self, record: OutboxRecord, hold_ms: int) -> OutboxRecord:
-        """All attempts for a record share one hold, so that the successful one ends those of failed ones."""
+        """Returns the HOLD record for another region's record."""
+        # All attempts for a record share one hold, so that the successful one ends those of failed ones.
         hold = record.stamp ^ crc32(record.path[0].encode())
         path = record.path + self._outbox.here
         return OutboxRecord(

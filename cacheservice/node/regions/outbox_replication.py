@@ -50,7 +50,7 @@ def _with_version(record: OutboxRecord, version: int) -> OutboxRecord:
 
 
 class OutboxReplication:
-    """The record of a key is on the key's holders, and any other record on all members."""
+    """Copies the record of a key to the key's holders, and any other record to all members."""
 
     def __init__(
         self,
@@ -216,7 +216,7 @@ class OutboxReplication:
             outbox.share(slot)
 
     def _wake_senders(self) -> None:
-        """This node may have regained its read lease or become the leader, or the cluster may be stopping."""
+        """Wakes the senders with queued records, because this node may have become able to send them."""
         for peer in self._outbox.peers:
             for queue in (peer.keys, peer.others):
                 if queue.slots:
@@ -295,7 +295,7 @@ class OutboxReplication:
         return change
 
     async def _trim(self) -> None:
-        """Tells the replicas which records are done. Lost ones are not, until all nodes know of the gap."""
+        """Tells the replicas which copies of records to drop; not while a loss awaits its GAP record."""
         outbox, term = self._outbox, self._ownership.term
         serials = [outbox.oldest_serial(peer) for peer in outbox.peers]
         state = term, serials, outbox.replicated

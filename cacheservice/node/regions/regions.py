@@ -275,14 +275,14 @@ class Regions(ClusterObserver):
         self._unlisted = unlisted
 
     def _hold(self, record: OutboxRecord) -> bool:
-        """Returns False for a gap that this node has not repaired yet."""
+        """Executes a HOLD record. Returns False for a gap that this node has not repaired yet."""
         if record.kind >= GAP:
             return self._comparison.request(record)
         self.outbox.hold(record, self._clock.now_ms() + record.serial)
         return True
 
     async def _execute_as_primary(self, request: Request, timeout_ms: int) -> list[int]:
-        """Returns the positions of the refused records."""
+        """Applies or compares the records of this node's keys. Returns the positions of refused ones."""
         shard, records, now = self._shard, request.records, self._clock.now_ms()
         if not self._ownership.may_serve([record.name for record in records]):
             raise NotReady("this node is not the primary of these keys")
@@ -305,7 +305,7 @@ class Regions(ClusterObserver):
         return arrival.refused + [arrival.positions[each] for each in failed]
 
     async def _commit(self, changes: Sequence[Change], deadline: int) -> list[int]:
-        """Returns the positions of the changes that must not be acknowledged."""
+        """Commits the changes, and returns the positions of those that must not be acknowledged."""
         if not changes:
             return []
         acks = await resolve(self._primary.commit(RequestBudget(self._clock, deadline, 0), changes))

@@ -34,7 +34,7 @@ def _size_of(page: Response) -> int:
 
 
 class Warming:
-    """The leader pulls while a WARMING record is pending. Its successor begins anew."""
+    """Pulls entries on the leader while a WARMING record is pending. A new leader starts again."""
 
     def __init__(
         self,

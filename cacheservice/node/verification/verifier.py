@@ -57,7 +57,7 @@ class _Stage(IntEnum):
     GRACE = 1
     """The first load has found a difference, but an invalidation may be on its way."""
     SECOND_LOAD = 2
-    """None has come. The next hit runs the loader again."""
+    """No invalidation has come in the grace period. The next hit runs the loader again."""
 
 
 class _Check:
@@ -74,7 +74,7 @@ class _Check:
         self.token = b""
         self.grace_ends = 0
         self.digest = 0
-        """Of the value that the first load has found."""
+        """The hash of the value that the first load has found."""
 
 
 class Verifier(HitVerifier):
@@ -176,7 +176,7 @@ class Verifier(HitVerifier):
         return Lease(lease.token, lease.lease_ms, verify=True)
 
     def _review(self, key: str, check: _Check, packed: bytes | None, now: int) -> bool:
-        """Ends the verification if its value is gone, or its first load is. Returns whether it goes on."""
+        """Returns whether a verification goes on. Ends it if its value or its first load is gone."""
         shard = self._shard
         if check.stage is _Stage.FIRST_LOAD:
             if shard.leases.running_since(key) and shard.leases.is_held_with(key, check.token):

@@ -1,1 +1,1 @@
-"""What other regions have yet to learn, recorded on the path of a write. `regions` sends it."""
+"""Records, on the path of a write, the changes that other regions have yet to receive."""

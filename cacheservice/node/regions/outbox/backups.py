@@ -52,7 +52,7 @@ class Backups:
             self._outbox.lose(self._outbox.peers)
 
     def trim(self, primary: str, acked_below: dict[str, int]) -> None:
-        """Drops the copies that all regions have. Each has the records below its serial in `acked_below`."""
+        """Drops the copies that all regions have. `acked_below` has each region's first missing serial."""
         copies = self._by_primary.get(primary)
         if copies is None:
             return

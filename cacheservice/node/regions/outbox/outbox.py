@@ -41,11 +41,12 @@ class Slot:
         """By `Peer.index`, when this node learned that the region has applied the record."""
         self.is_committed = False
         self.earlier: Change | None = None
-        """During the record's commit: the latest committed value, so that a hot key's values travel."""
+        """While the record is being committed: the last committed value, which is sent in its place."""
+        # Otherwise a key that is written all the time would never have a committed value to send.
         self.floor = 0
         """The highest version that was committed or received."""
         self.lingers = lingers
-        """Whether it stays after its last acknowledgement, to refuse the values that have crossed it."""
+        """Whether the slot is kept after its last acknowledgement, to refuse values that have crossed it."""
         self.size = SLOT_BYTES + PEER_BYTES * peers + text_bytes(record.name)
 
 
@@ -88,7 +89,7 @@ class Peer:
 
 
 class Outbox:
-    """Pending records take at most `queue_bytes`, and acknowledged ones `lingering_bytes`."""
+    """Holds a slot for each record. Pending ones take up to `queue_bytes`, others `lingering_bytes`."""
 
     def __init__(self, config: RegionsConfig, clock: Clock) -> None:
         self.region = config.name
