@@ -17,7 +17,7 @@ from cacheservice.node.collections.large import (
 from cacheservice.node.collections.tree import Splice, count_rows, offset_of, rank_at, rows_between
 
 
-class Progress:
+class CopyProgress:
     """What the receiver of a collection has: the first rows of each tree, as they were in one revision.
 
     Each part brings these rows up to date and adds more. So a copy ends however often the collection changes,
@@ -71,6 +71,6 @@ class Progress:
 
 def parts_of(large: Large, max_bytes: int) -> Iterator[list[Delta]]:
     """Yields the parts that build one revision, each of about `max_bytes`."""
-    progress = Progress()
+    progress = CopyProgress()
     while not progress.is_complete:
         yield progress.next_part(large, (), max_bytes)

@@ -17,7 +17,7 @@ from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import timeout_for_size_ms
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.collections.large import Delta, Summary, encode_deltas
-from cacheservice.node.collections.parts import Progress
+from cacheservice.node.collections.parts import CopyProgress
 from cacheservice.node.collections.stored import summary_start
 from cacheservice.node.operations import ABSENCE, Change
 from cacheservice.node.rebalancing.pacer import Pacer
@@ -246,7 +246,7 @@ class LargeCopies:
         if copy.state is _State.ASKING:
             copy.state, copy.base = _State.SENDING, 0
             self._wake(copy)
-        progress = Progress()
+        progress = CopyProgress()
         async with self._turns:
             while not progress.is_complete:
                 if (current := large.stored(shard, copy.key)) is None:
@@ -255,13 +255,13 @@ class LargeCopies:
                     self._since([progress.revision], current.revision, max_bytes) if progress.staged else []
                 )
                 if since is None:
-                    progress, since = Progress(), []
+                    progress, since = CopyProgress(), []
                 part = progress.next_part(current, since, min(PART_BYTES, max_bytes // 2))
                 revisions = await self._call(copy, encode_deltas(part), current.memory)
                 if revisions is None:
                     return None
                 if revisions[0] != progress.staged:
-                    progress = Progress()
+                    progress = CopyProgress()
                 await self._pacer.sent(part[-1].size)  # Slowing the writes' deltas would only add more.
         self.completed += 1
         return progress.revision

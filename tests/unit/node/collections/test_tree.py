@@ -15,7 +15,7 @@ from cacheservice.node.collections import tree
 from cacheservice.node.collections.backlog import Backlog
 from cacheservice.node.collections.encoding import LIST
 from cacheservice.node.collections.large import Delta, Large, Summary, decode_deltas, encode_deltas, follow
-from cacheservice.node.collections.parts import Progress
+from cacheservice.node.collections.parts import CopyProgress
 from cacheservice.node.collections.tree import (
     EMPTY,
     Node,
@@ -108,7 +108,7 @@ def edited(
 @settings(max_examples=examples(50))
 @given(st.data())
 def test_a_copy_arrives_although_each_part_meets_a_write(data: st.DataObject) -> None:
-    backlog, progress, copy = Backlog(Budgets()), Progress(), Large(LIST)
+    backlog, progress, copy = Backlog(Budgets()), CopyProgress(), Large(LIST)
     models: tuple[list[bytes], list[bytes]] = ([], [])
     large = edited(data, edited(data, Large(LIST), models, backlog), models, backlog)
     writes = 6
