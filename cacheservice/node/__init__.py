@@ -6,6 +6,7 @@ The modules here use these words, in addition to those of ARCHITECTURE.md:
 - holders: the members that receive a key's writes: its owners, and a *fallback* for each excluded owner.
 - in sync: said of an owner that has all acknowledged writes of a key. The first one is its primary.
 - read lease: the time for which a member may serve after another member has confirmed its term.
+- voters: the nodes among which a majority is counted. A proposed term's *participants* become its members.
 - hint: a key that an owner may have missed a write of. Its state is sent again once no node is excluded.
 - handoff: the transfer of entries to their owners in the *target ring*, after nodes have joined or left.
 - volatile, durable, strict: the `Guarantee` of default keys, of keys with `journal = "write"`, and of strict
@@ -18,13 +19,16 @@ The modules here use these words, in addition to those of ARCHITECTURE.md:
   (shard/completions.py).
 - plain write: an unconditional write of a value. A *row* is a position in a batch.
 - load: a caller's query of the *origin*, such as a database, for a missing value.
+- settle window: the time after a deletion in which a load may still return the old value (shard/settling.py).
 - negative entry: an entry which says that the origin has no such value.
 - range tombstone: the record of an invalidation by tag or prefix. A *sweep* removes the entries that it
   covers.
+- gradual flush: an invalidation that removes each key at its own *moment* (invalidation/flusher.py).
 - together: said of keys that always have the same owners, by their hash tag or a colocated namespace.
 - group: transactions that share keys and that a replica may still lack (shard/unconfirmed.py).
 - revision: one state of a large collection. A *delta* leads from one revision, its *base*, to the next.
 - partition of the store (`Shard.part`): the memory of a namespace that has its own share, or of all the
   others.
+- segment: one of the small hash tables that a partition consists of. Long jobs take one segment at a time.
 - account: the application that is charged for a piece of memory (budgets.py).
 """

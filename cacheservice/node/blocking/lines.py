@@ -83,7 +83,7 @@ class Lines:
     def enqueue(
         self, node_id: str, number: int, tickets: Sequence[Ticket], left: Sequence[int], *, is_new: bool
     ) -> list[int] | None:
-        """See `Transport.enqueue`."""
+        """Updates a node's tickets, and returns those whose turn it is; see `Transport.enqueue`."""
         session = self._sessions.get(node_id)
         if not is_new and (session is None or session.number != number):
             return None

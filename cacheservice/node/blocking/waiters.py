@@ -189,7 +189,7 @@ class Waiters:
                     _leave(waiter)
 
     def wake(self, node_id: str, session: int, numbers: Sequence[int]) -> bool:
-        """See `Transport.wake`. As in Redis, a woken waiter starts again from its first key."""
+        """Gives waiters their turn; see `Transport.wake`. As in Redis, each starts from its first key."""
         link = self._links.get(node_id)
         if link is None or link.session != session:
             return False

@@ -4,7 +4,8 @@
     ids    (uint64, uint32) * count  XXH3 of each, and when it was added, in seconds since 1970, oldest first
 
 The ids make it safe to retry a write whose response was lost, on any node that holds the collection. They are
-kept for ID_SECONDS even if the collection becomes empty.
+kept for ID_SECONDS even if the collection becomes empty. They are the application's idempotency keys and the
+ids of uploads; `Write.request_id` is recorded in shard/completions.py instead.
 """
 
 from __future__ import annotations

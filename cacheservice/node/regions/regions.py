@@ -158,7 +158,7 @@ class Regions(ClusterObserver):
         over_ms: int,
         invalidate_here: Callable[[RangeKind, list[str], int, int], Coroutine[Any, Any, InvalidationResult]],
     ) -> Coroutine[Any, Any, InvalidationResult]:
-        """Also queues the invalidation for the other regions, unless it covers only local namespaces."""
+        """Executes an invalidation, and queues it for other regions unless it covers only local keys."""
         prefixes = patterns if kind is RangeKind.PREFIX else [""]
         if any(map(self._shard.namespaces.region_modes, prefixes)):
             return self._invalidations.invalidate(kind, patterns, self._clock.now_ms() + timeout_ms, over_ms)

@@ -94,6 +94,7 @@ class ForkedWrites:
             self._add(key)
 
     def replaced(self, key: str, time: int) -> None:
+        """Lists a key as overwritten or deleted at `time`, a `Clock.now_ms`."""
         listed = self._add(key)
         if listed is not None and (listed.replaced_at is None or listed.replaced_at < time):
             listed.replaced_at = time

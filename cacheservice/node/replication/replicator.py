@@ -188,6 +188,7 @@ class Replicator:
         self._start(write)
 
     def _start(self, write: _Write) -> None:
+        """Sends a write's changes to their replicas, and adds a hint for each key with an excluded owner."""
         delivery = write.delivery = Delivery()
         by_node: dict[str, list[int]] = {}
         grouped: dict[str, list[int]] = {}
@@ -281,6 +282,7 @@ class Replicator:
             self._end_round(write)
 
     def _end_round(self, write: _Write) -> None:
+        """Continues a write whose requests are all answered: sends more, waits, starts again or finishes."""
         groups, delivery = write.groups, write.delivery
         assert delivery is not None
         if groups is not None and not write.baseless:
@@ -373,6 +375,7 @@ class Replicator:
         changes: Sequence[Change],
         response: PendingReply[list[int]],
     ) -> None:
+        """Counts a replica's confirmations, and resends or fails the changes that it has not stored."""
         try:
             versions = [] if response.cancelled() else response.result()
         except PeerUnreachable:

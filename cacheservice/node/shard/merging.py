@@ -109,6 +109,7 @@ def _merge_completions(shard: Shard, change: Change, held: int, now: int) -> Non
 
 
 def _merge(shard: Shard, change: Change, now: int, has_range_tombstones: bool, cold: bool) -> int:
+    """Applies one change, and returns the version to respond with; see `merge`."""
     key, version, packed = change.key, change.version, change.packed
     current = shard.store.peek(key, now)
     if change.kind:

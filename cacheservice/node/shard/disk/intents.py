@@ -96,7 +96,7 @@ class ChangeSet:
             self._header[0], self.is_empty = _SOME, False
 
     def _bits_of(self, key: str) -> list[int]:
-        """Double hashing (Kirsch and Mitzenmacher, 2006)."""
+        """Returns the key's bits in the Bloom filter, by double hashing (Kirsch and Mitzenmacher, 2006)."""
         hashed = xxh3_64_intdigest(key.encode()) >> 2
         first, step = hashed >> 31, hashed & 0x7FFF_FFFF
         return [(first + number * step) % self._bits for number in range(_HASHES)]
