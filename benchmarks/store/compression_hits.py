@@ -37,7 +37,7 @@ from benchmarks.store.memory import (
     streamed_entries,
 )
 from benchmarks.store.plot import COLOURS, memory_axis
-from cacheservice.node.operations import Get, GetOutcome
+from cacheservice.node.operations import Get, GetOutcome, Set
 from cacheservice.node.shard import reading, writing
 from cacheservice.server.process.memory import resident_bytes
 
@@ -79,7 +79,7 @@ def serve(compressed: str, max_bytes: int) -> None:
         if answer.outcome == GetOutcome.HIT:
             assert answer.value == value
         else:
-            writing.set_many(shard, [(key, value, 0, 0)], with_changes=False)
+            writing.apply_plain(shard, [Set(key, value)], with_changes=False)
     gc.collect()
     print(resident_bytes() - before, 100 * shard.store.stats.hits / shard.store.stats.reads)
 

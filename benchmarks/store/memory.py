@@ -25,6 +25,7 @@ from struct import Struct
 from benchmarks.harness import records
 from benchmarks.harness.redis_server import RedisCache, redis_server
 from cacheservice.clock import ManualClock
+from cacheservice.node.operations import Set
 from cacheservice.node.shard import writing
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.shard import Shard
@@ -146,7 +147,7 @@ def measure_shard(compressed: str) -> None:
     gc.collect()
     before = resident_bytes()
     for number, (key, value) in enumerate(streamed_entries()):
-        writing.set_many(shard, [(key, value, 0, 0)], with_changes=False)
+        writing.apply_plain(shard, [Set(key, value)], with_changes=False)
         if number % CALLS_PER_UPKEEP == 0:
             shard.compression.maintain()
     gc.collect()

@@ -35,8 +35,6 @@ class _FlatPeerKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_FlatPeer
     """Not valid."""
     FLAT_PEER_KIND_GET: _FlatPeerKind.ValueType  # 1
     """As `owned`, reads the value of `key` -> `outcome` is a GetOutcome, and `value`."""
-    FLAT_PEER_KIND_SET: _FlatPeerKind.ValueType  # 2
-    """As `owned`, writes `value` with `ttl_ms` and `stale_ms` -> `version`, and `first` is replicas."""
     FLAT_PEER_KIND_PLAIN_COPY: _FlatPeerKind.ValueType  # 3
     """As `replicate`, stores a plain entry: `version`, `value`, `ttl_ms`, `age_ms` and `completions` -> `version`."""
     FLAT_PEER_KIND_OTHER_COPY: _FlatPeerKind.ValueType  # 4
@@ -51,8 +49,6 @@ FLAT_PEER_KIND_UNSPECIFIED: FlatPeerKind.ValueType  # 0
 """Not valid."""
 FLAT_PEER_KIND_GET: FlatPeerKind.ValueType  # 1
 """As `owned`, reads the value of `key` -> `outcome` is a GetOutcome, and `value`."""
-FLAT_PEER_KIND_SET: FlatPeerKind.ValueType  # 2
-"""As `owned`, writes `value` with `ttl_ms` and `stale_ms` -> `version`, and `first` is replicas."""
 FLAT_PEER_KIND_PLAIN_COPY: FlatPeerKind.ValueType  # 3
 """As `replicate`, stores a plain entry: `version`, `value`, `ttl_ms`, `age_ms` and `completions` -> `version`."""
 FLAT_PEER_KIND_OTHER_COPY: FlatPeerKind.ValueType  # 4
@@ -156,11 +152,11 @@ class PeerServiceExchangeRequest(_message.Message):
     term: _builtins.int
     """With `replicate`, `held`, `hand_over` and `hints`: the sender's term. A receiver in another term refuses the
     request with reason NOT_READY.
-    With `forward` and `owned`: the term in which the caller sent its writes; 0 if unknown. The receiver refuses them
+    With `forward`: the term in which the caller sent its writes; 0 if unknown. The receiver refuses them
     if a later term has given keys new holders.
     """
     deadline_ms: _builtins.int
-    """As in ExchangeRequest. Applies to `forward` and `owned`."""
+    """As in ExchangeRequest. Applies to `forward`."""
     @_builtins.property
     def header(self) -> Global___PeerHeader:
         """The sender and the intended receiver. It is checked before the request is looked at."""
@@ -520,12 +516,10 @@ class FlatPeerRequest(_message.Message):
 
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     TIMEOUT_MS_FIELD_NUMBER: _builtins.int
-    DEADLINE_MS_FIELD_NUMBER: _builtins.int
     TERM_FIELD_NUMBER: _builtins.int
     KIND_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     TTL_MS_FIELD_NUMBER: _builtins.int
-    STALE_MS_FIELD_NUMBER: _builtins.int
     AGE_MS_FIELD_NUMBER: _builtins.int
     KEY_FIELD_NUMBER: _builtins.int
     VALUE_FIELD_NUMBER: _builtins.int
@@ -534,8 +528,6 @@ class FlatPeerRequest(_message.Message):
     """As in PeerServiceExchangeRequest."""
     timeout_ms: _builtins.int
     """As in PeerServiceExchangeRequest."""
-    deadline_ms: _builtins.int
-    """As in PeerServiceExchangeRequest."""
     term: _builtins.int
     """As in PeerServiceExchangeRequest."""
     kind: Global___FlatPeerKind.ValueType
@@ -543,9 +535,7 @@ class FlatPeerRequest(_message.Message):
     version: _builtins.int
     """As in Copies."""
     ttl_ms: _builtins.int
-    """As in SetColumns or Copies."""
-    stale_ms: _builtins.int
-    """As in SetColumns."""
+    """As in Copies."""
     age_ms: _builtins.int
     """As in Copies."""
     key: _builtins.str
@@ -559,35 +549,29 @@ class FlatPeerRequest(_message.Message):
         *,
         request_id: _builtins.int | None = ...,
         timeout_ms: _builtins.int | None = ...,
-        deadline_ms: _builtins.int | None = ...,
         term: _builtins.int | None = ...,
         kind: Global___FlatPeerKind.ValueType | None = ...,
         version: _builtins.int | None = ...,
         ttl_ms: _builtins.int | None = ...,
-        stale_ms: _builtins.int | None = ...,
         age_ms: _builtins.int | None = ...,
         key: _builtins.str | None = ...,
         value: _builtins.bytes | None = ...,
         completions: _builtins.bytes | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_age_ms", b"_age_ms", "_completions", b"_completions", "_deadline_ms", b"_deadline_ms", "_key", b"_key", "_kind", b"_kind", "_request_id", b"_request_id", "_stale_ms", b"_stale_ms", "_term", b"_term", "_timeout_ms", b"_timeout_ms", "_ttl_ms", b"_ttl_ms", "_value", b"_value", "_version", b"_version", "age_ms", b"age_ms", "completions", b"completions", "deadline_ms", b"deadline_ms", "key", b"key", "kind", b"kind", "request_id", b"request_id", "stale_ms", b"stale_ms", "term", b"term", "timeout_ms", b"timeout_ms", "ttl_ms", b"ttl_ms", "value", b"value", "version", b"version"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_age_ms", b"_age_ms", "_completions", b"_completions", "_key", b"_key", "_kind", b"_kind", "_request_id", b"_request_id", "_term", b"_term", "_timeout_ms", b"_timeout_ms", "_ttl_ms", b"_ttl_ms", "_value", b"_value", "_version", b"_version", "age_ms", b"age_ms", "completions", b"completions", "key", b"key", "kind", b"kind", "request_id", b"request_id", "term", b"term", "timeout_ms", b"timeout_ms", "ttl_ms", b"ttl_ms", "value", b"value", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_age_ms", b"_age_ms", "_completions", b"_completions", "_deadline_ms", b"_deadline_ms", "_key", b"_key", "_kind", b"_kind", "_request_id", b"_request_id", "_stale_ms", b"_stale_ms", "_term", b"_term", "_timeout_ms", b"_timeout_ms", "_ttl_ms", b"_ttl_ms", "_value", b"_value", "_version", b"_version", "age_ms", b"age_ms", "completions", b"completions", "deadline_ms", b"deadline_ms", "key", b"key", "kind", b"kind", "request_id", b"request_id", "stale_ms", b"stale_ms", "term", b"term", "timeout_ms", b"timeout_ms", "ttl_ms", b"ttl_ms", "value", b"value", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_age_ms", b"_age_ms", "_completions", b"_completions", "_key", b"_key", "_kind", b"_kind", "_request_id", b"_request_id", "_term", b"_term", "_timeout_ms", b"_timeout_ms", "_ttl_ms", b"_ttl_ms", "_value", b"_value", "_version", b"_version", "age_ms", b"age_ms", "completions", b"completions", "key", b"key", "kind", b"kind", "request_id", b"request_id", "term", b"term", "timeout_ms", b"timeout_ms", "ttl_ms", b"ttl_ms", "value", b"value", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__age_ms: _TypeAlias = _typing.Literal["age_ms"]  # noqa: Y015
     _WhichOneofArgType__age_ms: _TypeAlias = _typing.Literal["_age_ms", b"_age_ms"]  # noqa: Y015
     _WhichOneofReturnType__completions: _TypeAlias = _typing.Literal["completions"]  # noqa: Y015
     _WhichOneofArgType__completions: _TypeAlias = _typing.Literal["_completions", b"_completions"]  # noqa: Y015
-    _WhichOneofReturnType__deadline_ms: _TypeAlias = _typing.Literal["deadline_ms"]  # noqa: Y015
-    _WhichOneofArgType__deadline_ms: _TypeAlias = _typing.Literal["_deadline_ms", b"_deadline_ms"]  # noqa: Y015
     _WhichOneofReturnType__key: _TypeAlias = _typing.Literal["key"]  # noqa: Y015
     _WhichOneofArgType__key: _TypeAlias = _typing.Literal["_key", b"_key"]  # noqa: Y015
     _WhichOneofReturnType__kind: _TypeAlias = _typing.Literal["kind"]  # noqa: Y015
     _WhichOneofArgType__kind: _TypeAlias = _typing.Literal["_kind", b"_kind"]  # noqa: Y015
     _WhichOneofReturnType__request_id: _TypeAlias = _typing.Literal["request_id"]  # noqa: Y015
     _WhichOneofArgType__request_id: _TypeAlias = _typing.Literal["_request_id", b"_request_id"]  # noqa: Y015
-    _WhichOneofReturnType__stale_ms: _TypeAlias = _typing.Literal["stale_ms"]  # noqa: Y015
-    _WhichOneofArgType__stale_ms: _TypeAlias = _typing.Literal["_stale_ms", b"_stale_ms"]  # noqa: Y015
     _WhichOneofReturnType__term: _TypeAlias = _typing.Literal["term"]  # noqa: Y015
     _WhichOneofArgType__term: _TypeAlias = _typing.Literal["_term", b"_term"]  # noqa: Y015
     _WhichOneofReturnType__timeout_ms: _TypeAlias = _typing.Literal["timeout_ms"]  # noqa: Y015
@@ -603,15 +587,11 @@ class FlatPeerRequest(_message.Message):
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__completions) -> _WhichOneofReturnType__completions | None: ...
     @_typing.overload
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__deadline_ms) -> _WhichOneofReturnType__deadline_ms | None: ...
-    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__key) -> _WhichOneofReturnType__key | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__kind) -> _WhichOneofReturnType__kind | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__request_id) -> _WhichOneofReturnType__request_id | None: ...
-    @_typing.overload
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__stale_ms) -> _WhichOneofReturnType__stale_ms | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__term) -> _WhichOneofReturnType__term | None: ...
     @_typing.overload
@@ -1111,6 +1091,7 @@ class ForwardRequest(_message.Message):
     OPERATIONS_FIELD_NUMBER: _builtins.int
     REQUEST_IDS_FIELD_NUMBER: _builtins.int
     RETRY_WINDOWS_MS_FIELD_NUMBER: _builtins.int
+    SETS_FIELD_NUMBER: _builtins.int
     hops_left: _builtins.int
     """How many more times the operations may be passed on."""
     @_builtins.property
@@ -1123,7 +1104,11 @@ class ForwardRequest(_message.Message):
 
     @_builtins.property
     def retry_windows_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Their retry_window_ms, up to the deadline of this request."""
+        """Their retry_window_ms, up to the deadline of this request. Empty if none is a retry."""
+
+    @_builtins.property
+    def sets(self) -> _cache_pb2.SetColumns:
+        """Takes the place of `operations` if all are writes without other options than these."""
 
     def __init__(
         self,
@@ -1132,10 +1117,11 @@ class ForwardRequest(_message.Message):
         operations: _abc.Iterable[Global___Operation] | None = ...,
         request_ids: _abc.Iterable[_builtins.int] | None = ...,
         retry_windows_ms: _abc.Iterable[_builtins.int] | None = ...,
+        sets: _cache_pb2.SetColumns | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["sets", b"sets"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["hops_left", b"hops_left", "operations", b"operations", "request_ids", b"request_ids", "retry_windows_ms", b"retry_windows_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hops_left", b"hops_left", "operations", b"operations", "request_ids", b"request_ids", "retry_windows_ms", b"retry_windows_ms", "sets", b"sets"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1148,18 +1134,24 @@ class ForwardResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     RESULTS_FIELD_NUMBER: _builtins.int
+    STORED_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___OperationResult]:
         """In the order of the operations."""
+
+    @_builtins.property
+    def stored(self) -> _cache_pb2.SetResultColumns:
+        """Takes the place of `results` if all are writes that were stored."""
 
     def __init__(
         self,
         *,
         results: _abc.Iterable[Global___OperationResult] | None = ...,
+        stored: _cache_pb2.SetResultColumns | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["stored", b"stored"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["results", b"results"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["results", b"results", "stored", b"stored"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1174,7 +1166,7 @@ class OwnedRequest(_message.Message):
     BATCH_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def batch(self) -> _cache_pb2.ExchangeRequest:
-        """The batch: `get` without a lease, or `set`."""
+        """The batch: `get` without a lease."""
 
     def __init__(
         self,

@@ -36,7 +36,6 @@ HASH_SET: Final = 13
 
 # The values of FlatPeerKind.
 PEER_GET: Final = 1
-PEER_SET: Final = 2
 PLAIN_COPY: Final = 3
 OTHER_COPY: Final = 4
 
@@ -45,6 +44,7 @@ _FLAT_TAG: Final = 0x7A
 PEER_RESPONSE_TAG: Final = 0x72
 """The tag of `flat` in PeerServiceExchangeResponse."""
 _REQUEST_BYTES: Final = 71
+_PEER_REQUEST_BYTES: Final = 53
 _RESPONSE_BYTES: Final = 69
 """The size of the numbers, with the tag that follows them."""
 _TWO_TO_THE_64: Final = 1 << 64
@@ -143,10 +143,8 @@ class FlatPeerRequest:
         """The serialised PeerHeader."""
         self.request_id = 0
         self.timeout_ms = 0
-        self.deadline_ms = 0
         self.term = 0
         self.version = 0
-        self.stale_ms = 0
         self.age_ms = 0
         self.completions = b""
 
@@ -161,16 +159,14 @@ class FlatPeerRequest:
         out.append(0xC2)
         out.append(0x01)
         size = _delimited_bytes(key) + _delimited_bytes(self.value) + _delimited_bytes(self.completions)
-        _write_length(out, _REQUEST_BYTES + size + 2)
+        _write_length(out, _PEER_REQUEST_BYTES + size + 2)
         _write_unsigned(out, 0x09, self.request_id)
         _write_unsigned32(out, 0x15, self.timeout_ms)
-        _write_unsigned(out, 0x19, self.deadline_ms)
         _write_unsigned(out, 0x21, self.term)
         out.append(0x28)
         out.append(self.kind)
         _write_unsigned(out, 0x31, self.version)
         _write_unsigned(out, 0x39, self.ttl_ms)
-        _write_unsigned(out, 0x41, self.stale_ms)
         _write_unsigned(out, 0x49, self.age_ms)
         _write_delimited(out, 0x52, key)
         _write_delimited(out, 0x5A, self.value)
@@ -185,13 +181,11 @@ def read_peer_request(message: bytes) -> FlatPeerRequest | None:
         return None
     header_start, header_end = _span_at(message, 1)
     at, end = _span_at(message, header_end + 2)
-    if end != size or at + _REQUEST_BYTES > size:
+    if end != size or at + _PEER_REQUEST_BYTES > size:
         return None
-    if not (
-        message[header_end] == 0xC2 and message[header_end + 1] == 0x01 and _has_request_tags(message, at)
-    ):
+    if not (message[header_end] == 0xC2 and message[header_end + 1] == 0x01 and _has_peer_tags(message, at)):
         return None
-    key_start, key_end = _span_at(message, at + _REQUEST_BYTES)
+    key_start, key_end = _span_at(message, at + _PEER_REQUEST_BYTES)
     value_start, value_end = _span_at(message, key_end + 1)
     start, end = _span_at(message, value_end + 1)
     if end != size or message[key_end] != 0x5A or message[value_end] != 0x62:
@@ -200,22 +194,29 @@ def read_peer_request(message: bytes) -> FlatPeerRequest | None:
         key = message[key_start:key_end].decode()
     except UnicodeDecodeError:
         return None
-    request = FlatPeerRequest(message[at + 33], key, message[value_start:value_end])
+    request = FlatPeerRequest(message[at + 24], key, message[value_start:value_end])
     request.header = message[header_start:header_end]
     request.request_id = _unsigned_at(message, at + 1)
     request.timeout_ms = int(read_i32_le(message, at + 10)) & 0xFFFF_FFFF
-    request.deadline_ms = _unsigned_at(message, at + 15)
-    request.term = _unsigned_at(message, at + 24)
-    request.version = _unsigned_at(message, at + 35)
-    request.ttl_ms = _unsigned_at(message, at + 44)
-    request.stale_ms = _unsigned_at(message, at + 53)
-    request.age_ms = _unsigned_at(message, at + 62)
+    request.term = _unsigned_at(message, at + 15)
+    request.version = _unsigned_at(message, at + 26)
+    request.ttl_ms = _unsigned_at(message, at + 35)
+    request.age_ms = _unsigned_at(message, at + 44)
     request.completions = message[start:]
     return request
 
 
+def _has_peer_tags(message: bytes, at: int) -> bool:
+    """Whether the numbers of a FlatPeerRequest begin at `at`."""
+    return (
+        (message[at] == 0x09 and message[at + 9] == 0x15 and message[at + 14] == 0x21)
+        and (message[at + 23] == 0x28 and message[at + 24] < 0x80 and message[at + 25] == 0x31)
+        and (message[at + 34] == 0x39 and message[at + 43] == 0x49 and message[at + 52] == 0x52)
+    )
+
+
 def _has_request_tags(message: bytes, at: int) -> bool:
-    """Whether the numbers of a request begin at `at`. Those of callers and of peers have the same layout."""
+    """Whether the numbers of a FlatRequest begin at `at`."""
     return (
         (message[at] == 0x09 and message[at + 9] == 0x15 and message[at + 14] == 0x19)
         and (message[at + 23] == 0x21 and message[at + 32] == 0x28 and message[at + 33] < 0x80)

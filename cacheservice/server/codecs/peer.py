@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, Final
 
 from google.protobuf.unknown_fields import UnknownFieldSet
 
-from cacheservice.errors import InvalidArgument
+from cacheservice.errors import CacheServiceError, InvalidArgument
 from cacheservice.keys import DATABASE_0_TAG
 from cacheservice.node.operations import (
     EXCLUSIVE,
@@ -31,7 +32,6 @@ from cacheservice.node.operations import (
     ReadCollection,
     Release,
     ReleaseResult,
-    Renew,
     RenewResult,
     Result,
     Set,
@@ -40,19 +40,22 @@ from cacheservice.node.operations import (
     TouchResult,
     Transaction,
     TransactionResult,
+    Value,
     Write,
     WriteCollection,
 )
+from cacheservice.node.shard.columns import without_rows
 from cacheservice.node.shard.tombstones import DATABASE_0_KINDS, RangeKind, RangeTombstone
 from cacheservice.resp.protocol import Error
 from cacheservice.resp.scripting import DISABLED, SCRIPT_COMMANDS
 from cacheservice.resp.transaction import build
-from cacheservice.server.codecs import collections, decode
+from cacheservice.server.codecs import collections, columns, decode, encode
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.v1 import cache_pb2, peer_pb2
 from cacheservice.wire.flat import FlatRequest, hash_request
-from cacheservice.wire.status import from_status
+from cacheservice.wire.status import from_status, to_status
 
+_MAX_UINT32: Final = 2**32 - 1
 _OUTCOMES: Final = {outcome.value: outcome for outcome in GetOutcome}
 _RANGE_FIELDS: Final[dict[RangeKind, tuple[str, ...]]] = {
     RangeKind.TAG: ("tag",),
@@ -73,121 +76,199 @@ A new kind needs a new field, so that older nodes refuse it instead of misreadin
 _RANGE_KINDS: Final = {(fields, kind in DATABASE_0_KINDS): kind for kind, fields in _RANGE_FIELDS.items()}
 
 
-def fill_operation(message: peer_pb2.Operation, operation: Operation) -> None:
-    """Encodes the operation into an empty message in place, which saves protobuf a copy."""
-    match operation:
-        case Get():
-            get = message.get
-            get.key = operation.key
-            if operation.known_version:
-                get.known_version = operation.known_version
-            if operation.nearest:
-                get.read_preference = cache_pb2.READ_PREFERENCE_NEAREST
-            if operation.in_loader:
-                get.in_loader = True
-            if operation.lease:
-                get.ticket = operation.ticket
-                get.lease.SetInParent()
-                if operation.lease & TO_COPY:
-                    get.lease.spares_origin = True
-                if operation.lease & SHORT_FIRST:
-                    get.lease.short_first = True
-                if operation.lease & VERIFIES:
-                    get.lease.verifies = True
-                if operation.lease & EXCLUSIVE:
-                    get.lease.exclusive = True
-        case Set():
-            request = cache_pb2.SetRequest(
-                key=operation.key,
-                value=bytes(operation.value),
-                ttl_seconds=operation.ttl_ms / 1_000,
-                stale_seconds=operation.stale_ms / 1_000,
-                load_seconds=operation.load_ms / 1_000,
-                tags=operation.tags,
-                min_replicas=operation.min_replicas,
-                lease_token=operation.lease_token,
-                stale_if_error_seconds=operation.stale_if_error_ms / 1_000,
-                absent=operation.absent,
-                collection=operation.collection,
-                exact_ttl=operation.exact_ttl,
-            )
-            if operation.if_absent:
-                request.if_absent = True
-            elif operation.if_present:
-                request.if_present = True
-            elif operation.if_version:
-                request.if_version = operation.if_version
-            if (upload := operation.upload) is not None:
-                request.upload.id, request.upload.pieces = upload.id, upload.pieces
-                request.upload.commit, request.upload.contents_bytes = upload.commits, upload.contents_bytes
-            message.set.CopyFrom(request)
-        case Delete(key=key, if_version=if_version):
-            message.delete.CopyFrom(cache_pb2.DeleteRequest(key=key, if_version=if_version or None))
-            if operation.cause is not None:
-                message.delete.cause = int(operation.cause)  # type: ignore[assignment]
-        case Touch(key=key, ttl_ms=ttl_ms):
-            message.touch.CopyFrom(cache_pb2.TouchRequest(key=key, ttl_seconds=ttl_ms / 1_000))
-        case Increment(key=key, delta=delta, initial=initial, ttl_ms=ttl_ms, if_present=if_present):
-            message.increment.CopyFrom(
-                cache_pb2.IncrementRequest(
-                    key=key, delta=delta, initial=initial, ttl_seconds=ttl_ms / 1_000, if_present=if_present
-                )
-            )
-        case RateLimit(key=key, limit=limit, period_ms=period_ms, burst=burst, cost=cost):
-            message.rate_limit.CopyFrom(
-                cache_pb2.RateLimitRequest(
-                    key=key, limit=limit, period_seconds=period_ms / 1_000, burst=burst, cost=cost
-                )
-            )
-        case Release(key, lease_token, error, verification, too_large, not_cacheable, tags, waited_ms):
-            release = message.release
-            release.key, release.lease_token, release.error = key, lease_token, error
-            release.too_large, release.not_cacheable = too_large, not_cacheable
-            release.tags.extend(tags)
-            release.waited_ms = waited_ms
-            if verification is not None:
-                release.verification.SetInParent()
-                release.verification.differs = verification.differs
-                release.verification.digest = verification.digest
-        case Renew(key, lease_token):
-            message.renew.CopyFrom(cache_pb2.HeldLease(key=key, lease_token=lease_token))
-        case ReadCollection() | WriteCollection():
-            asked = operation.request
-            collections.fill_operation(
-                message.collection, hash_request(asked) if isinstance(asked, FlatRequest) else asked
-            )
-        case Transaction():
-            sent, transaction = operation.request, message.transaction
-            transaction.protocol_version, transaction.database = sent.version, sent.database
-            transaction.is_pipeline = sent.is_pipeline
-            for args in sent.commands:
-                transaction.commands.add(arguments=args)
-            for watched, version in sent.watched.items():
-                transaction.watched.add(key=watched, state=version)
-            if operation.undeclared_keys is not None:
-                transaction.readable.extend(operation.undeclared_keys.readable)
-                transaction.writable.extend(operation.undeclared_keys.writable)
-
-
-def fill_request_ids(forward: peer_pb2.ForwardRequest, operations: list[Operation]) -> None:
+def fill_forward(forward: peer_pb2.ForwardRequest, operations: list[Operation]) -> None:
+    """Encodes operations with their request ids. Several plain writes take columns, which cost less."""
+    sets = [each for each in operations if isinstance(each, Set) and each.is_plain()]
+    if 1 < len(sets) == len(operations):
+        _fill_set_columns(forward.sets, sets)
+    else:
+        add = forward.operations.add
+        for operation in operations:
+            fill_operation(add(), operation)
     ids = [each.request_id if isinstance(each, Write) else 0 for each in operations]
     if any(ids):
         forward.request_ids.extend(ids)
-        forward.retry_windows_ms.extend(
-            [min(each.retry_window_ms, 2**32 - 1) if isinstance(each, Write) else 0 for each in operations]
+    windows = [each.retry_window_ms if isinstance(each, Write) else 0 for each in operations]
+    if any(windows):
+        forward.retry_windows_ms.extend([min(window, _MAX_UINT32) for window in windows])
+
+
+def _fill_set_columns(message: cache_pb2.SetColumns, sets: list[Set]) -> None:
+    message.keys.extend([each.key for each in sets])
+    message.values.extend([_as_bytes(each.value) for each in sets])
+    ttl_ms, stale_ms = [each.ttl_ms for each in sets], [each.stale_ms for each in sets]
+    if any(ttl_ms):
+        message.ttl_ms.extend(ttl_ms)
+    if any(stale_ms):
+        message.stale_ms.extend(stale_ms)
+
+
+def _as_bytes(value: Value) -> bytes:
+    return value if isinstance(value, bytes) else bytes(value)
+
+
+def fill_operation(message: peer_pb2.Operation, operation: Operation) -> None:
+    """Encodes the operation into an empty message in place, which saves protobuf a copy.
+
+    Setting a field takes time even if its value is the default, so the common operations skip those.
+    """
+    if isinstance(operation, Get):
+        _fill_get(message.get, operation)
+    elif isinstance(operation, Set):
+        _fill_set(message.set, operation)
+    elif isinstance(operation, Delete):
+        _fill_delete(message.delete, operation)
+    elif isinstance(operation, (ReadCollection, WriteCollection)):
+        asked = operation.request
+        collections.fill_operation(
+            message.collection, hash_request(asked) if isinstance(asked, FlatRequest) else asked
         )
+    elif isinstance(operation, Transaction):
+        _fill_transaction(message.transaction, operation)
+    elif isinstance(operation, Touch):
+        message.touch.key, message.touch.ttl_seconds = operation.key, operation.ttl_ms / 1_000
+    elif isinstance(operation, Increment):
+        _fill_increment(message.increment, operation)
+    elif isinstance(operation, RateLimit):
+        _fill_rate_limit(message.rate_limit, operation)
+    elif isinstance(operation, Release):
+        _fill_release(message.release, operation)
+    else:
+        message.renew.key, message.renew.lease_token = operation.key, operation.lease_token
 
 
-def identify_forwarded(batch: decode.Decoded, forward: peer_pb2.ForwardRequest) -> None:
-    """Copies the request ids of a forwarded batch to its decoded operations, to make retries safe."""
-    ids, windows = forward.request_ids, forward.retry_windows_ms
-    if not ids:
+def _fill_get(request: cache_pb2.GetRequest, operation: Get) -> None:
+    request.key = operation.key
+    if operation.known_version:
+        request.known_version = operation.known_version
+    if operation.nearest:
+        request.read_preference = cache_pb2.READ_PREFERENCE_NEAREST
+    if operation.in_loader:
+        request.in_loader = True
+    if operation.lease:
+        request.ticket = operation.ticket
+        request.lease.SetInParent()
+        if operation.lease & TO_COPY:
+            request.lease.spares_origin = True
+        if operation.lease & SHORT_FIRST:
+            request.lease.short_first = True
+        if operation.lease & VERIFIES:
+            request.lease.verifies = True
+        if operation.lease & EXCLUSIVE:
+            request.lease.exclusive = True
+
+
+def _fill_set(request: cache_pb2.SetRequest, operation: Set) -> None:
+    request.key, request.value = operation.key, _as_bytes(operation.value)
+    if operation.ttl_ms:
+        request.ttl_seconds = operation.ttl_ms / 1_000
+    if operation.stale_ms:
+        request.stale_seconds = operation.stale_ms / 1_000
+    if operation.is_plain():
         return
-    if not len(ids) == len(windows) == len(forward.operations):
-        raise InvalidArgument.of("request_ids", "as many as operations and retry_windows_ms", str(len(ids)))
-    rows = [row for row in range(len(ids)) if row not in batch.refused]
-    for row, operation in zip(rows, batch.operations, strict=True):
-        decode.identify(operation, ids[row], windows[row])
+    request.load_seconds = operation.load_ms / 1_000
+    request.stale_if_error_seconds = operation.stale_if_error_ms / 1_000
+    request.min_replicas, request.lease_token = operation.min_replicas, operation.lease_token
+    request.absent, request.collection = operation.absent, operation.collection
+    request.exact_ttl = operation.exact_ttl
+    if operation.tags:
+        request.tags.extend(operation.tags)
+    if operation.if_absent:
+        request.if_absent = True
+    elif operation.if_present:
+        request.if_present = True
+    elif operation.if_version:
+        request.if_version = operation.if_version
+    if (upload := operation.upload) is not None:
+        request.upload.id, request.upload.pieces = upload.id, upload.pieces
+        request.upload.commit, request.upload.contents_bytes = upload.commits, upload.contents_bytes
+
+
+def _fill_delete(request: cache_pb2.DeleteRequest, operation: Delete) -> None:
+    request.key = operation.key
+    if operation.if_version:
+        request.if_version = operation.if_version
+    if operation.cause is not None:
+        request.cause = int(operation.cause)  # type: ignore[assignment]
+
+
+def _fill_increment(request: cache_pb2.IncrementRequest, operation: Increment) -> None:
+    request.key, request.delta, request.initial = operation.key, operation.delta, operation.initial
+    request.ttl_seconds, request.if_present = operation.ttl_ms / 1_000, operation.if_present
+
+
+def _fill_rate_limit(request: cache_pb2.RateLimitRequest, operation: RateLimit) -> None:
+    request.key, request.period_seconds = operation.key, operation.period_ms / 1_000
+    request.limit, request.burst, request.cost = operation.limit, operation.burst, operation.cost
+
+
+def _fill_release(request: cache_pb2.ReleaseLeaseRequest, operation: Release) -> None:
+    request.key, request.lease_token, request.error = operation.key, operation.lease_token, operation.error
+    request.too_large, request.not_cacheable = operation.too_large, operation.not_cacheable
+    request.tags.extend(operation.tags)
+    request.waited_ms = operation.waited_ms
+    if (verification := operation.verification) is not None:
+        request.verification.SetInParent()
+        request.verification.differs, request.verification.digest = verification.differs, verification.digest
+
+
+def _fill_transaction(request: peer_pb2.Transaction, operation: Transaction) -> None:
+    sent = operation.request
+    request.protocol_version, request.database = sent.version, sent.database
+    request.is_pipeline = sent.is_pipeline
+    for args in sent.commands:
+        request.commands.add(arguments=args)
+    for watched, version in sent.watched.items():
+        request.watched.add(key=watched, state=version)
+    if operation.undeclared_keys is not None:
+        request.readable.extend(operation.undeclared_keys.readable)
+        request.writable.extend(operation.undeclared_keys.writable)
+
+
+def forwarded_batch(forward: peer_pb2.ForwardRequest, bounds: Bounds) -> decode.Decoded:
+    """Decodes forwarded operations with their request ids. Raises InvalidArgument if the batch is invalid."""
+    items = columns.listed(forward.operations)
+    if items:
+        decode.batch_size("operations", items)
+    batch = decode.Decoded(items, lambda item: operation_from_proto(item, bounds))
+    if not items:
+        sets, batch.refused = columns.sets(forward.sets, bounds)
+        batch.operations.extend(sets)
+    ids: list[int] = columns.listed(forward.request_ids)
+    if ids:
+        windows: list[int] = columns.listed(forward.retry_windows_ms) or [0] * len(ids)
+        if not len(ids) == len(windows) == len(batch.operations) + len(batch.refused):
+            bound = "as many as operations and retry_windows_ms"
+            raise InvalidArgument.of("request_ids", bound, str(len(ids)))
+        ids, windows = without_rows(ids, batch.refused), without_rows(windows, batch.refused)
+        for row, operation in enumerate(batch.operations):
+            decode.identify(operation, ids[row], windows[row])
+    return batch
+
+
+def fill_results(response: peer_pb2.ForwardResponse, results: Sequence[Result]) -> None:
+    """Encodes the results of forwarded operations; as columns if several writes have all been stored."""
+    stored = [each for each in results if isinstance(each, SetResult) and each.stored]
+    if 1 < len(stored) == len(results):
+        response.stored.versions.extend([each.version for each in stored])
+        response.stored.replicas.extend([each.replicas for each in stored])
+        return
+    add = response.results.add
+    for result in results:
+        if isinstance(result, CacheServiceError):
+            add().error.CopyFrom(to_status(result))
+        else:
+            encode.fill_operation_result(add(), result)
+
+
+def results_from_proto(response: peer_pb2.ForwardResponse) -> list[Result]:
+    """The reverse of `fill_results`."""
+    results = columns.listed(response.results)
+    if results:
+        return [result_from_proto(result) for result in results]
+    versions: list[int] = columns.listed(response.stored.versions)
+    replicas: list[int] = columns.listed(response.stored.replicas)
+    return [SetResult(True, version, replicas[row]) for row, version in enumerate(versions)]
 
 
 def result_from_proto(result: peer_pb2.OperationResult) -> Result:

@@ -309,7 +309,7 @@ class RequestBatcher:
         """Sends the requests in one message. Returns False if the call has ended instead."""
         try:
             self._start(requests, now)
-            message = self._flat(requests[0], call) if len(requests) == 1 else None
+            message = self._flat(requests[0]) if len(requests) == 1 else None
             call.stream.send(message or self._serialize(requests, call), is_alone)
         except Exception:
             _log.exception("bug in a stream to a peer; reopening it")
@@ -330,7 +330,7 @@ class RequestBatcher:
             self._silent_since = now
             self._expire_by(now + SILENT_SECONDS)
 
-    def _flat(self, request: PeerRequest, call: OpenCall) -> bytes | None:
+    def _flat(self, request: PeerRequest) -> bytes | None:
         """Returns the flat message of a request that travels alone, or None if it needs the other form."""
         is_small = len(request.rows) == 1 and request.size < MAX_FLAT_BYTES
         flat = request.to_flat() if is_small and not request.traces else None
@@ -338,8 +338,6 @@ class RequestBatcher:
             return None
         request.was_sent = True
         flat.request_id, flat.timeout_ms = self._last_id, request.timeout_ms
-        if not request.has_changes:
-            flat.deadline_ms = call.clock.deadline_ms(request.deadline)
         return flat.serialize()
 
     def _serialize(self, requests: list[PeerRequest], call: OpenCall) -> bytes:

@@ -80,6 +80,6 @@ def test_a_damaged_request_is_refused_or_read_as_protobuf_reads_it() -> None:
 
 
 def test_the_kinds_are_those_of_the_contract() -> None:
-    kinds = [flat.PEER_GET, flat.PEER_SET, flat.PLAIN_COPY, flat.OTHER_COPY]
-    names = ["GET", "SET", "PLAIN_COPY", "OTHER_COPY"]
+    kinds = [flat.PEER_GET, flat.PLAIN_COPY, flat.OTHER_COPY]
+    names = ["GET", "PLAIN_COPY", "OTHER_COPY"]
     assert kinds == [peer_pb2.FlatPeerKind.Value(f"FLAT_PEER_KIND_{name}") for name in names]

@@ -83,7 +83,8 @@ def between_nodes(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, int]]:
         def open_watched(receive: Callable[[bytes], None], wake: Callable[[], None]) -> Any:
             def note(message: bytes) -> None:
                 response = PeerServiceExchangeResponse.FromString(message)
-                rows = {"forward": response.forward.results, "replicate": response.replicate.versions}
+                forwarded = response.forward.results or response.forward.stored.versions
+                rows = {"forward": forwarded, "replicate": response.replicate.versions}
                 seen.extend((kind, len(some)) for kind, some in rows.items() if some)
                 receive(message)
 

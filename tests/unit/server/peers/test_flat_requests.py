@@ -7,14 +7,15 @@ from typing import Any
 
 import pytest
 
+from cacheservice.errors import InvalidArgument
 from cacheservice.node.cluster.transport import PeerUnreachable
-from cacheservice.node.operations import Change, GetOutcome
+from cacheservice.node.operations import Change, GetOutcome, Set, SetResult
 from cacheservice.node.shard.columns import Reads
 from cacheservice.server.app import NodeServer
 from cacheservice.server.codecs.decode import MAX_AGE_MS
-from cacheservice.store import Entry
+from cacheservice.store import Entry, Packed, unpack
 from cacheservice.v1.peer_pb2 import PeerServiceExchangeResponse
-from cacheservice.wire.flat import MAX_FLAT_BYTES, PEER_SET, PLAIN_COPY, FlatPeerRequest
+from cacheservice.wire.flat import MAX_FLAT_BYTES, PEER_GET, PLAIN_COPY, FlatPeerRequest
 from tests.unit.server.serving import two_settled
 
 PATIENT: Any = {"timeout_ms": 60_000}
@@ -33,16 +34,26 @@ async def test_forwarded_reads_and_writes(servers: list[NodeServer]) -> None:
     transport, key, foreign = servers[0]._transport, key_of(servers[1]), key_of(servers[0])
     assert await transport.read("n2", [key], values_only=True, **PATIENT) == Reads([GetOutcome.MISS], [b""])
     for value in (b"", b"small", bytes(MAX_FLAT_BYTES)):
-        written = await transport.write("n2", [(key, value, 600_000, 5_000)], **PATIENT)
-        assert written is not None
-        assert (written.replicas, written.versions) == ([2], [servers[0]._node.shard.version(key)])
+        written = await transport.forward("n2", [Set(key, value, 600_000, 5_000)], hops_left=0, **PATIENT)
+        assert written == [SetResult(True, servers[0]._node.shard.version(key), 2)]
         assert await transport.read("n2", [key], values_only=True, **PATIENT) == Reads(
             [GetOutcome.HIT], [value]
         )
     assert await transport.read("n2", [foreign], values_only=True, **PATIENT) is None
-    for refused in ((foreign, b"", 0, 0), ("", b"", 0, 0), (key, b"", 2**63, 0), (key, b"", 0, 2**63)):
-        assert await transport.write("n2", [refused], **PATIENT) is None
-    assert await transport.write("n2", [(key, b"", 0, 0)], term=1, **PATIENT) is None, "n2 has joined since"
+
+
+async def test_forwarded_columns_keep_times_request_ids_and_errors(servers: list[NodeServer]) -> None:
+    transport, shard, key = servers[0]._transport, servers[1]._node.shard, key_of(servers[1])
+    first, retry = Set(key, b"old"), Set(key, b"old")
+    first.request_id = retry.request_id = 7
+    retry.retry_window_ms = 60_000
+    sets = [retry, Set(key, memoryview(b"new"), 600_000, 5_000)]
+    retried, later = await transport.forward("n2", sets, hops_left=0, **PATIENT)
+    assert later == SetResult(True, shard.version(key), 2)
+    invalid, replayed = await transport.forward("n2", [Set("", b""), first], hops_left=0, **PATIENT)
+    assert (type(invalid), replayed) == (InvalidArgument, retried)
+    entry = unpack(Packed(shard.store.peek(key, shard.clock.now_ms()) or b""))
+    assert (entry.value, entry.expires - entry.created, entry.stale_ms) == (b"new", 600_000, 5_000)
 
 
 async def test_copies(servers: list[NodeServer]) -> None:
@@ -61,14 +72,11 @@ async def test_copies(servers: list[NodeServer]) -> None:
     assert not shard.holds(key), "a rejected copy removes the earlier entry"
 
 
-async def test_a_late_write_is_refused_but_a_late_copy_is_not(servers: list[NodeServer]) -> None:
+async def test_a_late_read_is_refused_but_a_late_copy_is_not(servers: list[NodeServer]) -> None:
     exchange, key = servers[1]._peer._exchange, key_of(servers[1])
-    write, copy = FlatPeerRequest(PEER_SET, key), FlatPeerRequest(PLAIN_COPY, key)
-    write.timeout_ms = copy.timeout_ms = 1_500
+    read, copy = FlatPeerRequest(PEER_GET, key), FlatPeerRequest(PLAIN_COPY, key)
+    read.timeout_ms = copy.timeout_ms = 1_500
     assert exchange.shed(copy, 2.0, 2.0) is None
-    assert (exchange.shed(write, 1.0, 1.0), write.timeout_ms) == (None, 500)
-    write.header, write.deadline_ms = servers[0]._transport._headers.serialized("n2", ""), 1
-    for response in (exchange.shed(write, 1.0, 1.0), exchange.begin(write, exchange.open_stream(None))):
-        assert isinstance(response, bytes)
-        assert "deadline" in PeerServiceExchangeResponse.FromString(response).error.message
-    assert not servers[1]._node.shard.holds(key)
+    assert (exchange.shed(read, 1.0, 1.0), read.timeout_ms) == (None, 500)
+    response = exchange.shed(read, 1.0, 1.0) or b""
+    assert "deadline" in PeerServiceExchangeResponse.FromString(response).error.message

@@ -110,7 +110,7 @@ async def test_a_forwarded_write_of_the_python_client_is_one_trace_too(
         if len(nodes) == 3:
             chains.add(tuple(names))
     assert chains == {
-        ("CacheService/Exchange set", "PeerService/Exchange owned", "PeerService/Exchange replicate")
+        ("CacheService/Exchange set", "PeerService/Exchange forward", "PeerService/Exchange replicate")
     }
 
 
