@@ -38,7 +38,7 @@ def ignore_stop_signals() -> None:
     report = sys.unraisablehook
 
     def report_others(unraisable: sys.UnraisableHookArgs) -> None:
-        # CPython prints a traceback for a signal that arrives while its handler is being replaced (bpo-43406).
+        # CPython prints a traceback for a signal that arrives while its handler is replaced (bpo-43406).
         if "ignored due to race condition" not in str(unraisable.exc_value):
             report(unraisable)
 
