@@ -12,15 +12,16 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import suppress
+from enum import IntEnum
 from ipaddress import ip_address
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
 from cacheservice.limits import HANDSHAKE_SECONDS
+from cacheservice.rpc.tls import TlsTransport
 from cacheservice.util.certificates import PEER_PROTOCOL
 
 _log = logging.getLogger(__name__)
 
-TLS_SHUTDOWN_SECONDS = 1.0
 BACKLOG = 4_096
 TLS_ACCEPTS = 32
 """TLS connections to accept in one iteration of the event loop. In the backlog, peers cannot go first."""
@@ -36,33 +37,39 @@ LOG_SECONDS = 10.0
 Item = TypeVar("Item")
 
 
-class HandshakeQueue:
-    """Lets one TLS handshake begin in each iteration of the event loop, as Redis does.
+class Rank(IntEnum):
+    """The order in which handshakes get their turn."""
 
-    A handshake costs as much as a hundred calls, so open connections are served between any two. Other nodes
-    go first. Among the rest the newest does, because the oldest are about to give up (Maurer, "Fail at
-    Scale", 2015).
+    PEER = 0
+    BEGUN = 1
+    NEW = 2
+
+
+class HandshakeQueue:
+    """Lets one step of one TLS handshake run in each iteration of the event loop.
+
+    A handshake costs as much as a hundred calls, so open connections are served between any two steps.
+    Within a rank the newest goes first, because the oldest are about to give up (Maurer, "Fail at Scale",
+    2015).
     """
 
     def __init__(self) -> None:
-        self._peers: dict[asyncio.Future[None], None] = {}
-        self._clients: dict[asyncio.Future[None], None] = {}
+        self._waiting: list[dict[asyncio.Future[None], None]] = [{} for _ in Rank]
         self._is_scheduled = False
 
-    async def wait(self, accepted: socket.socket) -> None:
-        """Waits for the caller's ClientHello, and then for its turn. Raises OSError if it has hung up."""
+    async def wait(self, accepted: socket.socket, rank: Rank = Rank.NEW) -> Rank:
+        """Waits for data from the caller, and then for its turn. Returns the rank of its next step."""
         await _readable(accepted)
-        is_peer = PEER_PROTOCOL.encode() in accepted.recv(HELLO_BYTES, socket.MSG_PEEK)
-        waiting = self._peers if is_peer else self._clients
+        if rank is Rank.NEW and PEER_PROTOCOL.encode() in accepted.recv(HELLO_BYTES, socket.MSG_PEEK):
+            rank = Rank.PEER
         turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        waiting[turn] = None
+        self._waiting[rank][turn] = None
         self._schedule()
         try:
             await turn
         finally:
-            waiting.pop(turn, None)
-        if _has_hung_up(accepted):
-            raise ConnectionAbortedError("it has hung up")
+            self._waiting[rank].pop(turn, None)
+        return min(rank, Rank.BEGUN)
 
     def _schedule(self) -> None:
         if not self._is_scheduled:
@@ -71,7 +78,7 @@ class HandshakeQueue:
 
     def _next(self) -> None:
         self._is_scheduled = False
-        if waiting := self._peers or self._clients:
+        if waiting := next(filter(None, self._waiting), None):
             _resolve(waiting.popitem()[0])
             self._schedule()
 
@@ -205,24 +212,34 @@ class Acceptor(ABC):
         """Sets up a connection, over TLS with the current certificates."""
         loop = asyncio.get_running_loop()
         try:
-            options = {} if self._tls is None else await self._await_turn(accepted, self._tls)
-            await loop.connect_accepted_socket(self._protocol, accepted, **options)
+            if self._tls is None:
+                await loop.connect_accepted_socket(self._protocol, accepted)
+            else:
+                tls = await self._shake_hands(accepted, self._tls)
+                await loop.connect_accepted_socket(lambda: tls.serve(self._protocol()), accepted)
         except OSError as error:
             self._refused.add(caller, error)
 
-    async def _await_turn(self, accepted: socket.socket, tls: Callable[[], ssl.SSLContext]) -> dict[str, Any]:
-        """Returns the options of a TLS handshake when it may begin. Closes the socket if it never may."""
+    async def _shake_hands(
+        self, accepted: socket.socket, context: Callable[[], ssl.SSLContext]
+    ) -> TlsTransport:
+        """Performs each step of a TLS handshake in its turn. Closes the socket if that fails."""
+        loop = asyncio.get_running_loop()
         try:
             async with asyncio.timeout(HANDSHAKE_SECONDS):
-                await self._queue.wait(accepted)
+                rank = await self._queue.wait(accepted)
+            if _has_hung_up(accepted):
+                raise ConnectionAbortedError("it has hung up")
+            tls = TlsTransport(context())
+            async with asyncio.timeout(HANDSHAKE_SECONDS):
+                while True:
+                    await loop.sock_sendall(accepted, tls.shake_hands(accepted))
+                    if tls.is_established:
+                        return tls
+                    await self._queue.wait(accepted, rank)
         except BaseException:
             accepted.close()
             raise
-        return {
-            "ssl": tls(),
-            "ssl_handshake_timeout": HANDSHAKE_SECONDS,
-            "ssl_shutdown_timeout": TLS_SHUTDOWN_SECONDS,
-        }
 
 
 def pop_oldest(items: dict[Item, None]) -> Item:

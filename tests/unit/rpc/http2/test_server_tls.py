@@ -148,7 +148,7 @@ def test_a_closed_connection_frees_its_buffers_while_its_protocol_lives(tls: Tls
         assert await client.echoes()
         [protocol] = made._open
         assert protocol._transport is not None
-        state = weakref.ref(protocol._transport.get_extra_info("ssl_object"))
+        state = weakref.ref(protocol._transport._tls)  # type: ignore[attr-defined]
         writer.close()
         await until(lambda: state() is None)
         await made.close()

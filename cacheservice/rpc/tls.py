@@ -1,0 +1,184 @@
+"""TLS on accepted connections.
+
+The event loop's own TLS performs each step of a handshake as soon as its data arrives. When a thousand
+clients reconnect, that stops a node for seconds. Here, the acceptor decides when each step runs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import ssl
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Any, Final
+
+SHUTDOWN_SECONDS: Final = 1.0
+"""Time for a caller to close its side after ours, before the socket is closed regardless."""
+RECORD_BYTES: Final = 16_384
+"""Maximum plaintext of one TLS record."""
+PIECE_BYTES: Final = 65_536
+"""Maximum bytes to pass through OpenSSL at once. Its buffers keep their largest size until they are freed."""
+
+
+class TlsTransport:
+    """The server's side of one TLS connection: a protocol to the TCP transport, and a transport to ours.
+
+    Call `shake_hands` until `is_established`, then `serve`, and give the object to the event loop. As
+    with the loop's own TLS, a connection cannot be half closed.
+    """
+
+    def __init__(self, context: ssl.SSLContext) -> None:
+        self.is_established = False
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
+        self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
+        self._protocol: Any = None
+        self._tcp: Any = None
+        self._is_closing = False
+        self._error: Exception | None = None
+        self._timer: asyncio.TimerHandle | None = None
+
+    def shake_hands(self, readable: socket.socket) -> bytes:
+        """Performs one step of the handshake, and returns the bytes to send. Raises OSError.
+
+        What follows the handshake stays in the socket.
+        """
+        received = readable.recv(RECORD_BYTES, socket.MSG_PEEK)
+        if not received:
+            raise ConnectionAbortedError("it has hung up")
+        self._incoming.write(received)
+        with suppress(ssl.SSLWantReadError):
+            self._tls.do_handshake()
+            self.is_established = True
+        readable.recv(len(received) - len(self._incoming.read()))
+        return self._outgoing.read()
+
+    def serve(self, protocol: asyncio.BaseProtocol) -> Any:
+        """Sets the protocol that gets the plaintext. Returns the protocol for the TCP transport."""
+        self._protocol = protocol
+        return self
+
+    # What the TCP transport calls.
+
+    def connection_made(self, tcp: asyncio.BaseTransport) -> None:
+        self._tcp = tcp
+        self._protocol.connection_made(self)
+
+    def data_received(self, data: bytes) -> None:
+        if self._is_closing:
+            return
+        parts: list[bytes] = []
+        is_open = True
+        try:
+            for start in range(0, len(data), PIECE_BYTES):
+                self._incoming.write(data[start : start + PIECE_BYTES])
+                is_open = is_open and self._decrypt(parts)
+        except ssl.SSLError as error:
+            self._fail(error)
+            return
+        if parts:
+            self._protocol.data_received(parts[0] if len(parts) == 1 else b"".join(parts))
+        if not is_open:
+            self.eof_received()
+
+    def _decrypt(self, parts: list[bytes]) -> bool:
+        """Appends the plaintext of each complete record. Returns False at the caller's close_notify."""
+        try:
+            while self._incoming.pending:
+                part = self._tls.read(RECORD_BYTES)
+                if not part:
+                    return False
+                parts.append(part)
+        except ssl.SSLWantReadError:
+            pass
+        return True
+
+    def eof_received(self) -> None:
+        if not self._is_closing:
+            self._protocol.eof_received()
+        self.close()
+        self._tcp.close()
+
+    def pause_writing(self) -> None:
+        self._protocol.pause_writing()
+
+    def resume_writing(self) -> None:
+        self._protocol.resume_writing()
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._is_closing = True
+        if self._timer is not None:
+            self._timer.cancel()
+        protocol, self._protocol = self._protocol, None  # So that no cycle keeps OpenSSL's buffers.
+        protocol.connection_lost(error or self._error)
+
+    # What our protocol calls.
+
+    def write(self, data: bytes | bytearray | memoryview) -> None:
+        if len(data) <= PIECE_BYTES:
+            self._encrypt(data)
+            return
+        view = memoryview(data)
+        for start in range(0, len(view), PIECE_BYTES):
+            self._encrypt(view[start : start + PIECE_BYTES])
+
+    def writelines(self, parts: Iterable[bytes | memoryview]) -> None:
+        self.write(b"".join(parts))
+
+    def _encrypt(self, data: bytes | bytearray | memoryview) -> None:
+        if not data or self.is_closing():
+            return
+        try:
+            self._tls.write(data)
+        except ssl.SSLError as error:
+            self._fail(error)
+        else:
+            self._tcp.write(self._outgoing.read())
+
+    def close(self) -> None:
+        """Sends close_notify, and discards input until the caller closes too.
+
+        Closing a socket with unread input would reset it, and the caller would lose what it has not read.
+        """
+        if self.is_closing():
+            return
+        self._is_closing = True
+        with suppress(ssl.SSLError):
+            self._tls.unwrap()
+        self._tcp.write(self._outgoing.read())
+        self._tcp.resume_reading()
+        self._timer = asyncio.get_running_loop().call_later(SHUTDOWN_SECONDS, self.abort)
+
+    def abort(self) -> None:
+        self._is_closing = True
+        self._tcp.abort()
+
+    def _fail(self, error: ssl.SSLError) -> None:
+        self._error = error.with_traceback(None)
+        self.abort()
+
+    def is_closing(self) -> bool:
+        return self._is_closing or bool(self._tcp.is_closing())
+
+    def can_write_eof(self) -> bool:
+        return False
+
+    def pause_reading(self) -> None:
+        if not self.is_closing():
+            self._tcp.pause_reading()
+
+    def resume_reading(self) -> None:
+        if not self.is_closing():
+            self._tcp.resume_reading()
+
+    def set_write_buffer_limits(self, high: int) -> None:
+        self._tcp.set_write_buffer_limits(high=high)
+
+    def get_write_buffer_size(self) -> int:
+        return int(self._tcp.get_write_buffer_size())
+
+    def get_extra_info(self, name: str) -> Any:
+        if name == "peercert":
+            return self._tls.getpeercert()
+        return self._tls.context if name == "sslcontext" else self._tcp.get_extra_info(name)
