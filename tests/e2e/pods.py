@@ -26,7 +26,15 @@ from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from grpc_health.v1.health_pb2_grpc import HealthStub
 
 from cacheservice.testing import NodeProcess, wait_until
-from tests.e2e.deploy.rendering import Object, image_variables, memory_limit, of_kind, the_pod, variables
+from tests.e2e.deploy.rendering import (
+    Object,
+    built_no_trim,
+    image_variables,
+    memory_limit,
+    of_kind,
+    the_pod,
+    variables,
+)
 from tests.e2e.dns import Dns
 from tests.e2e.memory_group import MemoryGroup, require_memory_groups
 from tests.e2e.network import OBSERVER, NetworkOfHosts, require_privileges
@@ -68,7 +76,7 @@ class Pod(NodeProcess):
         resolver.write_text(cluster.resolver_of(facts["metadata.namespace"]))
         network = f"/run/netns/{cluster.network.namespace(self.host)}"
         joining = (str(resolver), str(self.memory.processes), network)
-        environment = image_variables() | variables(objects, **facts)
+        environment = image_variables() | {"LD_PRELOAD": str(cluster.preloaded)} | variables(objects, **facts)
         self.volume = cluster.folder / f"data-{name}.{self.namespace}"
         """Outlives the pod, like a volume claim."""
         if "CACHESERVICE_DATA_DIR" in environment:
@@ -252,6 +260,7 @@ class Kubernetes:
         require_memory_groups()
         self.folder = folder
         self.source = source
+        self.preloaded = built_no_trim(folder)
         self.sets: list[StatefulSet] = []
         self.free_hosts = deque(range(1, hosts + 1))
         """The addresses that no pod has, in the order in which new ones get them."""

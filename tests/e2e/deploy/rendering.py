@@ -132,6 +132,13 @@ def image_variables() -> dict[str, str]:
     return dict(re.findall(r"^(?:ENV|   ) (?!PATH)(\w+)=(\S+)", image, re.MULTILINE))
 
 
+def built_no_trim(folder: Path) -> Path:
+    """Compiles the library that the image preloads."""
+    library = folder / "no_trim.so"
+    subprocess.run(["cc", "-shared", "-fPIC", "-o", library, DEPLOY / "image" / "no_trim.c"], check=True)
+    return library
+
+
 def memory_limit(objects: Sequence[Object]) -> int:
     """Of the container, in bytes."""
     limit = the_pod(objects)[1]["resources"]["limits"]["memory"]

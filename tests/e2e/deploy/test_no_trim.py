@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.deploy.rendering import DEPLOY
+from tests.e2e.deploy.rendering import built_no_trim
 
 PROGRAM = """
 from cacheservice.server.process.memory import resident_bytes, return_free_memory, configure_allocator
@@ -30,10 +30,7 @@ HOLES = 5_000 * 16_384
 @pytest.mark.skipif(not hasattr(ctypes.CDLL(None), "malloc_trim"), reason="only glibc has malloc_trim")
 def test_in_the_image_only_the_node_itself_returns_memory(tmp_path: Path) -> None:
     """Without the library, 25,000 messages return the memory, and the test fails."""
-    library = tmp_path / "no_trim.so"
-    source = DEPLOY / "image" / "no_trim.c"
-    subprocess.run(["cc", "-shared", "-fPIC", "-o", library, source], check=True)
-    environment = os.environ | {"LD_PRELOAD": str(library)}
+    environment = os.environ | {"LD_PRELOAD": str(built_no_trim(tmp_path))}
     command = [sys.executable, "-c", PROGRAM]
     done = subprocess.run(command, env=environment, check=True, capture_output=True, text=True)
     full, after_messages, after_return = map(int, done.stdout.split())
