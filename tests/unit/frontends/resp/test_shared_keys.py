@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from cacheservice.node.operations import TransactionResult
-from cacheservice.node.shard.settling import LONG_AGO, Terms
+from cacheservice.node.shard.settling import LONG_AGO, RoleHistory
 from cacheservice.resp import transaction
 from cacheservice.server.gateway import Caller, resolve
 from cacheservice.store import Packed, is_provisional, unpack
@@ -110,7 +110,7 @@ async def test_long_replies_to_reads_are_not_kept_for_retries() -> None:
 async def test_the_namespaces_policy_applies_to_each_command() -> None:
     async with redis_cluster(namespaces={"s": {"settle_seconds": 60}, "t": {"stale_seconds": 60}}) as cluster:
         redis, shard = await cluster.connect(), cluster.servers["n1"]._node.shard
-        shard.settling._as_holder = Terms(LONG_AGO)
+        shard.settling._as_holder = RoleHistory(LONG_AGO)
         await redis.pipeline("DEL s:a", "SET s:a v", "INCR s:b", "SET s:b v", "SET t:a v EX 900", "GET t:a")
         assert [is_provisional(shard.store.peek(key, 0) or b"") for key in ("s:a", "s:b")] == [True, False]
         assert unpack(Packed(shard.store.peek("t:a", 0) or b"")).stale_ms == 60_000
