@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable
 from contextlib import AsyncExitStack
+from functools import partial
 from operator import methodcaller
 from typing import Any
 
@@ -12,7 +14,7 @@ import pytest
 
 from cacheservice.clock import SystemClock
 from cacheservice.node.cluster.transport import PeerUnreachable
-from cacheservice.node.operations import Change
+from cacheservice.node.operations import TO_LOAD, Change, Get, Set
 from cacheservice.rpc.deadlines import CLOCK_HEADER, clock_ms
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.server.peers import requests
@@ -90,6 +92,34 @@ async def test_a_small_copy_does_not_wait_for_a_large_one(
         assert not copies[0].done()
         peer.may_answer.set()
         assert await copies[0] == [LARGE]
+
+
+async def test_only_requests_that_may_be_repeated_are_abandoned(
+    stack: AsyncExitStack, peer: Peer, address: str
+) -> None:
+    channels = PeerChannels(1 << 24)
+    stack.push_async_callback(channels.close)
+    transport = GrpcTransport("c", "n1", channels, SystemClock(), Bounds(1 << 20, 2))
+    transport.set_addresses({"n2": address, "n3": address})
+    forward = partial(transport.forward, hops_left=1, timeout_ms=60_000)
+    identified = Set("k", b"1")
+    identified.request_id = 1
+    abandoned: list[Awaitable[object]] = [
+        transport.read("n2", ["k"], values_only=True, timeout_ms=60_000),
+        forward("n2", [Get("k"), identified]),
+    ]
+    kept = [
+        forward("n2", [Get("k"), Set("k", b"1")]),
+        forward("n2", [Get("k", lease=TO_LOAD)]),
+        forward("n3", [Get("k")]),
+    ]
+    async with asyncio.timeout(20):
+        await peer.was_asked.wait()
+        transport.abandon("n2")
+        for request in abandoned:
+            with pytest.raises(PeerUnreachable, match="n2: is excluded"):
+                await request
+    assert all(request.future.cancel() for request in kept)
 
 
 async def test_what_a_peer_that_leaves_is_at_work_on_is_waited_for(
