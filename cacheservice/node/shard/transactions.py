@@ -163,30 +163,61 @@ def _commit(
 ) -> list[Change]:
     """Stores the staged writes. Returns a change for every key; replicas confirm the unchanged ones."""
     staged, now, version = keyspace.staged, keyspace.now, shard.next_version()
-    # A write that found no entry may still outdate a load in progress, or a copy in a near cache.
-    placeholder = "" if operation.undeclared_keys is None else operation.undeclared_keys.placeholder
+    missed = _stage_deletions(shard, operation, keyspace)
+    entries = {
+        key: _packed(shard, key, item, version, keyspace)
+        for key, item in staged.items()
+        if item.kind or item.data
+    }
+    _check_room(shard, operation, staged, entries)
+    if staged and len(operation.writes) > 1 and shard.makes_deltas:
+        # A write may have changed nothing only because of an earlier one, which a replica lacks.
+        shard.unconfirmed.add(version, list(operation.writes))
+    changes = _store(shard, operation, keyspace, entries, version)
+    for key in missed:
+        if key not in staged:  # A near cache may still have a copy.
+            shard.changes.key_changed(key, version)
+    if len(staged) > 1:
+        shard.disk.keep_together(list(staged))
+    # An attempt that changed nothing needs a record only to stop an earlier one that is still on its way.
+    if operation.request_id and (staged or operation.first_sent_at is not None):
+        _record(shard, operation, changes, pack_result(result) + undeclared, version, now)
+    else:
+        for change in changes:
+            change.attach(shard.completions.unchanged(change.key, now))
+    return changes
+
+
+def _stage_deletions(shard: Shard, operation: Transaction, keyspace: Keyspace) -> list[str]:
+    """Returns the keys whose writes found no entry. Stages a deletion where that must outdate a load."""
+    staged, placeholder = keyspace.staged, _placeholder(operation)
     missed = [
         key for key in operation.writes if not (key in staged or key == placeholder or keyspace.kind(key))
     ]
     for key in missed:
         if shard.leases.needs_deletion(key):
             staged[key] = keyspace.item(key)
-    entries = {
-        key: _packed(shard, key, item, version, keyspace)
-        for key, item in staged.items()
-        if item.kind or item.data
-    }
+    return missed
+
+
+def _check_room(
+    shard: Shard, operation: Transaction, staged: dict[str, Item], entries: dict[str, Packed]
+) -> None:
+    """Raises Postponed if the keys' group would exceed a message, or ResourceExhausted if memory is short."""
     if staged and shard.unconfirmed.by_key:
         sizes = {key: shard.stored_bytes(key) for key in operation.writes if key not in staged}
-        sizes.update(
-            {key: max(len(entries[key]), item.size) if key in entries else 0 for key, item in staged.items()}
-        )
+        for key, item in staged.items():
+            sizes[key] = max(len(entries[key]), item.size) if key in entries else 0
         if shard.unconfirmed.overflows(sizes, shard.max_response_bytes):
             raise Postponed(_GROUP_IS_FULL)
     room.check_room(shard, entries, {key: item.kind for key, item in staged.items()})
-    if staged and len(operation.writes) > 1 and shard.makes_deltas:
-        # A write may have changed nothing only because of an earlier one, which a replica lacks.
-        shard.unconfirmed.add(version, list(operation.writes))
+
+
+def _store(
+    shard: Shard, operation: Transaction, keyspace: Keyspace, entries: dict[str, Packed], version: int
+) -> list[Change]:
+    """Stores the entries, and deletes the other staged keys. Returns a change for each key, staged first."""
+    staged, now, placeholder = keyspace.staged, keyspace.now, _placeholder(operation)
     changes: list[Change] = []
     sources = _sources(shard, operation) if len(operation.keys) > 1 else {}
     for key in [*staged, *[key for key in operation.keys if key not in staged]]:
@@ -206,21 +237,23 @@ def _commit(
             changes.append(merging.confirmation(shard, key))
         if key in operation.writes and key != placeholder:
             shard.count_write(key, key in staged and key not in entries, now)
-    for key in missed:
-        if key not in staged:
-            shard.changes.key_changed(key, version)
-    if len(staged) > 1:
-        shard.disk.keep_together(list(staged))
-    # An attempt that changed nothing needs a record only to stop an earlier one that is still on its way.
-    is_retry = operation.first_sent_at is not None
-    for change in changes:
-        if operation.request_id and (staged or is_retry):
-            record = pack_result(result) + undeclared if change.key == operation.key else _NO_RESPONSE
-            record = as_retried(record) if is_retry else record
-            change.attach(shard.completions.add(change.key, operation.request_id, record, version, now))
-        else:
-            change.attach(shard.completions.unchanged(change.key, now))
     return changes
+
+
+def _record(
+    shard: Shard, operation: Transaction, changes: list[Change], response: bytes, version: int, now: int
+) -> None:
+    """Adds a completion record to each key and its change. Only the first key's holds the response."""
+    for change in changes:
+        record = response if change.key == operation.key else _NO_RESPONSE
+        if operation.first_sent_at is not None:
+            record = as_retried(record)
+        change.attach(shard.completions.add(change.key, operation.request_id, record, version, now))
+
+
+def _placeholder(operation: Transaction) -> str:
+    """Returns the key that only routes a script without declared keys; empty for other transactions."""
+    return "" if operation.undeclared_keys is None else operation.undeclared_keys.placeholder
 
 
 def _sources(shard: Shard, operation: Transaction) -> dict[int, str]:
