@@ -237,26 +237,33 @@ class Leases:
             return None
         if delay := self._delay(key, limit, now):
             return delay
+        load = self._begin_load(key, held, len(running), wanted, lease_ms, ticket, now)
+        if is_extra:
+            self._extra.append(load)
+            self.stats.extra += 1
+        return Lease(load.token, lease_ms)
+
+    def _begin_load(
+        self, key: str, held: _KeyLoads, running: int, wanted: int, lease_ms: int, ticket: int, now: int
+    ) -> _Load:
+        """Adds a load with a new token to those of the key, of which `running` have not expired."""
         expired_at = held.loads[-1].expires_at if held.loads and not running else None
         # A loader that keeps its process from renewing causes one more load, and not one each second.
         is_short = wanted & SHORT_FIRST and (expired_at is None or expired_at + lease_ms < now)
         expires_at = now + (min(lease_ms, SHORT_LEASE_MS) if is_short else lease_ms)
         self._last_number += 1
-        load = _Load(self._new_token(), self._last_number, now, expires_at, now + (lease_ms << len(running)))
-        load.is_exclusive, load.is_inherited = wanted & EXCLUSIVE > 0, has_waited
+        load = _Load(self._new_token(), self._last_number, now, expires_at, now + (lease_ms << running))
+        load.is_exclusive, load.is_inherited = wanted & EXCLUSIVE > 0, ticket > BLANK_TICKET
         load.is_awaited = ticket > 0 or bool(held.loads) or key in self._unstored.rows
         if len(held.loads) == MAX_TOKENS:
             held.loads.remove(min(held.loads, key=_expiry))
         held.loads.append(load)
         self._put(key, held)
-        if is_extra:
-            self._extra.append(load)
-            self.stats.extra += 1
         if expired_at is not None and expired_at > held.granted_at:
             self.stats.failed += 1
         held.granted_at = now
         self.stats.granted += 1
-        return Lease(load.token, lease_ms)
+        return load
 
     def _new_token(self) -> bytes:
         random = self._random.getrandbits(_TOKEN_RANDOM_BITS)

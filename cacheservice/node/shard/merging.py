@@ -113,31 +113,13 @@ def _merge(shard: Shard, change: Change, now: int, has_range_tombstones: bool, c
     key, version, packed = change.key, change.version, change.packed
     current = shard.store.peek(key, now)
     if change.kind:
-        stored = 0 if current is None else version_of(current)
-        if change.kind == CHECK:
-            return stored
-        if change.kind == UNRESOLVED:
-            return NO_BASE
-        if 0 < stored < version:
-            shard.remove(key, stored, Deleter.PEER)
-        elif shard.disk.has_journal and not shard.knows(key):
-            shard.disk.missed(key)
-        if not stored:  # A background restore must not add an entry that the primary has replaced.
-            shard.tombstones.written(key, version)
-            shard.outdate_on_disk(key)
-        return version
+        return _merge_without_entry(shard, change, current)
     if packed is None and shard.settling.is_on and shard.tombstones.version(key) < version:
         shard.settling.changed(key)  # Even if a later write has overtaken the deletion.
     if has_range_tombstones and (
         shard.range_tombstones.covers(key, packed) if packed else shard.range_tombstones.above(key) >= version
     ):
-        if current is not None and version_of(current) < version:
-            # The entry here was overwritten before the newer one was invalidated.
-            shard.remove(key, version, Deleter.PEER)
-        shard.tombstones.written(key, version)
-        shard.outdate_on_disk(key)
-        # The range tombstone stands for the key's. Without eviction, 0 would mean "no room".
-        return 0 if packed is not None and shard.namespaces.of(key).evicts else version
+        return _merge_invalidated(shard, change, current)
     tombstones = shard.tombstones
     removed_at = tombstones.version(key) if tombstones.may_exist or tombstones.is_retaining else 0
     if removed_at >= version:
@@ -152,6 +134,36 @@ def _merge(shard: Shard, change: Change, now: int, has_range_tombstones: bool, c
     if is_collection(packed):
         return _merge_collection(shard, change, packed, current, cold)
     return _store(shard, change, packed, cold, None)
+
+
+def _merge_without_entry(shard: Shard, change: Change, current: bytes | None) -> int:
+    """Answers a CHECK or an UNRESOLVED change, which change nothing, or applies an ABSENCE."""
+    key, version = change.key, change.version
+    stored = 0 if current is None else version_of(current)
+    if change.kind == CHECK:
+        return stored
+    if change.kind == UNRESOLVED:
+        return NO_BASE
+    if 0 < stored < version:
+        shard.remove(key, stored, Deleter.PEER)
+    elif shard.disk.has_journal and not shard.knows(key):
+        shard.disk.missed(key)
+    if not stored:  # A background restore must not add an entry that the primary has replaced.
+        shard.tombstones.written(key, version)
+        shard.outdate_on_disk(key)
+    return version
+
+
+def _merge_invalidated(shard: Shard, change: Change, current: bytes | None) -> int:
+    """Applies a change that a range tombstone covers: it stores nothing, but removes an older entry."""
+    key, version = change.key, change.version
+    if current is not None and version_of(current) < version:
+        # The entry here was overwritten before the newer one was invalidated.
+        shard.remove(key, version, Deleter.PEER)
+    shard.tombstones.written(key, version)
+    shard.outdate_on_disk(key)
+    # The range tombstone stands for the key's. Without eviction, 0 would mean "no room".
+    return 0 if change.packed is not None and shard.namespaces.of(key).evicts else version
 
 
 def _merge_collection(shard: Shard, change: Change, sent: Packed, current: bytes | None, cold: bool) -> int:
