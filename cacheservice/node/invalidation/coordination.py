@@ -339,41 +339,63 @@ class Invalidations:
             self._shard.add_range_tombstone(tombstone)
         left_ms = deadline - self._clock.now_ms()
         durable = self._shard.disk.wait_for_range_tombstones(tombstones, max(1, left_ms))
-        send_timeout_ms = max(1, left_ms // 2)
         others = [node_id for node_id in self.sender.processes() if node_id not in unreachable]
-        sweep, term = self._remove(tombstones), self._ownership.term
-        remote = await self.sender.send_now(others, tombstones, send_timeout_ms)
-        failed = [node_id for node_id in others if node_id not in remote]
-        while late := await self._until_excluded(failed, max(give_up_at, announcement.closed_at), term):
-            send_timeout_ms = max(1, (deadline - self._clock.now_ms()) // 2)
-            remote |= await self.sender.send_now(late, tombstones, send_timeout_ms)
-            failed = [node_id for node_id in failed if node_id not in remote]
+        sweep, fail_at = self._remove(tombstones), max(give_up_at, announcement.closed_at)
+        remote = await self._send(others, tombstones, deadline, fail_at)
         is_open = self._clock.now_ms() < announcement.open_until
         is_complete = is_open and self._has_reached_all(announcement, remote)
         applied = {self._node_id: await self._applied(await sweep, tombstones, durable), **remote}
         if any(each.is_unsaved for each in applied.values()):
             saved = {node_id for node_id, each in applied.items() if not each.is_unsaved}
-            await self._save_version(tombstones[0].version, saved, max(give_up_at, announcement.closed_at))
-
-        def refuses_keys() -> bool:
-            return any(map(self._ownership.configuration.refuses_keys, covered))
-
-        if refuses_keys() and await self._outlast_stall(refuses_keys, give_up_at):
+            await self._save_version(tombstones[0].version, saved, fail_at)
+        if await self._await_refused_keys(covered, give_up_at, is_complete=is_complete):
             is_complete = False  # The node that has returned needs a pass too.
-        if refuses_keys():
-            is_applied = is_complete and all(map(self._may_invalidate, covered))
-            # Their versions are unknown, and a disk could bring them back once the range tombstone expires.
-            raise NoOwnerReachable(
-                "not invalidated everywhere: some keys are unavailable; start the missing nodes and retry",
-                **({INVALIDATION_KEY: APPLIED} if is_applied else {}),
-            )
         for node_id, (_, disk_error, _) in applied.items():
             if disk_error and is_complete:
                 reason = f"invalidated, but not on the disk of {node_id}: {disk_error}"
                 raise NotOnDisk(reason, **{INVALIDATION_KEY: APPLIED})
         removed = sum(each.removed for each in applied.values())
-        unreachable = list(dict.fromkeys([*unreachable, *failed, *self.recently_dead()]))
+        excluded = [node_id for node_id in others if node_id not in remote]
+        unreachable = list(dict.fromkeys([*unreachable, *excluded, *self.recently_dead()]))
         return InvalidationResult(removed, tuple(unreachable)), is_complete
+
+    async def _send(
+        self, node_ids: list[str], tombstones: list[RangeTombstone], deadline: int, fail_at: int
+    ) -> dict[str, Applied]:
+        """Sends range tombstones until each node has applied them or is excluded. Returns the responses.
+
+        Raises NotReady if a node is still awaited at `fail_at`.
+        """
+        term, asked = self._ownership.term, node_ids
+        applied: dict[str, Applied] = {}
+        while True:
+            timeout_ms = max(1, (deadline - self._clock.now_ms()) // 2)
+            applied |= await self.sender.send_now(asked, tombstones, timeout_ms)
+            failed = [node_id for node_id in node_ids if node_id not in applied]
+            if not (asked := await self._until_excluded(failed, fail_at, term)):
+                return applied
+
+    async def _await_refused_keys(
+        self, covered: set[Guarantee], give_up_at: int, *, is_complete: bool
+    ) -> bool:
+        """Waits until no key of these guarantees is refused. Returns whether any was.
+
+        Raises NoOwnerReachable if keys stay refused. `is_complete` says whether the pass reached all members.
+        """
+
+        def refuses_keys() -> bool:
+            return any(map(self._ownership.configuration.refuses_keys, covered))
+
+        if not refuses_keys():
+            return False
+        if await self._outlast_stall(refuses_keys, give_up_at):
+            return True
+        is_applied = is_complete and all(map(self._may_invalidate, covered))
+        # Their versions are unknown, and a disk could bring them back once the range tombstone expires.
+        raise NoOwnerReachable(
+            "not invalidated everywhere: some keys are unavailable; start the missing nodes and retry",
+            **({INVALIDATION_KEY: APPLIED} if is_applied else {}),
+        )
 
     async def _save_version(self, version: int, saved: set[str], deadline: int) -> None:
         """Ensures that any majority restarts above a range tombstone that only the `saved` nodes have.

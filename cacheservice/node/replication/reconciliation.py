@@ -306,29 +306,19 @@ class Reconciliation:
         discarded: list[str] = []
         for offer in offers:
             key, theirs, ours = offer.key, offer.entry, merging.state_of(shard, offer.key).entry
-            guarantee = shard.namespaces.of(key).guarantee
-            if theirs is None or guarantee is Guarantee.STRICT or (ours and ours.version == theirs.version):
+            is_strict = shard.namespaces.of(key).guarantee is Guarantee.STRICT
+            if theirs is None or is_strict or (ours and ours.version == theirs.version):
                 continue
-            is_fork = guarantee is Guarantee.VOLATILE and kind is not OfferKind.FOREIGN
-            is_plain = is_fork and kind is OfferKind.WRITES and not theirs.source_version
             if kind is OfferKind.FOREIGN:
                 verdict = self._judge_foreign(key, ours, theirs, discarded)
             elif kind is OfferKind.COPIES:
                 verdict = self._judge_copy(key, ours, theirs)
+            elif self._is_volatile(key):
+                verdict = self._judge_default(key, ours, theirs)
             else:
-                verdict = (self._judge_default if is_fork else self._judge_journaled)(key, ours, theirs)
-            if verdict is _Verdict.KEEP:
-                continue
-            if kind is OfferKind.WRITES:
-                self._forked.edited(key)  # This side may lose the next merge.
-            if verdict is _Verdict.STAY_MISSING:
-                change = self._confirm_missing(key)
-            else:
-                is_taken = verdict is _Verdict.TAKE and not self._is_invalidated(key, ours, theirs, is_fork)
-                change = self._replace(key, theirs if is_taken else None, is_fork)
-            if is_plain and self._forked.is_listing:
-                change.mark_replacing()
-            changes.append(change)
+                verdict = self._judge_journaled(key, ours, theirs)
+            if verdict is not _Verdict.KEEP:
+                changes.append(self._carry_out(verdict, kind, key, ours, theirs))
         if discarded:
             _log.warning(
                 "discarding %d writes of a separately founded cluster, because this one has journaled "
@@ -337,6 +327,23 @@ class Reconciliation:
                 ", ".join(map(format_key, discarded[:10])),
             )
         return changes
+
+    def _carry_out(
+        self, verdict: _Verdict, kind: OfferKind, key: str, ours: Entry | None, theirs: Entry
+    ) -> Change:
+        """Takes the offered entry, deletes the key, or confirms that it is missing. Returns the change."""
+        is_fork = self._is_volatile(key) and kind is not OfferKind.FOREIGN
+        is_plain = is_fork and kind is OfferKind.WRITES and not theirs.source_version
+        if kind is OfferKind.WRITES:
+            self._forked.edited(key)  # This side may lose the next merge.
+        if verdict is _Verdict.STAY_MISSING:
+            change = self._confirm_missing(key)
+        else:
+            is_taken = verdict is _Verdict.TAKE and not self._is_invalidated(key, ours, theirs, is_fork)
+            change = self._replace(key, theirs if is_taken else None, is_fork)
+        if is_plain and self._forked.is_listing:
+            change.mark_replacing()
+        return change
 
     def _judge_default(self, key: str, ours: Entry | None, theirs: Entry) -> _Verdict:
         """Decides between this side's entry of a default key and the offered one, by the module's rules."""

@@ -375,7 +375,7 @@ class Replicator:
         changes: Sequence[Change],
         response: PendingReply[list[int]],
     ) -> None:
-        """Counts a replica's confirmations, and resends or fails the changes that it has not stored."""
+        """Counts a replica's response. Sends it what it lacks, or ends the round if it was the last."""
         try:
             versions = [] if response.cancelled() else response.result()
         except PeerUnreachable:
@@ -388,6 +388,21 @@ class Replicator:
         if write.requests.get(node_id) is not response:
             return
         del write.requests[node_id]
+        again = self._count_acks(write, node_id, rows, changes, versions)
+        if again and any(write.changes[row].key in self._shard.unconfirmed.by_key for row in again):
+            write.must_restart, again = True, []
+        if again:
+            self._send(write, node_id, again, self._states([write.changes[row].key for row in again]))
+        elif not write.requests:
+            self._end_round(write)
+
+    def _count_acks(
+        self, write: _Write, node_id: str, rows: list[int], changes: Sequence[Change], versions: list[int]
+    ) -> list[int]:
+        """Counts each row as confirmed or refused, by the version that the replica holds now.
+
+        Returns the rows whose deltas the replica could not use, and which it needs as whole entries.
+        """
         again: list[int] = []
         for position, row in enumerate(rows):
             change, version, count = changes[position], versions[position], write.acks[row]
@@ -411,12 +426,7 @@ class Replicator:
             else:
                 # The replica has dropped its older entry, as if it had evicted the new one.
                 self.failures += 1
-        if again and any(write.changes[row].key in self._shard.unconfirmed.by_key for row in again):
-            write.must_restart, again = True, []
-        if again:
-            self._send(write, node_id, again, self._states([write.changes[row].key for row in again]))
-        elif not write.requests:
-            self._end_round(write)
+        return again
 
     def _late_ms(self) -> int:
         """Returns the time after which a response counts as late."""
