@@ -58,15 +58,9 @@ class Batch:
             record = (
                 slot.record if earlier is None or earlier.outbox_record is None else earlier.outbox_record
             )
-            packed: Packed | None = None
-            if with_values:
-                packed = self._value_of(record, now) if earlier is None else earlier.packed
-            if packed is not None and not may_leave(self._shard, record.name, packed):
-                packed = None
+            packed = self._entry_for(record, earlier, now) if with_values else None
             size = len(record.name) + (0 if packed is None else len(packed))
-            is_full = len(self.records) >= max_records or (
-                len(self.records) > 0 and self.size + size > BATCH_BYTES
-            )
+            is_full = self._is_full(max_records, size)
             if is_full and not self._ends_within_transaction(record):
                 break
             if packed is not None:
@@ -99,6 +93,15 @@ class Batch:
         if self._slots and 0 not in self._withheld:  # A large value is the first of its batch.
             self._peer.keys.attempts.pop(self._slots[0], None)
         return again
+
+    def _entry_for(self, record: OutboxRecord, earlier: Change | None, now: int) -> Packed | None:
+        """Returns the `earlier` value or else the record's own; None if it is gone, or may not leave."""
+        packed = self._value_of(record, now) if earlier is None else earlier.packed
+        return packed if packed is not None and may_leave(self._shard, record.name, packed) else None
+
+    def _is_full(self, max_records: int, size: int) -> bool:
+        """Whether there is no room for a record of `size` bytes. The first may have any size."""
+        return len(self.records) >= max_records or (len(self.records) > 0 and self.size + size > BATCH_BYTES)
 
     def _take_attempt(self, queue: Queue, slot: Slot) -> bool:
         """Counts an attempt to send a large value. Returns False after too many; only the record is sent."""

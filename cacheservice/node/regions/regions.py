@@ -134,21 +134,29 @@ class Regions(ClusterObserver):
         is_holder = current.volatile.is_present(self._members.node_id, current.records)
         is_founder = is_first and is_holder and not (has_served or current.lost_in)
         has_disk = has_served or (self._agreement.recovered.restored > 0 and not is_founder)
-        is_restored = is_first and has_disk and not self.was_empty
-        is_new_handoff = self._ownership.joined > 0 and (is_restored or current.handoff != before.handoff)
-        is_lost = is_new_handoff and self.outbox_replication.has_lost_holders(is_restored=is_restored)
-        # Records are known to be lost only if a link was behind. Mere doubt must not empty the other regions.
-        has_stopped = is_restored and self._agreement.recovered.restored == FINAL
-        behind = [peer for peer in self.outbox.peers if has_stopped or peer.name in current.unsent_to]
-        if is_lost and behind:
-            self.outbox.lose(behind)
-        elif is_lost and not before.is_moving:
-            _log.warning("other regions may lack the changes that the lost nodes made in their last second")
+        is_lost = self._handle_lost_records(before, is_restored=is_first and has_disk and not self.was_empty)
         self.outbox_replication.term_began(before)
         self._invalidations.repeat(repeated)
         if is_founder or is_lost:
             for peer in self.outbox.peers:
                 self._warming.begin(peer.name)
+
+    def _handle_lost_records(self, before: Configuration, *, is_restored: bool) -> bool:
+        """Returns whether unsent records may have been lost with their nodes, and reports such a loss.
+
+        `is_restored` says that this node has just restarted, and may have had records when it stopped.
+        """
+        current = self._ownership.configuration
+        is_new_handoff = self._ownership.joined > 0 and (is_restored or current.handoff != before.handoff)
+        if not (is_new_handoff and self.outbox_replication.has_lost_holders(is_restored=is_restored)):
+            return False
+        # Records are known to be lost only if a link was behind. Mere doubt must not empty the other regions.
+        has_stopped = is_restored and self._agreement.recovered.restored == FINAL
+        if behind := [peer for peer in self.outbox.peers if has_stopped or peer.name in current.unsent_to]:
+            self.outbox.lose(behind)
+        elif not before.is_moving:
+            _log.warning("other regions may lack the changes that the lost nodes made in their last second")
+        return True
 
     def invalidate(
         self,
