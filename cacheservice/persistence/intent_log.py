@@ -71,6 +71,15 @@ class _Content:
             dict.fromkeys(self.snapshot.current.range_tombstones() + self.journal.current.range_tombstones())
         )
 
+    @property
+    def is_closed(self) -> bool:
+        """Whether an orderly stop has synced the log, so that it is valid in any boot."""
+        return self.data[_BOOT] == _CLOSED
+
+    @property
+    def has_changes(self) -> bool:
+        return not (self.snapshot.current.is_empty and self.journal.current.is_empty)
+
 
 def _boot() -> bytes:
     return uptime()[0].encode()[:40].ljust(40)
@@ -90,6 +99,32 @@ def _read(folder: DataFolder) -> _Content | None:
     return None
 
 
+def _empty(number: int, config: PersistenceConfig) -> _Content:
+    """Returns a new log in memory, for the changes since the snapshot with this number."""
+    size = min(max(config.max_memory // MEMORY_PER_BYTE // MIN_BYTES, 1) * MIN_BYTES, MAX_BYTES)
+    data = bytearray(_FIRST_LINE.ljust(size, b"\0"))
+    data[_SNAPSHOT], data[_SIZE] = number.to_bytes(8), size.to_bytes(8)
+    return _Content(data)
+
+
+def _doubt(
+    found: _Content | None, number: int, config: PersistenceConfig, *, is_backup: bool
+) -> tuple[str, bool]:
+    """Returns why the log may lack changes since the snapshot with this number; "" if it has them all.
+
+    Also returns whether the operator has chosen that snapshot, so that it is restored in any case.
+    """
+    if (found is None or found.since != number) and is_backup:
+        return "is not that of this backup", True
+    if found is None:
+        return "is missing or damaged", False
+    if not found.is_closed and not (found.data[_BOOT] == _boot() and _boot().strip()):
+        return "was not closed, and is not from this boot of the machine", False
+    if found.since > number:
+        return "belongs to a later snapshot", config.skip_unusable_files
+    return "", False
+
+
 class OutdatedEntries:
     """Filters a snapshot and its journals by the log that earlier processes have left."""
 
@@ -104,37 +139,20 @@ class OutdatedEntries:
         self._journaled: set[str] = set()
         """The keys that were left out because their last change had not reached the journal."""
         found, number = _read(folder), 0 if snapshot is None else number_of(snapshot)
-        is_open = found is not None and found.data[_BOOT] != _CLOSED
-        is_allowed = config.restore_after_crash or (folder.is_new and found is None)
         is_backup = snapshot is not None and folder.is_from_elsewhere(snapshot)
         self._keeps_only_local = is_backup and bool(namespaces.region_modes())
         """Other regions do not repeat the changes since a backup, and would pull its old entries."""
-        if (found is None or found.since != number) and is_backup:
-            doubt, is_allowed = "is not that of this backup", True
-        elif found is None:
-            doubt = "is missing or damaged"
-        elif is_open and not (found.data[_BOOT] == _boot() and _boot().strip()):
-            doubt = "was not closed, and is not from this boot of the machine"
-        elif found.since > number:
-            doubt, is_allowed = "belongs to a later snapshot", is_allowed or config.skip_unusable_files
-        else:
-            doubt = ""
-        is_final = folder.manifest.content.is_final and not is_open
+        doubt, is_excused = _doubt(found, number, config, is_backup=is_backup)
+        is_allowed = is_excused or config.restore_after_crash or (folder.is_new and found is None)
+        is_final = folder.manifest.content.is_final and (found is None or found.is_closed)
         self.doubt = "" if is_allowed or is_final else doubt
         """Why all entries without `journal = "write"` count as outdated; "" if they do not."""
-        has_changes = found is not None and not (
-            found.snapshot.current.is_empty and found.journal.current.is_empty
-        )
+        has_changes = found is not None and found.has_changes
         self.continues_log = not doubt and (has_changes or not is_final)
-        if found is None or not self.continues_log:
-            size = min(max(config.max_memory // MEMORY_PER_BYTE // MIN_BYTES, 1) * MIN_BYTES, MAX_BYTES)
-            data = bytearray(_FIRST_LINE.ljust(size, b"\0"))
-            data[_SNAPSHOT], data[_SIZE] = number.to_bytes(8), size.to_bytes(8)
-            found = _Content(data)
-        self.content = found
+        self.content = found if found is not None and self.continues_log else _empty(number, config)
         if self.doubt:
-            found.snapshot.current.add_all()
-            found.journal.current.add_all()
+            self.content.snapshot.current.add_all()
+            self.content.journal.current.add_all()
 
     def filter_snapshot(
         self, blocks: Iterable[SnapshotBlock], left_out: SkippedEntries

@@ -403,17 +403,7 @@ class Restorer:
         is_superseded = outdated.content.snapshot.current.has_all
         has_journal = node.shard.namespaces.strictest_journal()
         if is_superseded:
-            reason = "the write-intent log cannot list all changes since"
-            if recovery.stage is Stage.RUNNING:
-                reason = f"{recovery.node_ids[0]} has newer data"
-            elif outdated.doubt:
-                reason = (
-                    f"the write-intent log {outdated.doubt}, so entries may have been replaced or deleted "
-                    "since, and restore_after_crash is false"
-                )
-            kept = 'entries with journal = "write"' if outdated.doubt else "journaled entries"
-            action = f"restoring only the {kept} of" if has_journal else "starting without"
-            _log.warning("%s %s, because %s", action, found, reason)
+            _warn_of_superseded(found, outdated, recovery, has_journal=bool(has_journal))
             if not has_journal:
                 return False
         began, left_out, timeout_ms = self._clock.now_ms(), self.stats.left_out, self._timeout_ms
@@ -528,3 +518,21 @@ async def _read(items: Iterator[_Item]) -> AsyncGenerator[_Item]:
         async for batch in prefetching:
             for item in batch:
                 yield item
+
+
+def _warn_of_superseded(
+    found: RecoveryFiles, outdated: OutdatedEntries, recovery: Recovery, *, has_journal: bool
+) -> None:
+    """Logs why at most the journaled entries of the files are restored."""
+    if recovery.stage is Stage.RUNNING:
+        reason = f"{recovery.node_ids[0]} has newer data"
+    elif outdated.doubt:
+        reason = (
+            f"the write-intent log {outdated.doubt}, so entries may have been replaced or deleted "
+            "since, and restore_after_crash is false"
+        )
+    else:
+        reason = "the write-intent log cannot list all changes since"
+    kept = 'entries with journal = "write"' if outdated.doubt else "journaled entries"
+    action = f"restoring only the {kept} of" if has_journal else "starting without"
+    _log.warning("%s %s, because %s", action, found, reason)
