@@ -344,7 +344,10 @@ class Stream:
             self._reset_message()
             self.receiver.message_received(b"".join(parts))
             return
-        data = b"".join(parts)
+        self._deliver_from(b"".join(parts), has_turn)
+
+    def _deliver_from(self, data: bytes, has_turn: bool) -> None:
+        """Splits the buffered bytes into messages, delivers those that it may, and keeps the rest."""
         position = 0
         waits = False
         while True:

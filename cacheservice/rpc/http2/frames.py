@@ -311,15 +311,11 @@ class FrameReader:
         raise NotImplementedError
 
     def _receive(self, data: bytes) -> None:
+        """Processes the frames in received bytes, and keeps an incomplete one. Raises ProtocolError."""
         if self._buffer:
             data = self._buffer + data
             self._buffer = b""
-        position = 0
-        if self._preface:
-            if not data.startswith(self._preface[: len(data)]):
-                raise ProtocolError(ErrorCode.PROTOCOL_ERROR, "invalid HTTP/2 connection preface")
-            if len(data) >= len(self._preface):
-                position, self._preface = len(self._preface), b""
+        position = self._skip_preface(data) if self._preface else 0
         if self._missing:
             position = min(self._missing, len(data))
             self._more_data(_payload(data, 0, position))
@@ -350,6 +346,15 @@ class FrameReader:
         self._buffer = data[position:]
         if self._unfinished_ticks and position and not self._open_block:
             self._unfinished_ticks = 0
+
+    def _skip_preface(self, data: bytes) -> int:
+        """Checks the connection preface. Returns the position after it; 0 while it is incomplete."""
+        if not data.startswith(self._preface[: len(data)]):
+            raise ProtocolError(ErrorCode.PROTOCOL_ERROR, "invalid HTTP/2 connection preface")
+        if len(data) < len(self._preface):
+            return 0
+        position, self._preface = len(self._preface), b""
+        return position
 
     def _count_unfinished(self) -> int:
         """Counts a tick. Returns for how many ticks the current frame or header block was incomplete."""
