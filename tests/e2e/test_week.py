@@ -18,5 +18,8 @@ def test_users_do_not_notice_an_operators_week(tmp_path: Path, tool: Tool) -> No
         soak = Soak(stack, tmp_path, tool, is_patient=True)
         soak.run_week()
         soak.conclude()
-    assert soak.faults == []
+        assert soak.faults == []
+        soak.make_mistakes()
+    assert "stale price" in soak.faults[0]
+    assert "lost session" in soak.faults[1]
     assert {"page hits", "pages published", "price hits", "sessions found", "jobs run"} <= set(soak.counts)

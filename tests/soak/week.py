@@ -151,6 +151,17 @@ class Soak:
     def run_weekly_jobs(self) -> None:
         self._customer.collect()
 
+    def make_mistakes(self) -> None:
+        """Forgets an invalidation, and flushes without a restore, to show that the users would complain."""
+        self._step = "mistakes"
+        with self._closed():
+            self._catalog.attempt(self._catalog.review)
+            with self._catalog.new_price_list():
+                pass
+            self._catalog.attempt(self._catalog.review)
+            self._release.run("flush", "--cluster-id", self._release.cluster_id)
+            self._customer.attempt(self._customer.review)
+
     @contextmanager
     def _closed(self) -> Iterator[None]:
         with ExitStack() as stack:
