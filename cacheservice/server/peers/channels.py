@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import random
+import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
 from contextlib import asynccontextmanager
@@ -25,14 +27,23 @@ from cacheservice.server.peers.requests import RequestBatcher
 from cacheservice.util.certificates import Certificates
 from cacheservice.wire.status import PEER_EXCHANGE, from_call
 
-REFUSAL_SECONDS = 0.1
-"""Time after a failed attempt to connect during which new requests fail at once."""
+REFUSAL_SECONDS = (0.1, 1.0)
+"""Bounds of the time after a failed attempt to connect during which new requests fail at once."""
 REDIAL_SECONDS = 0.25
 """Interval between attempts to connect to a node that does not respond."""
 
 
 OpenStream = Callable[[Callable[[bytes], None], Callable[[], None]], Awaitable[ClientCall]]
 """Opens a stream. Takes two callbacks: for each received message, and for when the stream is writable."""
+
+
+def pause_after(failed_seconds: float) -> float:
+    """Returns the seconds until the next attempt to connect, after one that took so long to fail.
+
+    A closed port is tried again soon. Handshakes that fail take about a tenth of the time at most.
+    """
+    shortest, longest = REFUSAL_SECONDS
+    return min(max(10 * failed_seconds, shortest), longest) * random.uniform(0.8, 1.0)
 
 
 class PeerStream:
@@ -74,6 +85,7 @@ class PeerStream:
         """Opens a stream, and sends and receives until it ends."""
         stream: ClientCall | None = None
         reason, maybe_executed, is_refused = "the connection was closed", True, False
+        began = time.monotonic()
         try:
             stream = await self._open_stream(self.requests.receive, self.requests.wake)
             self.requests.opened(stream)
@@ -83,7 +95,7 @@ class PeerStream:
             reason, is_refused = str(failure), failure.is_refused
             # A timeout has paced the attempts already, and may be due to a stall of this process.
             if not isinstance(from_call(*failure.status), DeadlineExceeded):
-                self.requests.refuse(reason, REFUSAL_SECONDS)
+                self.requests.refuse(reason, pause_after(time.monotonic() - began))
         except CallFailed as failure:
             reason = from_call(*failure.status).message
         finally:

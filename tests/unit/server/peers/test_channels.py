@@ -18,7 +18,7 @@ from cacheservice.node.operations import TO_LOAD, Change, Get, Set
 from cacheservice.rpc.deadlines import CLOCK_HEADER, clock_ms
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.server.peers import requests
-from cacheservice.server.peers.channels import PeerChannels
+from cacheservice.server.peers.channels import PeerChannels, pause_after
 from cacheservice.server.peers.dispatcher import LARGE_BYTES
 from cacheservice.server.peers.requests import CustomRequest
 from cacheservice.server.peers.transport import GrpcTransport
@@ -186,3 +186,10 @@ async def test_copies_do_not_wait_for_those_that_have_to_be_on_a_disk(
             sent = transport.replicate("n2", [Change.of(key, Entry(b"", 1, 0))], term=1, timeout_ms=60_000)
             assert await silent.keys.get() == key
             assert not sent.done()
+
+
+@pytest.mark.parametrize(("took", "longest"), [(0.0002, 0.1), (0.03, 0.3), (20.0, 1.0)])
+def test_the_pause_after_a_failed_attempt_grows_with_its_cost(took: float, longest: float) -> None:
+    pauses = {pause_after(took) for _ in range(20)}
+    assert len(pauses) > 1
+    assert all(0.79 * longest < pause <= longest for pause in pauses)

@@ -249,7 +249,7 @@ async def test_a_stream_that_ends_tells_what_may_have_been_done_and_is_opened_ag
 async def test_a_peer_that_cannot_be_reached_is_not_tried_again_at_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(peer_stream, "REFUSAL_SECONDS", 600)
+    monkeypatch.setattr(peer_stream, "REFUSAL_SECONDS", (600, 600))
     attempts = 0
 
     async def refuse(_: object, __: object) -> Any:
