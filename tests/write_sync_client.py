@@ -69,6 +69,9 @@ class SyncCommands(ABC, Generic[Value]):
     def _command(self, work: Callable[[Commands[Value]], Coroutine[Any, Any, T]]) -> T: ...
 
     @abstractmethod
+    def _peek_all(self, keys: list[str]) -> dict[str, bytes] | None: ...
+
+    @abstractmethod
     def _invalidate(self, work: Callable[[Commands[Value]], Coroutine[Any, Any, T]]) -> T: ...
 '''
 

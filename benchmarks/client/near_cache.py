@@ -1,14 +1,15 @@
 """What a near cache costs, and how old what it serves may be.
 
-    python -m benchmarks near_cache [speed] [staleness] [--writes 100000] ...
+    python -m benchmarks near_cache [speed] [blocking] [staleness] [--writes 100000] ...
 
 speed       gets a second of one process that finds all it asks for in its own memory: our client with a near
             cache, a plain cachetools.LRUCache, and redis-py with its client-side cache
+blocking    calls a second of one thread with a SyncClient: hits in its near cache, and hits in a node
 staleness   one client writes counters, another one with a near cache reads them all the time, and every few
             seconds one of the nodes is killed (SIGKILL) and started again: for how long after a write was
             acknowledged by two nodes an older value was served
 
-Without a name: both. redis-py refuses client-side caching with servers before 7.4, for the sake of other
+Without a name: all. redis-py refuses client-side caching with servers before 7.4, for the sake of other
 makers' servers; here it takes 7.0 too, which has all that it uses.
 """
 
@@ -36,9 +37,11 @@ from benchmarks.harness import servers
 from benchmarks.harness.nodes import COPIES, Nodes
 from benchmarks.harness.steady_load import print_table, say, until
 from benchmarks.harness.unavailable import BenchmarkImpossible
-from cacheservice import Client, NearCache
+from cacheservice import Client, NearCache, SyncClient
 from cacheservice.errors import CacheServiceError
+from cacheservice.testing import wait_until
 
+PARTS = ("speed", "blocking", "staleness")
 PREFIX = "near:"
 VALUE = b"v" * 100
 KEYS = 1_000
@@ -50,6 +53,8 @@ READS_AT_A_TIME = 50
 WRITERS = 8
 RESTART_AFTER_SECONDS = 3.0
 SLICE = 5_000
+TURN_SECONDS = 0.2
+MANY = 20
 
 
 async def speed() -> None:
@@ -113,6 +118,42 @@ async def _rate(work: Callable[[int], Awaitable[None]], count: int) -> float:
     began = time.perf_counter()
     await work(count)
     return count / (time.perf_counter() - began)
+
+
+def blocking() -> None:
+    keys = [f"{PREFIX}{number}" for number in range(KEYS)]
+    reads: dict[str, Callable[[SyncClient, int], object]] = {
+        "get": lambda cache, at: cache.get(keys[at]),
+        f"get_many of {MANY}": lambda cache, at: cache.get_many(keys[at : at + MANY]),
+        "get_or_load": lambda cache, at: cache.get_or_load(keys[at], str.encode),
+    }
+    table = {}
+    with (
+        servers.cacheservice(3) as addresses,
+        SyncClient(addresses, timeout=30) as plain,
+        SyncClient(addresses, timeout=30, near_cache=NearCache(prefixes=(PREFIX,))) as near,
+    ):
+        plain.set_many(dict.fromkeys(keys, VALUE))
+        for name, read in reads.items():
+            turns = []
+            for _ in range(ROUNDS):
+                wait_until(lambda: near.get_many(keys) and near._peek_all(keys), "everything is kept")
+                turns.append((_blocking_rate(read, near), _blocking_rate(read, plain)))
+            table[name] = {
+                "a second, from the near cache": f"{median(copy for copy, _ in turns):,.0f}",
+                "a second, from a node": f"{median(node for _, node in turns):,.0f}",
+                "times as fast": f"{median(copy / node for copy, node in turns):.1f}",
+            }
+    print_table(table)
+
+
+def _blocking_rate(read: Callable[[SyncClient, int], object], cache: SyncClient) -> float:
+    began, calls = time.perf_counter(), 0
+    while (seconds := time.perf_counter() - began) < TURN_SECONDS:
+        for number in range(calls, calls + 100):
+            read(cache, number % (KEYS - MANY))
+        calls += 100
+    return calls / seconds
 
 
 @dataclass
@@ -249,11 +290,13 @@ def main() -> None:
     parser.add_argument("--nodes", type=int, default=4)
     parser.add_argument("--every", type=float, default=6.0, help="seconds before a node is killed")
     options = parser.parse_args()
-    parts = options.parts or ["speed", "staleness"]
-    if not set(parts) <= {"speed", "staleness"}:
-        parser.error("the parts are: speed, staleness")
+    parts = options.parts or PARTS
+    if not set(parts) <= set(PARTS):
+        parser.error(f"the parts are: {', '.join(PARTS)}")
     if "speed" in parts:
         uvloop.run(speed())
+    if "blocking" in parts:
+        blocking()
     if "staleness" in parts:
         uvloop.run(staleness(options.writes, options.keys, options.nodes, options.every, options.rate))
 

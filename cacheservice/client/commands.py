@@ -339,7 +339,10 @@ class Commands(ABC, Generic[Value]):
             nearest = self._nearest if read_preference is None else is_nearest(read_preference)
             span.set_key_count(len(wanted) + len(errors))
             failed = errors if return_errors else None
-            read = await self._command(lambda cache: cache._read_many(wanted, nearest, failed))
+            if copies := self._peek_all(wanted):
+                read = copies
+            else:
+                read = await self._command(lambda cache: cache._read_many(wanted, nearest, failed))
             found = self._values.read_many(read)
             span.set_hit_count(len(found))
             return found | errors if errors else found
@@ -573,6 +576,10 @@ class Commands(ABC, Generic[Value]):
     def _command(self, work: Callable[[Self], Awaitable[T]]) -> Awaitable[T]:
         """Runs the part of a command that deals in bytes. A SyncClient may run it in another thread."""
         return work(self)
+
+    def _peek_all(self, keys: list[str]) -> dict[str, bytes] | None:  # noqa: ARG002
+        """Lets a SyncClient serve keys from its near cache, without `_command`. Here `_read_many` does it."""
+        return None
 
     async def _read(self, key: str, nearest: bool) -> Any:
         """Returns the key's bytes, or None."""

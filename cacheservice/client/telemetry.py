@@ -83,9 +83,9 @@ class ClientTelemetry:
         if self._recorder is not None:
             self._recorder.reads[outcome].add(1)
 
-    def count_near_hit(self) -> None:
+    def count_near_hit(self, keys: int = 1) -> None:
         if self._recorder is not None:
-            self._recorder.near_hits.add(1)
+            self._recorder.near_hits.add(keys)
 
     def count_read_through(self, counts: dict[str, int]) -> None:
         """Adds numbers of keys to the current `load_span`, if there is one.

@@ -114,6 +114,9 @@ class SyncCommands(ABC, Generic[Value]):
     def _command(self, work: Callable[[Commands[Value]], Coroutine[Any, Any, T]]) -> T: ...
 
     @abstractmethod
+    def _peek_all(self, keys: list[str]) -> dict[str, bytes] | None: ...
+
+    @abstractmethod
     def _invalidate(self, work: Callable[[Commands[Value]], Coroutine[Any, Any, T]]) -> T: ...
 
     def _get(self, key: str, default: Default, read_preference: ReadPreference | None) -> Value | Default:
@@ -252,7 +255,10 @@ class SyncCommands(ABC, Generic[Value]):
             nearest = self._nearest if read_preference is None else is_nearest(read_preference)
             span.set_key_count(len(wanted) + len(errors))
             failed = errors if return_errors else None
-            read = self._command(lambda cache: cache._read_many(wanted, nearest, failed))
+            if copies := self._peek_all(wanted):
+                read = copies
+            else:
+                read = self._command(lambda cache: cache._read_many(wanted, nearest, failed))
             found = self._values.read_many(read)
             span.set_hit_count(len(found))
             return found | errors if errors else found

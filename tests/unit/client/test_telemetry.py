@@ -12,10 +12,10 @@ import pytest
 from opentelemetry import metrics, trace
 from opentelemetry.trace import SpanKind, StatusCode
 
-from cacheservice.client import Client, JsonCodec, NearCache
+from cacheservice.client import Client, JsonCodec, NearCache, SyncClient
 from cacheservice.errors import InvalidArgument, NotACounter, Unavailable
 from cacheservice.telemetry.otel import DURATION_BOUNDARIES, Tally, error_type, server
-from cacheservice.testing import LocalCluster
+from cacheservice.testing import LocalCluster, wait_until
 from tests.unit.client.application import (
     DEADLINE_SECONDS,
     Application,
@@ -287,6 +287,27 @@ async def test_the_near_cache_is_counted_without_spans(
     assert application.counts("cacheservice.client.near_cache.hits") == {(): 2}
     assert await cache.get_many(["a"]) == {"a": b"v"}
     assert application.counts("cacheservice.client.near_cache.hits") == {(): 3}
+
+
+async def test_hits_in_the_calling_thread_are_counted_once(application: Application, address: str) -> None:
+    application.set_up()
+
+    def counts() -> tuple[float, float]:
+        return application.reads()["hit"], application.counts("cacheservice.client.near_cache.hits")[()]
+
+    def read() -> None:
+        with SyncClient(address, timeout=20, near_cache=NearCache()) as cache:
+            cache.set_many({"a": b"v", "b": b"v"})
+            wait_until(lambda: cache.get_many(["a", "b"]) and cache._peek_all(["a", "b"]), "both are kept")
+            (hits, near_hits), spans = counts(), application.names()
+            cache.get("a")
+            cache.get_or_load("a", str.encode)
+            cache.get_many(["a", "b"])
+            cache.get_many(["a", "missing"])
+            assert counts() == (hits + 5, near_hits + 5)
+            assert application.names() == [*spans, "get_or_load", "get_many", "get_many"]
+
+    await asyncio.to_thread(read)
 
 
 async def test_nodes_that_give_no_response_are_counted(

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import math
+import os
+import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack
@@ -10,13 +13,13 @@ from typing import Any, Literal
 
 import pytest
 
-from cacheservice.client import Client, NearCache, Outcome, SyncClient
+from cacheservice.client import Client, JsonCodec, NearCache, Outcome, SyncClient
 from cacheservice.client.batching.batch import ReadBatch, VersionedReadBatch
 from cacheservice.client.batching.callers import MultiKeyCaller
 from cacheservice.client.batching.router import Router
 from cacheservice.ring import Ring, RingMember
 from cacheservice.server.app import NodeServer
-from cacheservice.testing import LocalCluster
+from cacheservice.testing import LocalCluster, wait_until
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.admin_pb2 import StatsRequest
 from tests.unit.client.leaving import TIMES, pending, request_of, taken
@@ -338,22 +341,80 @@ async def test_without_watch_nothing_is_kept(cluster: Cluster, routing: Routing)
     assert not len(copies_of(cache))
 
 
-async def test_threads_have_it_too(cluster: Cluster) -> None:
+@pytest.fixture
+async def threads(cluster: Cluster) -> AsyncIterator[SyncClient]:
+    """A SyncClient with copies of the keys a and b, whose background thread stands still."""
     await cluster.start("n1")
-    other = await cluster.client()
-    await other.set("a", b"v")
+    await (await cluster.client()).set_many({"a": b"1", "b": b"2"})
+    cache: SyncClient = SyncClient(cluster.address("n1"), timeout=20, near_cache=NearCache())
+    is_held, may_go_on = threading.Event(), threading.Event()
 
-    def read() -> None:
-        with SyncClient(cluster.address("n1"), timeout=20, near_cache=NearCache()) as cache:
-            while True:
-                assert cache.get("a") == b"v"
-                background = cache._background
-                assert background is not None
-                if copies_of(background.client).get("a") == b"v":
-                    break
+    async def hold(client: Client) -> None:
+        for key in "ab":
+            await kept(client, key)
+        copies_of(client).live_until = math.inf
+        is_held.set()
+        assert may_go_on.wait(DEADLINE_SECONDS)
 
-    async with asyncio.timeout(DEADLINE_SECONDS):
-        await asyncio.to_thread(read)
+    holding = asyncio.create_task(cache.acall(hold))
+    await until(is_held.is_set)
+    yield cache
+    may_go_on.set()
+    await asyncio.to_thread(cache.close)
+    await holding
+
+
+async def test_a_hit_stays_in_the_calling_thread(threads: SyncClient) -> None:
+    def load(_: object) -> Any:
+        raise AssertionError
+
+    assert threads.get("a") == threads.get_or_load("a", load) == b"1"
+    assert threads.with_codec(JsonCodec()).get("a") == 1
+    assert threads.cached("{_}", codec=JsonCodec())(load)("b") == 2
+    assert threads.get_many(["a", "b"]) == {"a": b"1", "b": b"2"}
+    assert threads.get_or_load_many(["a", "b"], load) == {"a": b"1", "b": b"2"}
+    assert threads._peek_all(["a", "c"]) is None
+
+
+async def test_a_hit_does_not_overtake_a_write_that_was_given_up(threads: SyncClient) -> None:
+    write = asyncio.create_task(threads.acall(lambda client: client.set("a", b"3")))
+    await asyncio.sleep(0)
+    assert threads._peek("a") == b"1"
+    write.cancel()
+    await asyncio.wait([write])
+    assert threads._peek("a") is None
+
+
+async def test_a_process_that_was_forked_without_hooks_serves_no_copy(
+    threads: SyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "getpid", os.getppid)
+        assert threads._peek("a") is None
+
+
+async def test_threads_see_their_own_writes_and_loaders_ask_a_node(cluster: Cluster) -> None:
+    await cluster.start("n1")
+    cache: SyncClient = SyncClient(cluster.address("n1"), timeout=20, near_cache=NearCache())
+
+    def write_and_read(key: str) -> None:
+        for value in (b"1", b"2", b"3"):
+            cache.set(key, value)
+            assert cache.get(key) == value
+            wait_until(lambda: cache.get(key) and cache._peek(key), "there is a copy")
+
+    def load(_: str) -> bytes:
+        assert (cache.get("a"), cache.get_many(["a"])) == (b"3", {"a": b"3"})
+        return b"v"
+
+    try:
+        await asyncio.gather(*(asyncio.to_thread(write_and_read, key) for key in "abc"))
+        other = await cluster.client()
+        before = await cluster.asked(other)
+        await asyncio.to_thread(cache.get_or_load, "d", load)
+        assert await cluster.asked(other) == before + 3
+    finally:
+        await asyncio.to_thread(cache.close)
 
 
 async def test_reads_of_one_kind_leave_together() -> None:

@@ -204,6 +204,39 @@ def test_bytes_are_bounded_and_the_least_recently_used_go() -> None:
     assert [key for key in "abcde" if copies.get(key) is not None] == ["a", "c", "d"]
 
 
+def test_a_use_by_another_thread_counts_for_eviction() -> None:
+    copies, _ = live(3 * (COPY_BYTES + 2))
+    for key in "abc":
+        keep(copies, key)
+    assert [copies.peek(key) for key in "aba"] == [b"v"] * 3
+    for key in "de":
+        keep(copies, key)
+    assert [key for key in "abcde" if copies.peek(key)] == ["a", "d", "e"]
+
+
+def test_another_thread_gets_no_copy_that_has_expired() -> None:
+    copies, time = live()
+    keep(copies, "k", found(ttl_ms=1_000))
+    assert copies.peek("k") == b"v"
+    time.now += 1
+    assert copies.peek("k") is None
+
+
+def test_another_thread_gets_no_copy_that_was_dropped_before_the_nodes_were_heard_again() -> None:
+    def now() -> float:
+        """Does what the event loop may do in the middle of `peek`."""
+        if len(copies):
+            copies.changed("k", 2)
+            copies.live_until = FOR_EVER
+        return 1_000.0
+
+    copies = NearCacheStore(1 << 20, now)
+    copies.ring_epoch = 1
+    copies.offer("k", found(), Ticket(0, 0, 0.0))
+    assert len(copies) == 1
+    assert copies.peek("k") is None
+
+
 def test_options_are_checked() -> None:
     NearCache(1, tuple("p" * 3_072 for _ in range(100)))
     with pytest.raises(ValueError, match="max_bytes must be at least 1, not 0"):
@@ -367,7 +400,8 @@ class NearCacheBesideACluster(RuleBasedStateMachine):
     @invariant()
     def is_not_too_old(self) -> None:
         for key in KEYS:
-            value = self.copies.get(key)
+            value = self.copies.peek(key)
+            assert value == self.copies.get(key)
             if value is not None:
                 overwritten = self.time.now - LIVE_SECONDS
                 least = [version for moment, version in self.written[key] if moment < overwritten]
