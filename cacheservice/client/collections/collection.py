@@ -188,10 +188,10 @@ class WriteOptions(TypedDict, total=False):
     """Write only if the collection has this version; with 0, only if it does not exist."""
     if_present: bool
     """With True, write only if the collection exists."""
-    request_id: bytes | str
-    """Idempotency key of 1 to 64 bytes, which lets the application retry this write.
+    idempotency_key: bytes | str
+    """A name of 1 to 64 bytes for this write, which lets the application retry it.
 
-    The cluster ignores duplicates. It remembers the last 1,000 ids of each key, for a minute.
+    The cluster ignores duplicates. It remembers the last 1,000 names of each collection, for a minute.
     """
 
 
@@ -298,7 +298,7 @@ def apply_write_options(
     tags: Iterable[str] = (),
     if_version: int | None = None,
     if_present: bool = False,
-    request_id: bytes | str | None = None,
+    idempotency_key: bytes | str | None = None,
 ) -> None:
     if ttl_ms := checked_milliseconds("ttl", ttl):
         terms.ttl_seconds = ttl_ms / 1_000
@@ -310,14 +310,14 @@ def apply_write_options(
         terms.if_present = True
     if if_version is not None:
         terms.if_version = checked_uint64("if_version", if_version)
-    if request_id is not None:
-        terms.request_id = _checked_request_id(request_id)
+    if idempotency_key is not None:
+        terms.request_id = _checked_idempotency_key(idempotency_key)
 
 
-def _checked_request_id(request_id: object) -> bytes:
-    """Returns the request id as bytes. The nodes check its length."""
-    if isinstance(request_id, str):
-        return checked_text("request_id", request_id).encode()
-    if not isinstance(request_id, bytes):
-        raise TypeError(f"request_id must be bytes or str, not {type(request_id).__name__}")
-    return request_id
+def _checked_idempotency_key(idempotency_key: object) -> bytes:
+    """Returns the key as bytes. The nodes check its length."""
+    if isinstance(idempotency_key, str):
+        return checked_text("idempotency_key", idempotency_key).encode()
+    if not isinstance(idempotency_key, bytes):
+        raise TypeError(f"idempotency_key must be bytes or str, not {type(idempotency_key).__name__}")
+    return idempotency_key

@@ -108,7 +108,7 @@ class ValueList(Collection[Value]):
 
         Raises UndecodableValue if the codec cannot decode some. The error's `undecodable` has their bytes,
         and they no longer block the list; the other elements are pushed back. Raises OutcomeUnknown if
-        no node could tell the result in time, or an earlier call had the same `request_id`.
+        no node could tell the result in time, or an earlier call had the same `idempotency_key`.
         """
         request = pb.ListPopRequest(
             key=self.key, count=checked_count(count), at_front=bool(at_front), max_bytes=MAX_MESSAGE_BYTES

@@ -151,7 +151,7 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
         """Removes the members with scores from `low` to `high`, both included.
 
         More than 10,000 may take several writes, of which an error leaves the earlier ones done. With
-        `if_version` or `request_id`, such a range raises CollectionTooLarge instead.
+        `if_version` or `idempotency_key`, such a range raises CollectionTooLarge instead.
         """
         scores = _between(low, high)
         request = pb.SortedSetRemoveRequest(key=self.key, scores=scores)
@@ -274,7 +274,7 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
         try:
             return removed_by(await self._write(_sliced(request, 0, 0), options))
         except CollectionTooLarge:
-            if options.get("if_version") is not None or options.get("request_id") is not None:
+            if options.get("if_version") is not None or options.get("idempotency_key") is not None:
                 raise
         removed = 0
         while True:

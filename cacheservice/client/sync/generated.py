@@ -539,7 +539,7 @@ class SyncSortedSet(SyncCollection[Value], Generic[Member, Value]):
         """Removes the members with scores from `low` to `high`, both included.
 
         More than 10,000 may take several writes, of which an error leaves the earlier ones done. With
-        `if_version` or `request_id`, such a range raises CollectionTooLarge instead.
+        `if_version` or `idempotency_key`, such a range raises CollectionTooLarge instead.
         """
         scores = _between(low, high)
         request = pb.SortedSetRemoveRequest(key=self.key, scores=scores)
@@ -661,7 +661,7 @@ class SyncSortedSet(SyncCollection[Value], Generic[Member, Value]):
         try:
             return removed_by(self._write(_sliced(request, 0, 0), options))
         except CollectionTooLarge:
-            if options.get("if_version") is not None or options.get("request_id") is not None:
+            if options.get("if_version") is not None or options.get("idempotency_key") is not None:
                 raise
         removed = 0
         while True:
@@ -876,7 +876,7 @@ class SyncValueList(SyncCollection[Value]):
 
         Raises UndecodableValue if the codec cannot decode some. The error's `undecodable` has their bytes,
         and they no longer block the list; the other elements are pushed back. Raises OutcomeUnknown if
-        no node could tell the result in time, or an earlier call had the same `request_id`.
+        no node could tell the result in time, or an earlier call had the same `idempotency_key`.
         """
         request = pb.ListPopRequest(
             key=self.key, count=checked_count(count), at_front=bool(at_front), max_bytes=MAX_MESSAGE_BYTES

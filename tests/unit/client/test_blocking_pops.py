@@ -64,9 +64,9 @@ async def test_timeouts_and_errors(client: Client, stub: Any) -> None:
     await jobs.push(b"a", b"b")
     assert (await jobs.pop(timeout=1e-9)).elements == [b"b"]
     assert not (await jobs.pop(timeout=None, if_version=1)).done
-    assert (await jobs.pop(timeout=None, request_id="once")).elements == [b"a"]
+    assert (await jobs.pop(timeout=None, idempotency_key="once")).elements == [b"a"]
     with pytest.raises(OutcomeUnknown):
-        await jobs.pop(timeout=None, request_id="once")
+        await jobs.pop(timeout=None, idempotency_key="once")
     await client.set("text", b"v")
     with pytest.raises(WrongKind):
         await client.list("text").pop(timeout=None)

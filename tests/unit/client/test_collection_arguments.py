@@ -46,7 +46,7 @@ WRONG_TYPES: list[tuple[str, Callable[[Any], Any]]] = [
     ("a key must be str, not list", lambda c: c.unsorted_set("k").union(["a"])),
     ("a topic must be str, not list", lambda c: c.publish(["a"], 1)),
     ("member must be a class, such as int, not 'int'", lambda c: c.unsorted_set("k", "int").add(7)),
-    ("request_id must be bytes or str, not int", lambda c: c.list("k").push(1, request_id=0)),
+    ("idempotency_key must be bytes or str, not int", lambda c: c.list("k").push(1, idempotency_key=0)),
     ("a score must be a number, not NoneType", lambda c: c.sorted_set("k").add({"a": None})),
     ("a score must be a number, not str", lambda c: c.sorted_set("k").add({"a": "1"})),
     ("a score must be a number, not datetime", lambda c: c.sorted_set("k").add({"a": datetime.now(UTC)})),
@@ -94,15 +94,15 @@ async def test_a_mistake_is_named(kind: type[Exception], words: str, call: Calla
         await asyncio.to_thread(call, threads)
 
 
-async def test_a_request_id_may_be_text(cache: Client) -> None:
+async def test_an_idempotency_key_may_be_text(cache: Client) -> None:
     for name in ("job-7", b"job-7", "job-8"):
-        await cache.list("jobs").push(b"done", request_id=name)
+        await cache.list("jobs").push(b"done", idempotency_key=name)
     assert await cache.list("jobs").size() == 2
 
 
 async def test_numbers_of_other_types_and_none_for_what_is_not_given(cache: Any) -> None:
     board = cache.sorted_set("board")
-    await board.add({"ada": Decimal("1.5"), "bob": 2}, ttl=timedelta(1), tags=None, request_id=None)
+    await board.add({"ada": Decimal("1.5"), "bob": 2}, ttl=timedelta(1), tags=None, idempotency_key=None)
     assert await board.range_by_score(None, Decimal("1.5"), highest_first=None) == [("ada", 1.5)]
     assert await board.count(2, None) == 1
     assert await cache.hash("session").set({"a": b"1"}, field_ttl=timedelta(1), if_absent=None, ttl=None)

@@ -118,7 +118,7 @@ async def test_a_long_range_is_removed_in_slices(stack: AsyncExitStack) -> None:
     for start in range(0, 33_000, 1_000):
         await board.add({number: number for number in range(start, start + 1_000)})
     with pytest.raises(CollectionTooLarge):
-        await board.remove_scores(1, 11_000, request_id="once")
+        await board.remove_scores(1, 11_000, idempotency_key="once")
     done = await board.remove_scores(1, 11_000)
     assert (done.done, done.removed, done.size) == (True, 11_000, 22_000)
     assert (await board.remove_ranks(1, 10_500, highest_first=True)).removed == 10_500

@@ -190,7 +190,7 @@ async def test_writes_have_conditions_and_times(make: Callable[..., Any]) -> Non
     assert (await make("invalidate_tag", "t")).removed == 1
     assert await group.size() == 0
     for _ in range(2):
-        assert (await make("list", "jobs").push("a", request_id=b"job-7")).size == 1
+        assert (await make("list", "jobs").push("a", idempotency_key=b"job-7")).size == 1
 
 
 @pytest.mark.slow
