@@ -141,28 +141,46 @@ def _print_stats(target: str, status: ClusterStatus, json: bool) -> None:
     searched = {node_id: keys for node_id, (_, keys) in responses.items() if keys is not None}
     unsearched = sorted(responses.keys() - searched.keys())
     largest = merge_big_keys(searched, _BIG_KEYS_SHOWN)
-    nodes = [_as_dict(response) for response in found]
-    hits, misses = sum(response.hits for response in found), sum(response.misses for response in found)
-    hit_ratio = hits / (hits + misses) if hits + misses else None
+    hit_ratio = _overall_hit_ratio(found)
     colocated = colocated_usage(run(fetch_topology(target)), found)
     if json:
-        big_keys = {"keys": [big._asdict() for big in largest], "unsearched": unsearched}
         print_json(
             {
-                "nodes": nodes,
+                "nodes": [_as_dict(response) for response in found],
                 "hit_ratio": hit_ratio,
                 "advice": [each._asdict() for each in advise(found)],
-                "big_keys": big_keys,
+                "big_keys": {"keys": [big._asdict() for big in largest], "unsearched": unsearched},
                 **({"colocated": [each._asdict() for each in colocated]} if colocated else {}),
                 "silent": failures,
                 **status.as_json(),
             }
         )
-        exit_if_incomplete(failures)
-        return
+    else:
+        _print_counters(found)
+        _print_usage(found)
+        _print_colocated(colocated)
+        _print_regions(found)
+        _print_refusals(found)
+        _print_largest(largest, unsearched)
+        _print_slow_calls(found)
+        print(f"overall hit ratio: {'-' if hit_ratio is None else f'{hit_ratio:.2%}'}")
+    exit_if_incomplete(failures)
+
+
+def _overall_hit_ratio(found: Sequence[StatsResponse]) -> float | None:
+    hits, misses = sum(response.hits for response in found), sum(response.misses for response in found)
+    return hits / (hits + misses) if hits + misses else None
+
+
+def _print_counters(found: Sequence[StatsResponse]) -> None:
+    nodes = [_as_dict(response) for response in found]
     names = [name for name in (nodes[0] if nodes else ()) if name not in _NON_COUNTER_FIELDS]
     rows = [[name, *(_rounded(node[name]) for node in nodes)] for name in names]
     print_table(("", *(node["node_id"] for node in nodes)), rows)
+
+
+def _print_usage(found: Sequence[StatsResponse]) -> None:
+    """Prints how the parts of the memory, the namespaces and the callers use the cache."""
     print()
     print_table(
         _PART_COLUMNS, [_part_row(response.node_id, part) for response in found for part in response.parts]
@@ -174,24 +192,29 @@ def _print_stats(target: str, status: ClusterStatus, json: bool) -> None:
     if any(usage.caller for response in found for usage in response.callers):
         print()
         print_table(_CALLER_COLUMNS, _caller_rows(found))
+
+
+def _print_colocated(colocated: Sequence[Colocated]) -> None:
     if used := [each.row() for each in colocated if each.entries]:
         print()
         print_table(_COLOCATED_COLUMNS, used)
         print(
             "A colocated namespace has only the memory and the core of its primary, however many nodes run."
         )
-    _print_regions(found)
-    _print_refusals(found)
+
+
+def _print_largest(largest: Sequence[BigKey], unsearched: Sequence[str]) -> None:
     if largest:
         print()
         print_table(("big key", "bytes", "elements", "nodes"), [big.row() for big in largest])
     if unsearched:
         print(f"\nthe big keys of {', '.join(unsearched)} are missing; `cacheservice bigkeys` waits longer")
+
+
+def _print_slow_calls(found: Sequence[StatsResponse]) -> None:
     if any(response.slow_calls for response in found):
         print()
         print_table(SLOW_CALL_COLUMNS, slow_call_rows(found, _SLOW_CALLS_PER_REASON))
-    print(f"overall hit ratio: {'-' if hit_ratio is None else f'{hit_ratio:.2%}'}")
-    exit_if_incomplete(failures)
 
 
 class Colocated(NamedTuple):

@@ -88,9 +88,18 @@ def zadd(db: Database, args: list[bytes]) -> Reply:
         edit, added, _ = found.add({member: scores[at] for at, member in enumerate(members)})
         db.edit(args[1], edit)
         return added
+    written, count = _apply_add_flags(flags, members, scores, found.scores_of(members))
+    db.edit(args[1], found.add(written)[0])
+    return written.get(members[0]) if b"incr" in flags else count
+
+
+def _apply_add_flags(
+    flags: set[bytes], members: list[bytes], scores: list[float], old_scores: list[float | None]
+) -> tuple[dict[bytes, float], int]:
+    """Returns the scores that ZADD writes, and the number of members that it adds, or with CH changes."""
     written: dict[bytes, float] = {}
     count = 0
-    for member, given, stored in zip(members, scores, found.scores_of(members), strict=True):
+    for member, given, stored in zip(members, scores, old_scores, strict=True):
         old = written.get(member, stored)
         if (b"xx" if old is None else b"nx") in flags:
             continue
@@ -102,8 +111,7 @@ def zadd(db: Database, args: list[bytes]) -> Reply:
         written[member] = score
         if old is None or (b"ch" in flags and score != old):
             count += 1
-    db.edit(args[1], found.add(written)[0])
-    return written.get(members[0]) if b"incr" in flags else count
+    return written, count
 
 
 def _add_flags(args: list[bytes]) -> tuple[set[bytes], list[bytes]]:

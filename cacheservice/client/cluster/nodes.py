@@ -171,20 +171,24 @@ class Nodes:
                 if not untried and rounds < max_rounds:
                     rounds += 1
                     untried = self._attempt_order(self.time(), first)
+            self._record_failure(address, error, untried)
             no_response = type(error) in NO_RESPONSE
-            if no_response or isinstance(error, CUT_OFF):
-                self.penalize(address)
-            if no_response:
-                sdk.count_unanswered(address, 1, error)
-                # A load balancer's address leads to the nodes even if all of them have moved.
-                untried.sort(key=self._member_addresses.__contains__)
             if no_response and maybe_executed and not idempotent:
                 raise outcome_unknown(address, error)
-            is_final = not isinstance(error, Unavailable | DeadlineExceeded) or isinstance(error, _FINAL)
             if isinstance(error, NoOwnerReachable):
                 cause = error  # It says more than the failure to connect to one of those owners.
-            if is_final or not untried or self.time() >= deadline:
+            if _is_final(error) or not untried or self.time() >= deadline:
                 raise cause if cause and no_response and not maybe_executed else error
+
+    def _record_failure(self, address: str, error: CacheServiceError, untried: list[str]) -> None:
+        """Penalizes a node that gave no response or is cut off, and reorders the `untried` addresses."""
+        if type(error) in NO_RESPONSE:
+            self.penalize(address)
+            sdk.count_unanswered(address, 1, error)
+            # A load balancer's address leads to the nodes even if all of them have moved.
+            untried.sort(key=self._member_addresses.__contains__)
+        elif isinstance(error, CUT_OFF):
+            self.penalize(address)
 
     async def write(
         self,
@@ -299,6 +303,11 @@ def _max_rounds(failure: CallFailed, error: CacheServiceError, *, maybe_executed
         return MAX_REFUSALS  # Its node is not ready, or about to stop.
     was_disconnected = type(error) is Unavailable
     return 1 if was_disconnected else 0
+
+
+def _is_final(error: CacheServiceError) -> bool:
+    """Whether an attempt through another node would get the same error."""
+    return not isinstance(error, Unavailable | DeadlineExceeded) or isinstance(error, _FINAL)
 
 
 def is_inconclusive(error: CacheServiceError) -> bool:

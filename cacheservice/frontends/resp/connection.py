@@ -299,8 +299,19 @@ class Connection(Client):
             self._notify_input(self._input_waiter)
         if self.unblock is not None and self._push_bytes:  # A blocked client may never get its reply.
             self._take_pushes()
+        is_drained = self._begin_commands()
+        if self.is_closed:
+            self._clean_up()
+        elif self._replies:
+            self._send_replies()
+        self._needs_input = is_drained
+        self.regulate()
+        if is_drained and self._has_input_ended and not (self.budget.unsent or self.transport.is_closing()):
+            self.transport.close()
+
+    def _begin_commands(self) -> bool:
+        """Begins commands until one has to wait or the turn is over. Returns whether more input is needed."""
         until = 0.0
-        is_drained = False
         while not (self.is_busy or self.is_closed):
             if self._push_bytes and self._window is None:
                 self._take_pushes()
@@ -311,22 +322,14 @@ class Connection(Client):
                 self._window, self.is_busy = window, True
                 self.port.batcher.submit(window)
             elif self._next is None:
-                is_drained = not self._parser.is_paused
-                break
+                return not self._parser.is_paused
             elif self._is_scheduled or (until and monotonic() > until):
                 self._schedule()
                 break
             else:
                 until = until or monotonic() + TURN_SECONDS
                 self._run_alone(self._next)
-        if self.is_closed:
-            self._clean_up()
-        elif self._replies:
-            self._send_replies()
-        self._needs_input = is_drained
-        self.regulate()
-        if is_drained and self._has_input_ended and not (self.budget.unsent or self.transport.is_closing()):
-            self.transport.close()
+        return False
 
     def _take_pushes(self) -> None:
         self._replies.append(bytes(self._pushes))

@@ -145,9 +145,7 @@ def _stages(commands: list[list[bytes]]) -> list[list[list[bytes]]]:
 
 async def _run(connection: Connection, stages: list[list[list[bytes]]], watched: dict[str, int]) -> Reply:
     parts = [list(filter(_has_keys, stage)) for stage in stages]
-    sliced: list[list[bytes]] = [args for stage in stages for args in stage if isinstance(args, QueuedSlices)]
-    if sliced and (watched or not may_split([*sliced, *[args for part in parts for args in part]])):
-        raise Error(f"EXECABORT Transaction discarded, because a command has more than {MAX_BATCH} keys.")
+    _check_slices(stages, parts, watched)
     if any(parts[1:]):
         _check_stages(connection, parts, watched)
     if watched and not parts[0] and await versions_of(connection, watched) != watched:
@@ -169,6 +167,15 @@ async def _run(connection: Connection, stages: list[list[list[bytes]]], watched:
             replies.append(Encoded(encoded) if room >= 0 else _OMITTED)
             connection.count_refusal(args, reply if room >= 0 else _OMITTED)
     return finish_array(connection, replies)
+
+
+def _check_slices(
+    stages: list[list[list[bytes]]], parts: list[list[list[bytes]]], watched: dict[str, int]
+) -> None:
+    """Raises Error if a command has to run in slices, but the transaction must not be split."""
+    sliced: list[list[bytes]] = [args for stage in stages for args in stage if isinstance(args, QueuedSlices)]
+    if sliced and (watched or not may_split([*sliced, *[args for part in parts for args in part]])):
+        raise Error(f"EXECABORT Transaction discarded, because a command has more than {MAX_BATCH} keys.")
 
 
 def _check_stages(connection: Connection, parts: list[list[list[bytes]]], watched: dict[str, int]) -> None:

@@ -205,6 +205,11 @@ def _to_resp(value: Any, version: int, depth: int) -> bytes:
     if depth == MAX_DEPTH:
         return b"-ERR reached lua stack limit\r\n"
     fields = {key: each for key, each in value.items() if type(key) in (bytes, int, float)}
+    return _table_to_resp(fields, version, depth)
+
+
+def _table_to_resp(fields: dict[Any, Any], version: int, depth: int) -> bytes:
+    """Encodes a table as the type that one of its fields names, or else as an array up to its first nil."""
     for name, marker in ((b"err", b"-"), (b"ok", b"+")):
         if isinstance(text := fields.get(name), bytes):
             return marker + text.replace(b"\r", b" ").replace(b"\n", b" ") + b"\r\n"

@@ -70,16 +70,23 @@ class Invalidator:
         flushes = {t: why for each in transactions for t, why in each.flushes.items() if t in tables}
         gradual = {t: why for each in transactions for t, why in each.gradual_flushes.items() if t in tables}
         self._invalidate([each for _, each in names])
+        self._invalidate_prefixes([item for item in names if item[0] not in flushes])
+        if flushes:
+            self._flush(flushes, 0)
+        self._flush_gradually({table: why for table, why in gradual.items() if table not in flushes})
+
+    def _invalidate_prefixes(self, names: list[tuple[Table, Names]]) -> None:
+        """Invalidates the prefixes that stand in for keys whose values the log lacks."""
         prefixes: dict[Table, set[str]] = {}
         for table, each in names:
-            if each.prefixes and table not in flushes:
+            if each.prefixes:
                 prefixes.setdefault(table, set()).update(each.prefixes)
         self._call_each(self._client.invalidate_prefix, set().union(*prefixes.values()))
         for table, some in prefixes.items():
             self._report(f"invalidated the entries of {table} under {sorted(some)}", "missing_value")
-        if flushes:
-            self._flush(flushes, 0)
-        gradual = {table: why for table, why in gradual.items() if table not in flushes}
+
+    def _flush_gradually(self, gradual: Mapping[Table, str]) -> None:
+        """Flushes each table over its `gradual_flush_seconds`. The values are the reasons."""
         for seconds in sorted({table.gradual_flush_seconds for table in gradual}):
             self._flush({t: why for t, why in gradual.items() if t.gradual_flush_seconds == seconds}, seconds)
 

@@ -52,20 +52,25 @@ def redis_address(url: str) -> RedisAddress:
         raise ValueError(f"it is not redis://USER:PASSWORD@HOST:PORT/DATABASE. {_ESCAPING}")
     if parts.scheme not in ("redis", "rediss") or "://" not in url:
         raise ValueError("it has to begin with redis:// or rediss://")
-    known = URL_OPTIONS + (TLS_OPTIONS if parts.scheme == "rediss" else ())
     options = parse_qsl(parts.query, keep_blank_values=True)
-    for position, (name, value) in enumerate(options):
-        if name not in known:
-            # Otherwise it may be the rest of a password that contains ? or &.
-            is_a_name = position == 0 and value and "@" not in url and re.fullmatch(r"[a-z_]+", name)
-            problem = f"no option {name!r}" if is_a_name else "no such option"
-            raise ValueError(f"{parts.scheme}:// has {problem}, only {', '.join(known)}. {_ESCAPING}")
+    _check_option_names(url, parts.scheme, options)
     in_path = parts.path.strip("/")
     database = next((value for name, value in options if name == "db" and value), in_path)
     if not (_DATABASE.fullmatch(in_path) and _DATABASE.fullmatch(database)):
         raise ValueError("only the number of a database can follow the port, as in redis://HOST:PORT/3")
     server = f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}"
     return RedisAddress(f"{server}/{database}", int(database)) if database else RedisAddress(server, None)
+
+
+def _check_option_names(url: str, scheme: str, options: list[tuple[str, str]]) -> None:
+    """Raises ValueError for an unknown option, and names it unless it may be part of a password."""
+    known = URL_OPTIONS + (TLS_OPTIONS if scheme == "rediss" else ())
+    for position, (name, value) in enumerate(options):
+        if name not in known:
+            # Otherwise it may be the rest of a password that contains ? or &.
+            is_a_name = position == 0 and value and "@" not in url and re.fullmatch(r"[a-z_]+", name)
+            problem = f"no option {name!r}" if is_a_name else "no such option"
+            raise ValueError(f"{scheme}:// has {problem}, only {', '.join(known)}. {_ESCAPING}")
 
 
 def memcached_servers(addresses: str) -> list[tuple[str, int]]:

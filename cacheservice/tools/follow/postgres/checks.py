@@ -173,20 +173,14 @@ def _identity_problems(table: Table, leaf: Definition, publication: str, version
     lack = f"lacks {', '.join(sorted(missing))}" if identity else "is missing"
     text = f"the replica identity of {leaf.quoted} {lack}"
     alter = f"ALTER TABLE {leaf.quoted} REPLICA IDENTITY"
-    needed = [column for name, column in leaf.columns.items() if name in identity | missing]
     generated = {column.generated for column in leaf.columns.values() if column.generated}
     full = Problem(text, (_LOCK_TIMEOUT, f"{alter} FULL"), _FULL_HAZARD)
     if leaf.has_column_list:
         yield _narrow_identity(table, text, identity, "a publication has a column list")
     elif not generated:
         yield full
-    # A long value would not fit into the index, and could no longer be written.
-    elif identity and all(c.is_not_null and not c.generated and c.is_fixed_size for c in needed):
-        columns = ", ".join(column.quoted for column in needed)
-        index = f"replica_identity_{zlib.crc32(f'{leaf.quoted} {columns}'.encode()):08x}"
-        create = f"CREATE UNIQUE INDEX CONCURRENTLY {index} ON {leaf.quoted} ({columns})"
-        statements = ("RESET lock_timeout", create, _LOCK_TIMEOUT, f"{alter} USING INDEX {index}")
-        yield Problem(text, statements, _INDEX_HAZARD)
+    elif identity and (by_index := _identity_by_index(leaf, identity | missing, text)):
+        yield by_index
     elif version >= _CHECKS_GENERATED and ("v" in generated or leaf.is_elsewhere_without_generated):
         yield _narrow_identity(table, text, identity, "a generated column cannot be published")
     elif version < _CHECKS_GENERATED or leaf.publishes_generated or leaf.publication_version is None:
@@ -194,6 +188,19 @@ def _identity_problems(table: Table, leaf: Definition, publication: str, version
     else:
         both = f"DO $$ BEGIN ALTER PUBLICATION {_quoted(publication)} SET {_GENERATED}; {alter} FULL; END $$"
         yield Problem(text, (_LOCK_TIMEOUT, both), f"{_GENERATED_HAZARD}; {_FULL_HAZARD}")
+
+
+def _identity_by_index(leaf: Definition, names: set[str], text: str) -> Problem | None:
+    """Returns the problem with a unique index on these columns as its remedy, if they can have one."""
+    needed = [column for name, column in leaf.columns.items() if name in names]
+    # A long value would not fit into the index, and could no longer be written.
+    if not all(column.is_not_null and not column.generated and column.is_fixed_size for column in needed):
+        return None
+    columns = ", ".join(column.quoted for column in needed)
+    index = f"replica_identity_{zlib.crc32(f'{leaf.quoted} {columns}'.encode()):08x}"
+    create = f"CREATE UNIQUE INDEX CONCURRENTLY {index} ON {leaf.quoted} ({columns})"
+    alter = f"ALTER TABLE {leaf.quoted} REPLICA IDENTITY USING INDEX {index}"
+    return Problem(text, ("RESET lock_timeout", create, _LOCK_TIMEOUT, alter), _INDEX_HAZARD)
 
 
 def _narrow_identity(table: Table, text: str, identity: set[str], obstacle: str) -> Problem:

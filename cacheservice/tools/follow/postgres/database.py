@@ -48,21 +48,27 @@ def libpq_url(url: str) -> tuple[str, str]:
     pairs = parse_options(query.replace("+", "%20") if match[1] else query)
     options = dict(pairs)
     schema = options.pop("schema", None) or options.pop("currentSchema", None) or "public"
+    _translate_tls_options(options, is_prisma="sslaccept" in options or "schema" in dict(pairs))
+    _translate_hosts(options, [value for name, value in pairs if name == "host"])
+    return f"postgres://{address.replace(' ', '%20')}?{urlencode(options, quote_via=quote)}", schema
+
+
+def _translate_tls_options(options: dict[str, str], *, is_prisma: bool) -> None:
+    """Replaces the TLS options of other drivers by those of libpq."""
     if (ssl := options.pop("ssl", None)) is not None:
         options.setdefault("sslmode", {"true": "require", "false": "disable"}.get(ssl.lower(), ssl))
-    if (
-        "sslcert" in options
-        and "sslkey" not in options
-        and ("sslaccept" in options or "schema" in dict(pairs))
-    ):
+    if is_prisma and "sslcert" in options and "sslkey" not in options:
         options["sslrootcert"] = options.pop("sslcert")  # What Prisma means by it.
     if options.pop("sslaccept", None) == "strict":
         options |= {"sslmode": "verify-full", "sslrootcert": options.get("sslrootcert", "system")}
-    hosts = [re.fullmatch(r"(?s)([^:]*):(\d+)|.*", value) for name, value in pairs if name == "host"]
-    if len(hosts) > 1 or any(each and each[2] for each in hosts):  # SQLAlchemy's host=a:5432&host=b:5432.
+
+
+def _translate_hosts(options: dict[str, str], given: list[str]) -> None:
+    """Replaces SQLAlchemy's host=a:5432&host=b:5432 by libpq's lists of hosts and ports."""
+    hosts = [re.fullmatch(r"(?s)([^:]*):(\d+)|.*", value) for value in given]
+    if len(hosts) > 1 or any(each and each[2] for each in hosts):
         options["host"] = ",".join(each[1] or each[0] for each in hosts if each)
         options.setdefault("port", ",".join(each[2] or "" for each in hosts if each))
-    return f"postgres://{address.replace(' ', '%20')}?{urlencode(options, quote_via=quote)}", schema
 
 
 def connection_parameters(url: str, timeout: float) -> dict[str, Any]:
