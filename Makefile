@@ -127,12 +127,16 @@ $(addprefix $(VENV)/,run test dev docs benchmark): $(VENV)/made pyproject.toml
 	$(PYTHON) -m venv .venv-proto && .venv-proto/bin/pip install --quiet --disable-pip-version-check --requirement $< && touch $@
 .tools/done: tests/e2e/install_tools.sh $(wildcard tests/faults/porcupine/*)
 	$<
-# Rewritten only when the sources differ, so that a deleted file causes a new build, and a new __pycache__ does not.
+# Rewritten only when the package differs, so that a deleted file causes a new build, and a new __pycache__ does not.
 build/sources: FORCE
-	@mkdir -p build && find cacheservice tests benchmarks -name __pycache__ -prune -o -type f -exec cksum {} + | sort > $@.new && { cmp -s $@.new $@ || mv $@.new $@; }
-build/compiled/made build/unoptimised/made: $(VENV)/dev build/sources deploy/wheel/prepare_compiler.py
-	rm -rf $(@D) && mkdir $(@D) && tar -cf - --exclude __pycache__ README.md cacheservice tests benchmarks | tar -xf - -C $(@D)
-	sed '$(if $(findstring unoptimised,$@),s/opt_level = "3"/opt_level = "0"/)' pyproject.toml > $(@D)/pyproject.toml
-	ln -s ../../deploy ../../docs ../../clients ../../proto ../../.tools ../../.venv-proto $(@D)
-	cd $(@D) && HATCH_BUILD_HOOKS_ENABLE=true CPPFLAGS="$(if $(findstring unoptimised,$@),-g0)" ../../$(BIN)/pip wheel --quiet --disable-pip-version-check --no-deps --wheel-dir dist . && touch made
+	@mkdir -p build && find cacheservice deploy/wheel pyproject.toml -name __pycache__ -prune -o -type f -exec cksum {} + | sort > $@.new && { cmp -s $@.new $@ || mv $@.new $@; }
+build/compiled/unpacked build/unoptimised/unpacked: build/%/unpacked: build/sources | $(VENV)/made
+	rm -rf $(@D)
+	HATCH_BUILD_HOOKS_ENABLE=true $(if $(filter unoptimised,$*),MYPYC_OPT_LEVEL=0) $(BIN)/pip wheel --quiet --disable-pip-version-check --no-deps --wheel-dir $(@D)/dist .
+	$(BIN)/python -m zipfile --extract $(@D)/dist/*.whl $(@D) && rm -r $(@D)/*.dist-info
+	ln -s $(addprefix ../../,README.md deploy docs clients proto .tools .venv-proto) $(@D) && touch $@
+# Tests and benchmarks use the package that lies beside them, so they are copied there. Their bytecode stays.
+build/compiled/made build/unoptimised/made: build/%/made: build/%/unpacked $(VENV)/dev FORCE
+	@mkdir -p $(@D)/tests $(@D)/benchmarks && find $(@D)/tests $(@D)/benchmarks -type f ! -name '*.pyc' -delete
+	@tar -cf - --exclude __pycache__ pyproject.toml tests benchmarks | tar -xf - -C $(@D) && touch $@
 FORCE:

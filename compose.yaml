@@ -6,7 +6,8 @@
 name: cacheservice
 
 x-node: &node
-  build: .
+  # Needs no compiler. The Dockerfile's default is compiled, and faster.
+  build: { context: ., target: interpreted }
   environment:
     CACHESERVICE_SEEDS: n1:7700,n2:7700,n3:7700
     CACHESERVICE_HTTP_LISTEN: 0.0.0.0:7710

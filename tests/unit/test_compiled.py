@@ -16,7 +16,7 @@ ROOT = Path(__file__).resolve().parents[2]
 
 def test_the_places_that_are_compiled_or_left_out_exist() -> None:
     wheel = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["hatch"]["build"]["targets"]["wheel"]
-    places = wheel["hooks"]["mypyc"]["include"] + wheel["hooks"]["mypyc"]["exclude"]
+    places = wheel["hooks"]["custom"]["include"] + wheel["hooks"]["custom"]["exclude"]
     assert [place for place in places if not (ROOT / place.lstrip("/")).exists()] == []
 
 

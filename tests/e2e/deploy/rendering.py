@@ -126,10 +126,24 @@ def variables(objects: Sequence[Object], **facts: str) -> dict[str, str]:
     return {**config["data"], **found}
 
 
-def image_variables() -> dict[str, str]:
+def image_steps(target: str | None = None) -> list[str]:
+    """The Dockerfile's instructions for a stage, by default the last, after those of the stages under it."""
+    stages: dict[str, list[str]] = {}
+    steps: list[str] = []
+    for line in DOCKERFILE.read_text().replace("\\\n", "").splitlines():
+        if line.startswith("FROM "):
+            words = line.split()
+            steps = [*stages.get(words[1], [line])]
+            stages[words[3] if "AS" in words else ""] = steps
+        elif line and not line.startswith("#"):
+            steps.append(line)
+    return stages[target] if target else steps
+
+
+def image_variables(target: str | None = None) -> dict[str, str]:
     """What the image sets for every container, but for the path of its programs."""
-    _, _, image = DOCKERFILE.read_text().rpartition("\nFROM ")
-    return dict(re.findall(r"^(?:ENV|   ) (?!PATH)(\w+)=(\S+)", image, re.MULTILINE))
+    settings = " ".join(step for step in image_steps(target) if step.startswith("ENV "))
+    return dict(re.findall(r" (?!PATH)(\w+)=(\S+)", settings))
 
 
 def built_no_trim(folder: Path) -> Path:

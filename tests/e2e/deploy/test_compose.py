@@ -22,7 +22,7 @@ from cacheservice.server.config import Settings
 from cacheservice.testing import NodeProcess, wait_until
 from cacheservice.util.setting_names import variable_of
 from tests.documents import ROOT, blocks_of
-from tests.e2e.deploy.rendering import image_variables
+from tests.e2e.deploy.rendering import image_steps, image_variables
 from tests.e2e.network import NetworkOfHosts, require_privileges
 
 SERVICES = yaml.safe_load((ROOT / "compose.yaml").read_text())["services"]
@@ -56,6 +56,14 @@ def test_nodes_listen_on_the_published_ports(
         assert address in (f"[::]:{port}", f"0.0.0.0:{port}")
 
 
+def test_the_services_need_no_compiler_and_do_not_run_as_root() -> None:
+    [target] = {service["build"]["target"] for service in SERVICES.values()}
+    steps = image_steps(target)
+    assert "-slim" in steps[0]
+    assert [step for step in steps if re.search("--from|gcc|HATCH_BUILD|LD_PRELOAD", step)] == []
+    assert steps[-1] == image_steps()[-1] == "USER 10001:10001"
+
+
 @pytest.mark.soak
 @pytest.mark.network
 def test_the_services_form_a_healthy_cluster_that_survives_a_crash(tmp_path: Path) -> None:
@@ -68,7 +76,7 @@ def test_the_services_form_a_healthy_cluster_that_survives_a_crash(tmp_path: Pat
         for host, (name, service) in enumerate(SERVICES.items(), 1):
             inside = ("ip", "netns", "exec", network.namespace(host), "unshare", "--mount", *mount)
             flags = shlex.split(service["command"].removeprefix("serve "))
-            variables = image_variables() | service["environment"]
+            variables = image_variables(service["build"]["target"]) | service["environment"]
             nodes.append(NodeProcess(tmp_path, name, *flags, listen=None, variables=variables, prefix=inside))
             stack.callback(nodes[-1].kill)
             probes.append([*inside, sys.executable, *service["healthcheck"]["test"][2:]])

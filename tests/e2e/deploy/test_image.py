@@ -13,7 +13,7 @@ from packaging.requirements import Requirement
 
 from cacheservice.server.config import Settings
 from cacheservice.util.setting_names import ENV_PREFIX
-from tests.e2e.deploy.rendering import DOCKERFILE, image_variables
+from tests.e2e.deploy.rendering import DOCKERFILE, image_steps, image_variables
 
 ROOT = Path(__file__).resolve().parents[3]
 PINNED = dict(re.findall(r"^([\w.-]+)==([\w.]+)", (ROOT / "deploy/image/requirements.txt").read_text(), re.M))
@@ -50,10 +50,16 @@ def test_alone_the_image_listens_where_a_published_port_leads() -> None:
     assert chosen.listen == f"[::]:{port}"
 
 
+def test_the_default_image_is_compiled_and_only_a_change_of_the_package_compiles_it_again() -> None:
+    assert "COPY --from=compiler /dist/*.whl /tmp/" in image_steps()
+    before, compiles, _ = "\n".join(image_steps("compiler")).partition("HATCH_BUILD_HOOKS_ENABLE=true")
+    assert compiles
+    assert re.findall(r"^COPY (\S+)", before, re.M) == ["pyproject.toml", "deploy/wheel", "cacheservice"]
+
+
 def test_the_image_has_bytecode_of_the_standard_library_and_of_all_packages(tmp_path: Path) -> None:
     """Runs the image's command on two small folders that stand for these."""
-    last_stage = DOCKERFILE.read_text().replace("\\\n", "").rpartition("\nFROM ")[2]
-    while_writable = last_stage.rpartition("\nCOPY ")[2].partition("\nUSER ")[0]
+    while_writable = "\n".join(image_steps()).partition("\nUSER ")[0]
     [command] = re.findall(r"^RUN (.*compileall.*)", while_writable, re.M)
     packages = [tmp_path / name / "package" for name in ("stdlib", "venv")]
     for package in packages:
