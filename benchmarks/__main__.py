@@ -8,15 +8,14 @@ import sys
 from pathlib import Path
 
 BENCHMARKS = {
-    "store": "all_figures churn compression compression_hits hit_ratio invalidations memory miss_causes plot"
-    " policies sorted_sets speed stalls",
+    "store": "all_figures churn compression compression_hits hit_ratio memory miss_causes plot policies speed"
+    " stalls",
     "client": "adapters builds forwarding frameworks go hot_key near_cache operations peers reconnects"
-    " redis_protocol stubs tail typescript unary",
-    "cluster": "abuse blocking_pops failover follow follow_race full_pods goodput handoff job_queues"
-    " leaderboard leaderboard_faults membership proxies regions sql strict telemetry transports workers",
-    "persistence": "formats imports snapshots",
-    "demos": "django_stampede feed feed_cluster flush fresh fresh_race loading restart savings staleness"
-    " stampede",
+    " redis_protocol stubs tail typescript",
+    "cluster": "abuse failover follow follow_race full_pods job_queues leaderboard leaderboard_faults"
+    " membership proxies regions sql strict transports",
+    "persistence": "imports snapshots",
+    "demos": "django_stampede feed feed_cluster flush fresh fresh_race loading restart staleness stampede",
 }
 """By folder. The other modules in these folders, and those in `harness`, are their parts."""
 MODULES = {
@@ -40,7 +39,7 @@ def main() -> None:
     for folder, names in BENCHMARKS.items():
         print(f"{folder}/")
         for each in names.split():
-            print(f"  {each:18}{summary(each)}")
+            print(f"  {each:20}{summary(each)}")
     sys.exit(f"there is no benchmark {name!r}" if name else 0)
 
 

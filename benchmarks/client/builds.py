@@ -14,7 +14,7 @@ import json
 import os
 import subprocess
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
@@ -72,18 +72,11 @@ class Cluster(NamedTuple):
 
 
 @contextmanager
-def cluster(
-    build: Path,
-    nodes: int,
-    http_ports: Sequence[int] = (),
-    module: str = "cacheservice",
-    tls: Tls | None = None,
-) -> Iterator[Cluster]:
-    """Runs nodes with the code in the folder `build`. Each serves HTTP on one of `http_ports`, if given."""
-    with ProcessCluster(0, module=module, tls=tls, max_memory="512MiB") as processes:
+def cluster(build: Path, nodes: int, tls: Tls | None = None) -> Iterator[Cluster]:
+    """Runs nodes with the code in the folder `build`."""
+    with ProcessCluster(0, tls=tls, max_memory="512MiB") as processes:
         for number in range(nodes):
-            http = ("--http-listen", f"127.0.0.1:{http_ports[number]}") if http_ports else ()
-            processes.add(f"n{number}", *http, source=build)
+            processes.add(f"n{number}", source=build)
         yield Cluster(",".join(processes.addresses), tuple(node.process.pid for node in processes.nodes))
 
 

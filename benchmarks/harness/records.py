@@ -1,6 +1,6 @@
 """Real records for the benchmarks of compression, and the forms in which applications store them.
 
-The packages of the extra `benchmark` have the cities, airports and languages. The metadata of packages is
+The packages of the group `benchmark` have the cities, airports and languages. The metadata of packages is
 Debian's, as `apt-cache` has it after `apt-get update`.
 """
 

@@ -1,6 +1,6 @@
 """The store beside its peers, all figures in one run: `python -m benchmarks all_figures [part...]`.
 
-Needs a redis-server on the PATH and the packages of the extra `benchmark`. The parts: speed, memory, hits
+Needs a redis-server on the PATH and the packages of the group `benchmark`. The parts: speed, memory, hits
 (half an hour), stalls. Nothing else should run on the machine meanwhile.
 """
 

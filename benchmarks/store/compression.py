@@ -1,6 +1,6 @@
 """What compression with dictionaries costs: `python -m benchmarks compression [speed] [copies] [steps]`.
 
-What it saves is in store_memory.py. Needs the extra `benchmark`. For `speed`, clients with JsonCodec and 100
+What it saves is in store_memory.py. Needs the group `benchmark`. For `speed`, clients with JsonCodec and 100
 callers ask in turn: a node without compression, and one with it, with the work in the node and in the client.
 For `copies` they write to two nodes, which both hold each entry. Processor time and bytes are for each key,
 as Linux reports them.

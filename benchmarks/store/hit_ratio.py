@@ -1,7 +1,7 @@
 """Miss ratios of the store's policies: beside exact LRU and published figures, and beside a real Redis.
 
 `python -m benchmarks hit_ratio [--limit REQUESTS]` prints the tables and what of them is a check. It wants
-the recorded logs (see workloads.py), redis-server, a C compiler and the extra `benchmark`, and takes about
+the recorded logs (see workloads.py), redis-server, a C compiler and the group `benchmark`, and takes about
 a quarter of an hour on one core. Keys fall into segments by Python's own hash, so that figures differ by a
 few hundredths of a point from run to run, unless PYTHONHASHSEED is set.
 """

@@ -5,6 +5,8 @@ from __future__ import annotations
 import ast
 import re
 import shlex
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from configparser import ConfigParser
 from pathlib import Path
@@ -150,6 +152,13 @@ def test_commands_exist(page: Path) -> None:
             assert f"def {test}" in (ROOT / name).read_text(), command
         for arguments in re.findall(r"(?:^|[\s/])cacheservice ([a-z]+(?: [^|;&>]*)?)", command):
             check_usage(arguments)
+
+
+def test_each_benchmark_is_cited() -> None:
+    listed = subprocess.check_output([sys.executable, "-m", "benchmarks"], cwd=ROOT, text=True)
+    text = "".join(page.read_text() for page in (*PAGES, *ROOT.glob("clients/*/README.md")))
+    cited = set(re.findall(r"(?:python -m benchmarks |make bench NAME=)(\w+)", text))
+    assert set(re.findall(r"^  (\w+)", listed, re.MULTILINE)) - cited == set()
 
 
 def check_usage(arguments: str) -> None:
