@@ -18,13 +18,17 @@ export PATH := $(CURDIR)/.tools/kubernetes/bin:$(PATH):$(CURDIR)/.tools/valkey/b
 # Otherwise each of the hundreds of processes that the tests start would compile all source again.
 unexport PYTHONDONTWRITEBYTECODE
 # uv takes a tenth of pip's time, but ignores pip's settings. So pip installs for users with their own index, and if uv fails.
-install = { ! $(BIN)/pip config list | grep -q index && $(BIN)/uv pip install --quiet --python $(BIN)/python --editable '.[server,$(1)]'; } || $(PIP) --editable '.[server,$(1)]'
-# Makes the targets one after another, even if one fails, and prints how long each took.
-each = (mkdir -p build/reports; for target in $(1); do began=$$(date +%s); $(2) $(MAKE) --no-print-directory $$target || failed=1; echo "== $$target: $$(($$(date +%s) - began)) s, until $$(date +%T)" | tee -a build/reports/steps.txt; done; exit $${failed:-0})
+install = { ! $(BIN)/pip config list | grep -q index && $(BIN)/uv pip install --quiet --python $(BIN)/python $(1); } || $(PIP) $(1)
+RESOLVE = $(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11 --no-emit-index-url
+LOCK = $(RESOLVE) --generate-hashes --no-annotate --custom-compile-command "make lock"
+# Locks the project's dependencies with the extra `server`, and the extras $(2).
+lock = $(LOCK) $(addprefix --extra ,server $(2)) pyproject.toml --constraint build/versions.txt --output-file $(1)
 # The files of end-to-end tests with a marker. Each pytest process would otherwise import all others too.
 marked = $(shell grep -rlF --include '*.py' pytest.mark.$(1) tests/e2e)
 
-.PHONY: help run demo demo-fresh test test-all test-rest prepare unit newest compiled models slow network alone simulate faults accidents soak fuzz lint types arch breaking scan bench docs docs-serve proto proto-go proto-typescript settings redis-commands sync-client lock wheels tools clean
+.PHONY: help run demo demo-fresh test test-all unit newest compiled models slow network alone simulate faults accidents soak fuzz lint types arch breaking scan bench docs docs-serve proto proto-go proto-typescript settings redis-commands sync-client lock wheels tools clean
+# Two runs of tests with time limits must not share the cores.
+.NOTPARALLEL:
 
 # Lists the targets whose comment begins with ##.
 help:
@@ -37,29 +41,20 @@ demo: $(VENV)/run ## Simulate a service with a slow database on those nodes, for
 demo-fresh: $(VENV)/benchmark # Plot how long old rows are served, with a delayed PostgreSQL standby and two regions
 	@$(BIN)/python -m benchmarks fresh
 test: lint arch unit ## Check style and imports, and run the fast tests (three minutes)
-test-all: test test-rest ## Run all checks and tests (about 30 minutes on two cores; SOAK=1 makes the same tests longer)
-# Work without time limits uses the cores while other tests wait. Two runs of tests with time limits never share them.
-test-rest: $(VENV)/dev .venv-proto/done .tools/done
-	@$(call each,$(BUILD)/made prepare,nice -n 7) & builds=$$!; $(call each,models types,nice -n 10) & checks=$$!; \
-	    $(call each,network slow) || failed=1; wait $$builds || failed=1; \
-	    $(call each,compiled newest) || failed=1; wait $$checks || failed=1; $(call each,alone)
-# Installs, and fills the caches of bytecode, pytest and Hypothesis, which each worker would otherwise do for itself.
-prepare:
-	PYTEST_ADDOPTS=--collect-only $(MAKE) --keep-going compiled newest > /dev/null
+test-all: lint arch types newest models network slow compiled alone ## Run all checks and tests (about 30 minutes on two cores; SOAK=1 makes the same tests longer)
 
 # The order of sets, and the places of keys in a store, depend on the hashes of strings.
 unit compiled models slow network alone simulate: export PYTHONHASHSEED ?= $(if $(SOAK),random,0)
 unit: $(VENV)/test # Run the fast tests
 	$(PYTEST) 3 -m "not slow and not simulation" $(FAST_TESTS)
-newest: # Run the fast tests on Python 3.15 (needs micromamba)
-	test -d build/python || micromamba create --yes --quiet --channel conda-forge --prefix "$(CURDIR)/build/python" python=3.15
+newest: build/python # Run the fast tests on Python 3.15 (needs micromamba)
 	$(MAKE) unit REPORT=$@ VENV=build/venv-newest PYTHON=build/python/bin/python
 compiled: $(BUILD)/made .tools/done # Compile the hot path (needs a C compiler), and run its fast and slow tests
 	cd $(BUILD) && EXAMPLES=full ../../$(PYTEST) 3 $(if $(SOAK),--dist loadgroup) -m "not simulation" $(COMPILED_TESTS)
 models: $(VENV)/dev # Run the model checker and the slow simulations
-	EXAMPLES=full $(PYTEST) 0 -m "(slow or hypothesis) and not simulation" --timeout 1500 $(MODEL_TESTS)
-slow: $(VENV)/dev .venv-proto/done .tools/done # Run the other slow tests, and the end-to-end tests
-	EXAMPLES=full $(PYTEST) 4 -m "(slow or hypothesis or e2e) and not (simulation or network or alone)" $(addprefix --ignore=,$(COMPILED_TESTS) $(MODEL_TESTS)) --timeout 600
+	EXAMPLES=full $(PYTEST) 2 -m "(slow or hypothesis) and not simulation" --timeout 1500 $(MODEL_TESTS)
+slow: $(VENV)/dev .venv-proto/done .tools/done # Run the tests of the other folders, among them the end-to-end tests
+	EXAMPLES=full $(PYTEST) 4 -m "not (simulation or network or alone)" $(addprefix --ignore=,$(COMPILED_TESTS) $(MODEL_TESTS)) --timeout 600
 network: $(VENV)/dev .tools/done # Run the tests with network faults and pods (needs root)
 	$(PYTEST) 3 -m "network and not alone" $(call marked,network)
 alone: $(VENV)/dev .tools/done # Run the tests that need an otherwise idle machine (needs root)
@@ -94,21 +89,26 @@ docs: $(VENV)/docs # Build the documentation site in build/site; fails on a brok
 docs-serve: $(VENV)/docs ## Show the documentation site at http://127.0.0.1:8000
 	$(MKDOCS) serve
 proto: .venv-proto/done ## Generate the stubs in cacheservice/v1 from proto/
-	.venv-proto/bin/python tests/generate_stubs.py cacheservice/v1
+	.venv-proto/bin/python scripts/generate_stubs.py cacheservice/v1
 proto-go: .venv-proto/done .tools/done # Generate the stubs in clients/go/v1 from proto/
 	clients/go/generate.sh
 proto-typescript: $(VENV)/test # Generate the stubs in clients/typescript/src/generated from proto/
 	cd clients/typescript && npm ci --ignore-scripts && PATH="$(CURDIR)/$(BIN):$$PATH" npm run generate
 settings: $(VENV)/dev # Generate the table in docs/reference/settings.md and the schema of the chart's values
-	$(BIN)/python -m tests.write_settings
+	$(BIN)/python -m scripts.write_settings
 redis-commands: $(VENV)/dev # Generate the tables in docs/reference/redis-commands.md
-	$(BIN)/python -m tests.write_redis_commands
+	$(BIN)/python -m scripts.write_redis_commands
 sync-client: $(VENV)/test # Generate cacheservice/client/sync/generated.py from the async methods
-	$(BIN)/python -m tests.write_sync_client
-lock: $(VENV)/dev # Update the versions and hashes that the image installs
-	{ head -1 deploy/image/requirements.txt; $(BIN)/uv pip compile --quiet --upgrade --generate-hashes --universal --python-version 3.13 \
-	    --no-header --no-emit-index-url --extra server --extra import --extra lua --extra mysql --extra postgres pyproject.toml; } > build-requirements.txt
-	mv build-requirements.txt deploy/image/requirements.txt
+	$(BIN)/python -m scripts.write_sync_client
+# The groups share an environment, and the image has what was tested, so their versions are chosen together.
+lock: $(VENV)/made # Update the versions and hashes of the packages in the image and in the dependency groups
+	mkdir -p build && $(RESOLVE) --all-extras --group dev --group benchmark pyproject.toml --output-file build/versions.txt
+	$(call lock,deploy/image/requirements.txt,import lua mysql postgres)
+	$(call lock,requirements/test.txt) --group test
+	$(call lock,requirements/docs.txt) --group docs
+	$(call lock,requirements/dev.txt,mysql sql) --group dev
+	$(call lock,requirements/benchmark.txt,mysql) --group benchmark
+	$(LOCK) --group stubs --output-file requirements/stubs.txt
 wheels: $(VENV)/made # Build compiled wheels for this machine's processor (on Linux needs Docker or Podman)
 	$(PIP) cibuildwheel==4.4.0
 	$(BIN)/cibuildwheel --output-dir build/wheels
@@ -120,11 +120,15 @@ $(VENV)/made:
 	@$(PYTHON) -c 'import sys; sys.version_info >= (3, 11) or sys.exit("cacheservice needs Python 3.11 or later, but %s is %s. Name another one: make run PYTHON=python3.13" % (sys.executable, sys.version.split()[0]))'
 	$(PYTHON) -m venv $(VENV) || { rm -rf $(VENV); exit 1; }
 	$(PIP) uv==0.13.15; touch $@
-$(addprefix $(VENV)/,run test dev docs benchmark): $(VENV)/made pyproject.toml
-	@echo "Installing into $(VENV)" && { $(call install,$(@F:run=lua)); } && touch $(VENV)/run $@
-# The stubs are generated with the oldest supported protobuf, which newer tools cannot share an environment with.
-.venv-proto/done: tests/stub_tools.txt
-	$(PYTHON) -m venv .venv-proto && .venv-proto/bin/pip install --quiet --disable-pip-version-check --requirement $< && touch $@
+$(VENV)/run: $(VENV)/made pyproject.toml
+	@echo "Installing into $(VENV)" && { $(call install,--editable '.[server,lua]'); } && touch $@
+$(addprefix $(VENV)/,test dev docs benchmark): $(VENV)/%: $(VENV)/made requirements/%.txt pyproject.toml
+	@echo "Installing the group $* into $(VENV)" && { $(call install,--no-deps --require-hashes --requirement requirements/$*.txt); }
+	@{ $(call install,--no-deps --editable .); } && touch $(VENV)/run $@
+.venv-proto/done: requirements/stubs.txt
+	$(PYTHON) -m venv .venv-proto && .venv-proto/bin/pip install --quiet --disable-pip-version-check --no-deps --require-hashes --requirement $< && touch $@
+build/python:
+	micromamba create --yes --quiet --channel conda-forge --prefix "$(CURDIR)/$@" python=3.15
 .tools/done: tests/e2e/install_tools.sh $(wildcard tests/faults/porcupine/*)
 	$<
 # Rewritten only when the package differs, so that a deleted file causes a new build, and a new __pycache__ does not.

@@ -294,7 +294,7 @@ def _check_plot(path: Path) -> None:
     if not path.absolute().parent.is_dir():
         _reject_option("--plot", f"there is no folder {str(path.parent)!r}")
     if importlib.util.find_spec("matplotlib") is None:
-        fail("--plot needs matplotlib: pip install 'cacheservice[benchmark]'", code=2)
+        fail("--plot needs matplotlib: pip install matplotlib", code=2)
 
 
 def _load_trace(path: Path, limit: int, trace_format: str | None) -> Trace:

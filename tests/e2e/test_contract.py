@@ -18,7 +18,7 @@ GENERATOR = ROOT / ".venv-proto" / "bin" / "python"
 def test_the_stubs_are_fresh(tmp_path: Path) -> None:
     if not GENERATOR.exists():
         pytest.fail("the generator is missing: run `make proto`")
-    subprocess.run([GENERATOR, ROOT / "tests" / "generate_stubs.py", tmp_path], check=True)
+    subprocess.run([GENERATOR, ROOT / "scripts" / "generate_stubs.py", tmp_path], check=True)
     generated = {path.name: path.read_bytes() for path in tmp_path.iterdir()}
     committed = {path.name: path.read_bytes() for path in STUBS.glob("*_pb2*")}
     assert generated.keys() == committed.keys()

@@ -175,7 +175,7 @@ def test_the_text(node: NodeProcess) -> None:
 
 
 def test_the_plot(node: NodeProcess, tmp_path: Path) -> None:
-    pytest.importorskip("matplotlib", reason="the extra benchmark is not installed")
+    pytest.importorskip("matplotlib", reason="the group benchmark is not installed")
     picture = tmp_path / "load.png"
     done = cli("--target", node.address, *SHORT, "--mix", "9:1", "--prefix", "plot:", "--plot", str(picture))
     assert done.exit_code == 0, done.stderr

@@ -12,7 +12,7 @@ import pytest
 import yaml
 
 from cacheservice.server.config import Settings
-from tests.e2e.deploy.chart_schema import CHOSEN_BY_CHART, FILE, chart_schema
+from scripts.chart_schema import CHOSEN_BY_CHART, FILE, chart_schema
 from tests.e2e.deploy.rendering import (
     CHART,
     K8S,

@@ -1,4 +1,4 @@
-"""What the image is made with."""
+"""What the image and the environments of the Makefile are made with."""
 
 from __future__ import annotations
 
@@ -9,7 +9,9 @@ import tomllib
 from itertools import chain
 from pathlib import Path
 
+import pytest
 from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
 
 from cacheservice.server.config import Settings
 from cacheservice.util.setting_names import ENV_PREFIX
@@ -17,8 +19,10 @@ from tests.e2e.deploy.rendering import DOCKERFILE, image_steps, image_variables
 
 ROOT = Path(__file__).resolve().parents[3]
 PINNED = dict(re.findall(r"^([\w.-]+)==([\w.]+)", (ROOT / "deploy/image/requirements.txt").read_text(), re.M))
-PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
+PROJECT, GROUPS = PYPROJECT["project"], PYPROJECT["dependency-groups"]
 EXTRAS = PROJECT["optional-dependencies"]
+_LOCKED = r"^([\w.-]+)==([\w.]+).*\n +--hash=sha256:"
 
 
 def test_the_pinned_versions_are_those_that_the_project_takes() -> None:
@@ -31,6 +35,19 @@ def test_the_pinned_versions_are_those_that_the_project_takes() -> None:
         ),
     ):
         assert PINNED[dependency.name] in dependency.specifier, dependency
+
+
+@pytest.mark.parametrize("group", GROUPS)
+def test_each_group_is_locked_by_versions_and_hashes_without_urls(group: str) -> None:
+    """Else run `make lock`."""
+    text = (ROOT / f"requirements/{group}.txt").read_text()
+    assert "://" not in text
+    locked = {canonicalize_name(name): version for name, version in re.findall(_LOCKED, text, re.M)}
+    needed = [] if group == "stubs" else [*PROJECT["dependencies"], *EXTRAS["server"]]
+    for entry in GROUPS[group]:
+        needed += [entry] if isinstance(entry, str) else GROUPS[entry["include-group"]]
+    for dependency in map(Requirement, needed):
+        assert locked[canonicalize_name(dependency.name)] in dependency.specifier, dependency
 
 
 def test_the_sdk_and_its_exporters_can_only_be_of_one_release() -> None:

@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from tests.write_sync_client import FILE, source
+from scripts.write_sync_client import FILE, source
 
 
 def test_the_blocking_methods_follow_the_async_ones() -> None:

@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from tests.write_redis_commands import PAGE, page
+from scripts.write_redis_commands import PAGE, page
 
 
 def test_the_reference_lists_every_command_and_difference() -> None:

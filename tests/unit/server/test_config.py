@@ -10,7 +10,7 @@ from pydantic import ValidationError
 from cacheservice.server.config import MiB, Settings
 from cacheservice.store import POLICIES
 from cacheservice.util.address import join_address, split_address
-from tests.write_settings import BEGIN, END, PAGE, as_markdown
+from scripts.write_settings import BEGIN, END, PAGE, as_markdown
 
 
 @pytest.fixture(autouse=True)

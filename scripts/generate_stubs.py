@@ -1,6 +1,6 @@
 """Generates the Python stubs of proto/ into a folder: `python generate_stubs.py cacheservice/v1`.
 
-Runs in the environment of stub_tools.txt, which holds the oldest protobuf that the project supports:
+Runs in an environment with the group `stubs`, which holds the oldest protobuf that the project supports:
 generated code refuses a runtime older than itself.
 """
 

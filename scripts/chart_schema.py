@@ -8,7 +8,7 @@ from typing import Any
 
 from cacheservice.server.config import Settings
 
-FILE = Path(__file__).resolve().parents[3] / "deploy/helm/cacheservice/values.schema.json"
+FILE = Path(__file__).resolve().parents[1] / "deploy/helm/cacheservice/values.schema.json"
 CHOSEN_BY_CHART = frozenset(
     {
         *(
