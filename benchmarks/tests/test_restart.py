@@ -14,11 +14,8 @@ from benchmarks.demos.restart_run import RESTARTS, Recovery, Restart, SteadyLoad
 LOAD = SteadyLoad(rate=1_000.0, keys=300, before=6.0, after=40.0)
 
 
-@pytest.mark.parametrize(
-    "restart",
-    [RESTARTS[2], pytest.param(RESTARTS[3], marks=pytest.mark.soak)],
-    ids=lambda restart: restart.name,
-)
+@pytest.mark.soak
+@pytest.mark.parametrize("restart", RESTARTS[2:4], ids=lambda restart: restart.name)
 async def test_a_cluster_that_was_killed_does_not_flood_its_origin(restart: Restart, tmp_path: Path) -> None:
     seen = await run(restart, LOAD, tmp_path)
 

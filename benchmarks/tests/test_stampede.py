@@ -9,7 +9,7 @@ import pytest
 from benchmarks.demos.stampede_run import VARIANTS, Load, Variant, run
 
 LOAD = Load(rate=1_000.0, processes=2, seconds=4.0, ttl=1.5)
-IN_CI = ("naive", "leases")
+IN_CI = ("leases",)
 
 
 @pytest.mark.parametrize(

@@ -13,6 +13,7 @@ from tests.faults.accidents.outcome import Outcome
 from tests.faults.accidents.run import AccidentRun
 
 
+@pytest.mark.soak
 @pytest.mark.network
 def test_the_survivor_of_three_serves_and_keeps_its_entries(tmp_path: Path) -> None:
     require_privileges()

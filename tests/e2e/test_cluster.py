@@ -85,7 +85,14 @@ class Load:
         return [key for key, value in self.acknowledged.items() if found.get(key) != value]
 
 
-@pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGTERM, signal.SIGSTOP])
+@pytest.mark.parametrize(
+    "fault",
+    [
+        signal.SIGKILL,
+        pytest.param(signal.SIGTERM, marks=pytest.mark.soak),
+        pytest.param(signal.SIGSTOP, marks=pytest.mark.soak),
+    ],
+)
 async def test_losing_a_node_under_load(request: pytest.FixtureRequest, fault: signal.Signals) -> None:
     hangs = fault == signal.SIGSTOP
     cluster: ProcessCluster = request.getfixturevalue("impatient_cluster" if hangs else "own_cluster")

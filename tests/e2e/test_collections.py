@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from cacheservice.client import Client
 from cacheservice.testing import ProcessCluster
 
@@ -11,6 +13,7 @@ LISTS = 12
 CALLERS_OF_EACH = 4
 
 
+@pytest.mark.soak
 async def test_a_node_that_is_killed_neither_loses_nor_doubles_pushes(own_cluster: ProcessCluster) -> None:
     is_killed = asyncio.Event()
 

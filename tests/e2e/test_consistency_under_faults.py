@@ -22,7 +22,9 @@ def porcupine(tool: Callable[[str], str]) -> str:
 
 
 @pytest.mark.network
-@pytest.mark.parametrize(("scenario", "strict"), [("pause-0.8", False), ("partition-4", True)])
+@pytest.mark.parametrize(
+    ("scenario", "strict"), [pytest.param("pause-0.8", False, marks=pytest.mark.soak), ("partition-4", True)]
+)
 def test_the_promises_are_kept(tmp_path: Path, scenario: str, strict: bool) -> None:
     require_privileges()
     run = Run(scenario, 10, tmp_path, strict)

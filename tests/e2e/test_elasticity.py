@@ -175,6 +175,7 @@ async def test_a_rolling_restart_is_not_noticed(start_cluster: StartCluster) -> 
     await load.check([node.address for node in cluster.running])
 
 
+@pytest.mark.soak
 async def test_a_rolling_change_of_what_decides_places_is_not_noticed(start_cluster: StartCluster) -> None:
     """Each node is stopped as soon as the one before says that it is ready."""
     cluster = start_cluster(3)
@@ -209,6 +210,7 @@ async def test_growing_and_shrinking_is_not_noticed(start_cluster: StartCluster)
     await load.check([node.address for node in cluster.running])
 
 
+@pytest.mark.soak
 async def test_a_killed_node_is_not_missed_and_gets_its_entries_back(start_cluster: StartCluster) -> None:
     cluster = start_cluster(5)
     load = Load(cluster.addresses, copies=COPIES)

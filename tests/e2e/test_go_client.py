@@ -74,6 +74,7 @@ def five_nodes(tmp_path: Path) -> Iterator[ProcessCluster]:
     cluster.kill()
 
 
+@pytest.mark.soak
 def test_a_load_in_go_does_not_notice_that_a_node_is_killed_and_started_anew(
     program: Path, five_nodes: ProcessCluster
 ) -> None:

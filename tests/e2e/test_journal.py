@@ -48,6 +48,7 @@ def test_flushdb_and_a_deletion_outlast_a_crash_of_all_nodes(tmp_path: Path) -> 
         cluster.kill()
 
 
+@pytest.mark.soak
 def test_a_volume_never_fills_up_with_what_only_another_snapshot_could_replace(tmp_path: Path) -> None:
     """It has four times max_memory, and values that cannot be compressed fill both."""
     if os.geteuid() or subprocess.run(("unshare", "--mount", "true"), check=False).returncode:

@@ -102,7 +102,7 @@ def owner_of(key: str, cluster: ProcessCluster) -> NodeProcess:
     return cluster[owner]
 
 
-@pytest.mark.parametrize("routing", ["direct", "proxy"])
+@pytest.mark.parametrize("routing", ["direct", pytest.param("proxy", marks=pytest.mark.soak)])
 async def test_a_missing_value_is_loaded_once_by_all_processes(
     shared_cluster: ProcessCluster, callers: Callers, origin: Origin, routing: Routing
 ) -> None:

@@ -90,7 +90,7 @@ class Values:
     ("routing", "fault"),
     [
         ("direct", signal.SIGSTOP),
-        ("proxy", signal.SIGKILL),
+        pytest.param("proxy", signal.SIGKILL, marks=pytest.mark.soak),
         pytest.param("direct", signal.SIGKILL, marks=pytest.mark.soak),
         pytest.param("proxy", signal.SIGSTOP, marks=pytest.mark.soak),
     ],

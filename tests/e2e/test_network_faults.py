@@ -85,6 +85,7 @@ def stay_whole(nodes: NodesOnHosts, seconds: float) -> None:
         time.sleep(0.1)
 
 
+@pytest.mark.soak
 def test_who_does_not_hear_one_other_hears_of_it_by_way_of_the_rest(nodes: NodesOnHosts) -> None:
     """For longer than a suspicion takes that nobody confirms."""
     nodes.network.deafen(1, 2)
@@ -93,6 +94,7 @@ def test_who_does_not_hear_one_other_hears_of_it_by_way_of_the_rest(nodes: Nodes
     nodes.wait_converged()
 
 
+@pytest.mark.soak
 def test_a_process_that_stands_still_for_three_seconds_is_forgiven(nodes: NodesOnHosts) -> None:
     nodes.nodes[2].pause()
     stay_whole(nodes, 3)
@@ -101,6 +103,7 @@ def test_a_process_that_stands_still_for_three_seconds_is_forgiven(nodes: NodesO
     nodes.wait_converged()
 
 
+@pytest.mark.soak
 def test_a_process_that_stands_still_for_long_is_dead_and_comes_back(nodes: NodesOnHosts) -> None:
     stopped, *others = nodes.nodes[2], *nodes.nodes[:2], *nodes.nodes[3:]
     stopped.pause()
@@ -113,6 +116,7 @@ def test_a_process_that_stands_still_for_long_is_dead_and_comes_back(nodes: Node
     assert "-> dead" not in stopped.log.read_text(), "it blames the others for the time it missed"
 
 
+@pytest.mark.soak
 def test_nobody_dies_of_a_fifth_of_all_packets_lost(nodes: NodesOnHosts) -> None:
     nodes.network.lose(20)
     stay_whole(nodes, FAULT_SECONDS)

@@ -48,6 +48,7 @@ async def test_another_replication_factor_and_other_vnodes_cost_nothing(
     assert {pod.topology().replication_factor for pod in pods.pods.values()} == {3}
 
 
+@pytest.mark.soak
 async def test_a_machine_with_two_of_five_pods_is_not_missed(kubernetes: Kubernetes, tool: Tool) -> None:
     pods = kubernetes.install(charted(tool, *PATIENT), replicas=5, machines=4)
     pods.wait_ready()
@@ -156,7 +157,9 @@ async def test_each_name_prefix_makes_one_cluster(kubernetes: Kubernetes, tool: 
     assert not any(read_via(pod, ["key"]) for pod in green.pods.values())
 
 
-@pytest.mark.parametrize("ipv6", [False, True], ids=["IPv4 first", "IPv6 first"])
+@pytest.mark.parametrize(
+    "ipv6", [pytest.param(False, marks=pytest.mark.soak), True], ids=["IPv4 first", "IPv6 first"]
+)
 async def test_pods_with_both_families(tmp_path: Path, tool: Tool, ipv6: bool) -> None:
     """DNS lists each pod twice. The first one does not take itself for another, and is ready alone."""
     with Kubernetes(tmp_path, 2, ipv6=ipv6, dual_stack=True) as kubernetes:

@@ -106,6 +106,7 @@ def cluster() -> Iterator[LocalCluster]:
         yield cluster
 
 
+@pytest.mark.soak
 @settings(max_examples=examples(300))
 # The clients' background threads draw jitter from `random`, also while Hypothesis draws an example.
 @pytest.mark.filterwarnings("ignore:Do not use the `random` module inside strategies")

@@ -383,6 +383,7 @@ def generated_queries(rng: random.Random) -> Iterator[str]:
         ][number % 6]
 
 
+@pytest.mark.soak
 def test_queries_agree_with_files_while_nodes_die_and_join(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

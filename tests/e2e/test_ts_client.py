@@ -48,6 +48,7 @@ def run(folder: Path, *command: str) -> str:
     return done.stdout
 
 
+@pytest.mark.soak
 def test_versions_keep_all_their_bits(build: Callable[[str], Path], shared_cluster: ProcessCluster) -> None:
     address = shared_cluster.addresses[0]
     folder = build(f"{OPTIONS},forceLong=bigint")

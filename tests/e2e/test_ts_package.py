@@ -69,6 +69,7 @@ exports.roundTrip = async () => {
 """
 
 
+@pytest.mark.soak
 def test_it_can_be_required_bundled_and_tested_with_jest(
     shared_cluster: ProcessCluster, tmp_path: Path
 ) -> None:

@@ -194,6 +194,7 @@ def test_a_port_that_is_taken_ends_all(tmp_path: Path) -> None:
     assert not any(is_running(pid) for worker in host.workers for pid in host.pids(worker))
 
 
+@pytest.mark.soak
 def test_of_two_parents_of_one_name_the_first_stays(tmp_path: Path) -> None:
     one = Host(tmp_path, "same")
     one.wait_ready()
@@ -210,6 +211,7 @@ def test_of_two_parents_of_one_name_the_first_stays(tmp_path: Path) -> None:
         assert one.stop() == 0
 
 
+@pytest.mark.soak
 def test_a_worker_that_is_told_to_stop_hands_over_and_comes_back(start_hosts: StartHosts) -> None:
     hosts = start_hosts("a", "b")
     victim = hosts[0].workers[0]
@@ -219,6 +221,7 @@ def test_a_worker_that_is_told_to_stop_hands_over_and_comes_back(start_hosts: St
     assert "-> dead" not in hosts[1].log.read_text()
 
 
+@pytest.mark.soak
 async def test_workers_serve_and_drain_with_grpcio(start_hosts: StartHosts) -> None:
     [host] = start_hosts("a", flags=["--transport", "grpcio"])
     entries = {f"k{number}": b"v" for number in range(50)}

@@ -34,7 +34,7 @@ def verify(folder: Path, model: str, defines: str, optimization: str) -> str:
         ("minority", "VOTERS=5"),
         ("merge", ""),
         ("replication", "NODES=3 COPIES=2 WRITES=2 FAULTS=2"),
-        ("replication", "NODES=4 COPIES=3 WRITES=2 FAULTS=1 JOINING=1"),
+        pytest.param("replication", "NODES=4 COPIES=3 WRITES=2 FAULTS=1 JOINING=1", marks=pytest.mark.soak),
     ],
 )
 def test_no_reachable_state_has_an_anomaly(tmp_path: Path, model: str, bounds: str) -> None:

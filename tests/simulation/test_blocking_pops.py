@@ -64,6 +64,7 @@ def record_requests(world: World) -> list[str]:
     return requests
 
 
+@pytest.mark.slow
 def test_idle_waiters_cost_a_message_a_second_and_a_push_wakes_one() -> None:
     @on(3)
     async def _(world: World) -> None:
@@ -160,6 +161,7 @@ def test_a_lost_wake_up_is_made_up_for() -> None:
         assert await asyncio.wait_for(waiter, 3) == "a"
 
 
+@pytest.mark.slow
 def test_a_waiter_without_a_cluster_gets_an_error() -> None:
     @on(3)
     async def _(world: World) -> None:
@@ -189,6 +191,7 @@ def test_an_advisory_turn_lasts_until_the_pop_or_briefly(is_used: bool) -> None:
         assert (now() - began < ADVISORY_MS / 1_000) == is_used
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, 1, *in_simulation(range(2, SEEDS // 4))])
 def test_each_job_is_taken_once_while_other_nodes_come_and_go(seed: int) -> None:
     @on(4, seed)

@@ -84,6 +84,7 @@ def test_a_parted_cluster_heals(seed: int) -> None:
     simulate(seed, 5, scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("fault", ["crash", "hang"])
 def test_losing_a_node_loses_no_acknowledged_write_and_fails_no_request(seed: int, fault: str) -> None:
@@ -161,6 +162,7 @@ def test_a_node_that_comes_back_empty_serves_what_its_replicas_hold(seed: int) -
     simulate(seed, 4, scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_an_increment_is_never_done_twice(seed: int) -> None:
     async def scenario(world: World) -> None:

@@ -34,6 +34,7 @@ def test_the_survivor_of_crashes_stops_promptly(has_disks: bool, pause: float) -
     simulate(0, 3, story, has_disks=has_disks)
 
 
+@pytest.mark.slow
 def test_nodes_that_stop_together_after_a_crash_write_final_snapshots() -> None:
     async def story(world: World) -> None:
         await write(world, KEYS, b"v")

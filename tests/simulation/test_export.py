@@ -73,7 +73,7 @@ def export_of(world: World, partition: Partition = ALL_KEYS, *, partial: bool = 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(60 if os.environ.get("SOAK") else 4))
+@pytest.mark.parametrize("seed", range(60 if os.environ.get("SOAK") else 2))
 def test_each_entry_comes_once_while_nodes_crash_join_and_leave(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

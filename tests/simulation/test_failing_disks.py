@@ -158,7 +158,7 @@ def test_the_majority_goes_on_without_a_full_disk(namespaces: Namespaces, second
 
 @pytest.mark.parametrize("namespaces", [JOURNALED, STRICT_CARTS], ids=["journaled", "strict"])
 @pytest.mark.parametrize("restarted", [("n1", "n3"), ("n1", "n2", "n3")], ids=["others", "all"])
-@pytest.mark.parametrize("position", [0, 1])
+@pytest.mark.parametrize("position", [0, pytest.param(1, marks=pytest.mark.soak)])
 def test_the_majority_takes_over_from_a_last_holder_whose_disk_fills(
     namespaces: Namespaces, restarted: tuple[str, ...], position: int
 ) -> None:
@@ -194,7 +194,9 @@ def test_the_majority_takes_over_from_a_last_holder_whose_disk_fills(
     simulate(3, story, namespaces)
 
 
-@pytest.mark.parametrize("namespaces", [JOURNALED, STRICT_CARTS], ids=["journaled", "strict"])
+@pytest.mark.parametrize(
+    "namespaces", [JOURNALED, pytest.param(STRICT_CARTS, marks=pytest.mark.soak)], ids=["journaled", "strict"]
+)
 @pytest.mark.parametrize("fails_after", [0, 3_600], ids=["errors", "hangs"])
 @pytest.mark.parametrize("is_orderly", [False, True])
 def test_a_node_restarts_while_another_cannot_save_its_vote(

@@ -203,7 +203,7 @@ def test_watchers_hear_of_each_entry_and_of_the_end() -> None:
     simulate(story)
 
 
-@pytest.mark.parametrize("clock_step_ms", [-5 * HOUR_MS, 5 * HOUR_MS])
+@pytest.mark.parametrize("clock_step_ms", [-5 * HOUR_MS, pytest.param(5 * HOUR_MS, marks=pytest.mark.soak)])
 @pytest.mark.parametrize("event", ["crash", "restart", "join", "replace all"])
 def test_the_ramp_goes_on_while_nodes_change(event: str, clock_step_ms: int) -> None:
     async def story(world: World) -> None:
@@ -223,7 +223,9 @@ def test_the_ramp_goes_on_while_nodes_change(event: str, clock_step_ms: int) -> 
     simulate(story)
 
 
-@pytest.mark.parametrize("down_seconds", [5, 100, 2 * RANGE_TOMBSTONE_MS // 1_000])
+@pytest.mark.parametrize(
+    "down_seconds", [pytest.param(5, marks=pytest.mark.soak), 100, 2 * RANGE_TOMBSTONE_MS // 1_000]
+)
 def test_the_ramp_survives_a_restart_of_all_nodes(down_seconds: int) -> None:
     async def restart(world: World, seconds: int) -> None:
         await asyncio.gather(*map(world.drain, list(world.nodes.values())))
@@ -398,7 +400,12 @@ def simulate_regions(story: Callable[[Region, Region], Awaitable[None]]) -> None
 
 
 @pytest.mark.parametrize(
-    ("kind", "pattern"), [(RangeKind.PREFIX, ""), (RangeKind.PREFIX, "page:"), (RangeKind.TAG, "t")]
+    ("kind", "pattern"),
+    [
+        pytest.param(RangeKind.PREFIX, "", marks=pytest.mark.soak),
+        (RangeKind.PREFIX, "page:"),
+        (RangeKind.TAG, "t"),
+    ],
 )
 def test_another_region_flushes_its_replicated_namespaces_gradually(kind: RangeKind, pattern: str) -> None:
     async def story(eu: Region, us: Region) -> None:
@@ -413,7 +420,7 @@ def test_another_region_flushes_its_replicated_namespaces_gradually(kind: RangeK
     simulate_regions(story)
 
 
-@pytest.mark.parametrize("cut_seconds", [0, 30])
+@pytest.mark.parametrize("cut_seconds", [pytest.param(0, marks=pytest.mark.soak), 30])
 def test_touches_do_not_escape_through_another_region(cut_seconds: int) -> None:
     async def story(eu: Region, us: Region) -> None:
         eu.links["us"].is_cut = cut_seconds > 0

@@ -81,6 +81,7 @@ def test_a_late_copy_does_not_outlive_its_tombstone(policy: str, carrier: str, r
     run(story())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", ["strict", "journaled"])
 def test_entries_that_must_be_kept_move_during_a_flood_and_none_is_lost(policy: str) -> None:
     async def story() -> None:
@@ -101,6 +102,7 @@ def test_entries_that_must_be_kept_move_during_a_flood_and_none_is_lost(policy: 
     run(story())
 
 
+@pytest.mark.slow
 def test_a_new_node_gets_its_entries_although_old_range_tombstones_overflow_its_table() -> None:
     async def story() -> None:
         cluster = await Cluster().start("n1", "n2", "n3")

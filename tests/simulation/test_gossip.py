@@ -149,6 +149,7 @@ def wreak(seed: int, ms: int) -> tuple[list[str], int]:
     return world.trace, world.fingerprint
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [*range(5), *in_simulation(range(5, 20))])
 def test_two_clusters_survive_all_sorts_of_faults(seed: int) -> None:
     print(f"seed {seed}")
@@ -181,6 +182,7 @@ def test_two_clusters_survive_all_sorts_of_faults_with_many_seeds(hundred: int) 
         wreak(seed, MINUTE)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_death_is_soon_known_everywhere_and_a_rebirth_at_once(seed: int) -> None:
     world = GossipWorld(seed)
@@ -241,6 +243,7 @@ def test_three_groups_parted_for_an_hour_heal_by_themselves(seed: int) -> None:
     world.until(world.is_whole, 30_000)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_cluster_is_whole_again_after_nearly_all_came_back_elsewhere(seed: int) -> None:
     """The seeds' names point to addresses of before for a minute."""
@@ -259,6 +262,7 @@ def test_a_cluster_is_whole_again_after_nearly_all_came_back_elsewhere(seed: int
     world.until(world.is_whole, 10_000)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_an_address_that_another_cluster_has_now_is_refused_by_both(seed: int) -> None:
     world = GossipWorld(seed)

@@ -249,6 +249,7 @@ async def stops_and_crashes(seed: int) -> None:
         world.stop()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *in_simulation(range(1, 10))])
 def test_nothing_is_lost_whichever_nodes_stop_or_crash_in_any_order(seed: int) -> None:
     run(stops_and_crashes(seed))
@@ -290,6 +291,7 @@ def test_nothing_is_lost_whichever_nodes_run(seed: int) -> None:
     run(random_walk(seed))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("return_empty", [False, True])
 def test_keys_are_refused_until_their_nodes_are_forgotten(return_empty: bool) -> None:
     async def scenario() -> None:
@@ -316,6 +318,7 @@ def test_keys_are_refused_until_their_nodes_are_forgotten(return_empty: bool) ->
     run(scenario())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [2, pytest.param(4, marks=pytest.mark.slow)])
 def test_an_outdated_half_that_restarts_first_waits_for_the_other(count: int) -> None:
     async def scenario() -> None:
@@ -339,6 +342,7 @@ def test_an_outdated_half_that_restarts_first_waits_for_the_other(count: int) ->
     run(scenario())
 
 
+@pytest.mark.slow
 def test_neither_a_write_nor_a_handoff_completes_without_a_disk_that_hangs() -> None:
     async def scenario() -> None:
         world = World(0, 2, namespaces=Namespaces(NamespacePolicy(journal=JournalMode.WRITE)))
@@ -384,6 +388,7 @@ def test_a_forwarded_pop_waits_for_a_disk_that_stalls_for_longer_than_one_attemp
     run(scenario())
 
 
+@pytest.mark.slow
 def test_journaled_keys_are_served_again_after_disks_were_too_slow_to_store_votes() -> None:
     async def scenario() -> object:
         world = World(0, 3, namespaces=Namespaces(NamespacePolicy(journal=JournalMode.WRITE)))
@@ -404,6 +409,7 @@ def test_journaled_keys_are_served_again_after_disks_were_too_slow_to_store_vote
     assert isinstance(run(scenario()), IncrementResult)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("away_seconds", [2, 20], ids=["hint", "handoff"])
 @pytest.mark.parametrize("expires", [False, True], ids=["evicted", "expired"])
 def test_an_entry_does_not_return_from_the_disk_of_a_node_that_missed_its_successor(

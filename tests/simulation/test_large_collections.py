@@ -233,6 +233,7 @@ def test_a_replica_that_has_evicted_it_gets_it_again(policy: NamespacePolicy) ->
     simulate(story, 2, policy)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("tiny")
 @pytest.mark.parametrize("policy", [DEFAULT, STRICT], ids=["default", "strict"])
 def test_a_replica_without_room_fails_only_strict_writes(policy: NamespacePolicy) -> None:
@@ -288,6 +289,7 @@ def test_a_write_of_one_member_sends_at_most_4_kib(monkeypatch: pytest.MonkeyPat
     simulate(story)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("tiny")
 def test_it_comes_back_from_snapshots() -> None:
     async def story(world: World) -> None:

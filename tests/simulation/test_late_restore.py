@@ -92,6 +92,7 @@ def owners_hold(world: World, key: str) -> set[bytes | None]:
     return {entry.value.removesuffix(padding(key)) if entry else None for entry in entries}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_nothing_comes_back_over_what_happens_meanwhile_and_all_else_does(seed: int) -> None:
     async def story(world: World) -> None:
@@ -214,6 +215,7 @@ def test_a_node_restores_no_entry_that_was_replaced_while_it_was_cut_off(
     simulate(0, nodes, story)
 
 
+@pytest.mark.slow
 def test_what_the_last_node_to_stop_has_written_for_the_others_outdates_their_entries() -> None:
     async def story(world: World) -> None:
         await write_long_ago(world)
@@ -243,6 +245,7 @@ def test_owners_with_snapshots_of_different_times_agree_on_the_later_entries() -
     simulate(1, 2, story)
 
 
+@pytest.mark.slow
 def test_a_node_that_has_restored_first_waits_for_those_with_later_snapshots() -> None:
     async def story(world: World) -> None:
         await write_long_ago(world)
@@ -275,6 +278,7 @@ def test_nodes_that_are_stopped_meanwhile_lose_nothing_and_bring_nothing_back() 
     simulate(1, 3, story)
 
 
+@pytest.mark.slow
 def test_pods_that_are_deleted_together_and_return_one_by_one_lose_nothing() -> None:
     async def story(world: World) -> None:
         await write_long_ago(world)

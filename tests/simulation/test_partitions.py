@@ -85,6 +85,7 @@ def test_the_survivor_of_two_crashes_keeps_its_entries() -> None:
     simulate(3, story)
 
 
+@pytest.mark.slow
 def test_a_minority_that_grows_into_the_majority_resurrects_nothing() -> None:
     async def story(world: World) -> None:
         key = key_of(world, "n1", "n2")
@@ -123,6 +124,7 @@ def test_a_minority_that_grows_into_a_majority_and_loses_resurrects_nothing() ->
     simulate(3, story)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("write", [Delete, lambda key: Set(key, b"new", ttl_ms=1)])
 def test_a_write_in_one_half_outlives_its_primary(write: Callable[[str], Operation]) -> None:
     async def story(world: World) -> None:
@@ -214,6 +216,7 @@ def test_a_strict_key_can_be_read_after_its_deletion_and_an_invalidation() -> No
     simulate(3, story, namespaces=Namespaces(NamespacePolicy(is_strict=True)))
 
 
+@pytest.mark.slow
 def test_nodes_that_become_slow_do_not_exclude_each_other() -> None:
     async def story(world: World) -> None:
         term = world.nodes["n1"].node.ownership.term
@@ -225,6 +228,7 @@ def test_nodes_that_become_slow_do_not_exclude_each_other() -> None:
     simulate(3, story)
 
 
+@pytest.mark.slow
 def test_nodes_that_start_together_found_one_cluster() -> None:
     async def start(seed: int) -> None:
         world = World(seed, 2, virtual_nodes=8)

@@ -122,6 +122,7 @@ def test_an_invalidation_outlives_the_node_that_made_it() -> None:
     simulate(3, story)
 
 
+@pytest.mark.slow
 def test_strict_keys_can_be_read_while_a_new_owner_has_no_room(caplog: pytest.LogCaptureFixture) -> None:
     async def story(world: World) -> None:
         key = key_of(world, "n1", "n2", "n3")

@@ -133,6 +133,7 @@ def test_what_was_there_is_there_after_all_nodes_were_stopped(seed: int, away: f
     simulate(seed, 4, story)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("returning", [("n1", "n2"), ("n1", "n3"), ("n2", "n3")])
 def test_the_last_node_to_stop_does_not_outdate_the_snapshots_of_the_others(
     returning: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
@@ -167,6 +168,7 @@ def test_a_replica_confirms_no_write_once_its_final_snapshot_may_have_begun() ->
     simulate(0, 2, story)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_pods_that_are_deleted_together_and_return_one_by_one_lose_nothing(seed: int) -> None:
     async def story(world: World) -> None:
@@ -308,6 +310,7 @@ def test_an_old_snapshot_among_later_ones_brings_nothing_back(seed: int) -> None
     simulate(seed, 4, story)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_node_that_lost_its_disk_gets_everything_from_the_others(seed: int) -> None:
     async def story(world: World) -> None:
@@ -361,6 +364,7 @@ def test_nodes_that_went_one_after_the_other_bring_nothing_back(
     simulate(seed, 3, story)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_entries_that_the_last_node_has_evicted_stay_missing(seed: int) -> None:
     """The nodes that left before it cannot know whether these keys were written since."""
@@ -390,6 +394,7 @@ async def drain_with_writes(world: World, names: Sequence[str]) -> None:
             await asyncio.sleep(2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS[::2])
 def test_a_node_that_starts_empty_waits_for_the_one_that_knows_better(seed: int) -> None:
     async def story(world: World) -> None:
@@ -448,6 +453,7 @@ def test_full_nodes_that_are_stopped_together_all_restore_their_snapshots(seed: 
     simulate(seed, 3, story)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_node_that_crashed_before_its_first_snapshot_does_not_restore_the_one_before(seed: int) -> None:
     async def story(world: World) -> None:
@@ -468,6 +474,7 @@ def test_a_node_that_crashed_before_its_first_snapshot_does_not_restore_the_one_
     simulate(seed, 3, story)
 
 
+@pytest.mark.slow
 def test_the_workers_of_a_crashed_host_bring_nothing_back() -> None:
     """They are two, but shared no keys."""
 
@@ -490,6 +497,7 @@ def test_the_workers_of_a_crashed_host_bring_nothing_back() -> None:
     simulate(0, 6, story, workers=2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pause", [0, 5])
 def test_snapshots_without_a_vote_are_restored_on_all_nodes(pause: float) -> None:
     async def story(world: World) -> None:
@@ -506,6 +514,7 @@ def test_snapshots_without_a_vote_are_restored_on_all_nodes(pause: float) -> Non
     simulate(0, 3, story)
 
 
+@pytest.mark.slow
 def test_a_survivors_writes_replace_the_snapshots_of_a_majority_that_restarted_apart() -> None:
     async def story(world: World) -> None:
         await write(world, KEYS, b"old")

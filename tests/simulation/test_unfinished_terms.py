@@ -33,6 +33,7 @@ async def crash_while_proposing(world: World, names: list[str]) -> None:
         world.crash(name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [2, pytest.param(4, marks=pytest.mark.slow)])
 def test_the_writes_of_a_surviving_half_outlast_a_term_that_it_never_accepted(count: int) -> None:
     async def scenario() -> None:

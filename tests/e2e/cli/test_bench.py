@@ -236,6 +236,7 @@ def test_failing_operations_are_counted(node: NodeProcess) -> None:
     assert "error: no operation succeeded: INVALID_ARGUMENT: " in done.stderr
 
 
+@pytest.mark.soak
 def test_a_node_that_dies_does_not_end_it(tmp_path: Path) -> None:
     victim = NodeProcess(tmp_path, "n1")
     try:
@@ -306,6 +307,7 @@ def test_the_demo_counts_its_queries_and_the_node_counts_the_time_saved(node: No
     assert usage.saved_seconds > 0.09
 
 
+@pytest.mark.soak
 def test_a_node_that_verifies_hits_finds_what_the_demo_forgets(tmp_path: Path) -> None:
     node = NodeProcess(
         tmp_path, "n1", "--verify", "1", "--verify-grace-seconds", "0.1", "--verify-loads-per-second", "1000"

@@ -291,6 +291,7 @@ async def test_a_load_in_the_target_that_is_given_up_leaves_no_gap(
     assert await target.get("a") == b"copied"
 
 
+@pytest.mark.soak
 def test_a_node_of_the_target_dies_meanwhile(old: SyncClient, flags: list[str], tmp_path: Path) -> None:
     keys = [f"item:{number}" for number in range(10_000)]
     old.set_many(dict.fromkeys(keys, b"v"))

@@ -214,7 +214,9 @@ def test_own_entries_are_kept_unless_told_otherwise(node: NodeProcess, cache: Sy
     assert cache.get("text") == STRINGS[b"text"]
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
+@pytest.mark.parametrize(
+    "number", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=pytest.mark.soak), signal.SIGKILL]
+)
 def test_it_resumes_after_an_interruption(
     node: NodeProcess, cache: SyncClient, tmp_path: Path, number: signal.Signals
 ) -> None:

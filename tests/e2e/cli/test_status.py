@@ -63,6 +63,7 @@ def test_a_node_that_waits_to_start_says_for_what(tmp_path: Path) -> None:
     assert seed in done.stdout
 
 
+@pytest.mark.soak
 def test_a_pod_that_is_pending_after_a_restart_is_named(tmp_path: Path) -> None:
     addresses = [f"127.0.0.1:{free_port()}" for _ in range(3)]
     flags = ("--data-dir", str(tmp_path / "data"), "--seeds", ",".join(addresses))
@@ -105,6 +106,7 @@ def test_a_reply_from_before_the_wait_for_silent_nodes_is_not_shown(
             node.resume()
 
 
+@pytest.mark.soak
 @pytest.mark.network
 def test_a_target_that_is_cut_off_does_not_pass_for_the_cluster(tmp_path: Path) -> None:
     require_privileges()

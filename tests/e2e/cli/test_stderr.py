@@ -87,7 +87,14 @@ def closed(command: list[str], _: int) -> subprocess.Popen[bytes]:
 
 
 @pytest.mark.parametrize(
-    ("start", "workers"), [(unread, "1"), (unread, "2"), (closed, "1"), (closed, "2"), (without_reader, "1")]
+    ("start", "workers"),
+    [
+        (unread, "1"),
+        (unread, "2"),
+        (closed, "1"),
+        pytest.param(closed, "2", marks=pytest.mark.soak),
+        (without_reader, "1"),
+    ],
 )
 async def test_a_node_serves_and_stops_whatever_becomes_of_its_log(
     pipe: tuple[int, int], start: Callable[[list[str], int], subprocess.Popen[bytes]], workers: str

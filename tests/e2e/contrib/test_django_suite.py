@@ -79,7 +79,7 @@ def python_for(version: str, folder: Path) -> str:
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("version", ["5.2", "6.0", "6.1"] if SOAK else ["5.2", "6.1"])
+@pytest.mark.parametrize("version", ["5.2", "6.0", "6.1"] if SOAK else ["6.1"])
 def test_djangos_own_tests_pass(
     version: str, node: str, tmp_path: Path, record_property: Callable[[str, object], None]
 ) -> None:

@@ -16,6 +16,7 @@ import pytest
 from cacheservice.testing import wait_until
 from tests.e2e.deploy.control_plane import SECONDS, ControlPlane, control_plane
 from tests.e2e.deploy.rendering import CHART, K8S, Object, Tool
+from tests.effort import SOAK
 
 NAME = "cacheservice"
 VOLUMES = "persistence.enabled=true"
@@ -160,12 +161,15 @@ def test_operators_scale_upgrade_roll_back_and_add_volumes(tool: Tool, tmp_path:
         (kustomize_adds_volumes_and_scaling_retains_them, helm_4),
         (upgrades_and_rollbacks_keep_a_scaled_set, helm_3),
         (upgrades_and_rollbacks_keep_a_scaled_set, helm_4),
-        (a_number_in_the_values_counts_only_when_it_changes, helm_3),
         (a_number_in_the_values_counts_only_when_it_changes, helm_4),
-        (an_installation_that_would_never_be_ready_is_refused, helm_3),
         (an_installation_that_would_never_be_ready_is_refused, helm_4),
         (orphaned_pods_are_kept, helm_4),
     ]
+    if SOAK:
+        scenarios += [
+            (a_number_in_the_values_counts_only_when_it_changes, helm_3),
+            (an_installation_that_would_never_be_ready_is_refused, helm_3),
+        ]
     with control_plane(tmp_path) as plane, ThreadPoolExecutor(len(scenarios)) as pool:
         running = [
             pool.submit(scenario, Installation(plane, f"test-{number}", helm))

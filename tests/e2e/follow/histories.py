@@ -34,7 +34,7 @@ KEY_TYPES = [
     KeyType("uuid", "binary(16)", [UUID(int=each) for each in (0, 1, 256, 2**127)]),
 ]
 NUMBERS = [0, 1, 2, 3]
-SEEDS = range(30 if SOAK else 2)
+SEEDS = range(30 if SOAK else 1)
 
 
 def check_history(seed: int, database: Postgres | Mysql, cache: SyncClient, follow: Follow, log: Any) -> None:

@@ -170,6 +170,7 @@ async def test_a_key_is_explained_also_on_a_phone(stack: AsyncExitStack, browser
         assert await browser_page.evaluate("document.documentElement.scrollWidth") == 360
 
 
+@pytest.mark.soak
 async def test_the_figures_are_those_since_the_start_and_then_of_the_last_minute(
     stack: AsyncExitStack, browser_page: Page
 ) -> None:

@@ -260,6 +260,7 @@ def test_the_panels_fill_the_grid_once() -> None:
     assert sorted(cells) == list(product(range(24), range(len(cells) // 24)))
 
 
+@pytest.mark.soak
 async def test_the_picture_has_a_named_line_for_each_query(
     prometheus: Prometheus, browser_page: Page, tmp_path: Path
 ) -> None:

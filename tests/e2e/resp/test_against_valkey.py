@@ -111,8 +111,17 @@ def ports() -> Iterator[list[int]]:
         yield [server.redis_port for server in cluster.servers.values()]
 
 
-@pytest.mark.parametrize("version", [2, 3])
-@pytest.mark.parametrize("keys", ["one hash tag", "several owners", "colocated"])
+@pytest.mark.parametrize(
+    ("keys", "version"),
+    [
+        ("one hash tag", 2),
+        ("several owners", 3),
+        ("colocated", 3),
+        pytest.param("one hash tag", 3, marks=pytest.mark.soak),
+        pytest.param("several owners", 2, marks=pytest.mark.soak),
+        pytest.param("colocated", 2, marks=pytest.mark.soak),
+    ],
+)
 def test_replies_are_the_same(
     valkey: RedisProcess, ports: list[int], version: int, keys: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

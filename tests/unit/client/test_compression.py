@@ -69,6 +69,7 @@ def test_the_longest_that_is_compressed_can_be_read() -> None:
     assert compress(longest + b"x", 0) == longest + b"x"
 
 
+@pytest.mark.slow
 def test_a_bomb_takes_no_more_memory_than_the_longest() -> None:
     mebibyte, stream = bytes(1024 * 1024), zlib.compressobj()
     first, second = (stream.compress(mebibyte) + stream.flush(zlib.Z_FULL_FLUSH) for _ in range(2))

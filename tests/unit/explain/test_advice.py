@@ -43,7 +43,7 @@ def test_a_longer_time_to_live() -> None:
     assert "memory" not in advice["ttl"].text
 
 
-@pytest.mark.parametrize("evicts", [False, True])
+@pytest.mark.parametrize("evicts", [pytest.param(False, marks=pytest.mark.soak), True])
 def test_a_longer_time_to_live_says_what_memory_it_needs(evicts: bool) -> None:
     memory = MEMORY / 6 if evicts else MEMORY / 2
     advice = replay(reads(5_000, ttl=0.5), memory)[1]["ttl"]

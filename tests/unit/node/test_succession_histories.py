@@ -302,12 +302,13 @@ def outline(configuration: Configuration) -> str:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("faults", [Faults.NONE, *Faults, ~Faults.NONE], ids=lambda faults: faults.name)
 @pytest.mark.parametrize(
     "seeds",
     [
         pytest.param(range(15), id="few"),
-        pytest.param(range(15, 5_000 if SOAK else 200), id="many", marks=pytest.mark.slow),
+        pytest.param(range(15, 5_000 if SOAK else 60), id="many", marks=pytest.mark.slow),
     ],
 )
 def test_no_write_is_lost_and_all_keys_are_served_in_the_end(faults: Faults, seeds: range) -> None:

@@ -198,6 +198,7 @@ def test_misses_get_all_of_max_loads_per_second() -> None:
     assert service.verdicts() == {"CURRENT": 1}
 
 
+@pytest.mark.slow
 def test_verifications_in_progress_are_bounded_in_bytes() -> None:
     service = Service()
     for number in range(MAX_CHECK_BYTES // CHECK_BYTES):
@@ -248,6 +249,7 @@ def test_a_planted_fault_is_found_at_its_rate(fault: str) -> None:
     assert verdicts["STALE"] / total == pytest.approx(truth, abs=2.58 * (truth * (1 - truth) / total) ** 0.5)
 
 
+@pytest.mark.slow
 def test_races_with_invalidations_raise_no_alarm() -> None:
     verdicts, truth = serve("", 1, 0.3, 10_000)
     assert (truth, list(verdicts)) == (0, ["CURRENT"])

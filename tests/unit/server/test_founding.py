@@ -134,6 +134,7 @@ def test_each_name_must_resolve_and_respond_in_one_ip_family() -> None:
     assert seeds.missing(["[fd00::1]:1", "[fd00::2]:1"]) == ["gone:1"]
 
 
+@pytest.mark.slow
 async def test_a_node_with_a_new_id_founds_no_cluster_but_may_join_one(
     stack: AsyncExitStack, durable: dict[str, Any]
 ) -> None:

@@ -61,6 +61,7 @@ async def test_a_node_says_what_it_waits_for_at_its_start(stack: AsyncExitStack,
     assert "cacheservice_node_serving 0" in metrics
 
 
+@pytest.mark.slow
 async def test_an_outage_and_its_end_are_logged(caplog: pytest.LogCaptureFixture) -> None:
     async with LocalCluster(2, namespaces={"cart": {"consistency": "strict"}}) as cluster:
         await until(lambda: len(logged(caplog, "the cluster has 2")) >= 2)
@@ -70,6 +71,7 @@ async def test_an_outage_and_its_end_are_logged(caplog: pytest.LogCaptureFixture
         await until(lambda: len(logged(caplog, "strict keys are served again")) >= 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("given", [{"seeds": ("127.0.0.1:1",)}, {"replication_factor": 2}])
 async def test_a_node_that_stays_alone_logs_missing_replicas_unless_it_is_meant_to(
     stack: AsyncExitStack,

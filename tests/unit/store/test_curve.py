@@ -60,6 +60,7 @@ def test_the_sample_stays_small_however_large_the_store() -> None:
     assert max(sizes) <= 2 * MAX_SAMPLED
 
 
+@pytest.mark.slow
 def test_the_sample_grows_back_when_the_entries_are_few_again() -> None:
     store = Store(1 << 30, curve_rate=1 / 2)
     first = store.curve.below

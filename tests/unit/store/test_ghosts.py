@@ -41,6 +41,7 @@ def test_most_of_what_was_noted_last_is_remembered_and_nothing_older(horizon: in
     assert remembered(ghosts, range(older, older + horizon), horizon) >= 0.77 * horizon
 
 
+@pytest.mark.slow
 def test_one_in_six_is_lost_on_average() -> None:
     horizons = range(64, 2_048, 31)
     kept = sum(

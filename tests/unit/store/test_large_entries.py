@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from cacheservice.store import Entry, LargeEntry, Store, pack, pack_plain
 
 MAX_BYTES = 2_000_000
@@ -21,6 +23,7 @@ def fill(store: Store, prefix: str, count: int = 20_000) -> None:
             store.get("large", 0)
 
 
+@pytest.mark.slow
 def test_one_that_is_read_outlives_the_entries_of_its_segment() -> None:
     store, entry = Store(MAX_BYTES), large(MAX_BYTES // 2)
     store.set("large", entry)
@@ -38,6 +41,7 @@ def test_a_transaction_makes_room_only_for_its_growth() -> None:
     assert store.stats.evictions == 0
 
 
+@pytest.mark.slow
 def test_memory_that_is_set_aside_evicts_and_has_a_bound() -> None:
     store = Store(MAX_BYTES)
     fill(store, "key")

@@ -416,7 +416,7 @@ def test_keys_whose_hashes_begin_alike_are_found_all_the_same(
 @pytest.mark.slow
 @pytest.mark.usefixtures("most_in_a_segment")
 @pytest.mark.parametrize("policy", sorted(POLICIES))
-@pytest.mark.parametrize("page", [1, 7, None])
+@pytest.mark.parametrize("page", [pytest.param(1, marks=pytest.mark.soak), 7, None])
 def test_a_scan_finds_once_what_is_there_all_the_time(policy: str, page: int | None) -> None:
     """While it goes on, entries are added, renewed, evicted and deleted, and segments split."""
     random = Random(21)

@@ -20,6 +20,7 @@ pytestmark = pytest.mark.usefixtures("ignore_stalls")
 ENTRIES = {f"key:{number}": b"value" for number in range(50)}
 
 
+@pytest.mark.slow
 def test_a_cluster_in_a_thread_replicates_at_once_and_leaves_nothing_running() -> None:
     with LocalCluster(3) as cluster, SyncClient(cluster.addresses, timeout=30) as cache:
         addresses = cluster.addresses
@@ -63,6 +64,7 @@ def test_a_failed_start_stops_the_nodes_that_were_running() -> None:
         socket.create_connection(("127.0.0.1", port))
 
 
+@pytest.mark.slow
 def test_entries_survive_a_node_that_is_killed_restarted_and_paused() -> None:
     namespaces = {"key": {"default_ttl_seconds": 3_600}}
     with ProcessCluster(2, replication_timeout_seconds=20, namespaces=namespaces) as cluster:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
@@ -68,6 +69,7 @@ def check_read(message: bytes) -> None:
         assert [getattr(found, name) for name in FIELDS] == [getattr(parsed.flat, name) for name in FIELDS]
 
 
+@pytest.mark.slow
 def test_a_damaged_request_is_refused_or_read_as_protobuf_reads_it() -> None:
     message = serialized(SMALL, "")
     for position in range(len(message) + 1):

@@ -323,6 +323,7 @@ async def pass_on(source: asyncio.StreamReader, target: asyncio.StreamWriter) ->
             target.write(data)
 
 
+@pytest.mark.slow
 async def test_all_nodes_are_found_again_at_other_addresses(stack: AsyncExitStack, connect: Connect) -> None:
     """By way of the only address that stays, like that of a Kubernetes Service."""
     old, new = await cluster(stack, 2), await cluster(stack, 2)

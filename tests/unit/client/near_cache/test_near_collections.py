@@ -160,6 +160,7 @@ async def test_reads_of_another_kind_do_not_see_the_copy(cluster: Cluster) -> No
             await read()
 
 
+@pytest.mark.slow
 async def test_a_feed_and_its_posts_are_kept_apart(cluster: Cluster) -> None:
     cache = await cluster.near()
     feed = cache.sorted_set(KEY, int)

@@ -217,6 +217,7 @@ async def compare(
 each_encoding = pytest.mark.parametrize("is_canonical", [True, False], ids=["all fields", "without zeros"])
 
 
+@pytest.mark.slow
 @each_encoding
 async def test_a_success_is_a_flat_response(start_node: StartNode, is_canonical: bool) -> None:
     assert {each.kind for each in SUCCESSES} == set(pb.FlatKind.values()[1:])

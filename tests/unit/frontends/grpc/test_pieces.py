@@ -129,6 +129,7 @@ async def test_a_refused_upload_leaves_nothing() -> None:
         assert (await cache.get("k"), server._node.shard.staging.bytes) == (b"old", 0)
 
 
+@pytest.mark.slow
 async def test_an_upload_survives_a_restart_from_the_journal(tmp_path: Path) -> None:
     for is_restarted in (False, True):
         async with AsyncExitStack() as stack:
@@ -139,6 +140,7 @@ async def test_an_upload_survives_a_restart_from_the_journal(tmp_path: Path) -> 
             assert await rows_of(cache) == ROWS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loses_pins", [False, True])
 async def test_an_export_has_one_version_of_each_collection(loses_pins: bool) -> None:
     async with AsyncExitStack() as stack:
@@ -150,6 +152,7 @@ async def test_an_export_has_one_version_of_each_collection(loses_pins: bool) ->
         assert not server._node.exporter._pins._pins
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("loses_pins", "colocated"), [(False, "a"), (True, "other")])
 async def test_a_backup_has_one_version_of_each_collection(loses_pins: bool, colocated: str) -> None:
     async with AsyncExitStack() as stack:
@@ -172,6 +175,7 @@ async def test_a_backup_has_one_version_of_each_collection(loses_pins: bool, col
         assert sum([300 < entry.ttl <= 660 async for entry in target.scan()]) == 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loses_pins", [False, True])
 async def test_a_copy_ends_with_the_latest_version(loses_pins: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("cacheservice.tools.importers.copier.RECHECK_SECONDS", 0)

@@ -138,6 +138,7 @@ async def several(start_node: StartNode) -> list[grpc.aio.Channel]:
             await asyncio.sleep(0.01)
 
 
+@pytest.mark.slow
 async def test_invalidations_and_scans_reach_all_nodes(several: list[grpc.aio.Channel]) -> None:
     caches: list[Any] = list(map(CacheServiceStub, several))
     await fill(caches[0], 60, tags=["t"])
@@ -161,6 +162,7 @@ async def test_invalidations_and_scans_reach_all_nodes(several: list[grpc.aio.Ch
         assert {result.response.outcome for result in found.results} == {pb.GET_OUTCOME_MISS}
 
 
+@pytest.mark.slow
 async def test_flush_empties_all_nodes_if_the_cluster_is_named(several: list[grpc.aio.Channel]) -> None:
     cache: Any = CacheServiceStub(several[0])
     admin: Any = AdminServiceStub(several[1])

@@ -100,6 +100,7 @@ async def test_what_is_published_anywhere_reaches_subscribers_everywhere(nodes: 
             assert await subscription.values(9) == values
 
 
+@pytest.mark.slow
 async def test_a_message_without_subscribers_reaches_nobody(nodes: Callers) -> None:
     assert await nodes[0].publish("a", b"1") == 0
     subscription = await nodes[1].subscribe("a")
@@ -107,6 +108,7 @@ async def test_a_message_without_subscribers_reaches_nobody(nodes: Callers) -> N
     assert await subscription.values(1) == [b"2"]
 
 
+@pytest.mark.slow
 async def test_who_comes_back_is_told_of_a_gap_only_if_there_was_one(nodes: Callers) -> None:
     first = await nodes[0].subscribe("a")
     await nodes[0].publish("a", b"1")
@@ -153,6 +155,7 @@ async def test_a_slow_reader_loses_the_oldest_and_is_told_how_many(stack: AsyncE
     assert len(had) + lost == count
 
 
+@pytest.mark.slow
 async def test_bounds(nodes: Callers) -> None:
     most = 1024 * 1024
     subscription = await nodes[0].subscribe("t" * 3_072)

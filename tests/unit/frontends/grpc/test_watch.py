@@ -158,6 +158,7 @@ async def test_copies_are_told_by_each_node_that_takes_them(nodes: Nodes) -> Non
         assert (message.node, message.invalidation.version) == (name, version)
 
 
+@pytest.mark.slow
 async def test_one_node_relays_what_happens_on_all(nodes: Nodes) -> None:
     await nodes.start("n1", "n2", "n3")
     watch = nodes.watch("n1", "k", this_node_only=False)

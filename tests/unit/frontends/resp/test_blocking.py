@@ -84,6 +84,7 @@ async def test_what_wakes_a_waiter(cluster: RedisCluster, redis: RedisClient) ->
     assert await waiter.receive() == [b"k", b"3"]
 
 
+@pytest.mark.slow
 async def test_first_come_first_served_through_any_node_on_keys_of_any_primary(three: RedisCluster) -> None:
     keys = keys_on(three, "n1", "n2", "n3")
     for key in keys:
@@ -177,6 +178,7 @@ async def test_waiters_are_bounded(cluster: RedisCluster, redis: RedisClient) ->
     assert "pop waiters" in await redis("BLPOP k 0")
 
 
+@pytest.mark.slow
 async def test_a_node_that_stops_closes_its_waiters_and_spares_the_others(three: RedisCluster) -> None:
     [key] = keys_on(three, "n2")
     own, other = await blocked(three, f"BLPOP {key} 0", "n2"), await blocked(three, f"BLPOP {key} 0", "n3", 2)

@@ -138,6 +138,7 @@ async def test_an_invalid_element_fails_the_command_before_its_first_slice(redis
     assert await redis("ZCARD k") == 100
 
 
+@pytest.mark.slow
 async def test_multi_refuses_a_long_write_that_works_alone(
     redis: RedisClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:

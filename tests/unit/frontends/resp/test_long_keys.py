@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from cacheservice.limits import MAX_KEY_BYTES
 from tests.unit.frontends.resp.clients import RedisClient, redis_cluster
 
@@ -9,6 +11,7 @@ LONGEST = "k" * MAX_KEY_BYTES
 TOO_LONG = LONGEST + "k"
 
 
+@pytest.mark.slow
 async def test_the_longest_keys_and_members_travel_between_nodes() -> None:
     async with redis_cluster(3) as cluster:
         first, second = await cluster.connect("n1"), await cluster.connect("n2")

@@ -41,6 +41,7 @@ def test_the_parser_slices_only_long_commands_with_the_given_names(count: int, s
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prefix", ["", "{tag}"])
 async def test_a_command_may_exceed_a_message_also_in_a_transaction(prefix: str) -> None:
     async with redis_cluster(2, max_message_bytes="128KiB", max_value_bytes="1KiB") as cluster:
@@ -65,12 +66,14 @@ async def test_a_transaction_that_needs_atomicity_is_refused(redis: RedisClient)
         assert (reply.split()[0], left) == ("EXECABORT", b"v")
 
 
+@pytest.mark.slow
 async def test_a_shorter_command_on_many_hash_tags_is_sliced_too(redis: RedisClient) -> None:
     keys = names(count=2 * SLICE_KEYS + 1)
     stored = await store_some(redis, keys)
     assert await redis.pipeline(["TOUCH", *keys], ["DEL", *keys], "DBSIZE") == [stored, stored, 0]
 
 
+@pytest.mark.slow
 async def test_a_key_that_is_too_long_is_missing(redis: RedisClient) -> None:
     keys = names()
     stored = await store_some(redis, keys)
@@ -83,6 +86,7 @@ async def test_bad_input_within_a_command_gets_its_error(redis: RedisClient) -> 
     assert await redis.until_closed() == ["ERR Protocol error: expected '$', got 'x'"]
 
 
+@pytest.mark.slow
 async def test_a_tracking_client_drops_its_copies(cluster: RedisCluster) -> None:
     redis = await cluster.connect()
     await redis.pipeline("HELLO 3", "CLIENT TRACKING ON")
@@ -91,6 +95,7 @@ async def test_a_tracking_client_drops_its_copies(cluster: RedisCluster) -> None
     assert [await redis(hdel), await redis.receive()] == [0, [b"invalidate", None]]
 
 
+@pytest.mark.slow
 async def test_hdel_takes_more_fields_than_other_commands(cluster: RedisCluster, redis: RedisClient) -> None:
     fields = names(count=MAX_ARGUMENTS)
     await redis(["HSET", "h", fields[0], "v", fields[1_000], "v", fields[-1], "v", "kept", "v"])

@@ -6,6 +6,7 @@ from cacheservice import Client, TopicMessage
 from tests.unit.frontends.resp.clients import RedisClient, RedisCluster, redis_cluster
 
 
+@pytest.mark.slow
 async def test_channels_and_patterns_span_all_nodes_and_both_protocols() -> None:
     async with redis_cluster(3) as cluster, Client(cluster.addresses, timeout=60) as grpc:
         channel, pattern, writer = [await cluster.connect(node) for node in cluster.servers]
@@ -52,6 +53,7 @@ async def test_a_resp2_subscriber_may_only_manage_its_subscriptions(redis: Redis
     ]
 
 
+@pytest.mark.slow
 async def test_the_messages_of_one_connection_keep_their_order_across_channels(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

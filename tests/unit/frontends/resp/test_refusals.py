@@ -28,6 +28,7 @@ def refused(cluster: RedisCluster) -> Counter[str]:
     return total
 
 
+@pytest.mark.slow
 async def test_refusals_count_once_on_every_path_and_whichever_node_refuses() -> None:
     async with redis_cluster(3, max_value_bytes=100) as cluster:
         redis, large = await cluster.connect(), "v" * 101

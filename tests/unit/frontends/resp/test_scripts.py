@@ -130,6 +130,7 @@ SCAN_ALL = """
     return {pages, names}"""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("database", [0, 1])
 async def test_a_script_without_keys_lists_and_changes_its_colocated_database(database: int) -> None:
     namespaces = {f"@db{database}": {"colocate": True}, "@db2": {"colocate": True}}
@@ -216,6 +217,7 @@ async def test_a_loaded_script_runs_at_any_node_and_in_multi() -> None:
         assert all(reply.startswith("NOSCRIPT") for reply in (await first(call), await second(call)))
 
 
+@pytest.mark.slow
 async def test_a_script_outlasts_a_flush_a_full_cache_and_the_nodes_that_had_it() -> None:
     async with redis_cluster(2, redis_scripts=True, max_memory="1MiB") as cluster:
         first, second = await cluster.connect("n1"), await cluster.connect("n2")

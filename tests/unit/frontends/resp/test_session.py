@@ -45,6 +45,7 @@ async def test_refusals_have_the_texts_that_clients_match(redis: RedisClient) ->
     ]
 
 
+@pytest.mark.slow
 async def test_info_counts_each_key_of_the_cluster_once_in_its_database() -> None:
     async with redis_cluster(3) as cluster, Redis.from_url(cluster.redis_urls[2], socket_timeout=60) as other:
         redis = await cluster.connect()

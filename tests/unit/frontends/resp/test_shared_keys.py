@@ -39,6 +39,7 @@ def commits(cluster: RedisCluster, key: str) -> set[int]:
     return {sum(record.request_id != 0 for record in history.records()) for history in histories if history}
 
 
+@pytest.mark.slow
 async def test_interleaved_writes_of_a_key_are_committed_once() -> None:
     async with redis_cluster(3) as cluster:
         for node in cluster.servers:
@@ -51,6 +52,7 @@ async def test_interleaved_writes_of_a_key_are_committed_once() -> None:
             assert commits(cluster, tag) == {1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [-1.0, 3_600.0])
 async def test_the_replies_are_those_of_single_commands(
     seconds: float, monkeypatch: pytest.MonkeyPatch
@@ -116,6 +118,7 @@ async def test_the_namespaces_policy_applies_to_each_command() -> None:
         assert unpack(Packed(shard.store.peek("t:a", 0) or b"")).stale_ms == 60_000
 
 
+@pytest.mark.slow
 async def test_a_command_in_slices_ends_before_the_next_begins(redis: RedisClient) -> None:
     members = [f"{number:020}" for number in range(5_000)]
     await redis(["SADD", "a", *members[:2_500]])

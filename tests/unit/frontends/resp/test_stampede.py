@@ -13,6 +13,7 @@ async def until_waiting(cluster: RedisCluster, count: int) -> None:
         await asyncio.sleep(0.001)
 
 
+@pytest.mark.slow
 async def test_one_reader_in_the_cluster_loads_and_any_connection_may_write() -> None:
     async with redis_cluster(
         3, namespaces={"@db1": {"redis_load_wait_seconds": 60, "lease_seconds": 600}}

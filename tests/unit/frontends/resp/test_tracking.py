@@ -27,6 +27,7 @@ def invalidation(name: str) -> list[Any]:
     return [b"invalidate", [name.encode()]]
 
 
+@pytest.mark.slow
 async def test_a_read_that_races_with_a_write_on_another_node_is_new_or_invalidated() -> None:
     async with redis_cluster(3) as cluster:
         reader, writer = await tracked(cluster), await cluster.connect("n2")

@@ -16,6 +16,7 @@ async def multi(redis: RedisClient, *commands: str) -> Any:
     return (await redis.pipeline("MULTI", *commands, "EXEC"))[-1]
 
 
+@pytest.mark.slow
 async def test_commands_across_owners() -> None:
     async with redis_cluster(3) as cluster:
         redis, keys = await cluster.connect(), [f"key{number}" for number in range(12)]
@@ -108,6 +109,7 @@ async def test_restore_checks_its_payload_and_rename_keeps_tags(redis: RedisClie
     assert await redis.pipeline("DUMP b", "GET b") == [tagged, b"va\0\0lue"]
 
 
+@pytest.mark.slow
 async def test_strict_keys_are_renamed_only_atomically() -> None:
     async with redis_cluster(3, namespaces={"lock": {"consistency": "strict"}}) as cluster:
         redis = await cluster.connect()
@@ -117,6 +119,7 @@ async def test_strict_keys_are_renamed_only_atomically() -> None:
         assert await redis("MGET a lock:a") == [b"1", b"2"]
 
 
+@pytest.mark.slow
 async def test_strict_hash_fields_never_depend_on_the_wall_clock() -> None:
     async with redis_cluster(3, namespaces={"lock": {"consistency": "strict"}}) as cluster:
         redis = await cluster.connect()

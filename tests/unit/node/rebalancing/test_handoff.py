@@ -65,6 +65,7 @@ async def test_each_entry_is_sent_once_and_dropped_by_its_former_owner(copies: i
     )
 
 
+@pytest.mark.slow
 async def test_the_handoff_ends_although_terms_are_shorter_than_its_rounds() -> None:
     cluster = await filled("n1", size=MAX_BATCH_BYTES // 2, rate=4 * MAX_BATCH_BYTES)
     giver, taker = cluster.nodes["n1"], cluster.add("n2")

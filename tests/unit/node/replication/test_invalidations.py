@@ -248,6 +248,7 @@ async def test_an_isolated_node_acknowledges_no_invalidation(cluster: Cluster) -
         await invalidate(cluster, "n1", RangeKind.TAG, "t")
 
 
+@pytest.mark.slow
 async def test_an_invalidation_holds_after_a_partition_that_outlasts_its_range_tombstone(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -442,6 +443,7 @@ async def test_a_backlog_is_bounded_in_bytes(cluster: Cluster, monkeypatch: pyte
     assert 21 <= sum(count for _, target, count in tombstones_sent(cluster) if target == "n2") <= 25
 
 
+@pytest.mark.slow
 async def test_a_flush_of_database_0_on_the_losing_side_is_repeated(cluster: Cluster) -> None:
     await cluster.write("n1", "@db1:a", b"v")
     await cluster.split("n3", "n4")

@@ -120,6 +120,7 @@ async def test_a_range_tombstone_holds_before_its_sweep_arrives(cluster: Cluster
     assert not shard.holds(KEY)
 
 
+@pytest.mark.slow
 async def test_a_repeated_range_tombstone_removes_what_the_winning_side_keeps_touching(
     cluster: Cluster,
 ) -> None:
@@ -178,6 +179,7 @@ async def test_no_edit_saves_what_the_other_side_has_removed(
     assert has_old_contents(cluster) == (removal == "swap" and remover == LOSER)  # That is an edit too.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("editor", [WINNER, LOSER])
 async def test_a_counter_that_only_one_side_changes_is_exact(cluster: Cluster, editor: str) -> None:
     await cluster.one("n1", VALUE)
@@ -187,6 +189,7 @@ async def test_a_counter_that_only_one_side_changes_is_exact(cluster: Cluster, e
     assert await cluster.values("n1", [KEY]) == [b"1000002"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("starts_anew", [False, True])
 async def test_edits_between_the_heal_and_the_offers(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, starts_anew: bool

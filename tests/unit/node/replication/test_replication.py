@@ -73,6 +73,7 @@ async def test_large_hints_go_one_by_one_and_survive_an_interrupted_delivery() -
     assert await cluster.values("n3", KEYS) == [b"later", *[bytes(MAX_BATCH_BYTES)] * 4]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("skew_ms", [-30_000, 0, 30_000])
 @pytest.mark.parametrize(("first", "last"), [("n1", "n2"), ("n2", "n1")])
 async def test_the_later_write_wins_after_a_partition(
@@ -88,6 +89,7 @@ async def test_the_later_write_wins_after_a_partition(
     assert await cluster.values("n4", KEYS) == [b"new", None, None, None, b"first"]
 
 
+@pytest.mark.slow
 async def test_no_replaced_value_returns_if_the_losing_half_wrote_too_many_keys(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -100,6 +102,7 @@ async def test_no_replaced_value_returns_if_the_losing_half_wrote_too_many_keys(
     assert b"old" not in await cluster.values("n4", KEYS[:-1])
 
 
+@pytest.mark.slow
 async def test_an_offer_replaces_a_replica_whose_primary_has_evicted_the_entry(cluster: Cluster) -> None:
     await partition(cluster)
     await cluster.write("n2", KEYS[0], b"new")

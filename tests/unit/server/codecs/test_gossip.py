@@ -34,6 +34,7 @@ MEMBERS = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(MEMBERS)
 def test_members(member: Member) -> None:
     wire = gossip_codec.member_to_proto(member).SerializeToString()
