@@ -22,6 +22,8 @@ SCANNED_PER_ENTRY = 16
 
 Where spare replicas are rare, a search for each entry would keep the node busy for seconds.
 """
+BYTES_PER_ENTRY = 1_024
+"""For SCANNED_PER_ENTRY, a large entry counts as one more for each multiple of this."""
 RARE = 8
 """Divisor for the share of a segment below which spare replicas are running out.
 
@@ -44,7 +46,7 @@ class SpareReplicas:
         self._positions: dict[str, int] = {}
         """By store partition: the position where the next search starts."""
         self._pauses: dict[str, int] = {}
-        """By store partition: number of `make_room` calls to skip, because spare replicas are rare."""
+        """By store partition: number of entries for which no search is made, because spare replicas are rare."""
         self._is_moving = False
         self._running_out: set[str] = set()
         """Store partitions that have almost no spare replicas left; see RARE."""
@@ -65,8 +67,8 @@ class SpareReplicas:
         if store.has_room(key, size):
             return
         namespace = store.part_of(key)
-        pause = self._pauses.get(namespace, 0)
-        if pause and size < BYTES_PER_SEGMENT:
+        pause = self._pauses.get(namespace, 0) - size // BYTES_PER_ENTRY
+        if pause > 0:
             self._pauses[namespace] = pause - 1
             return
         before, scanned = self.dropped, 0

@@ -8,7 +8,12 @@ from random import Random
 import pytest
 
 from cacheservice.node.operations import Set
-from cacheservice.node.rebalancing.spare_replicas import MAX_SEGMENTS, SCANNED_PER_ENTRY, SpareReplicas
+from cacheservice.node.rebalancing.spare_replicas import (
+    BYTES_PER_ENTRY,
+    MAX_SEGMENTS,
+    SCANNED_PER_ENTRY,
+    SpareReplicas,
+)
 from cacheservice.node.shard import writing
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.shard import Shard
@@ -89,3 +94,20 @@ def test_where_spare_replicas_are_rare_few_entries_are_looked_at() -> None:
             writing.apply(shard, Set(f"new{number}", bytes(1_000)))
     assert spare_replicas.dropped > 0
     assert asked.total() < 5_000 * SCANNED_PER_ENTRY + MAX_SEGMENTS * MAX_ENTRIES
+
+
+def test_large_entries_do_not_search_again_and_again_for_what_is_not_there() -> None:
+    """That stalled a full node for each batch of a handoff, so that it was excluded and never got them."""
+    shard = full(Store(1_000_000), "")
+    asked: list[str] = []
+
+    def is_spare(key: str) -> bool:
+        asked.append(key)
+        return False
+
+    spare_replicas = SpareReplicas(shard, is_spare)
+    entries, size = 100, 16_000
+    for number in range(entries):
+        spare_replicas.make_room(f"new{number}", size)
+    allowed = entries * (1 + size // BYTES_PER_ENTRY) * SCANNED_PER_ENTRY
+    assert 0 < len(asked) <= allowed + MAX_SEGMENTS * len(shard.store)
