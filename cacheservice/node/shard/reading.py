@@ -168,6 +168,7 @@ def _columns(
     lease: int,
     keep_compressed: bool,
 ) -> Reads:
+    """Turns the `stored` entries of the keys into columns. Plain hits take no step of their own."""
     size = (ROW_BYTES + shard.compression.max_bytes_saved) * len(stored)
     for entry in stored:
         if entry is not None:
@@ -178,53 +179,79 @@ def _columns(
     else:
         found = shard.compression.decompress_all(stored)
         plain = plain_values(found)
-    others = [row for row, value in enumerate(plain) if value is None] if not all(plain) else ()
     reads = Reads([_HIT] * len(found), cast("list[bytes]", plain))
-    refresh_horizon = EARLIEST_LOADS * shard.max_early_refresh
-    for row in others:
-        packed = found[row]
-        reads.values[row] = value_of(packed)
-        if packed and is_fresh_for_loads(packed, now, refresh_horizon if lease else 0):
-            continue
-        if packed and is_collection(packed):
-            reads.values[row] = b""
-            if error := collections.wrong_kind_error(shard, packed):
-                reads.outcomes[row], reads.errors[row], found[row] = 0, error, None
-                continue
-            packed = None
-        reads.outcomes[row], usable, granted = _classify(shard, keys[row], packed, now, wanted=lease)
-        if usable is None:
-            reads.values[row], found[row] = b"", None
-            if lease:
-                reads.tickets[row] = shard.leases.ticket(keys[row])
-        if isinstance(granted, LoadFailure):
-            reads.load_failures[row] = granted
-        elif granted:
-            reads.leases[row] = granted
+    if not all(plain):
+        for row, value in enumerate(plain):
+            if value is None:
+                found[row] = _read_row(shard, reads, row, keys[row], found[row], lease, now)
     if lease & VERIFIES and shard.verifier.is_on:
-        for row, key in enumerate(keys):
-            is_served = row not in reads.leases and found[row] is not _OMITTED
-            if is_served and (granted := _lease_to_verify(shard, key, found[row], lease, now)):
-                reads.leases[row] = granted
+        _add_leases_to_verify(shard, reads, keys, found, lease, now)
     if rows := shard.recent_traffic.sampled(len(keys), now):
-        # A caller that gets a lease loads the value anyway, so its hit saves no time.
-        saved_ms = [
-            0 if (packed := found[row]) is None or row in reads.leases else load_ms_of(packed) for row in rows
-        ]
-        outcomes = [reads.outcomes[row] for row in rows]
-        shard.recent_traffic.record([keys[row] for row in rows], outcomes, saved_ms, now)
+        _record_rows(shard, reads, keys, found, rows, now)
     if not values_only:
         reads.versions = versions_of(found)
         reads.ttl_ms = [0 if packed is None else ttl_of(packed, now) for packed in found]
-    if shard.hot.keys and (hot := shard.hot.among(keys, now)):
-        # Missing keys are not reported as hot: replicas would have to ask the primary for each read.
-        reads.hot = tuple(row for row, key in enumerate(keys) if key in hot and found[row] is not None)
-        reads.hot_ms = HOT_MS if reads.hot else 0
+    if shard.hot.keys:
+        _mark_hot(shard, reads, keys, found, now)
     if keep_compressed:
         reads.compressed = shard.compression.dictionaries_of(found)
     if omitted:
         reads.leave_out(omitted)
     return reads
+
+
+def _read_row(
+    shard: Shard, reads: Reads, row: int, key: str, packed: Packed | None, lease: int, now: int
+) -> Packed | None:
+    """Fills in the row of a key whose entry is missing or not plain. Returns the entry if it is served."""
+    reads.values[row] = b""
+    if packed and is_fresh_for_loads(packed, now, EARLIEST_LOADS * shard.max_early_refresh if lease else 0.0):
+        reads.values[row] = value_of(packed)
+        return packed
+    if packed and is_collection(packed):
+        if error := collections.wrong_kind_error(shard, packed):
+            reads.outcomes[row], reads.errors[row] = 0, error
+            return None
+        packed = None
+    reads.outcomes[row], usable, granted = _classify(shard, key, packed, now, wanted=lease)
+    if isinstance(granted, LoadFailure):
+        reads.load_failures[row] = granted
+    elif granted:
+        reads.leases[row] = granted
+    if usable is not None:
+        reads.values[row] = value_of(packed)
+        return packed
+    if lease:
+        reads.tickets[row] = shard.leases.ticket(key)
+    return None
+
+
+def _add_leases_to_verify(
+    shard: Shard, reads: Reads, keys: list[str], served: list[Packed | None], lease: int, now: int
+) -> None:
+    for row, key in enumerate(keys):
+        may_verify = row not in reads.leases and served[row] is not _OMITTED
+        if may_verify and (granted := _lease_to_verify(shard, key, served[row], lease, now)):
+            reads.leases[row] = granted
+
+
+def _record_rows(
+    shard: Shard, reads: Reads, keys: list[str], served: list[Packed | None], rows: Sequence[int], now: int
+) -> None:
+    """Adds the sampled `rows` to the statistics of traffic."""
+    # A caller that gets a lease loads the value anyway, so its hit saves no time.
+    saved_ms = [
+        0 if (packed := served[row]) is None or row in reads.leases else load_ms_of(packed) for row in rows
+    ]
+    outcomes = [reads.outcomes[row] for row in rows]
+    shard.recent_traffic.record([keys[row] for row in rows], outcomes, saved_ms, now)
+
+
+def _mark_hot(shard: Shard, reads: Reads, keys: list[str], served: list[Packed | None], now: int) -> None:
+    if hot := shard.hot.among(keys, now):
+        # Missing keys are not reported as hot: replicas would have to ask the primary for each read.
+        reads.hot = tuple(row for row, key in enumerate(keys) if key in hot and served[row] is not None)
+        reads.hot_ms = HOT_MS if reads.hot else 0
 
 
 def read_fresh(shard: Shard, key: str, now: int) -> bytes | None:

@@ -59,8 +59,29 @@ def fill(message: peer_pb2.Copies, changes: Sequence[Change], now: int) -> None:
     other_positions: list[int] = []
     fresh = dead_before(now + 1)
     entries = Change.whole_entries(changes)
-    has_records = False
     for position, change in enumerate(changes):
+        packed = entries[position]
+        if packed is not None and packed >= fresh and not packed[FLAGS]:
+            keys.append(change.key)
+            versions.append(change.version)
+            plain.append(packed)
+        else:
+            other_positions.append(position)
+    if plain:
+        _fill_columns(message, keys, versions, plain, now)
+    if other_positions:
+        message.other_positions.extend(other_positions)
+        add = message.others.add
+        for position in other_positions:
+            _fill_entry(add(), changes[position], now)
+    _fill_attachments(message, changes)
+
+
+def _fill_attachments(message: peer_pb2.Copies, changes: Sequence[Change]) -> None:
+    """Adds what travels with the entries: marks, groups, completion records, and records of the outbox."""
+    has_completions = has_records = False
+    for position, change in enumerate(changes):
+        has_completions = has_completions or len(change.completions) > 0
         has_records = has_records or change.outbox_record is not None
         if change.replaces:
             message.replacing.append(position)
@@ -70,24 +91,15 @@ def fill(message: peer_pb2.Copies, changes: Sequence[Change], now: int) -> None:
                     start=position, version=group.version, confirmed_below=group.confirmed_below
                 )
             message.groups[-1].end = position + 1
-        packed = entries[position]
-        if packed is not None and packed >= fresh and not packed[FLAGS]:
-            keys.append(change.key)
-            versions.append(change.version)
-            plain.append(packed)
-        else:
-            other_positions.append(position)
-    if other_positions:
-        message.other_positions.extend(other_positions)
-        add = message.others.add
-        for position in other_positions:
-            _fill_entry(add(), changes[position], now)
-    if any(change.completions for change in changes):
+    if has_completions:
         message.completions.extend([change.completions for change in changes])
     if has_records:
         outbox_records.fill(message.outbox_records, [change.outbox_record for change in changes])
-    if not plain:
-        return
+
+
+def _fill_columns(
+    message: peer_pb2.Copies, keys: list[str], versions: list[int], plain: list[Packed], now: int
+) -> None:
     values, created, expires = unpack_all_plain(plain)
     message.keys.extend(keys)
     message.versions.extend(versions)
