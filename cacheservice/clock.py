@@ -122,11 +122,11 @@ class HybridLogicalClock:
         """The highest version that was generated or observed; 0 if there is none."""
         return self._last
 
-    def next_many(self, count: int) -> range:
-        """Returns `count` consecutive versions, all above every version generated or observed so far."""
-        first = max(self._last + 1, self._clock.wall_ms() << LOGICAL_BITS | self._counter_start)
+    def next_many(self, count: int) -> int:
+        """Returns the first of `count` consecutive versions, above all generated or observed so far."""
+        first = self.next()
         self._last = first + count - 1
-        return range(first, first + count)
+        return first
 
     def next(self) -> int:
         """Returns a version above every version generated or observed so far."""

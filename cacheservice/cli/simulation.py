@@ -68,7 +68,7 @@ class Simulation:
             expires = now + max(1, round(ttl * 1_000)) if ttl else 0
             current = self._store.peek(key, now) if op in ("change", "expire") else None
             if op == "delete":
-                self._causes.deleted(key, Deleter.CLIENT, self._store.delete(key))
+                self._causes.deleted(key, Deleter.CLIENT, self._store.delete(key), now)
             elif op == "expire":
                 if current is not None:
                     self._set(key, pack(Entry(value_of(Packed(current)), version, now, expires)))

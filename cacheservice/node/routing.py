@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -120,6 +120,23 @@ class Router:
                 sorted(ownership.configuration.members - {self.node_id}), unreachable
             )
         return None
+
+    def group_by_node(
+        self,
+        budget: RequestBudget,
+        operations: Sequence[Operation],
+        rows: Iterable[int],
+        unreachable: frozenset[str],
+    ) -> dict[str | None, list[int]]:
+        """Groups the positions `rows` of the operations by their `next_node`."""
+        by_node: dict[str | None, list[int]] = {}
+        for row in rows:
+            node_id = self.next_node(budget, operations[row], unreachable)
+            if node_id in by_node:
+                by_node[node_id].append(row)
+            else:
+                by_node[node_id] = [row]
+        return by_node
 
     def other_primary(self, key: str) -> str:
         """Returns the key's primary if that is another node, which is not known to be unreachable; or ""."""

@@ -63,7 +63,7 @@ class _Miniature:
 
     def pop(self, key: str) -> None:
         if slot := self.entries.table.find(key, hash(key)):
-            self.entries.remove(slot, key)
+            self.entries.remove(slot, key, self.entries.table.packed(slot))
 
     def drop_dead(self, now: int) -> bool:
         """Removes some expired entries; returns whether there may be more."""

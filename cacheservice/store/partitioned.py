@@ -67,8 +67,8 @@ class PartitionedStore:
     def has_room(self, key: str, size: int) -> bool:
         return self._part(key).has_room(key, size)
 
-    def delete_many(self, keys: Sequence[str]) -> list[bool]:
-        return [self._part(key).delete(key) for key in keys]
+    def pop_many(self, keys: Sequence[str]) -> list[bytes | None]:
+        return [self._part(key).pop(key) for key in keys]
 
     def maintain(self, now: int) -> bool:
         return any(store.maintain(now) for store in self._stores)

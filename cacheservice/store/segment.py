@@ -111,10 +111,10 @@ class Segment:
         self.bytes += growth
         return growth
 
-    def remove(self, slot: int, key: str) -> int:
-        """Removes the slot's entry, whose key is `key`, and returns its cost."""
+    def remove(self, slot: int, key: str, packed: bytes) -> int:
+        """Removes the slot's entry, which has this key and these bytes, and returns its cost."""
         self.policy.remove(slot)
-        return self._release(slot, key, self.table.packed(slot))
+        return self._release(slot, key, packed)
 
     def evict(self) -> tuple[str, bytes, int]:
         """Removes the least valuable entry, and returns it with its key and cost. There must be one."""

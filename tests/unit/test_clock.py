@@ -39,7 +39,7 @@ def test_versions_follow_those_observed_however_far_they_are_ahead(ahead_ms: int
     elsewhere = (clock.wall_ms() + ahead_ms) << LOGICAL_BITS
     versions.observe(elsewhere)
     assert versions.next() == elsewhere + 1
-    assert versions.next_many(2) == range(elsewhere + 2, elsewhere + 4)
+    assert (versions.next_many(2), versions.latest) == (elsewhere + 2, elsewhere + 3)
     assert versions.too_far_ahead == (ahead_ms > MAX_AHEAD_MS)
 
 
@@ -48,7 +48,8 @@ def test_the_primaries_of_successive_terms_give_different_versions_in_one_millis
     for term in range(50):
         primary = HybridLogicalClock(clock)
         primary.term_began(term << 20, 0)
-        versions.update(primary.next_many(100))
+        first = primary.next_many(100)
+        versions.update(range(first, first + 100))
     assert len(versions) == 50 * 100
 
 

@@ -146,14 +146,14 @@ class MissCauses(ShardObserver):
                 longer_end = before.at + before.extra
         self.removals.put(key, _EXPIRED, at, detail, min(max(0, longer_end - at), MAX_EXTRA))
 
-    def deleted(self, key: str, by: Deleter, had_entry: bool) -> None:
+    def deleted(self, key: str, by: Deleter, had_entry: bool, now: int) -> None:
         if not had_entry:
             self.removals.clear_extra(key, _EXPIRED)  # With a longer time to live, it would have gone now.
         elif by is Deleter.CLIENT:
-            self._removed_by_caller(key, _DELETED, "")
+            self._removed_by_caller(key, _DELETED, "", now)
         else:
             cause = MissCause.INVALIDATED_REGION if by is Deleter.REGION else MissCause.DELETED
-            self.removals.put(key, cause, self._clock.now_ms())
+            self.removals.put(key, cause, now)
 
     def discarded(self, key: str, cause: DeleteCause) -> None:
         self.removals.put(key, MissCause[cause.name], self._clock.now_ms())
@@ -167,16 +167,16 @@ class MissCauses(ShardObserver):
             is_tag = plain_kind(tombstones[0].kind) is RangeKind.TAG
             pattern = tombstones[0].pattern if len(tombstones) == 1 else ""
             cause = MissCause.INVALIDATED_TAG if is_tag else MissCause.INVALIDATED_PREFIX
-            self._removed_by_caller(key, cause, pattern)
+            self._removed_by_caller(key, cause, pattern, self._clock.now_ms())
 
-    def _removed_by_caller(self, key: str, cause: int, pattern: str) -> None:
+    def _removed_by_caller(self, key: str, cause: int, pattern: str, now: int) -> None:
         caller: str = CALLER.get()
         if caller is not self._caller or pattern != self._pattern or not self._note:
             self._caller, self._pattern = caller, pattern
             self._note = self._number_of((pattern[:MAX_PATTERN_LENGTH], caller[:MAX_NAME_LENGTH]))
             self._is_by_follower = self.is_follower(caller)
         cause = _BY_FOLLOWER if self._is_by_follower else cause
-        self.removals.put(key, cause, self._clock.now_ms(), 0, self._note)
+        self.removals.put(key, cause, now, 0, self._note)
 
     def _number_of(self, note: tuple[str, str]) -> int:
         if note not in self._notes:

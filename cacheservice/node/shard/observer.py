@@ -23,7 +23,7 @@ class Deleter(IntEnum):
 class ShardObserver(StoreObserver):
     """Does nothing; a feature overrides the methods. They must not raise."""
 
-    def deleted(self, key: str, by: Deleter, had_entry: bool) -> None:
+    def deleted(self, key: str, by: Deleter, had_entry: bool, now: int) -> None:
         """Is called for each deletion, also if the key had no entry."""
 
     def discarded(self, key: str, cause: DeleteCause) -> None:

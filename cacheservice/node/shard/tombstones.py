@@ -43,6 +43,7 @@ class Tombstones:
         self._clock = clock
         self._budgets = budgets
         self._namespaces = namespaces
+        self._has_journaled = Guarantee.DURABLE in namespaces.guarantees
         now = clock.now_ms()
         self._others = VersionTable(budgets, "tombstones", now, TOMBSTONE_MS)
         self._journaled = VersionTable(budgets, "journaled tombstones", now, TOMBSTONE_MS, self._dropped)
@@ -65,14 +66,22 @@ class Tombstones:
         """Returns the keys of all tombstones, possibly including expired ones, in no particular order."""
         return self._journaled.names() + self._others.names()
 
-    def add(self, key: str, version: int) -> None:
-        now = self._clock.now_ms()
-        table = self._journaled if self._namespaces.of(key).guarantee is Guarantee.DURABLE else self._others
-        table.expire(now)
-        table.put(key, version, now, self._budgets.accounts.of(key))
-        table.trim()
+    def add(self, keys: list[str], first_version: int, now: int) -> None:
+        """Records deletions of the keys, which have consecutive versions."""
+        others, journaled, accounts = self._others, self._journaled, self._budgets.accounts
+        version = first_version
+        for key in keys:
+            is_journaled = self._has_journaled and self._namespaces.of(key).guarantee is Guarantee.DURABLE
+            table = journaled if is_journaled else others
+            table.expire(now)
+            table.put(key, version, now, accounts.of(key))
+            if self.is_retaining:
+                self.mark_outdated(key, version)
+            version += 1
+        others.trim()
+        if self._has_journaled:
+            journaled.trim()
         self.may_exist = True
-        self.mark_outdated(key, version)
 
     def version(self, key: str) -> int:
         """Returns the version of the key's removal; 0 if there is no tombstone."""

@@ -71,6 +71,9 @@ class VersionTable:
         self._lifetime_ms = lifetime_ms
         self._on_drop = on_drop
         self._by_account: dict[str, _Rows] = {}
+        self._uncharged = 0
+        self._uncharged_account = ""
+        """The bytes of the latest rows, and their account. `trim` charges them at once, which is faster."""
         self._expires_at = now
         """No row expires before this time."""
 
@@ -85,7 +88,7 @@ class VersionTable:
         return self._time_in(row) if row else None
 
     def put(self, name: str, version: int, now: int, account: str) -> None:
-        """Adds or replaces a row, as the newest. Call `trim` afterwards."""
+        """Adds or replaces a row, as the newest. Call `trim` after the last one."""
         self.remove(name)
         rows = self._by_account.get(account)
         if rows is None:
@@ -93,10 +96,19 @@ class VersionTable:
         self.count += 1
         self.added += 1
         rows.by_name[name] = (self.added << _TIME_BITS | now - self._began) << _VERSION_BITS | version
-        self.budget.charge(account, ROW_BYTES + text_bytes(name))
+        if account != self._uncharged_account:
+            self._charge()
+            self._uncharged_account = account
+        self._uncharged += ROW_BYTES + text_bytes(name)
 
     def trim(self) -> None:
+        """Charges the new rows to their accounts, and evicts rows, perhaps of other tables, to make room."""
+        self._charge()
         self._budgets.trim(self.budget)
+
+    def _charge(self) -> None:
+        self.budget.charge(self._uncharged_account, self._uncharged)
+        self._uncharged = 0
 
     def remove(self, name: str) -> None:
         """Removes the row, if there is one."""

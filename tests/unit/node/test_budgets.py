@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import tracemalloc
+from collections import Counter
 from collections.abc import Callable
 from random import Random
 
@@ -132,7 +133,7 @@ def test_other_tables_do_not_displace_the_records_of_retries(shard: Shard) -> No
     for number in range(30):
         shard.completions.add(f"k{number}", 1, as_retried(b"i"), 1, shard.clock.now_ms())
     for number in range(200):
-        shard.tombstones.add(str(number), 1)
+        shard.tombstones.add([str(number)], 1, shard.clock.now_ms())
     assert shard.memory.tables <= 20_000
     assert all(shard.completions.result(f"k{number}", 1) for number in range(30))
     shard.completions.admit_write("k0", shard.clock.now_ms())
@@ -140,7 +141,7 @@ def test_other_tables_do_not_displace_the_records_of_retries(shard: Shard) -> No
 
 def test_range_tombstones_that_a_restore_needs_displace_no_tombstones(shard: Shard) -> None:
     shard.memory.table_limit, shard.range_tombstones.keeps_all = 2_000, True
-    shard.tombstones.add("k", 1)
+    shard.tombstones.add(["k"], 1, shard.clock.now_ms())
     for number in range(100):
         invalidate(shard, str(number))
     assert (len(shard.tombstones), len(shard.range_tombstones)) == (1, 100)
@@ -158,12 +159,26 @@ def test_a_version_table_beside_a_dict(steps: list[tuple[str, int, int, int]]) -
         model = {each: row for each, row in model.items() if now < row[1] + 10 and each != name}
         if version:
             table.put(name, version << 61, now, account)
+            table.trim()
             model[name] = version << 61, now
         else:
             table.remove(name)
         assert {each: (table.version(each), table.time(each)) for each in table.names()} == model
         assert table.latest(3) == [(each, row[0]) for each, row in model.items()][-3:]
         assert table.budget.total == table.count * (ROW_BYTES + 2) == len(model) * (ROW_BYTES + 2)
+
+
+def test_a_batch_of_deletions_is_charged_to_the_account_of_each_key(shard: Shard) -> None:
+    keys = ["shop:1", "shop:2", "greedy:1", "shop:1", "other"]
+    writing.apply_plain(shard, [Delete(key) for key in keys])
+    expected: Counter[str] = Counter()
+    for key in set(keys):
+        expected[shard.budgets.accounts.of(key)] += ROW_BYTES + len(key)
+    assert len(expected) == 3
+    assert shard.budgets.by_resource["tombstones"].held == expected
+    writing.apply_plain(shard, [Delete(f"greedy:{number}") for number in range(MANY)])
+    assert shard.memory.tables <= shard.memory.table_limit
+    assert shard.knows("shop:1")
 
 
 def test_a_deleted_value_stays_deleted_however_much_another_application_deletes(shard: Shard) -> None:
@@ -225,7 +240,7 @@ FILLS: dict[str, Callable[[Shard, str], object]] = {
     "loaded values": share,
     "fences": invalidate,
     "completion records": lambda shard, key: shard.completions.add(key, 1 << 61, key[:20].encode(), 1, 0),
-    "tombstones": lambda shard, key: shard.tombstones.add(key, shard.next_version()),
+    "tombstones": lambda shard, key: shard.tombstones.add([key], shard.next_version(), shard.clock.now_ms()),
 }
 
 

@@ -71,7 +71,7 @@ def test_entries_are_found_after_their_segments_were_split_and_compacted(steps: 
     index = index_of(store)
     for _ in range(steps):
         index.build_step()
-    store.delete_many(keys[::2])
+    store.pop_many(keys[::2])
     store.reserve(10_000)
     store.set_many([(f"other:{number}", ENTRY) for number in range(2_000)])
     list(store.compact())
@@ -89,7 +89,7 @@ def test_entries_are_found_after_their_segments_were_merged(
     index = index_of(*stores)
     for _ in range(steps):
         index.build_step()
-    stores[0].delete_many(keys[30:500])
+    stores[0].pop_many(keys[30:500])
     while len(list(stores[0].counts())) > 1:
         stores[0].maintain(0)
     stores[0].set_many([(f"other:{number}", ENTRY) for number in range(steps * 20)])
@@ -111,5 +111,5 @@ def test_a_leaf_may_lose_its_entries_before_it_is_split() -> None:
     index.build_step()
     index.build_step()
     assert not index.is_built
-    store.delete_many(keys[1:])
+    store.pop_many(keys[1:])
     assert read(built(index)) == in_order(keys[:1])

@@ -68,7 +68,7 @@ def test_the_sample_grows_back_when_the_entries_are_few_again() -> None:
     store.set_many([(key, ENTRY) for key in keys])
     store.maintain(0)
     assert store.curve.below < first
-    store.delete_many(keys[500:])
+    store.pop_many(keys[500:])
     for _ in range(10):
         store.maintain(0)
     store.get_many(keys[:500], 0)
@@ -85,7 +85,7 @@ def test_what_is_gone_is_gone_from_the_sample(gone: str) -> None:
     now = 0
     match gone:
         case "deleted":
-            assert store.delete_many(keys) == [True] * len(keys)
+            assert all(store.pop_many(keys))
         case "expired":
             now = 5_000
         case _:

@@ -53,7 +53,7 @@ def test_reads_and_deletes_find_the_part(store: PartitionedStore) -> None:
     assert store.set_many([(key, packed()) for key in keys]) == [None] * 3
     assert store.get_many([*keys, "user:2"], 0) == [packed()] * 3 + [None]
     assert store.get("session:1", 0) == packed()
-    assert store.delete_many(["user:1", "user:2"]) == [True, False]
+    assert list(map(bool, store.pop_many(["user:1", "user:2"]))) == [True, False]
     assert store.delete("other")
     assert sorted(store) == ["session:1"]
 

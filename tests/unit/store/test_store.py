@@ -148,7 +148,7 @@ def test_writes_and_deletions_of_many_are_those_of_each_in_order() -> None:
     refused = store.set_many([(key, pack(Entry(bytes(size), 1, 0))) for key, size in sizes])
     assert [type(each) for each in refused] == [type(None), EntryTooLarge, type(None), type(None)]
     assert store.bytes == 30
-    assert store.delete_many(["a", "b", "c", "a"]) == [True, False, True, False]
+    assert list(map(bool, store.pop_many(["a", "b", "c", "a"]))) == [True, False, True, False]
     assert (store.stats.sets, store.stats.deletes) == (3, 2)
 
 
@@ -491,7 +491,7 @@ def shrinking_store(policy: str = "lru") -> tuple[Store, list[str]]:
     store = Store(1 << 30, policy)
     keys = [f"p:{number}" for number in range(800)]
     store.set_many([(key, pack(Entry(b"", 1, 0, expires=9_000, tags=("red",)))) for key in keys])
-    store.delete_many(keys[50:])
+    store.pop_many(keys[50:])
     return store, keys[:50]
 
 
@@ -499,7 +499,7 @@ def shrinking_store(policy: str = "lru") -> tuple[Store, list[str]]:
 @pytest.mark.parametrize("policy", sorted(POLICIES))
 def test_small_segments_are_merged_and_keep_their_hot_entries(policy: str) -> None:
     store, keys = shrinking_store(policy)
-    store.delete_many(keys[30:])
+    store.pop_many(keys[30:])
     for _ in range(3):
         store.get_many(keys[:10], 0)
     before = list(store.ranked_keys())
