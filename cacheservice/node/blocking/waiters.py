@@ -152,7 +152,7 @@ class Waiters:
         self._budget = shard.budgets.add_held("pop waiters", MAX_WAITER_BYTES)
         self._numbers = count(process)
         self._links: dict[str, _Link] = {}
-        self._tasks: set[asyncio.Future[None]] = set()
+        self._tasks: dict[asyncio.Future[None], None] = {}
 
     @contextmanager
     def waiting(
@@ -226,8 +226,8 @@ class Waiters:
             work.close()
             return
         task = self._start_task(work).future
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks[task] = None
+        task.add_done_callback(self._tasks.pop)
 
     def _link_for(self, key: str) -> _Link:
         node_id = self._ownership.holders(key).primary

@@ -46,7 +46,7 @@ class SpareReplicas:
         self._positions: dict[str, int] = {}
         """By store partition: the position where the next search starts."""
         self._pauses: dict[str, int] = {}
-        """By store partition: number of entries for which no search is made, because spare replicas are rare."""
+        """By store partition: how many entries get no search, because spare replicas are rare."""
         self._is_moving = False
         self._running_out: set[str] = set()
         """Store partitions that have almost no spare replicas left; see RARE."""
