@@ -98,7 +98,7 @@ def _resolve(future: asyncio.Future[None]) -> None:
         future.set_result(None)
 
 
-def _has_hung_up(accepted: socket.socket) -> bool:
+def has_hung_up(accepted: socket.socket) -> bool:
     """Whether the caller has reset the connection or, on Linux, closed it, even if its data is unread."""
     poll = select.poll()
     poll.register(accepted, getattr(select, "POLLRDHUP", 0))
@@ -228,7 +228,7 @@ class Acceptor(ABC):
         try:
             async with asyncio.timeout(HANDSHAKE_SECONDS):
                 rank = await self._queue.wait(accepted)
-            if _has_hung_up(accepted):
+            if has_hung_up(accepted):
                 raise ConnectionAbortedError("it has hung up")
             tls = TlsTransport(context())
             async with asyncio.timeout(HANDSHAKE_SECONDS):

@@ -33,6 +33,7 @@ from cacheservice.frontends.resp.turns import TurnQueue
 from cacheservice.resp.protocol import Encoded, Error, Parser, ProtocolError, Reply, encode
 from cacheservice.resp.slices import any_unfinished
 from cacheservice.resp.table import COMMANDS
+from cacheservice.rpc.acceptor import has_hung_up
 from cacheservice.rpc.server import ConnectionBudget, internal_error
 from cacheservice.server.config import Settings
 from cacheservice.server.gateway import Caller, Deferred, Gateway, Publisher
@@ -230,7 +231,10 @@ class Connection(Client):
 
     @property
     def has_input_ended(self) -> bool:
-        return self._has_input_ended
+        """Whether the client has closed its side, even behind commands that have not been read."""
+        if self._has_input_ended or self._is_reading:
+            return self._has_input_ended
+        return self.transport.is_closing() or has_hung_up(self.transport.get_extra_info("socket"))
 
     def finish(self) -> None:
         """Stops reading, and closes once the commands that have arrived are answered."""

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
 
 from cacheservice.frontends.resp import blocking
+from cacheservice.frontends.resp.clients import LARGE_BYTES
 from cacheservice.frontends.resp.connection import Connection
 from cacheservice.testing import LocalCluster
 from tests.unit.frontends.resp.clients import RedisClient, RedisCluster, redis_cluster
@@ -130,6 +132,21 @@ async def test_nothing_is_taken_for_a_client_that_has_left(cluster: RedisCluster
     (await blocked(cluster, "BLPOP k 0")).writer.close()
     await until_blocked(cluster, 0)
     assert await redis.pipeline("RPUSH k 1", "BLPOP k 0") == [1, [b"k", b"1"]]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs POLLRDHUP")
+async def test_nor_for_one_that_has_left_behind_unread_commands(
+    cluster: RedisCluster, redis: RedisClient
+) -> None:
+    waiter = await blocked(cluster, "BLPOP k 0")
+    waiter.writer.write(b"PING\r\n" * (LARGE_BYTES // 6 + 1_000))
+    await redis.pipeline("PING")
+    await redis.pipeline("PING")
+    waiter.writer.close()
+    await waiter.writer.wait_closed()
+    await redis("RPUSH k 1")
+    await until_blocked(cluster, 0)
+    assert await redis("LPOP k") == b"1"
 
 
 @pytest.mark.parametrize("version", [2, 3])
