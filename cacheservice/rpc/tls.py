@@ -24,8 +24,7 @@ PIECE_BYTES: Final = 65_536
 class TlsTransport:
     """The server's side of one TLS connection: a protocol to the TCP transport, and a transport to ours.
 
-    Call `shake_hands` until `is_established`, then `serve`, and give the object to the event loop. As
-    with the loop's own TLS, a connection cannot be half closed.
+    Call `shake_hands` until `is_established`, then `serve`, and give the object to the event loop.
     """
 
     def __init__(self, context: ssl.SSLContext) -> None:
@@ -36,6 +35,7 @@ class TlsTransport:
         self._protocol: Any = None
         self._tcp: Any = None
         self._is_closing = False
+        self._has_input_ended = False
         self._error: Exception | None = None
         self._timer: asyncio.TimerHandle | None = None
 
@@ -48,9 +48,16 @@ class TlsTransport:
         if not received:
             raise ConnectionAbortedError("it has hung up")
         self._incoming.write(received)
-        with suppress(ssl.SSLWantReadError):
+        try:
             self._tls.do_handshake()
             self.is_established = True
+        except ssl.SSLWantReadError:
+            pass
+        except ssl.SSLError:
+            with suppress(OSError):
+                readable.recv(RECORD_BYTES)  # Otherwise the close would reset the connection.
+                readable.send(self._outgoing.read())  # The alert tells the caller why.
+            raise
         readable.recv(len(received) - len(self._incoming.read()))
         return self._outgoing.read()
 
@@ -66,7 +73,7 @@ class TlsTransport:
         self._protocol.connection_made(self)
 
     def data_received(self, data: bytes) -> None:
-        if self._is_closing:
+        if self._is_closing or self._has_input_ended:
             return
         parts: list[bytes] = []
         is_open = True
@@ -77,6 +84,7 @@ class TlsTransport:
         except ssl.SSLError as error:
             self._fail(error)
             return
+        self._flush()
         if parts:
             self._protocol.data_received(parts[0] if len(parts) == 1 else b"".join(parts))
         if not is_open:
@@ -94,11 +102,14 @@ class TlsTransport:
             pass
         return True
 
-    def eof_received(self) -> None:
-        if not self._is_closing:
-            self._protocol.eof_received()
-        self.close()
-        self._tcp.close()
+    def eof_received(self) -> bool:
+        """Handles close_notify or a FIN. Our protocol may keep the connection open, to finish writing."""
+        is_first, self._has_input_ended = not self._has_input_ended, True
+        if self._is_closing:
+            self._tcp.close()
+        elif is_first and not self._protocol.eof_received():
+            self.close()
+        return True
 
     def pause_writing(self) -> None:
         self._protocol.pause_writing()
@@ -136,6 +147,11 @@ class TlsTransport:
         else:
             self._tcp.write(self._outgoing.read())
 
+    def _flush(self) -> None:
+        """Sends what OpenSSL has produced by itself, such as an alert."""
+        if self._outgoing.pending and not self._tcp.is_closing():
+            self._tcp.write(self._outgoing.read())
+
     def close(self) -> None:
         """Sends close_notify, and discards input until the caller closes too.
 
@@ -146,8 +162,11 @@ class TlsTransport:
         self._is_closing = True
         with suppress(ssl.SSLError):
             self._tls.unwrap()
-        self._tcp.write(self._outgoing.read())
-        self._tcp.resume_reading()
+        self._flush()
+        if self._has_input_ended:
+            self._tcp.close()
+        else:
+            self._tcp.resume_reading()
         self._timer = asyncio.get_running_loop().call_later(SHUTDOWN_SECONDS, self.abort)
 
     def abort(self) -> None:
@@ -156,6 +175,7 @@ class TlsTransport:
 
     def _fail(self, error: ssl.SSLError) -> None:
         self._error = error.with_traceback(None)
+        self._flush()
         self.abort()
 
     def is_closing(self) -> bool:

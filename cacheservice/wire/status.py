@@ -30,6 +30,7 @@ _HINTS: Final = {
     "CERTIFICATE_VERIFY_FAILED": "the node's certificate is not signed by the CA given here, or has expired",
     "Hostname Verification Check failed": _OTHER_NAME,
     "WRONG_VERSION_NUMBER": _NO_TLS,
+    "_ALERT_": "the node has refused this caller's certificate, or needs one; its log says why",
     "Socket closed": _HUNG_UP,
     "the connection was closed": _HUNG_UP,
     "Connection reset by peer": _HUNG_UP,

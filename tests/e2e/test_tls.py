@@ -106,8 +106,8 @@ def test_who_may_not_talk_to_a_node_is_told_why(
     stranger = Authority().issue(tmp_path / "stranger", CLIENT)
     problems = {
         None: "it may require TLS, or a client certificate",
-        replace(tls, cert=None, key=None): "it may require TLS, or a client certificate",
-        replace(tls, cert=stranger.cert, key=stranger.key): "it may require TLS, or a client certificate",
+        replace(tls, cert=None, key=None): "refused this caller.s certificate, or needs one",
+        replace(tls, cert=stranger.cert, key=stranger.key): "refused this caller.s certificate, or needs one",
         replace(tls, ca=stranger.ca): "not signed by the CA given here",
         replace(tls, server_name="other.test"): "for another name",
     }

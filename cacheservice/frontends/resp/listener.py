@@ -112,7 +112,7 @@ class _Protocol(asyncio.Protocol):
 
     def eof_received(self) -> bool:
         self._connection.finish()
-        return self._connection.transport.can_write_eof()  # TLS has no half-closed connections.
+        return True
 
     def pause_writing(self) -> None:
         self._connection.pause_writing()

@@ -34,6 +34,14 @@ class Recorder(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         self.received += data
 
+    def eof_received(self) -> bool:
+        asyncio.get_running_loop().call_soon(self._answer)
+        return True
+
+    def _answer(self) -> None:
+        self.transport.write(b"%d bytes" % len(self.received))
+        self.transport.close()
+
     def connection_lost(self, error: Exception | None) -> None:
         self.lost.set_result(error)
 
@@ -57,11 +65,11 @@ class Server(Acceptor):
 class Caller:
     """A caller that decides when its bytes are sent, and in which pieces."""
 
-    def __init__(self, server: Server) -> None:
+    def __init__(self, server: Server, context: ssl.SSLContext | None = None) -> None:
         self.socket = socket.create_connection(("127.0.0.1", server.port))
         self.socket.setblocking(False)
         self.incoming, self.outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-        context = server.certificates.client_context()
+        context = context or server.certificates.client_context()
         self.tls = context.wrap_bio(self.incoming, self.outgoing, server_hostname="127.0.0.1")
 
     async def send(self, data: bytes) -> None:
@@ -86,6 +94,8 @@ class Caller:
                 parts.append(self.tls.read(65_536))
             except ssl.SSLWantReadError:
                 await self.receive()
+            except ssl.SSLZeroReturnError:
+                return b"".join(parts)
             else:
                 if not parts[-1]:
                     return b"".join(parts)
@@ -118,6 +128,7 @@ def test_all_arrives_however_it_is_cut_and_even_with_the_handshake(
         await until(lambda: server.served)
         assert await server.served[0].lost is None
         assert server.served[0].received == b"".join(messages)
+        assert await caller.read_to_end() == b"232773 bytes", "it is answered after its close_notify"
         caller.socket.close()
         server.unbind()
 
@@ -169,5 +180,19 @@ def test_a_damaged_record_ends_the_connection(run: Run, tmp_path: Path) -> None:
         assert isinstance(await served.lost, ssl.SSLError)
         assert not served.received
         caller.socket.close()
+
+    run(asyncio.wait_for(call(), 20))
+
+
+def test_a_caller_without_a_certificate_is_told_so(run: Run, tmp_path: Path) -> None:
+    async def call() -> None:
+        server = Server(tmp_path)
+        context = ssl.create_default_context(cafile=tmp_path / "tls" / "ca.crt")
+        caller = await Caller(server, context).shake_hands()
+        await caller.send(caller.outgoing.read())
+        with pytest.raises(ssl.SSLError, match="CERTIFICATE_REQUIRED"):
+            await caller.read_to_end()
+        caller.socket.close()
+        server.unbind()
 
     run(asyncio.wait_for(call(), 20))
