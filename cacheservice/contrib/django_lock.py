@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import math
+import secrets
 import threading
 import time
 from types import SimpleNamespace, TracebackType
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING, Final, Self
 
-from cacheservice.client.locks import Claim
+from cacheservice.client.locks import MIN_TTL_SECONDS, Claim
 from cacheservice.client.sync.client import SyncClientHost
 from cacheservice.contrib.shared_client import SharedClient
 from cacheservice.limits import MAX_TTL_SECONDS
@@ -26,6 +27,9 @@ except ImportError:
 
 
 __all__ = ["CacheLock", "LockError", "LockNotOwnedError"]
+
+HOLDER_MARK: Final = b"\xfflock:"
+"""Precedes a lock's token, to tell it from an unreadable value, which `get_or_set` replaces."""
 
 
 class CacheLock:
@@ -73,7 +77,8 @@ class CacheLock:
         wait = self.blocking_timeout if blocking_timeout is None else blocking_timeout
         if not (self.blocking if blocking is None else blocking):
             wait = 0
-        holder = token.encode() if isinstance(token, str) else token
+        token = token or secrets.token_hex(16)
+        holder = HOLDER_MARK + (token.encode() if isinstance(token, str) else token)
         claim = Claim(self.name, _ttl(self.timeout), math.inf if wait is None else wait, holder)
         self._shared.failed_writes.settle([self.name])
         try:
@@ -125,4 +130,4 @@ class CacheLock:
 
 
 def _ttl(seconds: float | None) -> float:
-    return min(seconds or MAX_TTL_SECONDS, MAX_TTL_SECONDS)
+    return min(max(seconds, MIN_TTL_SECONDS), MAX_TTL_SECONDS) if seconds else MAX_TTL_SECONDS

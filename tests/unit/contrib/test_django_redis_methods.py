@@ -1,7 +1,8 @@
-"""django-redis's additional methods. The tests with the fixture `make` pass with django-redis 7.0 too."""
+"""django-redis's additional methods. Tests with `make` pass with django-redis 7.0 too, unless they say so."""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
@@ -61,7 +62,15 @@ def test_patterns_with_a_key_function(make: Make) -> None:
 def test_a_pattern_deletes_many_keys_and_long_ones(make: Make) -> None:
     cache = make()
     cache.set_many(dict.fromkeys([*(f"a{n}z" for n in range(1_100)), f"a{'-' * 2_000}z", "b" * 2_000], 1))
-    assert (cache.delete_pattern("a*z"), cache.get("b" * 2_000)) == (1_101, 1)
+    assert (cache.delete_pattern("a*"), cache.get("b" * 2_000)) == (1_101, 1)
+
+
+@pytest.mark.parametrize("pattern", ["a*z", "*z", "*z*"])
+def test_a_long_key_that_may_match_is_deleted_but_not_counted(make: Make, pattern: str) -> None:
+    """django-redis counts it."""
+    cache, long = make(), f"a{'-' * 2_000}z"
+    cache.set_many({"az": 1, long: 1})
+    assert (cache.delete_pattern(pattern), cache.get_many(["az", long])) == (1, {})
 
 
 def test_times_to_live(make: Make) -> None:
@@ -69,6 +78,8 @@ def test_times_to_live(make: Make) -> None:
     assert (cache.ttl("k"), cache.expire("k", 5), cache.persist("k")) == (0, False, False)
     cache.set("k", "v", None, version=2)
     assert (cache.ttl("k", 2), cache.persist("k", 2)) == (None, False)
+    assert cache.expire("k", "600", 2) is True
+    assert cache.ttl("k", 2) in range(500, 601)
     assert cache.expire("k", timedelta(hours=1), 2) is True
     assert cache.ttl("k", 2) in range(3_500, 3_601)
     assert (cache.persist("k", 2), cache.ttl("k", 2), cache.get("k", version=2)) == (True, None, "v")
@@ -106,6 +117,22 @@ def test_a_lock_expires_and_then_leaves_its_successor_alone(make: Make) -> None:
             call()
     with ThreadPoolExecutor(1) as pool:
         pool.submit(second.release).result()
+
+
+def test_a_lock_may_be_shorter_than_a_request(make: Make) -> None:
+    assert make().lock("k", timeout=0.000_01).acquire()
+
+
+@pytest.mark.parametrize("token", [None, "mine"])
+def test_reads_leave_a_lock_alone(make: Make, token: str | None, caplog: pytest.LogCaptureFixture) -> None:
+    """django-redis raises an error when it reads a lock."""
+    cache = make()
+    lock = cache.lock("k", timeout=600)
+    assert lock.acquire(token=token)
+    assert ("k" in cache, asyncio.run(cache.ahas_key("k")), cache.get("k")) == (True, True, None)
+    assert (cache.get_or_set("k", 5), asyncio.run(cache.aget_or_set("k", 6))) == (5, 6)
+    lock.release()
+    assert ("k" in cache, "undecodable" in caplog.text) == (False, False)
 
 
 def test_when_the_cache_is_down() -> None:
