@@ -32,6 +32,12 @@ _KEYS: Mapping[bytes, tuple[Keys, ...]] = {
     b"sunsubscribe": (ALL,),
 }
 """The keys of commands that are not in the table, or whose entry there does not say where they are."""
+_FLAGS: Mapping[bytes, tuple[str, ...]] = {
+    **dict.fromkeys((b"flushall", b"flushdb"), ("write",)),
+    **dict.fromkeys((b"keys", b"scan", b"dbsize", b"randomkey", b"evalsha_ro"), ("readonly",)),
+    b"eval": (),
+}
+"""Redis's flags of the commands for which they do not follow from the table."""
 
 
 @command("time", 1)
@@ -208,11 +214,12 @@ def _describe(name: bytes) -> Reply:
     flags, keys = [], _KEYS.get(name, ())
     if found := COMMANDS.get(name):
         arity, keys = found.arity, keys or (found.reads, found.writes)
-        flags = ["readonly" if found.writes is NONE else "write"]
+        flags = ["write"] if found.writes is not NONE else ["readonly"] if found.reads is not NONE else []
     elif name in LOCAL_NAMES:
         arity = LOCAL_COMMANDS[name].arity if name in LOCAL_COMMANDS else -2
     else:
         return None
+    flags = list(_FLAGS.get(name, flags))
     if any(map(callable, keys)):
         flags.append("movablekeys")
     return [

@@ -140,12 +140,15 @@ def test_replies_are_the_same(
                     assert not refusal_of(args, head[1:-2].decode(errors="replace")), "Redis gives it too"
 
 
-def test_command_info_names_the_same_keys(valkey: RedisProcess, ports: list[int]) -> None:
+def test_command_info_has_the_same_keys_and_flags(valkey: RedisProcess, ports: list[int]) -> None:
     def keys_by_command(port: int) -> dict[bytes, tuple[object, ...]]:
         with redis.Redis(port=port, protocol=2) as client:
             client.set_response_callback("COMMAND", lambda reply, **_: reply)
             rows = client.execute_command("COMMAND")
-        return {name: (b"movablekeys" in flags, *rest[:3]) for name, _, flags, *rest in rows}
+        return {
+            name: ({b"movablekeys", b"readonly", b"write"} & {*flags}, *rest[:3])
+            for name, _, flags, *rest in rows
+        }
 
     expected, found = keys_by_command(valkey.port), keys_by_command(ports[0])
     # Valkey has the key of MEMORY under its subcommand USAGE.
