@@ -15,6 +15,8 @@ from cacheservice.v1 import admin_pb2 as pb
 RUNBOOK: Final = "docs/operations/runbook.md"
 PARTITION: Final = "the-network-is-partitioned"
 """The cause of a problem that blames nodes which do respond. No single node can tell that."""
+NO_REMEDY: Final = "keep this program on Redis"
+"""The action for a refusal that no setting mends. Such warnings come last."""
 
 _WORDS: Final = {pb.SERVED_ALL: "served", pb.SERVED_PARTLY: "served in part", pb.SERVED_NONE: "not served"}
 
@@ -103,6 +105,7 @@ def merge_statuses(statuses: Collection[pb.StatusResponse]) -> ClusterStatus:
     warnings = [(status.node_id, problem) for status in running for problem in status.warnings]
     if running:
         warnings += [(status.node_id, status.keys[0].problem) for status in ordered if status.is_starting]
+    warnings.sort(key=lambda each: each[1].action == NO_REMEDY)
     return ClusterStatus(
         tuple(sorted(verdicts, key=lambda each: each.served)),
         _merged(warnings, names),

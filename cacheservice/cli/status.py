@@ -77,14 +77,17 @@ def _screen(merged: ClusterStatus) -> Iterator[str]:
     actions: set[str] = set()
 
     def lines(prefix: str, findings: Sequence[Finding]) -> Iterator[str]:
-        for finding in findings[:_MAX_FINDINGS]:
-            yield f"{prefix}{finding.reason}"
-            if finding.action not in actions:
-                actions.add(finding.action)
-                yield f"  to do: {finding.action}"
-                yield f"  see:   {finding.runbook}"
+        """Shows as many different actions as fit, each below all its reasons."""
+        first = {each.action: each for each in reversed(findings)}
+        shown = sorted(findings, key=lambda each: each is not first[each.action])[:_MAX_FINDINGS]
+        for action in dict.fromkeys(each.action for each in shown):
+            yield from (f"{prefix}{each.reason}" for each in shown if each.action == action)
+            if action not in actions:
+                actions.add(action)
+                yield f"  to do: {action}"
+                yield f"  see:   {first[action].runbook}"
         if len(findings) > _MAX_FINDINGS:
-            yield f"  and {len(findings) - _MAX_FINDINGS} more, which --json shows"
+            yield f"{prefix}and {len(findings) - _MAX_FINDINGS} more, which --json shows"
 
     for verdict in merged.verdicts:
         yield from ("", verdict.headline, *lines("  why:   ", verdict.findings))

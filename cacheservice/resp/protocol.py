@@ -27,6 +27,7 @@ MAX_EMPTY_COMMANDS: Final = 1_000
 """Maximum number of blank lines and empty arrays in a row. They are skipped without a pause."""
 SLICE_KEYS: Final = MAX_COMBINED
 """Maximum number of keys in one slice of a long command."""
+_MAX_LENGTH_IN_REDIS: Final = 512 * 1024 * 1024
 _MAX_DIGITS: Final = 10
 _MAX_COUNT: Final = 2**31 - 1
 
@@ -322,11 +323,14 @@ class Parser:
         while at + 1 < len(data):
             byte = data[at]
             if byte == ord("\r") and data[at + 1] == ord("\n") and at > first:
+                if number > limit:
+                    is_valid = number <= _MAX_LENGTH_IN_REDIS
+                    raise ProtocolError(f"{problem}: the command is too large" if is_valid else problem)
                 self._at = at + 2
                 return number
             number = number * 10 + byte - ord("0")
             at += 1
-            if byte < ord("0") or byte > ord("9") or number > limit or at - first > _MAX_DIGITS:
+            if byte < ord("0") or byte > ord("9") or at - first > _MAX_DIGITS:
                 raise ProtocolError(problem)
         self._wait(self._at, 1)
         return -1

@@ -10,16 +10,18 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from cacheservice.status import NO_REMEDY
+
 OTHER: Final = "other"
 """Stands for all commands whose names are not known."""
 TO_DO: Final = ". To do: "
 """Separates the error in an advice from its remedy, if the error does not say that itself."""
 KEYSPACE_EVENTS: Final = (
     "keyspace_events",
-    f"A subscription to keyspace events gets no messages{TO_DO}"
+    f"There are no keyspace events{TO_DO}"
     "switch the program's use of keyspace events off, or keep it on Redis",
 )
-"""The reason and advice for a subscription that is confirmed, as by a Redis on which the events are off."""
+"""The reason and advice for switching them on, and for a subscription, which is confirmed as in Redis."""
 _MAX_ADVICE_CHARACTERS: Final = 400
 
 _AS_IN_REDIS: Final = re.compile(
@@ -27,7 +29,7 @@ _AS_IN_REDIS: Final = re.compile(
     r"|EXECABORT Transaction discarded because of previous errors"
     r"|ERR ("
     r"[Ss]yntax error|[Ww]rong number of arg|no such key|invalid |Invalid |Unrecognized option"
-    r"|Unsupported option|Unknown client type|Protocol version|Protocol error: (?!invalid \w*bulk length)"
+    r"|Unsupported option|Unknown client type|Protocol version|Protocol error: (?!.*command is too large)"
     r"|(hash |weight )?value is (not|NaN)|value is out of range(?!, count must)|(DB )?index (is )?out of"
     r"|(bit offset|bit|offset|timeout) is (not|out of range|negative)|min or max|resulting score"
     r"|(increment|decrement)[\w ]* would|[\w ]+ can't be (negative|zero|greater)|num\w+ should|count should"
@@ -46,18 +48,23 @@ _MISSING_IN_LUA: Final = re.compile(r"nonexistent global variable '(cmsgpack|cor
 _UNKNOWN: Final = re.compile(r"ERR [Uu]nknown (sub)?command")
 _QUOTED: Final = re.compile(r"""(?<!\w)('(\\.|[^'\\])*'|"[^"']*'(\\.|[^"\\])*")""")
 """A key as `format_key` shows it."""
+_DATABASE: Final = re.compile(r"""(?:, got ['"]|\[namespaces\.")@db(\d\d?)\b""")
+"""The database that a CROSSSLOT error names, or that of its first key. Keys of database 0 have no prefix."""
 
 _REASONS: Final = [
     (
         "cross_slot",
         re.compile(r"^CROSSSLOT"),
-        'set colocate = true for the database, or redis_placement = "colocated" for all; '
-        "or give the keys one hash tag",
+        'set colocate = true in [namespaces."@db{}"] on every node, or give the keys one hash tag',
     ),
     ("scripts_disabled", re.compile(r"redis_scripts|package lupa"), "set redis_scripts = true on every node"),
     ("key_size", re.compile(r"(key|field|channel) must be (at most|1 to) \d"), "use a hash of a long name"),
     ("value_size", re.compile(r"max_value_bytes"), "raise max_value_bytes"),
-    ("message_size", re.compile(r"max_message_bytes|bulk length"), "raise max_message_bytes, or send less"),
+    (
+        "message_size",
+        re.compile(r"max_message_bytes|command is too large"),
+        "raise max_message_bytes, or send less",
+    ),
     (
         "collection_size",
         re.compile(r"at once, more than|too large for DUMP"),
@@ -65,7 +72,8 @@ _REASONS: Final = [
     ),
     ("memory", re.compile(r"^OOM|does not fit in a store"), "raise max_memory, or the namespace's share"),
     ("regions", re.compile(r'regions = "local"'), 'set regions = "local" for the namespace'),
-    ("unsupported", re.compile(r"not supported|not allowed|DUMP payload"), "keep this program on Redis"),
+    ("unsupported", re.compile(r"not supported|not allowed|DUMP payload"), NO_REMEDY),
+    ("limit", re.compile(r"would divide it"), "send SELECT, KEYS and the like outside MULTI"),
 ]
 """Each reason, the errors that have it, and the remedy. The first match applies, or else "limit"."""
 
@@ -95,16 +103,18 @@ def refusal_of(args: list[bytes], text: str) -> tuple[str, str] | None:
         return None
     if _RAISED_BY_SCRIPT.search(text):  # The program's own text, or the error of a command that it called.
         if missing := _MISSING_IN_LUA.search(text):
-            return "unsupported", f"Scripts have no {missing[1]}{TO_DO}keep this program on Redis"
+            return "unsupported", f"Scripts have no {missing[1]}{TO_DO}{NO_REMEDY}"
         if not text.startswith("ERR not enough memory script: "):
             return None
     if _UNKNOWN.match(text):
         if not _PROBES.isdisjoint(_names(args)):
             return None
-        return (
-            "unknown_command",
-            f"There is no such command, nor a setting for it{TO_DO}keep its program on Redis",
-        )
+        if _names(args)[1] == "config|set" and any(
+            value and name.lower() == b"notify-keyspace-events"
+            for name, value in zip(args[2::2], args[3::2], strict=False)
+        ):
+            return KEYSPACE_EVENTS
+        return "unknown_command", f"There is no such command, nor a setting for it{TO_DO}{NO_REMEDY}"
     if _AS_IN_REDIS.match(text) or _FAILURE.match(text):
         return None
     if "scripts are disabled" in text:  # Another node quotes the error.
@@ -113,7 +123,8 @@ def refusal_of(args: list[bytes], text: str) -> tuple[str, str] | None:
     error = shown[:_MAX_ADVICE_CHARACTERS].removeprefix("ERR ")
     for reason, pattern, remedy in _REASONS:
         if pattern.search(shown):
-            return reason, f"{error}{TO_DO}{remedy}"
+            database = _DATABASE.search(text)
+            return reason, f"{error}{TO_DO}{remedy.format(database[1] if database else 0)}"
     return "limit", error
 
 

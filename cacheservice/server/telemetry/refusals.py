@@ -55,7 +55,7 @@ class Refusals:
         name = args[0].lower()
         command = label_of(args, name in COMMANDS or name in self.local_names)
         if (command, reason) not in self._rows:
-            self._rows[command, reason] = RedisRefusal(command=command, reason=reason, advice=advice)
+            self._rows[command, reason] = RedisRefusal(command=command, reason=reason)
             _log.warning(
                 "refused the Redis command %s (%s); further ones are only counted: %s",
                 command,
@@ -63,6 +63,7 @@ class Refusals:
                 advice,
             )
         self._rows[command, reason].count += 1
+        self._rows[command, reason].advice = advice  # The latest may name another database.
         self._last_at[command, reason] = monotonic()
 
     def counts(self) -> dict[Labels, float]:

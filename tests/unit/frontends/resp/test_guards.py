@@ -103,7 +103,7 @@ async def test_a_token_gives_its_rights_until_reset(guarded: RedisCluster, tls: 
     assert b"db0" not in await redis("INFO")
     assert await redis.pipeline("RESET", "GET shop:a") == [b"RESET", NO_AUTH]
     redis.writer.write(b"*1\r\n$20000\r\n")
-    assert await redis.until_closed() == ["ERR Protocol error: invalid bulk length"]
+    assert await redis.until_closed() == ["ERR Protocol error: invalid bulk length: the command is too large"]
 
 
 async def test_a_forbidden_command_fails_no_other_on_its_key(

@@ -9,7 +9,7 @@ import pytest
 
 from cacheservice import errors
 from cacheservice.cli.stats import _print_refusals
-from cacheservice.cli.status import status_of_targets
+from cacheservice.cli.status import _screen, status_of_targets
 from cacheservice.node.collections.large import too_much_to_read
 from cacheservice.resp.database import error_reply
 from cacheservice.resp.refusals import refusal_of
@@ -86,6 +86,14 @@ async def test_errors_of_redis_and_probes_do_not_count(cluster: RedisCluster, re
     assert not refused(cluster)
 
 
+@pytest.mark.parametrize("data", [b"*x", b"*1\r\n$x", b"*1\r\n$-1", b"*1\r\n$99999999x", b"*1\r\n$999999999"])
+async def test_malformed_input_does_not_count(cluster: RedisCluster, redis: RedisClient, data: bytes) -> None:
+    redis.writer.write(data + b"\r\n")
+    [error] = await redis.until_closed()
+    assert error.endswith("bulk length")
+    assert not refused(cluster)
+
+
 async def test_redissons_probe_does_not_count() -> None:
     pytest.importorskip("lupa")
     async with redis_cluster(redis_scripts=True) as cluster:
@@ -114,9 +122,30 @@ async def test_the_status_warns_once_of_recent_refusals(monkeypatch: pytest.Monk
             await (await cluster.connect(node_id)).pipeline(*["SINTER a b"] * count)
         [warning] = await warnings()
         assert ("sinter was refused" in warning.reason, warning.nodes) == (True, ("n1", "n2"))
-        assert warning.action.startswith("set colocate = true for the database")
+        assert warning.action.startswith('set colocate = true in [namespaces."@db0"]')
         monkeypatch.setattr(refusals, "monotonic", lambda: monotonic() + refusals.RECENT_MINUTES * 60)
         assert await warnings() == []
+
+
+async def test_the_status_shows_specific_remedies_first() -> None:
+    async with redis_cluster(2) as cluster:
+        first, second = await cluster.connect("n1"), await cluster.connect("n2")
+        await first.pipeline("XLEN a", "PFADD a", "GEOPOS a", "SORT a", "LCS a b", "MOVE a 1")
+        await second.pipeline("SINTER a b", "SELECT 3", "SINTER a b", "SUNION a b", "SDIFF a b")
+        await second.pipeline("MULTI", "INCR a", "SELECT 1", "INCR a", "EXEC")
+        await second("CONFIG SET notify-keyspace-events Egx")
+        assert refused(cluster)["config|set keyspace_events"] == 1
+        status = await status_of_targets(cluster.addresses)
+    *lines, more = _screen(status)
+    assert [line.removeprefix("  to do: ") for line in lines if "to do" in line][-4:] == [
+        "switch the program's use of keyspace events off, or keep it on Redis",
+        "send SELECT, KEYS and the like outside MULTI",
+        'set colocate = true in [namespaces."@db3"] on every node, or give the keys one hash tag',
+        "keep this program on Redis",
+    ]
+    assert lines[-1].startswith("  see:")
+    assert more == f"warning: and {len(status.warnings) - 5} more, which --json shows"
+    assert not any("@db0" in each.action for each in status.warnings)
 
 
 async def test_the_operator_learns_the_remedy_but_no_keys(
@@ -129,9 +158,9 @@ async def test_the_operator_learns_the_remedy_but_no_keys(
         metrics, report = [(await fetch(server.http_port, path)).text for path in ("/metrics", "/cluster")]
         _print_refusals([StatsResponse(redis_refusals=server._telemetry.redis.refusals.latest_first())])
     assert 'refused_total{cacheservice_operation="sinter",cacheservice_reason="cross_slot"} 2' in metrics
-    assert caplog.text.count("set colocate = true for the database") == 1
+    assert caplog.text.count("or give the keys one hash tag") == 1
     for text in (caplog.text, report, capsys.readouterr().out):
-        assert "set colocate = true for the database" in text
+        assert "or give the keys one hash tag" in text
         assert "secret" not in text.lower()
 
 
