@@ -108,7 +108,7 @@ def gradual_flush(site: Site) -> None:
 CARRIERS = [scan, sql, backup_and_restore, copy, restart, invalidation, gradual_flush, crash, handoff]
 
 
-@pytest.fixture(scope="module", params=[pytest.param("open", marks=pytest.mark.soak), "access file"])
+@pytest.fixture(scope="module", params=["open", "access file"])
 def sites(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sites]:
     access = None if request.param == "open" else Access(tmp_path_factory.mktemp("access"))
     with closing(Sites(tmp_path_factory, access)) as opened:
