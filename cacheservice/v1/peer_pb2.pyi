@@ -193,8 +193,8 @@ class PeerServiceExchangeRequest(_message.Message):
 
     @_builtins.property
     def owned(self) -> Global___OwnedRequest:
-        """Fast path for reads and plain writes of keys that the receiver owns. If it does not own them all, may be out
-        of date, or accepts no writes, the batch is `refused` with reason WRONG_OWNER, and the sender uses `forward`.
+        """Fast path for reads of keys that the receiver owns. If it does not own them all, or may be out of date,
+        the batch is `refused` with reason WRONG_OWNER, and the sender uses `forward`.
         """
 
     @_builtins.property
