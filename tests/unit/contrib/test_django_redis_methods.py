@@ -120,7 +120,7 @@ def test_a_lock_expires_and_then_leaves_its_successor_alone(make: Make) -> None:
 
 
 def test_a_lock_may_be_shorter_than_a_request(make: Make) -> None:
-    assert make().lock("k", timeout=0.000_01).acquire()
+    assert make().lock("k", timeout=0.000_01).acquire(blocking_timeout=10)
 
 
 @pytest.mark.parametrize("token", [None, "mine"])
@@ -128,7 +128,7 @@ def test_reads_leave_a_lock_alone(make: Make, token: str | None, caplog: pytest.
     """django-redis raises an error when it reads a lock."""
     cache = make()
     lock = cache.lock("k", timeout=600)
-    assert lock.acquire(token=token)
+    assert lock.acquire(blocking=False, token=token)
     assert ("k" in cache, asyncio.run(cache.ahas_key("k")), cache.get("k")) == (True, True, None)
     assert (cache.get_or_set("k", 5), asyncio.run(cache.aget_or_set("k", 6))) == (5, 6)
     lock.release()
