@@ -248,6 +248,7 @@ async def with_django(cache: CacheServiceCache) -> None:
     assert_type(cache.keys("a*") + list(cache.iter_keys("b*")), list[str])
     assert_type(cache.ttl("a"), int | None)
     assert_type(cache.expire("a", 60) and cache.persist("a"), bool)
+    assert_type(cache.has_key("a"), bool)
     assert_type(cache.delete_pattern("a*"), int)
     cache.clear()
     await cache.aset("a", 1, timeout=60, version=2)
@@ -258,6 +259,7 @@ async def with_django(cache: CacheServiceCache) -> None:
     assert_type(await cache.aincr_version("a"), int)
     assert_type(await cache.adelete("a"), bool)
     print(await cache.aget("a"), await cache.aget_many(["a"]), await cache.aget_or_set("a", lambda: 1))
+    assert_type(await cache.ahas_key("a"), bool)
     await cache.adelete_many(["a"])
     await cache.aclear()
 
