@@ -19,6 +19,8 @@ export PATH := $(CURDIR)/.tools/kubernetes/bin:$(PATH):$(CURDIR)/.tools/valkey/b
 unexport PYTHONDONTWRITEBYTECODE
 # uv takes a tenth of pip's time, but ignores pip's settings. So pip installs for users with their own index, and if uv fails.
 install = { ! $(BIN)/pip config list | grep -q index && $(BIN)/uv pip install --quiet --python $(BIN)/python $(1); } || $(PIP) $(1)
+# In a variable, because `call` would split it at the comma.
+TO_RUN := '.[server,lua]'
 RESOLVE = $(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11 --no-emit-index-url
 LOCK = $(RESOLVE) --generate-hashes --no-annotate --custom-compile-command "make lock"
 # Locks the project's dependencies with the extra `server`, and the extras $(2).
@@ -121,7 +123,7 @@ $(VENV)/made:
 	$(PYTHON) -m venv $(VENV) || { rm -rf $(VENV); exit 1; }
 	$(PIP) uv==0.13.15; touch $@
 $(VENV)/run: $(VENV)/made pyproject.toml
-	@echo "Installing into $(VENV)" && { $(call install,--editable '.[server,lua]'); } && touch $@
+	@echo "Installing into $(VENV)" && { $(call install,--editable $(TO_RUN)); } && touch $@
 $(addprefix $(VENV)/,test dev docs benchmark): $(VENV)/%: $(VENV)/made requirements/%.txt pyproject.toml
 	@echo "Installing the group $* into $(VENV)" && { $(call install,--no-deps --require-hashes --requirement requirements/$*.txt); }
 	@{ $(call install,--no-deps --editable .); } && touch $(VENV)/run $@
