@@ -7,6 +7,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from cacheservice.client.aio.reconnect import keep_open
 from cacheservice.client.batching.batch import Batch
@@ -31,12 +32,31 @@ class CancellableCalls:
 
     def __init__(self) -> None:
         self.count = 0
+        self._total = 0
+        self._cancellations: WeakKeyDictionary[asyncio.Task[Any], int] = WeakKeyDictionary()
+        """For each task that has made such a call, how many requests to cancel it were seen."""
 
     def __enter__(self) -> None:
         self.count += 1
+        try:
+            task = asyncio.current_task()
+        except RuntimeError:
+            return  # There is no event loop, and the call itself says what to do.
+        if task is not None:
+            self._cancellations[task] = task.cancelling()
 
     def __exit__(self, kind: object, error: object, trace: object) -> None:
         self.count -= 1
+        if not self.count:
+            self._cancellations.clear()
+
+    def cancellations(self) -> int:
+        """Returns a number that grows whenever one of the tasks is cancelled."""
+        for task, seen in list(self._cancellations.items()):
+            if task.cancelling() != seen:
+                self._cancellations[task] = task.cancelling()
+                self._total += 1
+        return self._total
 
 
 class AsyncioDriver(Driver):
@@ -77,6 +97,7 @@ class AsyncioLink(Link):
 
     def __init__(self, stream: NodeStream, stubs: NodeStubs, cancellable: CancellableCalls) -> None:
         self.stream = stream
+        self._cancellations = 0
         self._cancellable = cancellable
         self.call: ClientCall | None = None
         self.is_wanted = asyncio.Event()
@@ -103,6 +124,13 @@ class AsyncioLink(Link):
             self._loop.call_soon(self._flush)
 
     def _flush(self) -> None:
+        # This may have been scheduled before the cancellation, and must come after that task's turn.
+        if self._cancellable.count:
+            cancellations = self._cancellable.cancellations()
+            if cancellations != self._cancellations:
+                self._cancellations = cancellations
+                self._loop.call_soon(self._flush)
+                return
         try:
             self.stream.flush()
         except Exception:

@@ -173,8 +173,13 @@ async def test_a_cancelled_write_does_not_follow_one_through_another_node(
     [lambda cache: cache.set("k", bytes(MAX_ON_STREAM + 1)), lambda cache: cache.invalidate_prefix("k")],
     ids=["unary set", "invalidation"],
 )
+@pytest.mark.parametrize("is_flush_due", [False, True])
 async def test_a_write_waits_for_a_unary_call_that_was_just_cancelled(
-    stack: AsyncExitStack, connect: Connect, monkeypatch: pytest.MonkeyPatch, abandoned: Call
+    stack: AsyncExitStack,
+    connect: Connect,
+    monkeypatch: pytest.MonkeyPatch,
+    abandoned: Call,
+    is_flush_due: bool,
 ) -> None:
     address = address_of(await started(stack, max_value_bytes=2 * MAX_ON_STREAM))
     cache = await alone_in_a_task(await connect([address], 600))
@@ -187,10 +192,12 @@ async def test_a_write_waits_for_a_unary_call_that_was_just_cancelled(
             await cache.get("ready")
         await delayed.deliver()
 
+    others = [asyncio.create_task(cache.set("other", b"1"))] if is_flush_due else []
+    await asyncio.sleep(0)
     cancelled.cancel()
     delivery = asyncio.create_task(deliver_later())
     await cache.set("k", b"later")
-    await delivery
+    await asyncio.gather(delivery, *others)
     assert await cache.get("k") == b"later"
 
 
