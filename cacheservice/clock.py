@@ -8,7 +8,7 @@ from __future__ import annotations
 import sys
 import time
 from pathlib import Path
-from time import monotonic_ns, time_ns
+from time import monotonic_ns, thread_time_ns, time_ns
 from typing import Final, Protocol
 
 LOGICAL_BITS = 16
@@ -28,12 +28,15 @@ MAX_FOLLOWED_MS = 10 * 365 * 86_400_000
 Accepting it could soon leave no room for later versions.
 """
 
+SIMULATED_STEP_NS: Final = 250_000
+"""CPU time that a simulated clock adds at each reading. It exceeds a slice, so a job pauses at every step."""
+
 _ORIGIN_NS: Final = time_ns() - monotonic_ns()
 """Offset from the monotonic clock to the wall clock. Read once, so that all clocks of a process agree."""
 
 
 class Clock(Protocol):
-    """A source of time in whole milliseconds."""
+    """A source of time."""
 
     def now_ms(self) -> int:
         """Returns monotonic time in milliseconds. Use it for durations and expiry."""
@@ -44,6 +47,10 @@ class Clock(Protocol):
 
         It may jump; use it for versions, and for times that outlive the process.
         """
+        ...
+
+    def cpu_ns(self) -> int:
+        """Returns the nanoseconds for which this thread has run. Use it for the cost of work."""
         ...
 
 
@@ -59,6 +66,9 @@ class SystemClock:
 
     def wall_ms(self) -> int:
         return time_ns() // 1_000_000
+
+    def cpu_ns(self) -> int:
+        return thread_time_ns()
 
 
 def uptime() -> tuple[str, int]:
@@ -80,12 +90,17 @@ class ManualClock:
     def __init__(self, now_ms: int = 1_000_000, wall_ms: int = 1_700_000_000_000) -> None:
         self._now_ms = now_ms
         self._wall_offset_ms = wall_ms - now_ms
+        self._cpu_ns = 0
 
     def now_ms(self) -> int:
         return self._now_ms
 
     def wall_ms(self) -> int:
         return self._now_ms + self._wall_offset_ms
+
+    def cpu_ns(self) -> int:
+        self._cpu_ns += SIMULATED_STEP_NS
+        return self._cpu_ns
 
     def advance(self, ms: int) -> None:
         """Advances both clocks by `ms` milliseconds. Raises ValueError if `ms` is negative."""

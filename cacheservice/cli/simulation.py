@@ -40,6 +40,9 @@ class Simulation:
     def wall_ms(self) -> int:
         return self._now
 
+    def cpu_ns(self) -> int:
+        return 0
+
     @property
     def requests(self) -> int:
         """Number of gets."""

@@ -10,6 +10,8 @@ from contextvars import Context, ContextVar
 from functools import cached_property
 from typing import Any, TypeVar
 
+from cacheservice.clock import SIMULATED_STEP_NS
+
 T = TypeVar("T")
 
 
@@ -22,6 +24,7 @@ class LoopClock:
     def __init__(self, skew_ms: int = 0, uptime_ms: int = 0) -> None:
         self._uptime_ms = uptime_ms
         self.skew_ms = skew_ms
+        self._cpu_ns = 0
 
     @cached_property
     def _loop(self) -> asyncio.AbstractEventLoop:
@@ -32,6 +35,10 @@ class LoopClock:
 
     def wall_ms(self) -> int:
         return WALL_START_MS + self.now_ms() - self._uptime_ms + self.skew_ms
+
+    def cpu_ns(self) -> int:
+        self._cpu_ns += SIMULATED_STEP_NS
+        return self._cpu_ns
 
 
 def now() -> float:

@@ -81,6 +81,9 @@ class SlowClock:
     def wall_ms(self) -> int:
         return self.now_ms()
 
+    def cpu_ns(self) -> int:
+        return self.now * 1_000_000
+
 
 async def test_many_entries_are_not_counted_each_time(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("cacheservice.node.shard.sweeps.MANY_ENTRIES", 100)

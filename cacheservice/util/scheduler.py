@@ -1,0 +1,151 @@
+"""Runs all long work of an event loop in short slices of time, so that requests go first.
+
+A job is a kind of work, such as expiry or a handoff. It divides itself into steps of about 0.1 ms, and awaits
+`Scheduler.pause` before each. However many jobs there are, one iteration of the loop has at most one slice.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from contextvars import Context, copy_context
+from dataclasses import dataclass
+from typing import Any, Final
+
+SLICE_NS: Final = 200_000
+"""CPU time after which no further step begins in a slice, unless the loop is busy."""
+BUSY_RATIO: Final = 0.5
+"""On a busy loop, a slice lasts this multiple of the time for which it has waited: jobs get a third."""
+MAX_SLICE_NS: Final = 10_000_000
+FREE_ITERATIONS: Final = 2
+"""Iterations of the loop between two slices. A request is read in one, and may be answered in the next."""
+LONG_STEP_NS: Final = 1_000_000
+"""CPU time from which a step counts as long."""
+
+
+@dataclass(slots=True)
+class JobStats:
+    """What a job has done since the process started."""
+
+    cpu_ns: int = 0
+    steps: int = 0
+    long_steps: int = 0
+
+
+class Scheduler:
+    """A round-robin queue of jobs. The steps of one job run in the order in which they were queued."""
+
+    def __init__(self, cpu_ns: Callable[[], int]) -> None:
+        """`cpu_ns` returns the CPU time of the loop's thread; see `Clock.cpu_ns`."""
+        self.stats: dict[str, JobStats] = {}
+        """By job. Jobs are named by constants, so this is bounded."""
+        self.on_long_step: Callable[[str, int], None] = lambda _job, _cpu_ns: None
+        """Gets the job and the CPU time of each step that has taken LONG_STEP_NS or more."""
+        self._cpu_ns = cpu_ns
+        self._queues: dict[str, deque[Callable[[], None]]] = {}
+        """The steps that wait, by job; the job whose turn is next comes first."""
+        self._loop: asyncio.AbstractEventLoop | None = None
+        """The loop in which the next slice is scheduled, if one is."""
+        self._waits_since = 0
+        self._job = ""
+        """The job whose step is running; "" outside a slice."""
+        self._step_began = 0
+        self._slice_ends = 0
+
+    async def pause(self, job: str) -> None:
+        """Waits until `job` may take a step, which lasts until the task's next `await`.
+
+        Returns at once if the task is running in a slice that has time left. Otherwise other tasks run
+        meanwhile, so whatever the caller has checked before may no longer hold.
+        """
+        if self._job and self._end_step() < self._slice_ends:
+            self._job = job
+            return
+        self._job = ""
+        turn = _Turn()
+        self._add(job, turn.resume)
+        await turn
+
+    def call_soon(self, job: str, step: Callable[[], object]) -> None:
+        """Queues a function as a step of `job`. What it raises goes to the loop's exception handler."""
+        context = copy_context()
+
+        def run() -> None:
+            context.run(step)
+
+        self._add(job, run)
+
+    def record(self, job: str, cpu_ns: int) -> None:
+        """Counts a step. Call it for work that cannot wait for a slice, such as a garbage collection."""
+        stats = self.stats.get(job) or self.stats.setdefault(job, JobStats())
+        stats.cpu_ns += cpu_ns
+        stats.steps += 1
+        if cpu_ns >= LONG_STEP_NS:
+            stats.long_steps += 1
+            self.on_long_step(job, cpu_ns)
+
+    def _add(self, job: str, step: Callable[[], None]) -> None:
+        self._queues.setdefault(job, deque()).append(step)
+        loop = asyncio.get_running_loop()
+        if self._loop is not loop:
+            self._loop, self._waits_since = loop, self._cpu_ns()
+            loop.call_soon(self._iterate, loop, 0)
+
+    def _iterate(self, loop: asyncio.AbstractEventLoop, free: int) -> None:
+        """Runs once in each iteration of the loop while steps wait; a slice follows `free` iterations."""
+        if free:
+            loop.call_soon(self._iterate, loop, free - 1)
+        elif self._queues:
+            try:
+                self._run_slice()
+            finally:
+                self._job = ""
+                self._waits_since = self._cpu_ns()
+                loop.call_soon(self._iterate, loop, FREE_ITERATIONS)
+        else:
+            self._loop = None
+
+    def _run_slice(self) -> None:
+        now = self._step_began = self._cpu_ns()
+        share = int((now - self._waits_since) * BUSY_RATIO)
+        self._slice_ends = now + min(MAX_SLICE_NS, max(SLICE_NS, share))
+        while self._queues and self._step_began < self._slice_ends:
+            job = next(iter(self._queues))
+            queue = self._queues.pop(job)
+            step = queue.popleft()
+            if queue:
+                self._queues[job] = queue
+            self._job = job
+            step()
+            if self._job:
+                self._end_step()
+
+    def _end_step(self) -> int:
+        """Counts the running step, and returns the time."""
+        began, self._step_began = self._step_began, self._cpu_ns()
+        self.record(self._job, self._step_began - began)
+        return self._step_began
+
+
+class _Turn(asyncio.Future[None]):
+    """A future whose task continues within `resume`, and not in the loop's next iteration.
+
+    So a slice knows what a step has cost before it begins another, and many short steps share a slice.
+    """
+
+    _wake: Callable[[Any], object]
+    _wake_context: Context
+
+    def add_done_callback(self, fn: Callable[[Any], object], /, *, context: Context | None = None) -> None:
+        self._wake, self._wake_context = fn, copy_context() if context is None else context
+
+    def cancel(self, msg: Any | None = None) -> bool:
+        if not self.done():
+            super().add_done_callback(self._wake, context=self._wake_context)
+        return super().cancel(msg)
+
+    def resume(self) -> None:
+        if not self.done():
+            self.set_result(None)
+            self._wake_context.run(self._wake, self)
