@@ -62,6 +62,8 @@ class AntiEntropy:
         self._is_paused = is_paused
         self._positions = dict.fromkeys(shard.store.parts, 0)
         """By store partition: where the next sweep begins."""
+        self._samples = dict.fromkeys(shard.store.parts, (0.0, 0.0))
+        """By store partition: the keys that lacked a copy, and all keys seen, in about the last full pass."""
         self._swept_handoff = self._swept_refusals = 0
 
     async def run(self) -> None:
@@ -143,8 +145,16 @@ class AntiEntropy:
             is_thorough = is_thorough or lacked > 0
             if missing or not is_thorough:
                 break
-        self.under_replicated[name] = missing and max(missing, missing * len(part) // seen)
+        self._estimate(name, len(part), seen, missing)
         return seen
+
+    def _estimate(self, name: str, entries: int, seen: int, missing: int) -> None:
+        """Updates `under_replicated` after a sweep. One is too small a sample: segments fill up in turn."""
+        weight = 1 - seen / entries if missing and seen < entries else 0.0
+        were_missing, were_seen = self._samples[name]
+        all_missing, all_seen = were_missing * weight + missing, were_seen * weight + seen
+        self._samples[name] = (all_missing, all_seen) if missing else (0.0, 0.0)
+        self.under_replicated[name] = missing and max(missing, int(all_missing * entries / all_seen))
 
     async def _repair(self, keys: Sequence[str], term: int, *, are_read: bool) -> tuple[int, int]:
         """Sends the replicas the entries that they lack. Returns how many they lacked before, and now."""
