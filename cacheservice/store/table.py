@@ -107,6 +107,23 @@ class Table:
         keys = [self._encoded_key(slot) for slot in slots]
         return keys, vec[i64]([i64(rows[slot * _FIELDS + _HASH]) for slot in slots])
 
+    def items_by_hash(self, remainder: int, modulus: int, prefix: bytes) -> list[tuple[str, bytes]]:
+        """Returns the keys with the prefix whose hashes leave that remainder, and their packed entries.
+
+        `modulus` is a power of two, of at most FINGERPRINT_BITS.
+        """
+        items: list[tuple[str, bytes]] = []
+        rows, bucket = self._rows, remainder & self._mask
+        while bucket <= self._mask:
+            slot: int = self._buckets[bucket]
+            while slot:
+                bits: int = rows[slot * _FIELDS + _HASH]
+                if bits & modulus - 1 == remainder and (key := self._encoded_key(slot)).startswith(prefix):
+                    items.append((key.decode(), self.packed(slot)))
+                slot = rows[slot * _FIELDS + _NEXT]
+            bucket += modulus
+        return items
+
     def _encoded_key(self, slot: int) -> bytes:
         row = slot * _FIELDS
         start: int = self._rows[row + _START]

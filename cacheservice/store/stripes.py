@@ -1,0 +1,72 @@
+"""Lists entries a few at a time, from a cursor of 22 bits for each store, without hashing or sorting keys.
+
+A stripe consists of the keys in a range of hashes whose hashes end in the same five bits. These bits also
+choose a key's bucket, so a table finds a stripe directly. The range is that of a segment at the time of its
+first stripe, and the cursor keeps it until the last, even if the segment is split or merged meanwhile.
+
+From the highest bits down, a cursor has the number of the store, a place in the range, and the stripe. The
+place is the range's start for stripe 0. Otherwise it is the middle, whose lowest set bit gives the width.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from mypy_extensions import i64
+
+from cacheservice.store.segment import HASH_BITS
+from cacheservice.store.store import Store
+
+_STRIPES: Final = 32
+_PLACES: Final = 1 << 17
+_HASH_BITS: Final = 26
+"""Leading bits of a hash that are used here. No segment is that deep."""
+_HASHES: Final = 1 << _HASH_BITS
+_PLACE_WIDTH: Final = _HASHES // _PLACES
+_MAX_SEGMENTS: Final = 4
+"""Number of segments into which a range may be split before it is begun again, in narrower ranges."""
+STEP_ENTRIES: Final = 32
+"""Number of entries found after which a step begins no further stripe."""
+
+
+def next_stripes(stores: list[Store], prefix: str, cursor: int) -> tuple[int, list[tuple[str, bytes]]]:
+    """Returns the next cursor, and some keys with the prefix and their entries, including dead ones.
+
+    The first cursor is 0, and 0 follows the last. A call looks at about one segment at most. An entry that
+    exists all the time comes once, or again if the store has grown eightfold between two calls.
+    """
+    number, stripe = cursor // (_PLACES * _STRIPES), cursor % _STRIPES
+    found: list[tuple[str, bytes]] = []
+    if number >= len(stores):
+        return 0, found
+    store, place = stores[number], cursor // _STRIPES % _PLACES * _PLACE_WIDTH
+    width = 2 * (place & -place) if stripe else 0
+    start = (place - width // 2) & -2 * _PLACE_WIDTH
+    fitting = max(2 * _PLACE_WIDTH, _HASHES >> store.segment_at(start, _HASH_BITS).depth)
+    if not 0 < width <= _MAX_SEGMENTS * fitting:
+        stripe, width = 0, min(fitting, start & -start) if start else fitting
+    encoded = prefix.encode()
+    while stripe < _STRIPES and len(found) < STEP_ENTRIES:
+        _add_stripe(found, store, encoded, start, start + width, stripe)
+        stripe += 1
+    place = number * _HASHES + start + (width if stripe == _STRIPES else width // 2)
+    cursor = place // _PLACE_WIDTH * _STRIPES + stripe % _STRIPES
+    return cursor % (len(stores) * _PLACES * _STRIPES), found
+
+
+def _add_stripe(
+    found: list[tuple[str, bytes]], store: Store, prefix: bytes, start: int, end: int, stripe: int
+) -> None:
+    place = start
+    while place < end:
+        segment = store.segment_at(place, _HASH_BITS)
+        width = _HASHES >> segment.depth
+        for key, packed in segment.table.items_by_hash(stripe, _STRIPES, prefix):
+            if width <= end - start or start <= _leading_bits(key) < end:
+                found.append((key, packed))
+        place += width
+
+
+def _leading_bits(key: str) -> int:
+    key_hash: i64 = hash(key)
+    return key_hash >> HASH_BITS - _HASH_BITS & _HASHES - 1
