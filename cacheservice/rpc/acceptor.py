@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import errno
 import logging
-import select
 import socket
 import ssl
 import time
@@ -19,6 +18,7 @@ from typing import Final, TypeVar
 from cacheservice.limits import HANDSHAKE_SECONDS
 from cacheservice.rpc.tls import TlsTransport
 from cacheservice.util.certificates import PEER_PROTOCOL
+from cacheservice.util.sockets import has_hung_up
 
 _log = logging.getLogger(__name__)
 
@@ -96,13 +96,6 @@ async def _readable(accepted: socket.socket) -> None:
 def _resolve(future: asyncio.Future[None]) -> None:
     if not future.done():
         future.set_result(None)
-
-
-def has_hung_up(accepted: socket.socket) -> bool:
-    """Whether the caller has reset the connection or, on Linux, closed it, even if its data is unread."""
-    poll = select.poll()
-    poll.register(accepted, getattr(select, "POLLRDHUP", 0))
-    return bool(poll.poll(0))
 
 
 class Acceptor(ABC):

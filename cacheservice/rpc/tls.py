@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import socket
 import ssl
-from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any, Final
 
@@ -19,6 +18,25 @@ RECORD_BYTES: Final = 16_384
 """Maximum plaintext of one TLS record."""
 PIECE_BYTES: Final = 65_536
 """Maximum bytes to pass through OpenSSL at once. Its buffers keep their largest size until they are freed."""
+
+
+def write_in_pieces(transport: Any, parts: list[bytes | memoryview]) -> None:
+    """Writes to a TLS transport, ours or the event loop's, at most PIECE_BYTES at a time."""
+    piece: list[bytes | memoryview] = []
+    room = PIECE_BYTES
+    for part in parts:
+        rest = memoryview(part)
+        while len(rest) > room:
+            piece.append(rest[:room])
+            transport.write(b"".join(piece))
+            if transport.is_closing():
+                return
+            piece = []
+            rest = rest[room:]
+            room = PIECE_BYTES
+        piece.append(rest)
+        room -= len(rest)
+    transport.write(b"".join(piece))
 
 
 class TlsTransport:
@@ -127,17 +145,9 @@ class TlsTransport:
     # What our protocol calls.
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        if len(data) <= PIECE_BYTES:
-            self._encrypt(data)
+        if len(data) > PIECE_BYTES:
+            write_in_pieces(self, [memoryview(data)])
             return
-        view = memoryview(data)
-        for start in range(0, len(view), PIECE_BYTES):
-            self._encrypt(view[start : start + PIECE_BYTES])
-
-    def writelines(self, parts: Iterable[bytes | memoryview]) -> None:
-        self.write(b"".join(parts))
-
-    def _encrypt(self, data: bytes | bytearray | memoryview) -> None:
         if not data or self.is_closing():
             return
         try:

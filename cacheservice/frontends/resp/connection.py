@@ -33,7 +33,6 @@ from cacheservice.frontends.resp.turns import TurnQueue
 from cacheservice.resp.protocol import Encoded, Error, Parser, ProtocolError, Reply, encode
 from cacheservice.resp.slices import any_unfinished
 from cacheservice.resp.table import COMMANDS
-from cacheservice.rpc.acceptor import has_hung_up
 from cacheservice.rpc.server import ConnectionBudget, internal_error
 from cacheservice.server.config import Settings
 from cacheservice.server.gateway import Caller, Deferred, Gateway, Publisher
@@ -41,6 +40,7 @@ from cacheservice.server.script_cache import ScriptCache
 from cacheservice.server.telemetry.databases import DatabaseSizes
 from cacheservice.server.telemetry.redis_stats import RedisStats
 from cacheservice.util.certificates import names_in
+from cacheservice.util.sockets import has_hung_up
 
 UNAUTHENTICATED_BYTES: Final = 16 * 1024
 """Maximum size of a command before authentication."""

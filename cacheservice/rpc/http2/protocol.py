@@ -15,6 +15,7 @@ from typing import Any, Final, cast
 from cacheservice.rpc.http2.connection import Accept, Connection, Write, WriteMany
 from cacheservice.rpc.http2.frames import ProtocolError, is_one_frame
 from cacheservice.rpc.http2.memory_budget import MemoryBudget
+from cacheservice.rpc.tls import write_in_pieces
 from cacheservice.util.certificates import names_in
 
 _log = logging.getLogger(__name__)
@@ -41,8 +42,6 @@ CLOSE_SECONDS = 1.0
 """Time for queued data to be sent before the socket is closed regardless."""
 WRITE_BUFFER_BYTES = 1024 * 1024
 """Number of bytes that the socket may have buffered before the connection's streams are blocked."""
-TLS_WRITE_BYTES: Final = 64 * 1024
-"""Maximum size of one write of a large message over TLS."""
 
 READ_BYTES: Final = 250_000
 """Size from which received data has filled the event loop's buffer, so that the socket probably has more.
@@ -185,7 +184,7 @@ class Http2Protocol(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
         is_tls = self._transport.get_extra_info("sslcontext") is not None
-        write_many: WriteMany = self._write_in_pieces if is_tls else self._transport.writelines
+        write_many: WriteMany = self._write_over_tls if is_tls else self._transport.writelines
         writer = self._writer = CorkedWriter(self._transport.write, write_many)
         self.connection = Connection(
             writer.write, writer.write_many, self._max_message_bytes, self._accept, self._shared_budget
@@ -207,24 +206,9 @@ class Http2Protocol(asyncio.Protocol):
                 self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, NO_LINGER)
         self._on_open(self)
 
-    def _write_in_pieces(self, parts: list[bytes | memoryview]) -> None:
-        """Writes over TLS, whose buffer keeps the size of its largest write until the connection ends."""
+    def _write_over_tls(self, parts: list[bytes | memoryview]) -> None:
         transport = cast("asyncio.Transport", self._transport)
-        piece: list[bytes | memoryview] = []
-        room = TLS_WRITE_BYTES
-        for part in parts:
-            rest = memoryview(part)
-            while len(rest) > room:
-                piece.append(rest[:room])
-                transport.writelines(piece)
-                if transport.is_closing():
-                    return
-                piece = []
-                rest = rest[room:]
-                room = TLS_WRITE_BYTES
-            piece.append(rest)
-            room -= len(rest)
-        transport.writelines(piece)
+        write_in_pieces(transport, parts)
         if self._in_socket:  # An early piece may have paused the connection.
             self._count_in_socket(transport.get_write_buffer_size())
 

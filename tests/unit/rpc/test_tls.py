@@ -160,7 +160,7 @@ def test_a_caller_that_still_sends_gets_what_was_written_before_the_end(run: Run
         served.transport.pause_reading()
         caller.tls.write(b"too late")
         await caller.send(caller.outgoing.read())
-        served.transport.writelines([b"x" * 200_000, b"goodbye"])
+        served.transport.write(b"x" * 200_000 + b"goodbye")
         served.transport.close()
         assert await caller.read_to_end() == b"x" * 200_000 + b"goodbye"
         caller.socket.close()
