@@ -12,12 +12,14 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import suppress
 from enum import IntEnum
+from functools import partial
 from ipaddress import ip_address
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from cacheservice.limits import HANDSHAKE_SECONDS
 from cacheservice.rpc.tls import TlsTransport
 from cacheservice.util.certificates import PEER_PROTOCOL
+from cacheservice.util.scheduler import Scheduler
 from cacheservice.util.sockets import has_hung_up
 
 _log = logging.getLogger(__name__)
@@ -46,41 +48,43 @@ class Rank(IntEnum):
 
 
 class HandshakeQueue:
-    """Lets one step of one TLS handshake run in each iteration of the event loop.
+    """Decides which TLS handshake takes the next step of the scheduler's job "handshake".
 
-    A handshake costs as much as a hundred calls, so open connections are served between any two steps.
     Within a rank the newest goes first, because the oldest are about to give up (Maurer, "Fail at Scale",
     2015).
     """
 
-    def __init__(self) -> None:
-        self._waiting: list[dict[asyncio.Future[None], None]] = [{} for _ in Rank]
+    def __init__(self, scheduler: Scheduler) -> None:
+        self._scheduler = scheduler
+        self._waiting: list[dict[asyncio.Future[Any], Callable[[], object]]] = [{} for _ in Rank]
         self._is_scheduled = False
 
-    async def wait(self, accepted: socket.socket, rank: Rank = Rank.NEW) -> Rank:
-        """Waits for data from the caller, and then for its turn. Returns the rank of its next step."""
-        await _readable(accepted)
-        if rank is Rank.NEW and PEER_PROTOCOL.encode() in accepted.recv(HELLO_BYTES, socket.MSG_PEEK):
-            rank = Rank.PEER
-        turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._waiting[rank][turn] = None
+    async def run(self, rank: Rank, step: Callable[[], Item]) -> Item:
+        """Calls `step` in its turn, and returns or raises what it does."""
+        outcome: asyncio.Future[Item] = asyncio.get_running_loop().create_future()
+        self._waiting[rank][outcome] = step
         self._schedule()
         try:
-            await turn
+            return await outcome
         finally:
-            self._waiting[rank].pop(turn, None)
-        return min(rank, Rank.BEGUN)
+            self._waiting[rank].pop(outcome, None)
+            del outcome  # An error's traceback would otherwise keep OpenSSL's buffers in a cycle.
 
     def _schedule(self) -> None:
-        if not self._is_scheduled:
+        if not self._is_scheduled and any(self._waiting):
             self._is_scheduled = True
-            asyncio.get_running_loop().call_soon(self._next)
+            self._scheduler.call_soon("handshake", self._next)
 
     def _next(self) -> None:
         self._is_scheduled = False
         if waiting := next(filter(None, self._waiting), None):
-            _resolve(waiting.popitem()[0])
+            outcome, step = waiting.popitem()
             self._schedule()
+            if not outcome.cancelled():
+                try:
+                    outcome.set_result(step())
+                except Exception as error:
+                    outcome.set_exception(error.with_traceback(None))
 
 
 async def _readable(accepted: socket.socket) -> None:
@@ -99,14 +103,17 @@ def _resolve(future: asyncio.Future[None]) -> None:
 
 
 class Acceptor(ABC):
-    """The base of a server. `tls` returns the TLS context for each new connection; None means plaintext."""
+    """The base of a server. `tls` returns the TLS context for each new connection; None means plaintext.
 
-    def __init__(self, tls: Callable[[], ssl.SSLContext] | None) -> None:
+    Handshakes are a job of `scheduler`. A server that is alone on its event loop needs none.
+    """
+
+    def __init__(self, tls: Callable[[], ssl.SSLContext] | None, scheduler: Scheduler | None = None) -> None:
         self._tls = tls
         self._refused = HandshakeFailureLog()
         self._logs_at = 0.0
         self._handshakes: dict[asyncio.Task[None], None] = {}
-        self._queue = HandshakeQueue()
+        self._queue = HandshakeQueue(scheduler or Scheduler(time.thread_time_ns))
         self._listening: list[socket.socket] = []
         self._pauses: dict[socket.socket, asyncio.TimerHandle] = {}
         self._is_going_away = False
@@ -220,19 +227,31 @@ class Acceptor(ABC):
         loop = asyncio.get_running_loop()
         try:
             async with asyncio.timeout(HANDSHAKE_SECONDS):
-                rank = await self._queue.wait(accepted)
-            if has_hung_up(accepted):
-                raise ConnectionAbortedError("it has hung up")
-            tls = TlsTransport(context())
+                await _readable(accepted)
+                is_peer = PEER_PROTOCOL.encode() in accepted.recv(HELLO_BYTES, socket.MSG_PEEK)
+                begin = partial(_begin_handshake, accepted, context)
+                tls, reply = await self._queue.run(Rank.PEER if is_peer else Rank.NEW, begin)
             async with asyncio.timeout(HANDSHAKE_SECONDS):
                 while True:
-                    await loop.sock_sendall(accepted, tls.shake_hands(accepted))
+                    await loop.sock_sendall(accepted, reply)
                     if tls.is_established:
                         return tls
-                    await self._queue.wait(accepted, rank)
+                    await _readable(accepted)
+                    step = partial(tls.shake_hands, accepted)
+                    reply = await self._queue.run(Rank.PEER if is_peer else Rank.BEGUN, step)
         except BaseException:
             accepted.close()
             raise
+
+
+def _begin_handshake(
+    accepted: socket.socket, context: Callable[[], ssl.SSLContext]
+) -> tuple[TlsTransport, bytes]:
+    """Performs the first step of a handshake, and returns the bytes to send. Raises OSError."""
+    if has_hung_up(accepted):
+        raise ConnectionAbortedError("it has hung up")
+    tls = TlsTransport(context())
+    return tls, tls.shake_hands(accepted)
 
 
 def pop_oldest(items: dict[Item, None]) -> Item:

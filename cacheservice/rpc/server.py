@@ -39,6 +39,7 @@ from cacheservice.rpc.http2.memory_budget import ConnectionBudget as ConnectionB
 from cacheservice.rpc.http2.memory_budget import MemoryBudget as MemoryBudget
 from cacheservice.telemetry.latency import CallWaits
 from cacheservice.util.certificates import Certificates
+from cacheservice.util.scheduler import Scheduler
 from cacheservice.wire.status import status_code, to_status
 
 _log = logging.getLogger(__name__)
@@ -268,6 +269,8 @@ class ServerOptions(NamedTuple):
     """The per-caller memory accounts for open calls, beyond the first few of each connection."""
     checks_own_deadline: tuple[str, ...] = ()
     """Paths of the methods that run whatever DEADLINE_HEADER says, and must call `time_left_ms` to act."""
+    scheduler: Scheduler | None = None
+    """Runs the builtin server's TLS handshakes and long streams. By default, the server has its own."""
 
 
 class Server(Protocol):

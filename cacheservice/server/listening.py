@@ -21,7 +21,9 @@ def rpc_servers(
     if access.has_rules or settings.transport == "grpcio":
         open_calls = access.budgets.add("open calls", budget.limit // 2)
         options = options._replace(accounts=CallerAccounts(access.account_of_call, open_calls))
-    plaintext = ServerOptions(options.max_message_bytes, accounts=options.accounts)
+    plaintext = ServerOptions(
+        options.max_message_bytes, accounts=options.accounts, scheduler=options.scheduler
+    )
     if settings.transport == "grpcio":
         return GrpcioServer(options), GrpcioServer(plaintext)
     return BuiltinServer(options, budget, settings.connection_limit), BuiltinServer(plaintext, budget)

@@ -30,6 +30,7 @@ from cacheservice.server.gateway import Gateway
 from cacheservice.server.script_cache import ScriptCache
 from cacheservice.server.telemetry.databases import DatabaseSizes
 from cacheservice.server.telemetry.redis_stats import RedisStats
+from cacheservice.util.scheduler import Scheduler
 
 KEEPALIVE_SECONDS = 300
 """Idle time after which TCP probes a client, as in Redis."""
@@ -44,8 +45,9 @@ class RedisListener(Acceptor):
         tls: Callable[[], ssl.SSLContext] | None,
         budget: MemoryBudget,
         stats: RedisStats,
+        scheduler: Scheduler,
     ) -> None:
-        super().__init__(tls)
+        super().__init__(tls, scheduler)
         self._settings = settings
         self._stats = stats
         stats.refusals.local_names = LOCAL_NAMES

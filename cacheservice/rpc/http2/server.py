@@ -20,6 +20,7 @@ from cacheservice.rpc.http2.dispatch import (
 )
 from cacheservice.rpc.http2.memory_budget import MemoryBudget
 from cacheservice.rpc.http2.protocol import Http2Protocol
+from cacheservice.util.scheduler import Scheduler
 
 GOAWAY_SECONDS = 1.0
 """Time for clients to learn that they must open no more streams."""
@@ -50,8 +51,9 @@ class Server(Acceptor):
         limit: ConnectionLimit | None = None,
         refusal: CallCheck | None = None,
         account_of: Callable[[Stream], str] | None = None,
+        scheduler: Scheduler | None = None,
     ) -> None:
-        super().__init__(tls)
+        super().__init__(tls, scheduler)
         self._account_of = account_of
         self._accounts: dict[Http2Protocol, str] = {}
         """The account of each open connection: that of its first call with valid credentials."""

@@ -3,21 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+import select
 import socket
 import ssl
 import sys
 import weakref
 from collections.abc import Callable, Coroutine
-from contextlib import AsyncExitStack, ExitStack, suppress
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
 import uvloop
 
+from cacheservice.clock import ManualClock
 from cacheservice.rpc import acceptor
 from cacheservice.rpc.http2.dispatch import ConnectionLimit, reserve_of
+from cacheservice.rpc.http2.server import Server
 from cacheservice.util.certificates import Certificates, Tls, names_in
+from cacheservice.util.scheduler import Scheduler
 from tests.certificates import Authority
 from tests.unit.rpc.echo import Echoes
 from tests.unit.rpc.raw_client import (
@@ -182,25 +186,28 @@ def client_hello(certificates: Certificates) -> bytes:
     return hello.read()
 
 
-async def test_peers_go_first_and_then_the_newest_one_in_each_iteration(tls: Tls) -> None:
-    queue, loop = acceptor.HandshakeQueue(), asyncio.get_running_loop()
-    of_client, of_peer = client_hello(Certificates(tls)), client_hello(Certificates(tls, is_node=True))
-    served: list[str] = []
+async def test_peers_go_first_and_then_the_newest(tls: Tls, stack: AsyncExitStack) -> None:
+    certificates, scheduler = Certificates(tls), Scheduler(ManualClock().cpu_ns)
+    answered: list[str] = []
+    callers: dict[str, socket.socket] = {}
 
-    async def wait(name: str, accepted: socket.socket) -> None:
-        await queue.wait(accepted)
-        served.append(name)
-        loop.call_soon(served.append, "other work")
+    def note_answers() -> None:
+        waiting = [name for name in callers if name not in answered]
+        answered.extend(name for name in waiting if select.select([callers[name]], [], [], 0)[0])
 
-    with ExitStack() as sockets:
-        waits = []
-        for name in ("old", "peer", "middle", "new"):
-            accepted, caller = map(sockets.enter_context, socket.socketpair())
-            caller.sendall(of_peer if name == "peer" else of_client)
-            waits.append(wait(name, accepted))
-        await asyncio.gather(*waits)
-    assert served[::2] == ["peer", "new", "middle", "old"]
-    assert set(served[1::2]) == {"other work"}
+    def context() -> ssl.SSLContext:
+        note_answers()
+        return certificates.server_context(ssl.CERT_REQUIRED)
+
+    server = Server({}, 1_000, context, scheduler=scheduler)
+    stack.push_async_callback(server.close)
+    address = ("127.0.0.1", server.bind("127.0.0.1", 0))
+    for name in ("old", "peer", "middle", "new"):
+        callers[name] = stack.enter_context(socket.create_connection(address))
+        callers[name].sendall(client_hello(Certificates(tls, is_node=name == "peer")))
+    server.start()
+    await until(lambda: "handshake" in scheduler.stats and scheduler.stats["handshake"].steps == 4)
+    assert answered == ["peer", "new", "middle"], "each is answered before the next one begins"
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs POLLRDHUP")
