@@ -8,12 +8,12 @@ import sys
 from pathlib import Path
 
 BENCHMARKS = {
-    "store": "all_figures churn compression compression_hits hit_ratio memory miss_causes plot policies speed"
-    " stalls",
+    "store": "all_figures churn compression compression_hits hit_ratio memory miss_causes plot policies"
+    " speed",
     "client": "adapters builds forwarding frameworks go hot_key near_cache operations peers reconnects"
-    " redis_protocol stubs tail typescript",
+    " redis_protocol stubs typescript",
     "cluster": "abuse failover follow follow_race full_pods job_queues leaderboard leaderboard_faults"
-    " membership proxies regions sql strict transports",
+    " membership proxies regions sql strict tail transports",
     "persistence": "imports snapshots",
     "demos": "django_stampede feed feed_cluster flush fresh fresh_race loading restart staleness stampede",
 }
