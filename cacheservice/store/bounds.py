@@ -1,7 +1,7 @@
 """Limits on the work that the store does in one step, and on the free space that it keeps."""
 
 MAX_EVICTIONS = 500
-"""Maximum number of entries that one step evicts: compiled, it takes a millisecond or two."""
+"""Maximum number of entries that one large write evicts: compiled, it takes a millisecond."""
 MAX_URGENT_EVICTIONS = 2_000
 """The same for a write that is refused unless it makes its own room; see MAX_OVERDRAFT."""
 MIN_EVICTIONS = 4
@@ -28,8 +28,14 @@ BATCHES_PER_USE = 4
 
 That still ranks entries well enough for handoff, and saves a tenth of the time of a large read.
 """
-REMOVALS_PER_STEP = 500
-TAG_LOOKUPS_PER_STEP = 2_000
+REMOVALS_PER_STEP = 16
+"""Entries that a step of an invalidation removes. Each costs its caller several times as much as the store.
+"""
+BYTES_PER_STEP = 256 << 10
+"""Size of the removed entries from which a step ends early."""
+SLOTS_PER_STEP = 320
+"""Slots of a segment whose keys one step looks at."""
+TAG_LOOKUPS_PER_STEP = 256
 """Number of look-ups, one for each tag in each segment, after which a step of an invalidation ends."""
 ROOM_BYTES = 1_024
 """Upper estimate of the overhead of a new entry, in bytes."""
@@ -39,10 +45,11 @@ MOVED_PER_WRITE = 4
 """Entries per write that segment splits requested by `Store.reserve` may move; normal growth moves two."""
 RETRY_MS = 100
 EXPIRATIONS_PER_STEP = 40
-SEGMENTS_PER_STEP = 512
+EVICTIONS_PER_STEP = 50
+SEGMENTS_PER_STEP = 256
 """Maximum number of segments without expired entries that one call of `Store.maintain` checks."""
-MERGE_ENTRIES = 20
-"""Fixed cost of merging two segments, in entries moved."""
+EARLY_SPLIT_SHIFT = 4
+"""`Store.maintain` splits a segment that is within a sixteenth of the size at which a write would have to."""
 MAX_LENT = 0.75
 """Fraction of their memory that partitions which evict may have to lend to those which do not."""
 

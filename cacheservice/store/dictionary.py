@@ -161,7 +161,8 @@ class Samples:
         self._ends.append(len(self._data))
 
     def values(self) -> list[bytes]:
-        return [bytes(self._data[start:end]) for start, end in pairwise(self._ends)]
+        data = bytes(self._data)
+        return [data[start:end] for start, end in pairwise(self._ends)]
 
 
 def train(samples: Sequence[bytes], current: bytes | None) -> bytes | None:

@@ -8,6 +8,7 @@ from typing import Final
 from librt.vecs import vec
 from mypy_extensions import i64, u8
 
+from cacheservice.store.bounds import SLOTS_PER_STEP
 from cacheservice.store.entry import FLAGS, tags_of
 from cacheservice.store.expiry import ExpiryIndex
 from cacheservice.store.policy import EvictionPolicy
@@ -138,31 +139,10 @@ class Segment:
         table = self.table
         return [(table.key(slot), table.packed(slot)) for slot in (table.slots() if slots is None else slots)]
 
-    def split(self) -> Segment:
-        """Moves the entries whose hash has a 1 as its next bit to a new segment."""
-        shift: i64 = HASH_BITS - 1 - self.depth
-        self.depth += 1
-        other = Segment(self.policy, self._cost, self.depth)
-        table = self.table
-        staying: list[int] = []
-        going: list[int] = []
-        for slot in table.slots():
-            key = table.key(slot)
-            key_hash: i64 = hash(key)
-            if key_hash >> shift & 1:
-                going.append(slot)
-                other.bytes += self._cost(key, table.packed(slot))
-            else:
-                staying.append(slot)
-        self.bytes -= other.bytes
-        other._copy_from(self, going)
-        self._copy_from(self, staying)
-        return other
-
     def merged(self, other: Segment) -> Segment:
         """Returns a segment with the entries of both halves of a split. Neither half changes."""
         merged = Segment(self.policy, self._cost, self.depth - 1)
-        merged._copy_from(self, self.table.slots())
+        merged._copy_all(self)
         renumbering = [0] * other.table.end
         for slot in other.table.slots():
             key, packed = other.table.key(slot), other.table.packed(slot)
@@ -174,14 +154,18 @@ class Segment:
 
     def compact(self) -> None:
         """Copies keys and small entries to newly allocated memory, and releases the free slots."""
-        self._copy_from(self, self.table.slots())
+        self._copy_all(self)
 
-    def _copy_from(self, source: Segment, slots: list[int]) -> None:
-        """Replaces all entries with those that `source` has in `slots`."""
+    def _copy_all(self, source: Segment) -> None:
+        slots = source.table.slots()
+        self._copy_from(source, slots, source.table.copy(slots))
+
+    def _copy_from(self, source: Segment, slots: list[int], table: Table) -> None:
+        """Replaces all entries with those that `source` has in `slots`, of which `table` is a copy."""
         renumbering = [0] * source.table.end
         for index, slot in enumerate(slots):
             renumbering[slot] = FIRST_SLOT + index
-        self.table = source.table.copy(slots)
+        self.table = table
         self.policy = source.policy.copy(renumbering)
         self.expiry = source.expiry.copy(slots)
         self.tags = source.tags.copy(renumbering)
@@ -205,6 +189,61 @@ class Segment:
     def _unindex(self, slot: int, packed: bytes) -> None:
         if packed[FLAGS]:
             self.tags.remove(slot, tags_of(packed))
+
+
+class Split:
+    """Moves the entries of a segment whose hash has a 1 as its next bit to a new segment.
+
+    Most of the work can be done ahead, in steps that change nothing. Reads between them do no harm, because
+    the eviction order is copied last. After any other use of the segment, the split is no longer `is_valid`.
+    """
+
+    def __init__(self, segment: Segment) -> None:
+        self.segment = segment
+        self._table = segment.table
+        self._changes = segment.table.changes
+        self._next_slot: int = FIRST_SLOT
+        self._going: list[int] = []
+        self._staying: list[int] = []
+        self._going_bytes = 0
+        self._copies: list[Table] = []
+
+    @property
+    def is_valid(self) -> bool:
+        return self.segment.table is self._table and self._table.changes == self._changes
+
+    def prepare(self) -> bool:
+        """Takes one step. Returns False if none was left."""
+        table = self._table
+        if self._next_slot < table.end:
+            shift: i64 = HASH_BITS - 1 - self.segment.depth
+            for slot in table.slots_between(self._next_slot, self._next_slot + SLOTS_PER_STEP):
+                key = table.key(slot)
+                key_hash: i64 = hash(key)
+                if key_hash >> shift & 1:
+                    self._going.append(slot)
+                    self._going_bytes += self.segment._cost(key, table.packed(slot))
+                else:
+                    self._staying.append(slot)
+            self._next_slot += SLOTS_PER_STEP
+        elif len(self._copies) < 2:
+            self._copies.append(table.copy(self._staying if self._copies else self._going))
+        else:
+            return False
+        return True
+
+    def finish(self) -> Segment:
+        """Takes the remaining steps, splits the segment, and returns the new one."""
+        while self.prepare():
+            pass
+        segment = self.segment
+        segment.depth += 1
+        other = Segment(segment.policy, segment._cost, segment.depth)
+        other.bytes = self._going_bytes
+        segment.bytes -= other.bytes
+        other._copy_from(segment, self._going, self._copies[0])
+        segment._copy_from(segment, self._staying, self._copies[1])
+        return other
 
 
 class TagIndex:

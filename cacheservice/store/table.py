@@ -49,11 +49,13 @@ class Table:
     entries are never empty, and there must be fewer than MAX_SLOTS.
     """
 
-    __slots__ = ("_buckets", "_free", "_large", "_mask", "_pages", "_rows", "_vacant", "end")
+    __slots__ = ("_buckets", "_free", "_large", "_mask", "_pages", "_rows", "_vacant", "changes", "end")
 
     def __init__(self) -> None:
         self.end = FIRST_SLOT
         """Upper bound of the slots that have been used."""
+        self.changes: i64 = 0
+        """Number of additions, replacements and removals."""
         self._free = 0
         self._rows = vec[i16]()
         self._buckets = vec[i16]([0])
@@ -90,8 +92,17 @@ class Table:
 
     def slots(self) -> list[int]:
         """Returns the slots that have an entry, in ascending order."""
+        return self.slots_between(FIRST_SLOT, self.end)
+
+    def slots_between(self, first: int, end: int) -> list[int]:
+        """Like `slots`, but only those from `first` to before `end`."""
         rows = self._rows
-        return [slot for slot in range(FIRST_SLOT, self.end) if rows[slot * _FIELDS + _HASH] != _FREE]
+        return [slot for slot in range(first, min(end, self.end)) if rows[slot * _FIELDS + _HASH] != _FREE]
+
+    def keys_with(self, prefix: str, first: int, end: int) -> list[str]:
+        """Returns the keys that begin with `prefix` in the slots from `first` to before `end`."""
+        keys = [self.key(slot) for slot in self.slots_between(first, end)]
+        return [key for key in keys if key.startswith(prefix)] if prefix else keys
 
     def key(self, slot: int) -> str:
         return self._encoded_key(slot).decode()
@@ -141,6 +152,7 @@ class Table:
     def add(self, key: str, key_hash: i64, packed: bytes) -> int:
         """Adds an entry for a key that the table does not have, and returns its slot. See `check_key`."""
         text = key.encode()
+        self.changes += 1
         slot = self._free
         if slot:
             self._free = self._rows[slot * _FIELDS + _NEXT]
@@ -157,6 +169,7 @@ class Table:
         return slot
 
     def replace(self, slot: int, packed: bytes) -> None:
+        self.changes += 1
         rows, row = self._rows, slot * _FIELDS
         start: int = rows[row + _START] + rows[row + _KEY_SIZE]
         size = self._release_entry(slot)
@@ -165,6 +178,7 @@ class Table:
             self._splice(slot, start, start + size, small)
 
     def remove(self, slot: int) -> None:
+        self.changes += 1
         rows, row = self._rows, slot * _FIELDS
         self._unchain(slot)
         rows[row + _HASH] = _FREE

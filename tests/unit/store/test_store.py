@@ -13,9 +13,12 @@ from cacheservice.store import POLICIES, Entry, Packed, Store, cost_of_one, pack
 from cacheservice.store import store as store_module
 from cacheservice.store.bounds import (
     BATCHES_PER_USE,
+    BYTES_PER_STEP,
+    EVICTIONS_PER_STEP,
     EXPIRATIONS_PER_STEP,
     MAX_EVICTIONS,
     REMOVALS_PER_STEP,
+    SLOTS_PER_STEP,
     TAG_LOOKUPS_PER_STEP,
 )
 from cacheservice.store.entry import cost_in_bytes
@@ -173,7 +176,7 @@ def test_when_the_limit_is_lowered_maintenance_evicts_down_to_it() -> None:
     for number in range(3_000):
         store.set(str(number), PLAIN)
     store.limit = 500
-    for _ in range(2_500 // MAX_EVICTIONS):
+    for _ in range(2_500 // EVICTIONS_PER_STEP):
         assert len(store) > 500
         assert store.maintain(0)
     assert len(store) == 500
@@ -330,7 +333,7 @@ def test_a_huge_entry_evicts_some_at_once_and_maintenance_the_rest() -> None:
     while store.bytes > store.max_bytes:
         evictions = store.stats.evictions
         assert store.maintain(0)
-        assert store.stats.evictions - evictions <= MAX_EVICTIONS
+        assert store.stats.evictions - evictions <= EVICTIONS_PER_STEP
         slices += 1
     assert slices > 2
     assert not store.maintain(0)
@@ -462,7 +465,7 @@ def scanned(store: Store, prefix: str, page: int | None) -> Iterator[list[str]]:
 @pytest.mark.parametrize("by", ["tag", "prefix"])
 def test_an_invalidation_finds_what_was_there_when_it_began_although_segments_split(by: str) -> None:
     store = Store(1 << 30)
-    for number in range(3 * REMOVALS_PER_STEP):
+    for number in range(1_500):
         store.set(f"p:{number}", pack(Entry(b"", 1, 0, tags=("red",))))
     segments = len(list(places(store)))
     removed = 0
@@ -472,7 +475,7 @@ def test_an_invalidation_finds_what_was_there_when_it_began_although_segments_sp
         for number in islice(others, 2 * len(step)):
             store.set(f"q:{number}", PLAIN)
     assert len(list(places(store))) > segments
-    assert removed == store.stats.invalidated == 3 * REMOVALS_PER_STEP
+    assert removed == store.stats.invalidated == 1_500
     assert all(key.startswith("q:") for key in store)
     check_books(store)
 
@@ -589,6 +592,78 @@ def test_the_steps_of_an_invalidation_by_tag_are_bounded_by_work_and_not_by_segm
     assert len(list(store.invalidate_tag(["blue"] * TAG_LOOKUPS_PER_STEP, 1))) >= len(list(places(store))) > 1
     assert max(map(len, store.invalidate_tag(["red"], 1))) == REMOVALS_PER_STEP
     assert not len(store)
+
+
+@pytest.mark.parametrize("by", ["expiry", "eviction", "tag", "prefix"])
+def test_a_step_removes_few_large_entries(by: str) -> None:
+    store = Store(1 << 30)
+    for number in range(10):
+        store.set(f"p:{number}", pack(Entry(bytes(BYTES_PER_STEP // 2), 1, 0, 500, tags=("red",))))
+    store.limit = 0 if by == "eviction" else store.limit
+    steps: dict[str, Iterator[object]] = {
+        "expiry": iter(lambda: store.maintain(TICK_MS), False),
+        "eviction": iter(lambda: store.maintain(0), False),
+        "tag": store.invalidate_tag(["red"], 1),
+        "prefix": store.invalidate_prefix("p:", 1),
+    }
+    assert [len(store) for _ in steps[by]][:5] == [8, 6, 4, 2, 0]
+
+
+def nearly_full(policy: str = "lru") -> tuple[Store, list[str]]:
+    """Returns a store with a single segment that is about to be split, and its keys."""
+    store = Store(1 << 30, policy)
+    keys = [f"p:{number}" for number in range(MAX_ENTRIES - 10)]
+    store.set_many([(key, pack(Entry(b"", 1, 0, expires=9_000, tags=("red",)))) for key in keys])
+    return store, keys
+
+
+def test_a_nearly_full_segment_is_split_in_steps_and_keeps_the_reads_between_them() -> None:
+    store, keys = nearly_full()
+    read: list[str] = []
+    while len(list(store.counts())) == 1:
+        read.append(keys[len(read)])
+        store.get(read[-1], 0)
+        assert store.maintain(0)
+    assert len(read) > MAX_ENTRIES // SLOTS_PER_STEP + 2
+    for ranked in store.ranked_keys():
+        own = [key for key in reversed(read) if key in ranked]
+        assert ranked[: len(own)] == own
+    assert sorted(store) == sorted(keys)
+    check_books(store)
+
+
+@pytest.mark.parametrize("steps", [2, 7])
+@pytest.mark.parametrize("change", ["add", "replace", "delete", "compact", "split"])
+def test_a_change_between_the_steps_of_a_split_is_kept(change: str, steps: int) -> None:
+    store, keys = nearly_full()
+    store.delete(keys[0])  # So that a compaction gives the entries other slots.
+    for _ in range(steps):
+        store.maintain(0)
+    assert len(list(store.counts())) == 1
+    if change == "delete":
+        store.delete(keys[1])
+    elif change == "compact":
+        list(store.compact())
+    else:
+        written = {"add": ["new"], "replace": [keys[1]], "split": [f"new{number}" for number in range(20)]}
+        store.set_many([(key, PLAIN) for key in written[change]])
+    held = {key: store.peek(key, 0) for key in store}
+    maintain(store, 0)
+    assert len(list(store.counts())) == 2
+    assert {key: store.peek(key, 0) for key in store} == held
+    check_books(store)
+
+
+@pytest.mark.parametrize("change", ["compact", "split"])
+def test_a_walk_within_a_segment_finds_all_keys_although_they_move(change: str) -> None:
+    store, keys = nearly_full()
+    store.pop_many(keys[:10])
+    steps = store.keys_with("p:")
+    first = next(steps)
+    list(store.compact()) if change == "compact" else maintain(store, 0)
+    found = [first, *steps]
+    assert max(map(len, found)) == SLOTS_PER_STEP
+    assert sorted(key for step in found for key in step) == sorted(keys[10:])
 
 
 def test_a_step_of_an_invalidation_by_prefix_or_a_scan_looks_at_one_segment(most_in_a_segment: int) -> None:
