@@ -21,7 +21,9 @@ UNRESTRICTED: Final = ""
 MAX_TABLE_BYTES = 64 << 20
 """Limit for a single table on a large node, so that growing or listing it does not hold up the node."""
 _STEP_SHIFT: Final = 10
-"""Tables evict 1/1024 of their common limit at a time, because choosing a victim costs more than a row."""
+_MAX_STEP_BYTES: Final = 8 << 10
+"""Tables evict 1/1024 of their common limit at a time, up to this: choosing a victim costs more than a row.
+"""
 
 Key = TypeVar("Key")
 Value = TypeVar("Value")
@@ -242,7 +244,7 @@ class Budgets:
             if victim is None:
                 return
             table, account = victim
-            if not _evict(table, account, self.memory.table_limit >> _STEP_SHIFT):
+            if not _evict(table, account, min(self.memory.table_limit >> _STEP_SHIFT, _MAX_STEP_BYTES)):
                 pinned.add((table.resource, account))
 
 

@@ -11,6 +11,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from itertools import islice
 from math import inf
 
 from cacheservice.clock import Clock
@@ -75,8 +76,10 @@ class Schedule:
         for slot in range(self._next, now // SLOT_MS):
             rows, self._next = self._slots.pop(slot, bytearray()), slot + 1
             self._budget.charge(UNRESTRICTED, -len(rows))
-            for row in rows.split(_SEPARATOR)[:-1]:
-                yield row.decode(errors="surrogatepass")
+            start = 0
+            while (end := rows.find(_SEPARATOR, start)) >= 0:
+                yield rows[start:end].decode(errors="surrogatepass")
+                start = end + 1
 
 
 class Flusher:
@@ -230,17 +233,21 @@ class Flusher:
             self._schedule.restart(self._clock.now_ms())
 
     async def _search(self) -> None:
-        """Schedules all covered entries, one segment of the store at a time."""
+        """Schedules all covered entries."""
         self._must_search.clear()
         self._advance()
         self._schedule.restart(self._clock.now_ms())
-        for _, found in self._shard.store.walk():
-            for key, packed in found:
-                self._note(key, packed, may_remove=True)
-            await self._remove_due()
-            await asyncio.sleep(0)
-            if not self._running:
-                return
+        for part in self._shard.store.parts.values():
+            for keys in part.keys_with(""):
+                for start in range(0, len(keys), REMOVALS_PER_STEP):
+                    await self._shard.scheduler.pause("flush")
+                    now = self._clock.now_ms()
+                    for key in keys[start : start + REMOVALS_PER_STEP]:
+                        self._note(key, part.peek(key, now), may_remove=True)
+                await self._remove_due()
+                await self._shard.scheduler.pause("flush")
+                if not self._running:
+                    return
         self._has_overdue &= self._must_search.is_set()
 
     def _note(self, key: str, packed: bytes | None, *, may_remove: bool = False) -> None:
@@ -254,10 +261,11 @@ class Flusher:
     async def _remove_due(self) -> None:
         now = self._clock.now_ms()
         self._advance()
-        for count, key in enumerate(self._schedule.take(now), 1):
-            self._shard.sweep_key(key, now)
-            if count % REMOVALS_PER_STEP == 0:
-                await asyncio.sleep(0)
+        due = self._schedule.take(now)
+        while keys := list(islice(due, REMOVALS_PER_STEP)):
+            await self._shard.scheduler.pause("flush")
+            for key in keys:
+                self._shard.sweep_key(key, now)
 
     # The interface `ChangeListener`: covered entries also arrive after the search.
 

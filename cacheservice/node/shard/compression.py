@@ -50,10 +50,12 @@ MIN_SWEEP_PAUSE: Final = 1_200
 """Minimum number of `maintain` calls (a minute's worth) between sweeps for unused dictionaries."""
 ENTRIES_PER_PAUSE: Final = 100
 """The pause between sweeps grows by one call per this many entries, which bounds their share of time."""
-RECOMPRESS_BYTES_PER_STEP: Final = 64 * 1024
-"""Bytes of entries that one step of a sweep recompresses, in about a millisecond."""
+RECOMPRESS_BYTES_PER_STEP: Final = 8 * 1024
+"""Bytes of entries that one step of a sweep recompresses, in about 0.1 ms."""
 RECOMPRESS_OVERHEAD_BYTES: Final = 400
 """Fixed cost of recompressing an entry, expressed in bytes of RECOMPRESS_BYTES_PER_STEP."""
+LOOKUP_BYTES: Final = 32
+"""The same for looking at an entry."""
 _BEFORE_ALL: Final = -1
 """A time at which no entry has expired. Expired entries need their dictionary until they are removed."""
 
@@ -369,9 +371,13 @@ class Compression:
         """
         unused, needs_numbers = self._retired(), self._are_numbers_short()
         for part in self._store.parts.values():
-            for keys in part.ranked_keys():
+            for keys in part.keys_with(""):
                 effort = 0
                 for key in keys:
+                    if effort >= RECOMPRESS_BYTES_PER_STEP:
+                        effort = 0
+                        yield True
+                    effort += LOOKUP_BYTES
                     stored = part.peek(key, _BEFORE_ALL)
                     if stored is None or not (has_new_dictionary or is_compressed(stored)):
                         continue
@@ -380,9 +386,6 @@ class Compression:
                         effort += RECOMPRESS_OVERHEAD_BYTES + size_of(stored)
                     elif is_compressed(stored):
                         unused.discard(number_in(stored))
-                    if effort >= RECOMPRESS_BYTES_PER_STEP:
-                        effort = 0
-                        yield True
                 yield True
         for number in unused:
             del self._dictionaries[number]

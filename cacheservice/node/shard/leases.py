@@ -68,7 +68,7 @@ SHARED_MS: Final = 2_000
 """How long a loaded value is kept for waiting callers, which ask at least once a second."""
 LATE_MS = 600_000
 """How long an expired lease may still store a value, and an unstored load is remembered."""
-EXPIRATIONS_PER_STEP = 500
+EXPIRATIONS_PER_STEP = 40
 """Maximum number of rows that one call of `maintain` drops."""
 
 _TOKEN_VERSION_BYTES: Final = 8

@@ -66,5 +66,6 @@ class HitVerifier:
     def forget(self, name: str) -> None:
         """Like `ShardObserver.forget`."""
 
-    def maintain(self, now: int) -> None:
-        """Is called several times a second."""
+    def maintain(self, now: int) -> bool:  # noqa: ARG002
+        """Is called several times a second, and again soon if it returns True."""
+        return False

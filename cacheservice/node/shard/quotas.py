@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from typing import NamedTuple
 
 from cacheservice.clock import Clock
 from cacheservice.errors import NamespaceFull, format_key
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.store import PartitionedStore, Store
-from cacheservice.store.entry import cost_in_bytes
+from cacheservice.store.bounds import BYTES_PER_STEP, EVICTIONS_PER_STEP
+from cacheservice.util.scheduler import Scheduler
 
 PAUSE_SECONDS = 0.05
+KEYS_PER_STEP = 160
 RECOUNT_PAUSE_FACTOR = 50
 """Unless urgent, the pause after measuring an application's usage is this many times the time it took."""
 REFUSING_PAUSE_FACTOR = 5
@@ -107,14 +109,15 @@ class Quotas:
         self._due: dict[Quota, _Due] = {}
         self._kept_due: dict[Quota, _Due] = {}
 
-    async def run(self) -> None:
+    async def run(self, scheduler: Scheduler) -> None:
         while True:
+            await scheduler.pause("quotas")
             for _ in self.enforce():
-                await asyncio.sleep(0)
+                await scheduler.pause("quotas")
             await asyncio.sleep(PAUSE_SECONDS)
 
     def enforce(self) -> Iterator[None]:
-        """Enforces the quotas that are due, in steps of one segment of the store."""
+        """Enforces the quotas that are due, in steps."""
         usage = self._usage
         self._due = {quota: self._due.get(quota, _Due(0, 0)) for quota in usage.quotas()}
         self._kept_due = {quota: self._kept_due.get(quota, _Due(0, 0)) for quota in self._due}
@@ -125,18 +128,13 @@ class Quotas:
             began = self._clock.now_ms()
             if written - due.written <= (0 if began >= due.at_ms else self._urgent_bytes):
                 continue
-            held = 0
-            for _, entries in _entries(quota, self._parts):
-                held += sum(size for _, size in entries)
-                yield
+            held = yield from _measure(quota, self._parts)
             now = self._clock.now_ms()
             allowed = max(
                 0, quota.max_bytes - usage.set_aside.get(quota.application, 0) - usage.kept.get(quota, 0)
             )
             if held > allowed:
-                for freed in self._evict(quota, held, allowed):
-                    held -= freed
-                    yield
+                held -= yield from self._evict(quota, held, allowed)
             self._due[quota] = _Due(written + allowed - held, now + (now - began) * RECOUNT_PAUSE_FACTOR)
 
     def _measure_kept(self, quota: Quota) -> Iterator[None]:
@@ -148,33 +146,52 @@ class Quotas:
         is_urgent = may_be_over > URGENT_SHARE * sum(part.max_bytes for part in parts)
         if not (is_urgent or (may_have_changed and began >= due.at_ms)):
             return
-        held = 0
-        for _, entries in _entries(quota, parts):
-            held += sum(size for _, size in entries)
-            yield
+        held = yield from _measure(quota, parts)
         now, room = self._clock.now_ms(), max(0, quota.max_bytes - held)
         pause_ms = (now - began) * (RECOUNT_PAUSE_FACTOR if room else REFUSING_PAUSE_FACTOR)
         self._usage.kept[quota] = held
         self._kept_due[quota] = _Due(written + room, now + pause_ms, size if held else 0)
 
-    def _evict(self, quota: Quota, held: int, allowed: int) -> Iterator[int]:
-        """Evicts an equal fraction of the application's bytes from each segment; yields the bytes freed."""
-        seen = freed = 0
-        for part, entries in _entries(quota, self._parts):
-            before = freed
-            seen += sum(size for _, size in entries)
-            while entries and seen - freed > seen * allowed // held:
-                key, size = entries.pop()
-                part.evict(key)
-                self._evicted[quota.application] += 1
-                freed += size
-            yield freed - before
+    def _evict(self, quota: Quota, held: int, allowed: int) -> Generator[None, None, int]:
+        """Evicts an equal fraction of the application's bytes from each segment; returns the bytes freed."""
+        seen = freed = effort = 0
+        for part in self._parts:
+            for ranked in part.ranked_keys():
+                keys = [key for key in ranked if key.startswith(quota.prefixes)]
+                yield
+                seen += yield from _total_size(part, keys)
+                while keys and seen - freed > seen * allowed // held:
+                    if size := _size(part, key := keys.pop()):
+                        part.evict(key)
+                        self._evicted[quota.application] += 1
+                        freed += size
+                    effort += max(size, BYTES_PER_STEP // EVICTIONS_PER_STEP)
+                    if effort >= BYTES_PER_STEP:
+                        effort = 0
+                        yield
+        return freed
 
 
-def _entries(quota: Quota, parts: list[Store]) -> Iterator[tuple[Store, list[tuple[str, int]]]]:
-    """Yields the application's keys and their bytes for each segment, the least valuable last."""
-    prefixes = quota.prefixes
+def _measure(quota: Quota, parts: list[Store]) -> Generator[None, None, int]:
+    """Returns the bytes of the application's entries."""
+    held, prefixes = 0, quota.prefixes
     for part in parts:
-        cost = cost_in_bytes(part.policy)
-        for _, found in part.walk():
-            yield part, [(key, cost(key, packed)) for key, packed in found if key.startswith(prefixes)]
+        for ranked in part.ranked_keys():
+            keys = [key for key in ranked if key.startswith(prefixes)]
+            yield
+            held += yield from _total_size(part, keys)
+    return held
+
+
+def _total_size(part: Store, keys: list[str]) -> Generator[None, None, int]:
+    total = 0
+    for start in range(0, len(keys), KEYS_PER_STEP):
+        total += sum(_size(part, key) for key in keys[start : start + KEYS_PER_STEP])
+        yield
+    return total
+
+
+def _size(part: Store, key: str) -> int:
+    """Returns the bytes of the key's entry, even if it has expired; 0 if it has gone."""
+    packed = part.peek(key, -1)
+    return 0 if packed is None else part.cost(key, packed)

@@ -15,6 +15,7 @@ from cacheservice.node.shard.compression import Compression, size_of
 from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone, plain_kind
 from cacheservice.store import PartitionedStore, Store, Usage, dead_before
 from cacheservice.store.entry import contents_bytes, is_collection, value_start
+from cacheservice.util.scheduler import Scheduler
 
 MAX_NAMESPACES = 10_000
 OTHERS = "*"
@@ -36,10 +37,13 @@ class NamespaceSize(NamedTuple):
 class Sweeps:
     """Invalidates and counts the entries of this node. A slice takes a millisecond or two."""
 
-    def __init__(self, store: Store | PartitionedStore, compression: Compression, clock: Clock) -> None:
+    def __init__(
+        self, store: Store | PartitionedStore, compression: Compression, clock: Clock, scheduler: Scheduler
+    ) -> None:
         self._store = store
         self._compression = compression
         self._clock = clock
+        self._scheduler = scheduler
         self._usage: Usage = {}
         self._counts_at = 0
 
@@ -62,9 +66,10 @@ class Sweeps:
                 step for each in patterns for step in self._store.invalidate_prefix(each, version, is_spared)
             )
         counted = 0
+        await self._scheduler.pause("invalidation")
         for removed in steps:
             counted += sum(counts(key) for key, _ in removed)
-            await asyncio.sleep(0)
+            await self._scheduler.pause("invalidation")
         return counted
 
     async def usage(self, limit: int) -> dict[str, NamespaceSize]:

@@ -1,6 +1,7 @@
 """Remembers deletions and invalidations, so that a delayed older write cannot resurrect an entry.
 
-A tombstone stands for a single key, a range tombstone for all entries with a tag or prefix.
+A tombstone stands for a single key, a range tombstone for all entries with a tag or prefix. Each holds until
+the node's upkeep calls `expire` after its time, so that no request has to drop any.
 """
 
 from __future__ import annotations
@@ -59,7 +60,6 @@ class Tombstones:
         self._since = 0
 
     def __len__(self) -> int:
-        self.expire()
         return self._others.count + self._journaled.count
 
     def keys(self) -> list[str]:
@@ -73,7 +73,6 @@ class Tombstones:
         for key in keys:
             is_journaled = self._has_journaled and self._namespaces.of(key).guarantee is Guarantee.DURABLE
             table = journaled if is_journaled else others
-            table.expire(now)
             table.put(key, version, now, accounts.of(key))
             if self.is_retaining:
                 self.mark_outdated(key, version)
@@ -88,7 +87,6 @@ class Tombstones:
         retained = self._retained.get(key, 0) if self.is_retaining else 0
         if not self.may_exist:
             return retained
-        self.expire()
         return max(retained, self._others.version(key) or self._journaled.version(key))
 
     def has(self, key: str) -> bool:
@@ -347,7 +345,6 @@ class RangeTombstones:
 
     def add(self, tombstone: RangeTombstone) -> bool:
         """Records an invalidation; returns False if it, or a later one of its tag or prefix, is known."""
-        self.expire()
         table, name = self._table, chr(tombstone.kind) + tombstone.pattern
         now = self._clock.now_ms()
         if table.time(name) is None:
@@ -386,7 +383,6 @@ class RangeTombstones:
             if self._matches(ramp.tombstone, key, tags) and _moment(ramp, key) <= self.ramped_until:
                 # The entries that last until the end have this source version; see `SourceVersions`.
                 highest = max(highest, ramp.tombstone.version - 1)
-        self.expire()
         if self.forgotten:
             for sweep in self._sweeping:
                 version = sweep[0].version
@@ -471,7 +467,6 @@ class RangeTombstones:
 
     def latest(self, count: int) -> list[RangeTombstone]:
         """Returns the range tombstones that were added last, the oldest first."""
-        self.expire()
         rows = self._table.latest(count)
         return [RangeTombstone(_KINDS_BY_MARK[name[0]], name[1:], version) for name, version in rows]
 

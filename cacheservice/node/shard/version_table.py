@@ -3,28 +3,37 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from heapq import heappop, heappush, heapreplace, merge
 from itertools import islice
 from operator import itemgetter
 from typing import Final
+
+from mypy_extensions import i64
 
 from cacheservice.node.budgets import Budgets, text_bytes
 
 ROW_BYTES: Final = 170
 """Approximate memory of a row without its name: a slot of a dict, a string and one integer."""
-EXPIRATIONS_PER_STEP: Final = 200
+EXPIRATIONS_PER_STEP: Final = 50
 
 _VERSION_BITS: Final = 64
 _TIME_BITS: Final = 44
 _VERSION_MASK: Final = (1 << _VERSION_BITS) - 1
 _TIME_MASK: Final = (1 << _TIME_BITS) - 1
 _BATCH_PART: Final = 64
+_PARTS: Final = 64
+"""A power of two. A dict is resized in one step, which would take 15 ms for a full table."""
 
 
-class _Rows:
-    """The rows of one account, the oldest first. Each integer has a serial number, a time and a version."""
+def _part_of(name: str) -> int:
+    name_hash: i64 = hash(name)
+    return name_hash >> 32 & _PARTS - 1  # A dict uses the lowest bits.
 
-    def __init__(self, account: str) -> None:
-        self.account = account
+
+class _Part:
+    """Rows by name, the oldest first. Each integer has a serial number, a time and a version."""
+
+    def __init__(self) -> None:
         self.by_name: dict[str, int] = {}
         self._oldest: list[tuple[str, int]] = []
         """The next candidates for `oldest`, in reverse. A dict is slow to find its first row after removals,
@@ -47,8 +56,53 @@ class _Rows:
             self._oldest.pop()
 
 
+class _Rows:
+    """The rows of one account, divided by the hashes of their names."""
+
+    def __init__(self, account: str) -> None:
+        self.account = account
+        self.count = 0
+        self.parts: dict[int, _Part] = {}
+        self._heads: list[int] = []
+        """A heap with a number for each part: a lower bound of its rows times _PARTS, plus its index."""
+
+    def get(self, name: str) -> int:
+        """Returns the name's row, or 0."""
+        part = self.parts.get(_part_of(name))
+        return 0 if part is None else part.by_name.get(name, 0)
+
+    def add(self, name: str, row: int) -> None:
+        index = _part_of(name)
+        part = self.parts.get(index)
+        if part is None:
+            part = self.parts[index] = _Part()
+            heappush(self._heads, row * _PARTS + index)
+        part.by_name[name] = row
+        self.count += 1
+
+    def remove(self, name: str) -> None:
+        del self.parts[_part_of(name)].by_name[name]
+        self.count -= 1
+
+    def oldest(self) -> tuple[str, int]:
+        """Returns the oldest name and its row. There must be one."""
+        while True:
+            bound = self._heads[0]
+            index = bound & _PARTS - 1
+            part = self.parts[index]
+            if not part.by_name:
+                heappop(self._heads)
+                del self.parts[index]
+                continue
+            name, row = part.oldest()
+            head = row * _PARTS + index
+            if head == bound:
+                return name, row
+            heapreplace(self._heads, head)
+
+
 class VersionTable:
-    """Remembers a version for each name, for `lifetime_ms` or until `Budgets.trim` evicts it.
+    """Remembers a version for each name, until `expire` finds it `lifetime_ms` old or `trim` evicts it.
 
     Times are readings of `Clock.now_ms`, and none is before `now`. `on_drop` gets the name, version and time
     of each row that has expired or was evicted.
@@ -95,7 +149,7 @@ class VersionTable:
             rows = self._by_account[account] = _Rows(account)
         self.count += 1
         self.added += 1
-        rows.by_name[name] = (self.added << _TIME_BITS | now - self._began) << _VERSION_BITS | version
+        rows.add(name, (self.added << _TIME_BITS | now - self._began) << _VERSION_BITS | version)
         if account != self._uncharged_account:
             self._charge()
             self._uncharged_account = account
@@ -113,7 +167,7 @@ class VersionTable:
     def remove(self, name: str) -> None:
         """Removes the row, if there is one."""
         for rows in self._by_account.values():
-            if name in rows.by_name:
+            if rows.get(name):
                 self._remove(rows, name)
                 return
 
@@ -121,16 +175,15 @@ class VersionTable:
         """Returns all names, in no particular order."""
         names: list[str] = []
         for rows in self._by_account.values():
-            names.extend(rows.by_name)
+            for part in rows.parts.values():
+                names.extend(part.by_name)
         return names
 
     def latest(self, count: int) -> list[tuple[str, int]]:
         """Returns the names and versions that were put last, the oldest first."""
-        found: list[tuple[str, int]] = []
-        for rows in self._by_account.values():
-            found.extend(islice(rows.by_name.items(), max(0, len(rows.by_name) - count), None))
-        found.sort(key=itemgetter(1))
-        return [(name, row & _VERSION_MASK) for name, row in found[max(0, len(found) - count) :]]
+        parts = [part for rows in self._by_account.values() for part in rows.parts.values()]
+        newest = merge(*[reversed(part.by_name.items()) for part in parts], key=itemgetter(1), reverse=True)
+        return [(name, row & _VERSION_MASK) for name, row in islice(newest, count)][::-1]
 
     def expire(self, now: int) -> bool:
         """Drops a bounded number of expired rows; returns whether there may be more."""
@@ -138,7 +191,7 @@ class VersionTable:
             return False
         expires_at, left = now + self._lifetime_ms, EXPIRATIONS_PER_STEP
         for rows in list(self._by_account.values()):
-            while rows.by_name:
+            while rows.count:
                 ends = self._time_in(rows.oldest()[1]) + self._lifetime_ms
                 if now < ends:
                     expires_at = min(expires_at, ends)
@@ -152,8 +205,8 @@ class VersionTable:
 
     def _row(self, name: str) -> int:
         for rows in self._by_account.values():
-            row = rows.by_name.get(name)
-            if row is not None:
+            row = rows.get(name)
+            if row:
                 return row
         return 0
 
@@ -169,8 +222,8 @@ class VersionTable:
         return True
 
     def _remove(self, rows: _Rows, name: str) -> None:
-        del rows.by_name[name]
-        if not rows.by_name:
+        rows.remove(name)
+        if not rows.count:
             del self._by_account[rows.account]
         self.count -= 1
         self.budget.charge(rows.account, -ROW_BYTES - text_bytes(name))

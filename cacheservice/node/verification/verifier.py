@@ -32,6 +32,7 @@ PATIENCE_MS: Final = 3_600_000
 """How long a verification waits for the hit that brings its second load."""
 REVIEW_MS: Final = 1_000
 """Interval at which the verifications in progress are compared with the store."""
+REVIEWS_PER_STEP: Final = 40
 
 
 class Verdict(IntEnum):
@@ -89,6 +90,7 @@ class Verifier(HitVerifier):
         self._shard = shard
         self._first_loads = LoadLimits(namespaces, _half_rate)
         self._second_loads = LoadLimits(namespaces, _half_rate)
+        self._unreviewed: list[str] = []
         self._checks: BudgetedTable[str, _Check] = BudgetedTable(
             shard.budgets, "verifications", MAX_CHECK_BYTES, self._evict
         )
@@ -149,11 +151,16 @@ class Verifier(HitVerifier):
     def forget(self, name: str) -> None:
         self.by_namespace.pop(name, None)
 
-    def maintain(self, now: int) -> None:
-        if now >= self._reviews_at and self._checks.rows:
+    def maintain(self, now: int) -> bool:
+        if now >= self._reviews_at and self._checks.rows and not self._unreviewed:
             self._reviews_at = now + REVIEW_MS
-            for key, check in list(self._checks.rows.items()):
+            self._unreviewed = list(self._checks.rows)
+        for key in self._unreviewed[:REVIEWS_PER_STEP]:
+            check = self._checks.rows.get(key)
+            if check is not None:
                 self._review(key, check, self._shard.store.peek(key, now), now)
+        del self._unreviewed[:REVIEWS_PER_STEP]
+        return len(self._unreviewed) > 0
 
     def _admits(self, limits: LoadLimits, key: str, now: int) -> bool:
         """Counts a load towards `limits`, unless it would exceed them, or take the place of a needed one."""

@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Final
 
 from cacheservice.clock import Clock
@@ -13,12 +14,14 @@ from cacheservice.node.shard.compression import TrainingJob
 from cacheservice.node.shard.shard import Shard
 from cacheservice.server.process.memory import MemoryLimiter, NodeBuffers, resident_bytes
 from cacheservice.store.account import MemoryAccount
+from cacheservice.util.scheduler import Scheduler
 
 _log = logging.getLogger(__name__)
 
 
 _RESTART_SECONDS: Final = 1.0
-_IDLE_SECONDS: Final = 0.05
+_IDLE_MS: Final = 50
+_IDLE_SECONDS: Final = _IDLE_MS / 1_000
 _BUSY_SECONDS: Final = 0.01
 
 
@@ -36,26 +39,47 @@ async def supervise(name: str, work: Callable[[], Awaitable[None]]) -> None:
 
 
 async def maintain_store(shard: Shard, clock: Clock) -> None:
-    """Removes expired entries, leases, tombstones and other leftovers from the shard in steps, forever."""
+    """Removes expired entries, leases, tombstones and other leftovers from the shard in steps, forever.
+
+    Each chore is tried every _IDLE_MS, and repeated for as long as it returns True.
+    """
+
+    def now(step: Callable[[int], bool]) -> bool:
+        return step(clock.now_ms())
+
+    chores: list[tuple[str, Callable[[], bool | None]]] = [
+        *(("store", partial(now, part.maintain)) for part in shard.store.parts.values()),
+        ("leases", shard.leases.maintain),
+        ("tombstones", shard.tombstones.expire),
+        ("tombstones", shard.range_tombstones.expire),
+        ("freeing", partial(now, shard.lazy_free.maintain)),
+        ("completions", partial(now, shard.completions.expire)),
+        ("memory", shard.budgets.trim),
+        ("compression", shard.compression.maintain),
+        ("verification", partial(now, shard.verifier.maintain)),
+    ]
     while True:
-        more = shard.store.maintain(clock.now_ms())
-        more |= shard.leases.maintain()
-        more |= shard.tombstones.expire()
-        more |= shard.range_tombstones.expire()
-        more |= shard.lazy_free.maintain(clock.now_ms())
-        shard.completions.expire(clock.now_ms())
-        shard.budgets.trim()
-        shard.compression.maintain()
-        shard.verifier.maintain(clock.now_ms())
-        await asyncio.sleep(0 if more else _IDLE_SECONDS)
+        busy, until = chores, clock.now_ms() + _IDLE_MS
+        while busy and clock.now_ms() < until:
+            tried, busy = busy, []
+            for job, step in tried:
+                await shard.scheduler.pause(job)
+                if step():
+                    busy.append((job, step))
+        if not busy:
+            await asyncio.sleep(_IDLE_SECONDS)
 
 
-async def enforce_memory_limit(account: MemoryAccount, buffers: NodeBuffers, region_bytes: int = 0) -> None:
+async def enforce_memory_limit(
+    account: MemoryAccount, buffers: NodeBuffers, scheduler: Scheduler, region_bytes: int = 0
+) -> None:
     """Keeps the memory of the whole process within its limit."""
     limiter = MemoryLimiter(account, region_bytes)
     while True:
+        await scheduler.pause("memory")
         is_busy = limiter.check(lambda: resident_bytes() - buffers.used)
-        await asyncio.sleep(0 if limiter.compact() else _BUSY_SECONDS if is_busy else _IDLE_SECONDS)
+        if not limiter.compact():
+            await asyncio.sleep(_BUSY_SECONDS if is_busy else _IDLE_SECONDS)
 
 
 class TrainingThread:

@@ -11,11 +11,10 @@ import ctypes
 import gc
 import logging
 import os
-import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import cache
-from itertools import chain
+from itertools import chain, islice
 from pathlib import Path
 
 from cacheservice.rpc.server import MemoryBudget, refusing_budget
@@ -36,8 +35,8 @@ CHECK_PAUSE = 0.01
 TRIM_PAUSE = 0.04
 COMPACTION_PAUSE = 0.1
 """Fractions of max_memory that must be written between two checks, calls of malloc_trim, and compactions."""
-MAX_COMPACTION_SECONDS = 0.02
-"""Length of a step of compaction at MAX_GROWTH. Up to WITHHOLD_ABOVE, a step is a single segment."""
+URGENT_SEGMENTS = 64
+"""Segments that a step of compaction takes above MAX_GROWTH, in about 20 ms. Otherwise it takes one."""
 YOUNG_OBJECTS = 5_000
 """Threshold of the garbage collector's youngest generation. With Python's 700 to 2,000, a collection would
 run every time that the queues of an overloaded node refill."""
@@ -45,7 +44,6 @@ run every time that the queues of an overloaded node refill."""
 _M_MMAP_THRESHOLD = -3
 _M_ARENA_MAX = -8
 _M_TRIM_THRESHOLD = -1
-_DONE = object()
 _MMAP_THRESHOLD = 256 << 10
 _TRIM_THRESHOLD = 16 << 20
 _STATM = Path("/proc/self/statm")
@@ -187,14 +185,13 @@ class MemoryLimiter:
     def compact(self) -> bool:
         """Does one step of defragmenting the store. Returns whether there is more to do.
 
-        Steps grow with the process, because large values can be written faster than small ones are moved.
+        Above MAX_GROWTH, the memory limit comes before latency: large values can be written faster than small
+        ones are moved in the scheduler's share of the time.
         """
-        urgency = min(1, (self._level - WITHHOLD_ABOVE) / (MAX_GROWTH - WITHHOLD_ABOVE))
-        until = time.monotonic() + urgency * MAX_COMPACTION_SECONDS
-        while self._compaction is not None:
-            if next(self._compaction, _DONE) is _DONE:
-                self._compaction = None
-                self._checked = self._trimmed = -1.0  # The next check returns the pages that it has freed.
-            elif time.monotonic() >= until:
-                return True
+        if self._compaction is None:
+            return False
+        if list(islice(self._compaction, URGENT_SEGMENTS if self._level > MAX_GROWTH else 1)):
+            return True
+        self._compaction = None
+        self._checked = self._trimmed = -1.0  # The next check returns the pages that it has freed.
         return False

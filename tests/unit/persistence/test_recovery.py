@@ -246,6 +246,7 @@ async def test_a_snapshot_has_the_range_tombstone_of_a_running_sweep_although_it
     applying = asyncio.create_task(node.invalidations.apply([RangeTombstone(RangeKind.PREFIX, "k", 2)]))
     await asyncio.sleep(0)
     clock.advance(RANGE_TOMBSTONE_MS)
+    node.shard.range_tombstones.expire()
     blocks = [block async for block in capture(node.shard, clock)]
     is_captured.set()
     await applying

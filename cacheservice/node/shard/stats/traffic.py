@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextvars import ContextVar
 from random import Random
@@ -26,10 +27,10 @@ OTHERS: Final = "*"
 WRITE: Final = -1
 DELETE: Final = -2
 _MISS: Final = int(GetOutcome.MISS)
-MAX_BUFFERED_KEYS: Final = 50
-"""Number of sampled keys that are buffered before they are counted, which blocks for half a millisecond."""
-FLUSH_SOON_SAMPLES: Final = 40
-"""Number of buffered samples at which they are to be counted as soon as no caller waits for that."""
+KEYS_PER_STEP: Final = 12
+"""Number of sampled keys that are counted together."""
+MAX_BUFFERED_KEYS: Final = 1_000
+"""Number of sampled keys that may wait for the scheduler. Beyond it, a request has to count some."""
 
 Sample = tuple[int, Sequence[str], Sequence[int], Sequence[int], str]
 """A buffered sample: its weight; the keys; for each key the GetOutcome, WRITE or DELETE; for each key the
@@ -103,7 +104,7 @@ class Traffic(Sampler):
     The namespaces in `names` are always counted separately; see `CountersByName`. Keys without a namespace
     are under "".
 
-    Samples are buffered, and counted in bulk by `flush`.
+    Samples are buffered, and counted in steps, or all at once by `flush`.
     """
 
     def __init__(
@@ -112,15 +113,17 @@ class Traffic(Sampler):
         super().__init__(random, now)
         self._hot = hot
         self._hourly = hourly
-        self._buffer: list[Sample] = []
+        self._buffer: deque[Sample] = deque()
         self._buffered_keys = 0
         self.namespaces = CountersByName(names)
         self._callers = CountersByName()
         self.by_caller = self._callers.counters
         """Counters by caller, as of the last `flush`."""
         self.observer = ShardObserver()
-        self.flush_soon: Callable[[], object] | None = None
-        """Schedules a `flush` for after the response to the current request."""
+        self.call_soon: Callable[[Callable[[], None]], object] | None = None
+        """Queues a step of counting. Without it, requests take these steps."""
+        self._is_queued = False
+        self._recorded_at = now
 
     def sampled(self, size: int, now: int) -> Sequence[int]:
         """Returns the positions to record in a batch of `size` operations. Call it once per batch."""
@@ -131,15 +134,30 @@ class Traffic(Sampler):
 
     def record(self, keys: Sequence[str], kinds: Sequence[int], saved_ms: Sequence[int], now: int) -> None:
         """Buffers sampled operations. `kinds` has the GetOutcome, WRITE or DELETE of each key."""
+        if len(keys) > KEYS_PER_STEP:
+            for start in range(0, len(keys), KEYS_PER_STEP):
+                end = start + KEYS_PER_STEP
+                self.record(keys[start:end], kinds[start:end], saved_ms[start:end], now)
+            return
         self._buffer.append((self.weight, keys, kinds, saved_ms, CALLER.get()))
+        self._recorded_at = now
         self._buffered_keys += len(keys)
         for row, kind in enumerate(kinds):
             if kind == _MISS:
                 self.observer.missed(self.name_of(keys[row]), keys[row], self.weight, now)
-        if self._buffered_keys >= MAX_BUFFERED_KEYS:
-            self.flush(now)
-        elif len(self._buffer) == FLUSH_SOON_SAMPLES and self.flush_soon is not None:
-            self.flush_soon()
+        if self._buffered_keys >= (KEYS_PER_STEP if self.call_soon is None else MAX_BUFFERED_KEYS):
+            self._count(KEYS_PER_STEP, now)
+        self._queue_step()
+
+    def _queue_step(self) -> None:
+        if self._buffered_keys >= KEYS_PER_STEP and not self._is_queued and self.call_soon is not None:
+            self._is_queued = True
+            self.call_soon(self._step)
+
+    def _step(self) -> None:
+        self._is_queued = False
+        self._count(KEYS_PER_STEP, self._recorded_at)
+        self._queue_step()
 
     def name_of(self, key: str) -> str:
         """Returns the name under which the key is counted: its namespace, or OTHERS."""
@@ -152,11 +170,19 @@ class Traffic(Sampler):
 
     def flush(self, now: int) -> Mapping[str, TrafficCounters]:
         """Counts the buffered samples; returns all counters by namespace."""
+        self._count(self._buffered_keys, now)
+        return self.namespaces.counters
+
+    def _count(self, wanted: int, now: int) -> None:
+        """Counts the oldest samples, until they amount to `wanted` keys."""
         if self.skip < 0:
             # Every operation was recorded. Report their number, so that the sampler can adjust its rate.
             self.places(-self.skip, now)
         namespaces = self.namespaces
-        for weight, keys, kinds, saved_ms, caller in self._buffer:
+        while self._buffer and wanted > 0:
+            weight, keys, kinds, saved_ms, caller = self._buffer.popleft()
+            wanted -= len(keys)
+            self._buffered_keys -= len(keys)
             self._hot.count(keys, weight, now)
             read = [key for key, kind in zip(keys, kinds, strict=True) if kind not in (WRITE, DELETE)]
             self._hourly.count(read, weight, now)
@@ -164,6 +190,3 @@ class Traffic(Sampler):
             for key, kind, saved in zip(keys, kinds, saved_ms, strict=True):
                 namespaces.counters[namespaces.use(namespace_of(key))].count(weight, kind, saved)
                 own.count(weight, kind, saved)
-        self._buffer.clear()
-        self._buffered_keys = 0
-        return namespaces.counters

@@ -53,7 +53,7 @@ def test_entries_are_counted_rarely_unless_much_is_written() -> None:
 
     fill(store, "a1", 5)
     assert counts()
-    clock.advance(RECOUNT_PAUSE_FACTOR)
+    clock.advance(2 * RECOUNT_PAUSE_FACTOR)
     fill(store, "a2", 5)
     assert not counts(), "the quota cannot have been exceeded"
     fill(store, "a3", 1)

@@ -98,6 +98,7 @@ class RangeTombstonesAgainstList(RuleBasedStateMachine):
     @rule(ms=st.sampled_from([1, RANGE_TOMBSTONE_MS // 3, RANGE_TOMBSTONE_MS - 1, RANGE_TOMBSTONE_MS]))
     def wait(self, ms: int) -> None:
         self.clock.advance(ms)
+        assert not self.table.expire()
 
     def living(self) -> list[RangeTombstone]:
         now = self.clock.now_ms()
@@ -126,8 +127,10 @@ def test_a_range_tombstone_is_forgotten_after_its_time_to_the_millisecond() -> N
     table = RangeTombstones(clock)
     table.add(RangeTombstone(RangeKind.PREFIX, "a", 5))
     clock.advance(RANGE_TOMBSTONE_MS - 1)
+    table.expire()
     assert table.above("ab") == 5
     clock.advance(1)
+    table.expire()
     assert table.above("ab") == 0
 
 
@@ -138,4 +141,5 @@ def test_when_one_prefix_is_forgotten_others_of_its_length_are_not() -> None:
     clock.advance(1)
     table.add(RangeTombstone(RangeKind.PREFIX, "b", 6))
     clock.advance(RANGE_TOMBSTONE_MS - 1)
+    table.expire()
     assert (table.above("a"), table.above("b")) == (0, 6)

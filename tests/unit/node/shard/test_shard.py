@@ -34,7 +34,7 @@ from cacheservice.node.shard.tombstones import (
     RangeKind,
     RangeTombstone,
 )
-from cacheservice.node.shard.version_table import ROW_BYTES
+from cacheservice.node.shard.version_table import EXPIRATIONS_PER_STEP, ROW_BYTES
 from cacheservice.store import Entry, Packed, Store, unpack
 from tests.unit.store.entries import entry_with
 
@@ -289,6 +289,7 @@ def test_a_late_copy_does_not_bring_back_what_was_deleted(at: Fixture) -> None:
     assert at.value("a") is None
     assert len(at.shard.tombstones) == 1
     at.clock.advance(TOMBSTONE_MS)
+    at.shard.tombstones.expire()
     assert len(at.shard.tombstones) == 0
 
 
@@ -319,7 +320,22 @@ def test_tombstones_are_bounded(at: Fixture) -> None:
     for number in range(most + 10):
         merging.merge(at.shard, Change(f"{number:1000}", 1, None))
     assert len(at.shard.tombstones) == most
-    assert at.shard.tombstones.keys()[-1] == f"{most + 9:1000}"
+    assert sorted(map(int, at.shard.tombstones.keys())) == list(range(10, most + 10))
+
+
+def test_no_request_drops_expired_tombstones(at: Fixture) -> None:
+    shard, names = at.shard, [str(number) for number in range(2 * EXPIRATIONS_PER_STEP)]
+    for name in names:
+        at.do(Delete(name))
+        shard.add_range_tombstone(RangeTombstone(RangeKind.TAG, name, shard.next_version()))
+    at.clock.advance(TOMBSTONE_MS)
+    at.do(Delete("a"))
+    shard.add_range_tombstone(RangeTombstone(RangeKind.TAG, "a", shard.next_version()))
+    merging.merge(shard, Change.of("b", Entry(b"v", shard.next_version(), 0)))
+    for table in (shard.tombstones, shard.range_tombstones):
+        assert len(table) == len(names) + 1
+        assert (table.expire(), len(table)) == (True, EXPIRATIONS_PER_STEP + 1)
+        assert (table.expire(), len(table)) == (False, 1)
 
 
 def test_what_others_own_is_dropped_unless_it_was_written_meanwhile(at: Fixture) -> None:

@@ -11,6 +11,7 @@ from cacheservice.node.shard.sweeps import RECOUNT_PAUSE_FACTOR, Sweeps
 from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone
 from cacheservice.store import Entry, Store, pack
 from cacheservice.store.stats import SEGMENTS_COUNTED
+from cacheservice.util.scheduler import Scheduler
 
 
 @pytest.fixture
@@ -20,7 +21,9 @@ def store() -> Store:
 
 @pytest.fixture
 def sweeps(store: Store) -> Sweeps:
-    return Sweeps(store, Compression(store, Namespaces()), ManualClock(1_000))
+    return Sweeps(
+        store, Compression(store, Namespaces()), ManualClock(1_000), Scheduler(ManualClock().cpu_ns)
+    )
 
 
 def fill(store: Store, count: int, size: int = 0) -> None:
@@ -88,7 +91,7 @@ class SlowClock:
 async def test_many_entries_are_not_counted_each_time(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("cacheservice.node.shard.sweeps.MANY_ENTRIES", 100)
     clock = SlowClock()
-    sweeps = Sweeps(store, Compression(store, Namespaces()), clock)
+    sweeps = Sweeps(store, Compression(store, Namespaces()), clock, Scheduler(ManualClock().cpu_ns))
     fill(store, 100)
     assert (await sweeps.usage(1))["key"][0] == 100
     fill(store, 200)

@@ -15,6 +15,7 @@ from random import Random
 
 import pytest
 
+from cacheservice.clock import ManualClock
 from cacheservice.server.process.background import enforce_memory_limit
 from cacheservice.server.process.memory import (
     MAX_GROWTH,
@@ -27,6 +28,7 @@ from cacheservice.server.process.memory import (
 )
 from cacheservice.store import Entry, Store, pack
 from cacheservice.store.account import SMALLEST_SHARE, MemoryAccount
+from cacheservice.util.scheduler import Scheduler
 
 MiB = 1 << 20
 MAX_BYTES = 4 * MiB
@@ -95,6 +97,15 @@ def test_growing_tables_have_the_store_compacted_before_it_is_shrunk(filled: Fil
     assert (filled.keeper.compact(), filled.share) == (True, 1.0)
 
 
+@pytest.mark.parametrize("level", [MAX_GROWTH - 0.001, MAX_GROWTH + 0.001])
+def test_compaction_takes_long_steps_only_near_the_limit(filled: Filled, level: float) -> None:
+    segments = len(list(filled.store.counts()))
+    filled.check(level - WITHHOLD_ABOVE)
+    steps = sum(iter(filled.keeper.compact, False))
+    assert segments > 1
+    assert steps == (1 if level > MAX_GROWTH else segments)
+
+
 @pytest.mark.parametrize("in_buffers", [True, False])
 async def test_no_entry_goes_for_memory_that_buffers_take(
     filled: Filled, monkeypatch: pytest.MonkeyPatch, in_buffers: bool
@@ -104,8 +115,10 @@ async def test_no_entry_goes_for_memory_that_buffers_take(
     )
     buffers = NodeBuffers(64 * MiB, 32 * MiB)
     buffers.of_clients.used = buffers.of_peers.used = 2 * MiB if in_buffers else 0
-    keeping = asyncio.create_task(enforce_memory_limit(filled.account, buffers))
-    await asyncio.sleep(0)
+    scheduler = Scheduler(ManualClock().cpu_ns)
+    keeping = asyncio.create_task(enforce_memory_limit(filled.account, buffers, scheduler))
+    while not scheduler.stats:
+        await asyncio.sleep(0)
     keeping.cancel()
     assert (filled.store.limit == MAX_BYTES) is in_buffers
 
