@@ -78,7 +78,9 @@ class ClusterExport:
     async def _page_of(self, request: ExportRequest, node_id: str, timeout_ms: int) -> codec.Page:
         if node_id == self._node.node_id:
             return await self.local_page(request)
-        return codec.Page(await self._forward(node_id, request, timeout_ms))
+        response = await self._forward(node_id, request, timeout_ms)
+        await self._node.shard.scheduler.pause("export")  # Between decoding the page and encoding it again.
+        return codec.Page(response)
 
     async def local_page(self, request: ExportRequest) -> codec.Page:
         """Returns a page of this node's entries. Raises like `Exporter.fill`."""
@@ -87,4 +89,5 @@ class ClusterExport:
         size = min(self._page_bytes, cursor.rows_per_second * _MIN_ROW_BYTES or self._page_bytes)
         writer = PageWriter(self._node.shard, list(request.columns), list(request.kinds), size)
         await exporter.fill(cursor, writer)
+        await self._node.shard.scheduler.pause("export")
         return codec.page(writer, cursor, exporter.next_node(cursor))

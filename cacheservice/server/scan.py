@@ -22,10 +22,7 @@ from cacheservice.server.peers.transport import GrpcTransport
 from cacheservice.v1.cache_pb2 import ScanRequest, ScanResponse
 
 _FINGERPRINTS = 1 << 20
-_DROPPED_BITS = 42
-"""Low bits of a position in a store that an integer cursor omits. The cursor then stays below 2**53 while
-the stores of all nodes have at most 2,048 partitions together.
-"""
+"""With these, a cursor stays below 2**53 while the stores of all nodes have at most 2,048 partitions."""
 
 
 class ClusterScan:
@@ -34,6 +31,7 @@ class ClusterScan:
     def __init__(self, node: Node, transport: GrpcTransport, max_response_bytes: int) -> None:
         self._node = node
         self._transport = transport
+        self._scheduler = node.shard.scheduler
         self._max_bytes = max_response_bytes // 2
         self._page_timeout_ms = page_timeout_ms(node)
 
@@ -57,13 +55,21 @@ class ClusterScan:
     async def _page_of(self, request: ScanRequest, node_id: str, timeout_ms: int) -> ScanResponse:
         if node_id == self._node.node_id:
             return await self.local_page(request)
-        return await self._transport.scan(node_id, request, timeout_ms)
+        page = await self._transport.scan(node_id, request, timeout_ms)
+        await self._scheduler.pause("scan")  # Between decoding the page and encoding it again.
+        return page
 
     async def local_page(self, request: ScanRequest) -> ScanResponse:
         """Returns a page of this node's entries. Raises like `Exporter.fill`."""
         entries, cursor = self._empty_page(request), codec.scan_cursor_of(request)
         await self._node.exporter.fill(cursor, entries)
-        return codec.scan_page(entries, cursor)
+        response = ScanResponse()
+        await self._scheduler.pause("scan")
+        while encode.add_entries(response, entries):
+            await self._scheduler.pause("scan")
+        codec.end_scan_page(response, entries, cursor)
+        await self._scheduler.pause("scan")
+        return response
 
     def _empty_page(self, request: ScanRequest) -> EntryPage:
         _, rows = decode.page_of_scan(request)
@@ -77,9 +83,10 @@ class ClusterScan:
     async def page_at(self, cursor: int, request: ScanRequest, timeout_ms: int) -> ScanResponse:
         """Returns the page at an integer cursor; 0 is the first. `next_page_token` is a cursor in decimal.
 
-        A cursor has room only for a node, an approximate position, and a fingerprint of the configuration. If
+        A cursor has room only for a node, a position, and a fingerprint of the configuration. If
         that has changed, the scan starts over. So entries may repeat, but no node is ever skipped.
-        The fingerprint takes the place of `ring_epoch`.
+        The fingerprint takes the place of `ring_epoch`. The entries are the fresh ones, and have only `key`
+        and `collection`. They may be a few more than `page_size`.
 
         Raises NotReady if a node neither responds nor is excluded in time.
         """
@@ -127,7 +134,13 @@ class ClusterScan:
         self, request: ScanRequest, term: int, position: int, timeout_ms: int
     ) -> ScanResponse:
         """Returns a page of this node's entries in `term`. `next_page_token` is a position in decimal."""
-        entries, listing = self._empty_page(request), self._node.listing
+        (prefix, rows), listing, page = decode.page_of_scan(request), self._node.listing, ScanResponse()
         await listing.configuration(self._node.now_ms() + timeout_ms // 2)
-        end = await listing.fill(entries, request.prefix, term, position << _DROPPED_BITS)
-        return encode.page(entries, "" if end is None else str(end >> _DROPPED_BITS))
+        add = page.entries.add
+
+        def add_key(key: str, kind: str) -> None:
+            add(key=key, collection="" if kind == "value" else kind)
+
+        position = await listing.fill(add_key, prefix, term, position, rows, self._max_bytes)
+        page.next_page_token = str(position or "")
+        return page

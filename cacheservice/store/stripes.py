@@ -29,17 +29,23 @@ STEP_ENTRIES: Final = 32
 """Number of entries found after which a step begins no further stripe."""
 
 
-def next_stripes(stores: list[Store], prefix: str, cursor: int) -> tuple[int, list[tuple[str, bytes]]]:
+def next_stripes(
+    stores: list[Store], prefix: str, cursor: int, only: Store | None = None
+) -> tuple[int, list[tuple[str, bytes]]]:
     """Returns the next cursor, and some keys with the prefix and their entries, including dead ones.
 
     The first cursor is 0, and 0 follows the last. A call looks at about one segment at most. An entry that
-    exists all the time comes once, or again if the store has grown eightfold between two calls.
+    exists all the time comes once, or again if the store has grown eightfold between two calls. If the
+    prefix is known to be in `only` one store, the others are skipped.
     """
     number, stripe = cursor // (_PLACES * _STRIPES), cursor % _STRIPES
     found: list[tuple[str, bytes]] = []
     if number >= len(stores):
         return 0, found
     store, place = stores[number], cursor // _STRIPES % _PLACES * _PLACE_WIDTH
+    if only is not None and store is not only:
+        wanted = stores.index(only)
+        return wanted * _PLACES * _STRIPES if wanted > number else 0, found
     width = 2 * (place & -place) if stripe else 0
     start = (place - width // 2) & -2 * _PLACE_WIDTH
     fitting = max(2 * _PLACE_WIDTH, _HASHES >> store.segment_at(start, _HASH_BITS).depth)

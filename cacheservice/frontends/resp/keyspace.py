@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import random
 from collections.abc import AsyncIterator
 
@@ -13,16 +12,17 @@ from cacheservice.resp.database import name_of, prefix_of
 from cacheservice.resp.glob import Glob
 from cacheservice.resp.keys import TYPE_NAMES
 from cacheservice.resp.members import check_cursor
-from cacheservice.resp.protocol import ARGUMENT_OVERHEAD, OK, Error, Reply
+from cacheservice.resp.protocol import ARGUMENT_OVERHEAD, OK, Encoded, Error, Reply, encode
 from cacheservice.resp.table import SYNTAX, integer, shown
 from cacheservice.server.codecs.decode import DEFAULT_PAGE_SIZE, MAX_PAGE_SIZE
 from cacheservice.server.gateway import RangeKind, resolve
-from cacheservice.v1.cache_pb2 import EntryInfo, ScanRequest, ScanResponse
+from cacheservice.v1.cache_pb2 import ScanRequest, ScanResponse
 
 _ANY = Glob(b"*")
+_NAMES_PER_STEP = 64
 
 
-@command("scan", -2, "`COUNT` is kept between 100 and 1,000. Starts over if the cluster changes.")
+@command("scan", -2, "`COUNT` is a hint, kept between 100 and 1,000. Starts over if the cluster changes.")
 async def scan(conn: Connection, args: list[bytes]) -> Reply:
     check_cursor(args[1])
     options = {name.lower(): value for name, value in zip(args[2::2], args[3::2], strict=False)}
@@ -31,45 +31,46 @@ async def scan(conn: Connection, args: list[bytes]) -> Reply:
     if options or len(args) % 2 or count < 1:
         raise Error(SYNTAX)
     page = await _page(conn, glob, int(args[1]), min(max(count, DEFAULT_PAGE_SIZE), MAX_PAGE_SIZE))
-    return [page.next_page_token or "0", _names(conn, page, glob, kind)]
+    return [page.next_page_token or "0", await _names(conn, page, glob, kind)]
 
 
 @command("keys", 2, "Not a snapshot. Fails if the reply would exceed `max_message_bytes`.")
 async def keys(conn: Connection, args: list[bytes]) -> Reply:
     glob, limit = Glob(args[1]), int(conn.port.settings.max_message_bytes)
     found: set[bytes] = set()
+    encoded: list[bytes] = []
     held = 0
     try:
         async for page in _pages(conn, glob):
-            names = set(_names(conn, page, glob)) - found
+            names = set(await _names(conn, page, glob)) - found
+            await conn.gateway.scheduler.pause("scan")
             size = sum(map(len, names)) + len(names) * ARGUMENT_OVERHEAD
             if held + size > limit:
                 raise Error(f"ERR the reply must be at most {limit} bytes (max_message_bytes); use SCAN")
             found |= names
+            encoded.append(b"".join([encode(name, 2) for name in names]))
             held += size
             conn.budget.hold(size)
             conn.regulate()
     finally:
         conn.budget.free(held)
-    return list(found)
+    return Encoded(b"".join([b"*%d\r\n" % len(found), *encoded]))
 
 
 @command("dbsize", 1, "Scans all keys of the database.")
 async def dbsize(conn: Connection, _args: list[bytes]) -> Reply:
     count, epoch = 0, 0
-    previous: set[bytes] = set()
     async for page in _pages(conn, _ANY):
         if page.ring_epoch != epoch:
-            count, epoch, previous = 0, page.ring_epoch, set()
-        names = set(_names(conn, page, _ANY))
-        count, previous = count + len(names - previous), names  # Adjacent pages may overlap.
+            count, epoch = 0, page.ring_epoch
+        count += len(await _names(conn, page, _ANY))
     return count
 
 
 @command("randomkey", 1, "Chooses among the first keys of a scan.")
 async def randomkey(conn: Connection, _args: list[bytes]) -> Reply:
     async for page in _pages(conn, _ANY):
-        if names := _names(conn, page, _ANY):
+        if names := await _names(conn, page, _ANY):
             return random.choice(names)
     return None
 
@@ -100,16 +101,15 @@ async def _pages(conn: Connection, glob: Glob) -> AsyncIterator[ScanResponse]:
         page = await _page(conn, glob, int(cursor), MAX_PAGE_SIZE)
         yield page
         cursor = page.next_page_token
-        await asyncio.sleep(0)
 
 
-def _names(conn: Connection, page: ScanResponse, glob: Glob, kind: str = "") -> list[bytes]:
-    names = [name_of(conn.database, entry.key) for entry in page.entries if _is_listed(entry, kind)]
-    return [name for name in names if name is not None and glob.matches(name)]
-
-
-def _is_listed(entry: EntryInfo, kind: str) -> bool:
-    return not (entry.absent or entry.expired_seconds) and kind in (
-        "",
-        TYPE_NAMES[entry.collection or "value"],
-    )
+async def _names(conn: Connection, page: ScanResponse, glob: Glob, kind: str = "") -> list[bytes]:
+    names: list[bytes] = []
+    for start in range(0, len(page.entries), _NAMES_PER_STEP):
+        await conn.gateway.scheduler.pause("scan")
+        for entry in page.entries[start : start + _NAMES_PER_STEP]:
+            name = name_of(conn.database, entry.key)
+            is_wanted = not kind or kind == TYPE_NAMES[entry.collection or "value"]
+            if name is not None and is_wanted and glob.matches(name):
+                names.append(name)
+    return names

@@ -12,17 +12,16 @@ from cacheservice.node.collections.encoding import SORTED_SET, count_in, kind_at
 from cacheservice.node.collections.large import Large, large_in
 from cacheservice.node.collections.pieces import end_of_piece
 from cacheservice.node.collections.stored import StoredCollection, start_of
+from cacheservice.node.export.entries import fresh_kind, kind_of
 from cacheservice.node.export.index import POINT_BYTES, sort_key
 from cacheservice.node.export.pieces import Piece
 from cacheservice.node.shard.compression import size_of
 from cacheservice.node.shard.shard import Shard
+from cacheservice.store import CompressedEntry, Packed
 from cacheservice.store.entry import (
     FLAGS,
-    Freshness,
     created_at,
     dead_before,
-    freshness,
-    is_absent,
     is_collection,
     tags_of,
     ttl_of,
@@ -38,7 +37,9 @@ COLUMNS: Final = (*_STRINGS, "scores", "size", "ttl_ms", "age_ms", "version")
 KINDS: Final = ("value", "hash", "list", "set", "sorted_set")
 _CELL_BYTES: Final = 8
 """Allowance for a number or for offsets, per row and column, and per element of a collection."""
-_ELEMENTS_PER_STEP: Final = 1_024
+_CELLS_PER_STEP: Final = 512
+"""Number of rows of one column, or of elements of a collection, that are written at once."""
+_VALUE_BYTES_PER_STEP: Final = 128 * 1024
 _PIECE_BYTES: Final = 64 * 1024
 """Size of the pieces of a column's data. malloc maps larger buffers anew each time, with page faults."""
 
@@ -108,6 +109,9 @@ class PageWriter:
         self._contents = [column for column in self.columns if column.name in _CONTENTS]
         self._unwritten: list[bytes] = []
         """The entries that `write_contents` has yet to write."""
+        self._unwritten_values: list[Packed | CompressedEntry] = []
+        """The same, with their dictionaries, which the store may drop between two steps."""
+        self._read_at = 0
 
     def add(self, found: dict[bytes, bytes], start: bytes, end: bytes, now: int) -> bytes:
         """Adds all stored entries of a range. Returns `end`, or where to resume if they do not fit."""
@@ -138,28 +142,36 @@ class PageWriter:
 
     def _add_rows(self, keys: list[bytes], entries: list[bytes], now: int) -> None:
         self.rows += len(keys)
-        self._unwritten = entries
+        self._unwritten, self._read_at = entries, now
         for column in self.columns:
-            if column.name not in _CONTENTS:
-                self._write(column, keys, entries, now)
+            if column.name == "key":
+                for key in keys:
+                    column.add_string(key)
+            elif column.name == "value":
+                self._unwritten_values = self._shard.compression.attach_dictionaries(entries)
 
     def write_contents(self, wall_ms: int) -> Iterator[int]:
-        """Completes `add` with the contents of collections. Yields the number of elements of each step.
+        """Completes `add` with all columns but the keys. Yields the number of cells of each step.
 
         Stored entries are immutable, so writes between the steps do not show.
         """
+        for column in self.columns:
+            row = len(self._unwritten) if column.name == "key" or column.name in _CONTENTS else 0
+            while row < len(self._unwritten):
+                row, cells = self._write(column, row)
+                yield cells
         piece = self.piece
         for column in self._contents:
             for stored in self._unwritten:
                 if is_collection(stored):
                     opened = StoredCollection(stored, value_start(stored), 0, wall_ms, self._shard.random)
                     end = count_in(stored, opened.start) if piece is None else piece.stop
-                    for first in range(0 if piece is None else piece.start, end, _ELEMENTS_PER_STEP):
-                        stop = min(end, first + _ELEMENTS_PER_STEP)
+                    for first in range(0 if piece is None else piece.start, end, _CELLS_PER_STEP):
+                        stop = min(end, first + _CELLS_PER_STEP)
                         _write_elements(column, opened, first, stop)
                         yield stop - first
                 column.end_list()
-        self._unwritten = []
+        self._unwritten, self._unwritten_values = [], []
 
     def _first_that_fit(
         self, keys: list[bytes], found: dict[bytes, bytes], section: int, end: bytes
@@ -178,11 +190,7 @@ class PageWriter:
         return fitting, end
 
     def takes(self, stored: bytes, now: int) -> bool:
-        if stored[FLAGS] and (is_absent(stored) or freshness(stored, now) is not Freshness.FRESH):
-            return False
-        if is_collection(stored):
-            return _contents_at(stored) < len(stored) and _kind(stored) in self._kinds
-        return self._takes_values
+        return fresh_kind(stored, now) in self._kinds if stored[FLAGS] else self._takes_values
 
     def _size(self, key: bytes, stored: bytes) -> int:
         size = len(key) + _CELL_BYTES * len(self.columns)
@@ -192,17 +200,21 @@ class PageWriter:
             return size + len(stored) + _CELL_BYTES * count_in(stored, _contents_at(stored))
         return size + value_start(stored)
 
-    def _write(self, column: ColumnWriter, keys: list[bytes], entries: list[bytes], now: int) -> None:
-        name, compression = column.name, self._shard.compression
-        if name == "key":
-            for key in keys:
-                column.add_string(key)
-        elif name == "value":
-            for stored in entries:
-                column.add_string(b"" if is_collection(stored) else value_of(compression.decompress(stored)))
-        else:
-            for stored in entries:
-                _write_cell(column, stored, now)
+    def _write(self, column: ColumnWriter, first: int) -> tuple[int, int]:
+        """Writes some rows from `first` on. Returns the next row, and the work done, counted in cells."""
+        stop, size = min(len(self._unwritten), first + _CELLS_PER_STEP), 0
+        if column.name != "value":
+            for stored in self._unwritten[first:stop]:
+                _write_cell(column, stored, self._read_at)
+            return stop, stop - first
+        for row in range(first, stop):
+            held = self._unwritten_values[row]
+            packed = held.decompressed() if isinstance(held, CompressedEntry) else held
+            column.add_string(b"" if is_collection(packed) else value_of(packed))
+            size += len(packed)
+            if size >= _VALUE_BYTES_PER_STEP:
+                return row + 1, _CELLS_PER_STEP
+        return stop, stop - first
 
 
 def _write_cell(column: ColumnWriter, stored: bytes, now: int) -> None:
@@ -218,7 +230,7 @@ def _write_cell(column: ColumnWriter, stored: bytes, now: int) -> None:
     elif name == "version":
         column.data.write(version_of(stored).to_bytes(8, "little"))
     elif name == "kind":
-        column.add_string(_kind(stored).encode())
+        column.add_string(kind_of(stored).encode())
     else:
         column.add_strings([tag.encode() for tag in tags_of(stored)])
         column.end_list()
@@ -241,7 +253,3 @@ def _write_elements(column: ColumnWriter, stored: StoredCollection, first: int, 
 
 def _contents_at(stored: bytes) -> int:
     return start_of(stored, value_start(stored)) if is_collection(stored) else value_start(stored)
-
-
-def _kind(stored: bytes) -> str:
-    return kind_at(stored, _contents_at(stored)) if is_collection(stored) else "value"

@@ -6,25 +6,41 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from cacheservice.limits import PIECE_BYTES, PIECE_ELEMENTS
+from cacheservice.node.cluster.ownership import Ownership
+from cacheservice.node.collections.encoding import kind_at
 from cacheservice.node.collections.forms import to_packed
 from cacheservice.node.collections.large import Large, large_in
 from cacheservice.node.collections.pieces import end_of_piece
 from cacheservice.node.collections.stored import start_of
 from cacheservice.node.export.index import POINT_BYTES, sort_key
 from cacheservice.node.export.pieces import Piece
-from cacheservice.node.shard.compression import Compression
-from cacheservice.store import Entry, contents_bytes, dead_before, unpack
+from cacheservice.node.shard.compression import Compression, size_of
+from cacheservice.store import CompressedEntry, Entry, Packed, contents_bytes, dead_before, unpack
+from cacheservice.store.entry import (
+    FLAGS,
+    Freshness,
+    freshness,
+    is_absent,
+    is_collection,
+    tags_of,
+    value_start,
+)
 
 FRAMING_BYTES = 128
 
 
 class Listed(NamedTuple):
     key: str
-    entry: Entry
+    held: Packed | CompressedEntry
     held_bytes: int
     """Stored size of the value, with the contents of a large collection."""
     now: int
     """When the entry was read, as of Clock.now_ms."""
+
+
+def entry_of(listed: Listed) -> Entry:
+    held = listed.held
+    return unpack(held.decompressed() if isinstance(held, CompressedEntry) else held)
 
 
 class EntryPage:
@@ -53,7 +69,7 @@ class EntryPage:
         dead = dead_before(now + 1)
         for order in sorted(sort_key(start[0], key) for key, stored in found.items() if stored >= dead):
             key = order[POINT_BYTES:]
-            self.offer(key.decode(), found[key], now)
+            self._offer(key, found[key], now)
             if self.is_full:
                 return order
         return end
@@ -64,26 +80,55 @@ class EntryPage:
     def add_piece(self, key: str, stored: bytes, large: Large, start: int, now: int) -> Piece:
         """Makes the elements from `start` on the page's only entry, as many as one upload step takes."""
         stop = end_of_piece(large.rows, start, PIECE_ELEMENTS, PIECE_BYTES)
-        self.offer(key, stored, now)
+        self._offer(key.encode(), stored, now)
         self.piece_value = to_packed(large, start, stop)
         self.piece = piece = Piece(start, stop, stop == large.rows.count, large.rows.size + large.order.size)
         return piece
 
-    def offer(self, key: str, stored: bytes, now: int) -> None:
+    def _offer(self, key: bytes, stored: bytes, now: int) -> None:
         """Adds an entry that is not dead, or sets `is_full` if it does not fit."""
-        if self.with_values and large_in(stored) is not None:
-            self.without_values.add(key)
-        original = self._compression.decompress(stored)
-        entry = unpack(original)
-        if entry.collection and start_of(entry.value, 0) == len(entry.value):
-            return  # An empty collection, kept only for its request ids.
-        self._room -= FRAMING_BYTES + len(key.encode()) + sum(map(len, entry.tags))
-        self._room -= len(entry.value) if self.with_values else 0
+        if stored[FLAGS]:
+            if not kind_of(stored):
+                return
+            if self.with_values and large_in(stored) is not None:
+                self.without_values.add(key.decode())
+            self._room -= sum([len(tag) for tag in tags_of(stored)])
+        start = value_start(stored)
+        self._room -= FRAMING_BYTES + len(key) + (size_of(stored) - start if self.with_values else 0)
         self.is_full = self.rows == self._max_rows or (self.rows > 0 and self._room < 0)
         if not self.is_full:
-            held_bytes = len(entry.value) - len(original) + len(stored) + contents_bytes(stored)
-            self.entries.append(Listed(key, entry, held_bytes, now))
+            held = self._compression.attach_dictionary(stored)
+            self.entries.append(Listed(key.decode(), held, len(stored) - start + contents_bytes(stored), now))
 
     def write_contents(self, _wall_ms: int, /) -> Iterable[int]:
-        """Does nothing: collections are listed as they are stored."""
+        """Does nothing: entries are listed as they are stored."""
         return ()
+
+
+def own_keys(
+    found: list[tuple[str, bytes]], ownership: Ownership, node_id: str, now: int
+) -> list[tuple[str, str]]:
+    """Returns the key and kind of each fresh entry of which the node is the primary, and is in sync."""
+    keys: list[tuple[str, str]] = []
+    dead = dead_before(now + 1)
+    for key, stored in found:
+        if stored >= dead and (kind := fresh_kind(stored, now)):
+            holders = ownership.holders(key)
+            if holders.primary == node_id and holders.in_sync:
+                keys.append((key, kind))
+    return keys
+
+
+def fresh_kind(stored: bytes, now: int) -> str:
+    """Returns `kind_of` an entry that is not dead, or "" if it is stale or negative."""
+    if not stored[FLAGS]:
+        return "value"
+    return "" if is_absent(stored) or freshness(stored, now) is not Freshness.FRESH else kind_of(stored)
+
+
+def kind_of(stored: bytes) -> str:
+    """Returns "value" or a kind of collection; "" for an empty one, which is kept for its request ids."""
+    if not is_collection(stored):
+        return "value"
+    start = start_of(stored, value_start(stored))
+    return kind_at(stored, start) if start < len(stored) else ""

@@ -42,14 +42,15 @@ MAX_RANGES = 1_024
 """Maximum number of ranges in a cursor."""
 PAGE_MS = 50
 """Time after which a page is returned even if it is empty, so that exports take turns."""
-SLICE_KEYS = 512
-"""Number of keys, or elements of collections, after which other tasks run."""
+STEP_WORK = 192
+"""Number of keys, cells or elements of collections after which a step of the scheduler ends."""
 IDLE_MS = 2_000
 """Time without a request after which an index gives way to another one."""
 EXPIRY_SECONDS = 30
 """Time without a request after which an index is dropped."""
-_STEP_KEYS = 4
-"""Fixed cost of a step, in keys."""
+_SPAN_WORK = 8
+"""Fixed cost of a range or a collection, in keys."""
+_ARCS_PER_STEP = 32
 
 
 @dataclass(slots=True)
@@ -123,16 +124,26 @@ class _Spans:
         self.ends: list[int] = []
         self.holders: list[Holders] = []
         """The holders of each span's first arc."""
-        position, last = 0, None
-        while position < 1 << 64:
-            holders, position = _arc_at(layout, common_prefix, position)
-            kind = holders.primary == node_id, bool(holders.primary), bool(holders.in_sync)
-            if kind == last:
+        self.is_complete = False
+        self._layout = layout
+        self._node_id = node_id
+        self._common_prefix = common_prefix
+        self._last_kind: tuple[bool, bool, bool] | None = None
+
+    def extend(self) -> None:
+        """Adds some arcs to an incomplete ring."""
+        position = self.ends[-1] if self.ends else 0
+        for _ in range(_ARCS_PER_STEP):
+            holders, position = _arc_at(self._layout, self._common_prefix, position)
+            kind = holders.primary == self._node_id, bool(holders.primary), bool(holders.in_sync)
+            if kind == self._last_kind:
                 self.ends[-1] = position
             else:
                 self.ends.append(position)
                 self.holders.append(holders)
-            last = kind
+            self._last_kind, self.is_complete = kind, position >= 1 << 64
+            if self.is_complete:
+                return
 
 
 class Exporter:
@@ -205,7 +216,8 @@ class Exporter:
         """
         cursor.account = self._shard.account()
         async with self._turns[cursor.account], self._turn:
-            ownership, work = self._ownership, 0
+            ownership, work, job = self._ownership, 0, "scan" if cursor.is_scan else "export"
+            await self._shard.scheduler.pause(job)
             term, is_counted = ownership.term, cursor.is_scan or bool(cursor.within and cursor.within.rank)
             if not ownership.is_serving() or self.next_node(cursor) != self._node_id:
                 raise NotReady(f"{self._node_id} is not the primary of the export's next range; retry")
@@ -216,18 +228,18 @@ class Exporter:
             if self._is_restoring():
                 error = NotReady(f"{self._node_id} is still restoring its snapshot; retry later")
                 self._miss(cursor, error, self._node_id)
-            for keys in self._steps(cursor, page):
-                work += keys + _STEP_KEYS
-                if work >= SLICE_KEYS:
+            for done in self._steps(cursor, page):
+                work += done + _SPAN_WORK
+                if work >= STEP_WORK:
                     work = 0
-                    await asyncio.sleep(0)
+                    await self._shard.scheduler.pause(job)
                     if ownership.term != term or not ownership.is_serving():
                         raise NotReady("the cluster changed while a page was exported; retry")
             if not is_counted:
                 self.rows += page.rows
 
     def _steps(self, cursor: Cursor, page: Page) -> Iterator[int]:
-        """Fills the page, and yields the number of keys or elements that each step has handled."""
+        """Fills the page, and yields the number of keys, cells or elements handled since the last time."""
         if cursor.within is None:
             yield from self._range_steps(cursor, page)
             cursor.within = Within(page.large_key, 0, 0) if page.large_key else None
@@ -262,6 +274,10 @@ class Exporter:
         return Within(key, version_of(stored), piece.stop)
 
     def _range_steps(self, cursor: Cursor, page: Page) -> Iterator[int]:
+        for section in sorted({start[0] for start, _ in cursor.unread}):
+            while not (spans := self._spans_of(section)).is_complete:
+                spans.extend()
+                yield STEP_WORK
         unread, deadline = cursor.unread, self._clock.now_ms() + PAGE_MS
         foreign: list[tuple[bytes, bytes]] = []
         index: KeyIndex | None = None
@@ -281,8 +297,7 @@ class Exporter:
                 if index is None or start >= index.end:
                     index = self._index_for(cursor)
                 if not index.is_built:
-                    self._build_step(index)
-                    yield SLICE_KEYS
+                    yield from self._build_steps(index)
                     continue
                 found, reached = index.entries_from(start, reached)
                 if found:
@@ -328,8 +343,12 @@ class Exporter:
         expected = sum(map(len, parts)) * max(len(placement.ring), placement.copies) // placement.copies
         return KeyIndex(prefix, start, end, Locators(parts), self._sections, self._own_span, expected)
 
-    def _build_step(self, index: KeyIndex) -> None:
+    def _build_steps(self, index: KeyIndex) -> Iterator[int]:
+        """Adds a segment to the index, or does as much other work on it, and keeps all within the budget."""
         index.build_step()
+        while index.holds_keys:
+            yield STEP_WORK
+            index.build_step()
         room = max(MIN_INDEX_BYTES, self._budget.total + self._budget.room(UNRESTRICTED))
         while self.index_bytes > max(min(INDEX_BYTES, room), INDEX_BYTES_PER_ENTRY * len(self._shard.store)):
             names = self._of_largest_account()
@@ -338,6 +357,7 @@ class Exporter:
             if idle or not self._indexes[largest].keys.shrink():
                 self._drop(idle[0] if idle else largest)
         self._budget.resize(self.index_bytes)
+        yield STEP_WORK
 
     def _of_largest_account(self) -> list[_Name]:
         sizes: Counter[str] = Counter()
@@ -375,14 +395,17 @@ class Exporter:
     def _span_at(self, point: int) -> tuple[Holders, int]:
         """Returns holders like those at a point, and the point at which their span ends."""
         section, position = divmod(point, 1 << 64)
-        spans = self._spans.get(section)
-        if spans is None:
-            layout = self._ownership.layout(self._sections.guarantee(section))
-            spans = self._spans[section] = _Spans(
-                layout, self._node_id, self._sections.common_prefix(section)
-            )
+        spans = self._spans_of(section)
+        while not spans.is_complete:
+            spans.extend()
         place = bisect_right(spans.ends, position)
         return spans.holders[place], (section << 64) + spans.ends[place]
+
+    def _spans_of(self, section: int) -> _Spans:
+        if section not in self._spans:
+            layout = self._ownership.layout(self._sections.guarantee(section))
+            self._spans[section] = _Spans(layout, self._node_id, self._sections.common_prefix(section))
+        return self._spans[section]
 
     def _own_span(self, point: int) -> tuple[bool, int]:
         if self._sections.guarantee(point >> 64) not in self._shard.namespaces.guarantees:

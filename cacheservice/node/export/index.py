@@ -20,9 +20,11 @@ from cacheservice.store.locators import Locators
 
 POINT_BYTES: Final = 9
 """Size of a point: the section and position with which a sort key begins."""
-MAX_LEAF_KEYS: Final = 768
-_PLANNED_LEAF_KEYS: Final = 384
-_LEAVES_PER_STEP: Final = 64
+MAX_LEAF_KEYS: Final = 512
+_PLANNED_LEAF_KEYS: Final = 256
+_LEAVES_PER_STEP: Final = 32
+KEYS_PER_STEP: Final = 512
+_SPLIT_KEYS_PER_STEP: Final = 64
 _LEAF_BYTES: Final = 160
 _LOCATOR_BYTES: Final = 8
 _GROWTH: Final = 32
@@ -95,22 +97,37 @@ class KeyIndex:
         self._starts = vec[i64]()
         """The abbreviated start of each leaf."""
         self._overfull: list[_Leaf] = []
+        self._unadded: list[bytes] = []
+        """The keys of a segment that have yet to be added. Their locators stay valid meanwhile."""
+        self._unadded_locators = vec[i64]()
+        self._split_at = 0
+        """Number of locators of the first overfull leaf that have been looked up for its split."""
+        self._split_keys: dict[bytes, int] = {}
 
     @property
     def is_built(self) -> bool:
-        return self._source.has_ended and not self._overfull
+        return self._source.has_ended and not (self._overfull or self._unadded)
+
+    @property
+    def holds_keys(self) -> bool:
+        """Whether the last step has left keys for the next. These do not count in `size`."""
+        return bool(self._unadded or self._split_keys)
 
     def build_step(self) -> None:
-        """Lays out some leaves, splits one, or adds the keys of one segment."""
+        """Lays out some leaves, continues to split one, reads the keys of a segment, or adds some of them."""
         if self._planned < self.end:
             self._plan()
         elif self._overfull:
-            self._split(self._overfull.pop())
-        else:
-            keys, locators = self._source.next_segment()
-            for row, key in enumerate(keys):
+            self._continue_split(self._overfull[0])
+        elif self._unadded:
+            keys, first = self._unadded, max(0, len(self._unadded) - KEYS_PER_STEP)
+            for row in range(first, len(keys)):
+                key = keys[row]
                 if key.startswith(self._prefix) and (leaf := self._leaf_of(key)) is not None and leaf.is_own:
-                    self._add(leaf, locators[row])
+                    self._add(leaf, self._unadded_locators[row])
+            del keys[first:]
+        else:
+            self._unadded, self._unadded_locators = self._source.next_segment()
 
     def shrink(self) -> bool:
         """Drops the last leaf, and lowers `end` to its start. Returns False if it is the only one."""
@@ -121,6 +138,8 @@ class KeyIndex:
         self.size -= leaf.size
         self.end = leaf.start
         if leaf in self._overfull:
+            if leaf is self._overfull[0]:
+                self._split_at, self._split_keys = 0, {}
             self._overfull.remove(leaf)
         return True
 
@@ -166,15 +185,22 @@ class KeyIndex:
         if count == MAX_LEAF_KEYS:
             self._overfull.append(leaf)
 
-    def _split(self, leaf: _Leaf) -> None:
-        start, place = leaf.start, self._place_of(leaf.start)
-        locators: dict[bytes, int] = {}
-        for locator in leaf.locators:
-            for key in self._find(vec[i64]([locator]), start, self._end_of(place)):
-                locators[sort_key(start[0], key)] = locator
+    def _continue_split(self, leaf: _Leaf) -> None:
+        """Looks up some of the leaf's keys, or splits it once all are known. It gets no keys meanwhile."""
+        place, first = self._place_of(leaf.start), self._split_at
+        if first < len(leaf.locators):
+            self._split_at = min(len(leaf.locators), first + _SPLIT_KEYS_PER_STEP)
+            for locator in leaf.locators[first : self._split_at]:
+                for key in self._find(vec[i64]([locator]), leaf.start, self._end_of(place)):
+                    self._split_keys[sort_key(leaf.start[0], key)] = locator
+        else:
+            locators, self._split_at, self._split_keys = self._split_keys, 0, {}
+            self._split(self._overfull.pop(0), place, locators)
+
+    def _split(self, leaf: _Leaf, place: int, locators: dict[bytes, int]) -> None:
         ordered = sorted(locators)
         middle = len(ordered) // 2
-        halves = [_Leaf(start, True)]
+        halves = [_Leaf(leaf.start, True)]
         if middle:  # Otherwise the entries have been removed meanwhile.
             halves.append(_Leaf(ordered[middle], True))
             lower = append(self._starts[: place + 1], read_i64_be(ordered[middle], 0))

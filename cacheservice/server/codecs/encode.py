@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TypeAlias
+from typing import Final, TypeAlias
 
 from cacheservice.node.collections.encoding import count_in, is_large, kind_at
 from cacheservice.node.collections.stored import own_expiry, start_of
-from cacheservice.node.export.entries import EntryPage
+from cacheservice.node.export.entries import EntryPage, entry_of
 from cacheservice.node.operations import (
     CollectionRead,
     CollectionWritten,
@@ -30,6 +30,9 @@ from cacheservice.wire.format import tag, varint
 _VALUE = tag(pb.GetResponse.VALUE_FIELD_NUMBER)
 _RESPONSE = tag(pb.GetResult.RESPONSE_FIELD_NUMBER)
 _RESULTS = tag(pb.BatchGetResponse.RESULTS_FIELD_NUMBER)
+_SCAN_STEP_BYTES: Final = 128 * 1024
+_SCAN_ENTRY_BYTES: Final = 2 * 1024
+"""Number of bytes of a value that take as long to encode as an entry's other fields."""
 
 
 SerializedParts: TypeAlias = list[bytes | memoryview]
@@ -206,36 +209,47 @@ def fill_operation_result(message: peer_pb2.OperationResult | pb.KeyResult, resu
         message.renewed = result.renewed
 
 
-def page(page: EntryPage, next_page_token: str) -> pb.ScanResponse:
-    return pb.ScanResponse(
-        entries=[
-            _entry_info(key, entry, held_bytes, now, page.with_values)
-            for key, entry, held_bytes, now in page.entries
-        ],
-        next_page_token=next_page_token,
-    )
+def add_entries(response: pb.ScanResponse, page: EntryPage) -> bool:
+    """Adds the next few entries of the page to the response. Returns whether any are left."""
+    room = _SCAN_STEP_BYTES
+    for row in range(len(response.entries), page.rows):
+        if room <= 0:
+            return True
+        listed = page.entries[row]
+        entry = entry_of(listed)
+        room -= _SCAN_ENTRY_BYTES + len(entry.value)
+        _add_entry(response, listed.key, entry, listed.held_bytes, listed.now, page.with_values)
+    return False
 
 
-def _entry_info(key: str, entry: Entry, held_bytes: int, now: int, with_value: bool) -> pb.EntryInfo:
+def _add_entry(
+    response: pb.ScanResponse, key: str, entry: Entry, held_bytes: int, now: int, with_value: bool
+) -> None:
+    """Sets only the fields that differ from their defaults, because each takes its time."""
     value, kind, expires, load_ms = entry.value, "", entry.expires, entry.load_ms
     if entry.collection:
         expires, load_ms = own_expiry(expires, load_ms), 0
         value = value[start_of(value, 0) :]
         kind = kind_at(value, 0)
-    return pb.EntryInfo(
-        key=key,
-        value_bytes=held_bytes if kind and is_large(value, 0) else len(value),
-        held_bytes=held_bytes,
-        version=entry.version,
-        ttl_seconds=max(0, expires - now) / 1_000 if expires else 0,
-        age_seconds=max(0, now - entry.created) / 1_000,
-        stale_seconds=entry.stale_ms / 1_000,
-        load_seconds=load_ms / 1_000,
-        tags=entry.tags,
-        value=value if with_value else None,
-        stale_if_error_seconds=entry.stale_if_error_ms / 1_000,
-        absent=entry.absent,
-        expired_seconds=max(1, now - entry.expires) / 1_000 if 0 < entry.expires <= now else 0,
-        collection=kind,
-        element_count=count_in(value, 0) if kind else 0,
-    )
+    info = response.entries.add()
+    info.key = key
+    info.value_bytes = held_bytes if kind and is_large(value, 0) else len(value)
+    info.held_bytes = held_bytes
+    info.version = entry.version
+    info.age_seconds = max(0, now - entry.created) / 1_000
+    if expires > now:
+        info.ttl_seconds = (expires - now) / 1_000
+    if with_value:
+        info.value = value
+    if kind:
+        info.collection = kind
+        info.element_count = count_in(value, 0)
+    if entry.tags:
+        info.tags.extend(entry.tags)
+    if entry.stale_ms or entry.stale_if_error_ms or load_ms or entry.absent:
+        info.stale_seconds = entry.stale_ms / 1_000
+        info.stale_if_error_seconds = entry.stale_if_error_ms / 1_000
+        info.load_seconds = load_ms / 1_000
+        info.absent = entry.absent
+    if 0 < entry.expires <= now:
+        info.expired_seconds = max(1, now - entry.expires) / 1_000

@@ -21,7 +21,7 @@ from cacheservice.node.export.exporter import ID_BYTES, MAX_RANGES, Cursor
 from cacheservice.node.export.index import POINT_BYTES, bound_at
 from cacheservice.node.export.pieces import Piece, Within
 from cacheservice.node.export.sections import MAX_SECTIONS
-from cacheservice.server.codecs import decode, encode
+from cacheservice.server.codecs import decode
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.peer_pb2 import ExportCursor
 from cacheservice.wire.format import tag, varint
@@ -122,8 +122,9 @@ def token_of(cursor: Cursor) -> bytes:
     ).SerializeToString()
 
 
-def scan_page(entries: EntryPage, cursor: Cursor) -> pb.ScanResponse:
-    response = encode.page(entries, scan_token_of(cursor) if cursor.has_more else "")
+def end_scan_page(response: pb.ScanResponse, entries: EntryPage, cursor: Cursor) -> None:
+    """Completes a response that has all the entries of the page."""
+    response.next_page_token = scan_token_of(cursor) if cursor.has_more else ""
     response.unreachable.extend(cursor.missing)
     if entries.piece is not None:
         response.entries[0].value = entries.piece_value
@@ -134,7 +135,6 @@ def scan_page(entries: EntryPage, cursor: Cursor) -> pb.ScanResponse:
                 alone = replace(cursor, unread=deque(), missing=(), within=Within(entry.key, 0, 0))
                 entry.pieces_token = scan_token_of(alone)
                 entry.ClearField("value")
-    return response
 
 
 def _piece(piece: Piece) -> pb.Piece:

@@ -7,7 +7,7 @@ import pytest
 from cacheservice.errors import NotReady
 from cacheservice.node.export.entries import EntryPage
 from cacheservice.node.export.index import bound_at
-from cacheservice.node.export.listing import SEGMENTS_PER_PAGE
+from cacheservice.node.export.listing import STEPS_PER_PAGE
 from cacheservice.node.node import Node
 from cacheservice.node.shard.events import Lost
 from cacheservice.store import Entry, pack
@@ -20,10 +20,10 @@ def empty_page(node: Node, rows: int = 100, size: int = 1 << 20, *, with_values:
     return EntryPage(node.shard.compression, rows, size, with_values=with_values)
 
 
-async def listed(node: Node, term: int = 0) -> list[bytes]:
-    page = empty_page(node)
-    await node.listing.fill(page, "", term or node.ownership.term, 0)
-    return [each.entry.value for each in page.entries]
+async def listed(node: Node, term: int = 0) -> list[str]:
+    kinds: dict[str, str] = {}
+    await node.listing.fill(kinds.__setitem__, "", term or node.ownership.term, 0, 100, 1 << 20)
+    return list(kinds)
 
 
 @pytest.mark.parametrize(
@@ -60,15 +60,24 @@ async def test_a_page_ends_when_it_has_looked_through_enough(
 ) -> None:
     monkeypatch.setattr("cacheservice.store.store.MAX_ENTRIES", 4)
     node = cluster.nodes["n1"]
-    for number in range(8 * SEGMENTS_PER_PAGE):
+    for number in range(4 * STEPS_PER_PAGE + 1):
         node.shard.store.set(f"key:{number}", pack(Entry(b"", 1, 0)))
-    assert await node.listing.fill(empty_page(node), "other", node.ownership.term, 0) is not None
+    assert await node.listing.fill(print, "other", node.ownership.term, 0, 100, 1 << 20)
+
+
+async def test_a_page_of_keys_costs_by_its_size(cluster: Cluster) -> None:
+    node, kinds = cluster.nodes["n1"], dict[str, str]()
+    keys = [key for number in range(4_000) if node.ownership.is_primary(key := f"key:{number}")]
+    node.shard.store.set_many([(key, pack(Entry(b"", 1, 0))) for key in keys])
+    assert await node.listing.fill(kinds.__setitem__, "", node.ownership.term, 0, 100, 1 << 20)
+    assert 100 <= len(kinds) < 200
+    assert 2 <= node.shard.scheduler.stats["scan"].steps + 1 <= 5
 
 
 async def test_only_the_primary_of_the_present_term_lists_an_entry(cluster: Cluster) -> None:
     first, second = cluster.nodes["n1"], cluster.nodes["n2"]
     await cluster.write("n1", KEY, b"old")
-    assert (await listed(first), await listed(second)) == ([b"old"], [])
+    assert (await listed(first), await listed(second)) == ([KEY], [])
     term = first.ownership.term
     await cluster.exclude("n1")
     await cluster.write("n2", KEY, b"new")
@@ -76,7 +85,7 @@ async def test_only_the_primary_of_the_present_term_lists_an_entry(cluster: Clus
     for node in (first, second):
         with pytest.raises(NotReady):
             await listed(node, term)
-    assert await listed(second) == [b"new"]
+    assert await listed(second) == [KEY]
 
 
 async def test_a_member_that_lags_lists_no_outdated_entry(cluster: Cluster) -> None:
