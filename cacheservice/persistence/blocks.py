@@ -73,6 +73,8 @@ acquires the GIL several times per block.
 """
 BLOCK_ROWS: Final = 1_500
 """Maximum number of entries in a snapshot block."""
+DECOMPRESSED_PER_STEP: Final = 32 * 1024
+"""Bytes of entries that a snapshot decompresses in one step."""
 ENTRIES_PER_GROUP: Final = 30_000
 """Minimum number of snapshot entries per hash range in `Regrouping`: about thirty store segments."""
 GROUP_ROWS: Final = 500
@@ -122,10 +124,16 @@ class BlockBuilder:
         """Buffered entries. Unlike a list of tuples, this dict is not tracked by the garbage collector."""
         self._size = 0
 
-    def add(self, found: list[HeldRow]) -> Iterator[SnapshotBlock]:
-        """Decompresses and buffers entries, and yields each block that becomes full."""
+    def add(self, found: list[HeldRow]) -> Iterator[SnapshotBlock | None]:
+        """Decompresses and buffers entries. Yields each block that becomes full, and None to end a step."""
+        decompressed = 0
         for key, held in found:
+            if decompressed >= DECOMPRESSED_PER_STEP:
+                decompressed = 0
+                yield None
             packed = held.decompressed() if isinstance(held, CompressedEntry) else held
+            if isinstance(held, CompressedEntry):
+                decompressed += len(packed)
             self._entries[key] = packed
             self._size += len(packed)
             if (large := large_in(packed)) is not None:

@@ -425,7 +425,8 @@ class Restorer:
         files.enter_context(prefaulting_heap(min(size, store_bytes)))
         current = outdated.filter_snapshot(found.blocks(is_superseded=is_superseded), left_out)
         written = await files.enter_async_context(aclosing(_read(current)))
-        blocks = await files.enter_async_context(aclosing(regrouped(written, entries, store_bytes)))
+        grouped = regrouped(written, entries, store_bytes, node.shard.scheduler)
+        blocks = await files.enter_async_context(aclosing(grouped))
         journaled = ((time, outdated.filter(block)) for time, block in found.changes())
         changes = await files.enter_async_context(aclosing(_read(journaled)))
         background = await restore(

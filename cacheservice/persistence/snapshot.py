@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import AsyncGenerator, Callable, Collection, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
@@ -13,6 +13,7 @@ from functools import partial
 from itertools import chain, compress
 from operator import not_
 from pathlib import Path
+from typing import TypeVar
 
 from cacheservice.clock import LOGICAL_BITS, Clock, uptime
 from cacheservice.errors import FailedPrecondition, NotReady, ResourceExhausted
@@ -20,6 +21,7 @@ from cacheservice.membership import Member
 from cacheservice.node.cluster.agreement import VoteStorage
 from cacheservice.node.cluster.configuration import Configuration, Vote
 from cacheservice.node.node import Node
+from cacheservice.node.shard.rows import SnapshotRow
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import TOMBSTONE_MS
 from cacheservice.persistence.assembly import part_rows
@@ -31,6 +33,7 @@ from cacheservice.persistence.blocks import (
     RANGE_TOMBSTONES,
     TOMBSTONES,
     BlockBuilder,
+    HeldRow,
     SnapshotBlock,
     SnapshotTime,
     collect_dictionaries,
@@ -46,11 +49,12 @@ from cacheservice.persistence.format import SnapshotWriter
 from cacheservice.persistence.journal import JournalFlusher, JournalStats
 from cacheservice.persistence.manifest import modes_of
 from cacheservice.persistence.restorer import Restorer, RestoreStats
-from cacheservice.persistence.threads import in_thread, yield_cpu
+from cacheservice.persistence.threads import in_thread
 from cacheservice.store import Dictionary, Store
 
 _log = logging.getLogger(__name__)
 
+_Item = TypeVar("_Item")
 
 FINAL_SNAPSHOT_SECONDS = 20.0
 """Minimum time that a stopping node gets for its final snapshot, even if drain_seconds has run out."""
@@ -66,6 +70,7 @@ RECENT_MS = TOMBSTONE_MS
 """Entries younger than this are restored before serving, because a replica's snapshot may lack them."""
 DELETIONS_PER_BLOCK = 1_000
 """Number of tombstones or range tombstones in a block."""
+DELETIONS_PER_STEP = 125
 
 
 @dataclass(frozen=True, slots=True)
@@ -426,7 +431,7 @@ class Snapshots:
                 if node.agreement.recovered.has_journal_gap and node.shard.namespaces.strictest_journal():
                     await in_thread(folder.mark_gap, taken)  # This snapshot does not close the gap.
                 version = node.shard.next_version()  # Above all in the journals that this snapshot replaces.
-                async with aclosing(capture(node.shard, self._clock, dictionaries, yield_cpu)) as blocks:
+                async with aclosing(capture(node.shard, self._clock, dictionaries)) as blocks:
                     async for block in blocks:
                         await in_thread(folder.add, writer, block)
                 hours = node.shard.hourly_reads().hours()
@@ -463,7 +468,6 @@ async def capture(
     shard: Shard,
     clock: Clock,
     dictionaries: dict[str, Dictionary] | None = None,
-    pause: Callable[[], None] = lambda: None,
 ) -> AsyncGenerator[SnapshotBlock]:
     """Yields a shard's entries, tombstones and range tombstones as snapshot blocks, in steps of about 0.1 ms.
 
@@ -471,8 +475,7 @@ async def capture(
     so an entry that is deleted meanwhile has its tombstone in the snapshot. At most one block per hotness
     level and the keys of one segment are buffered.
 
-    Fills `dictionaries` with each namespace's highest-ranked compression dictionary in use, and calls `pause`
-    after every second step.
+    Fills `dictionaries` with each namespace's highest-ranked compression dictionary in use.
     """
     # These precede the snapshot's journal and write intents, and the table may drop them before the end.
     unswept = list(chain.from_iterable(shard.running_sweeps.values()))
@@ -480,41 +483,62 @@ async def capture(
     since = (clock.wall_ms() - RECENT_MS) << LOGICAL_BITS
     namespaces = shard.namespaces
     has_journal = bool(namespaces.strictest_journal())
+    pause = partial(shard.scheduler.pause, "snapshot")
     # The journal that continues this snapshot may complete these.
     for key, staged in shard.staging.everything():
         for row in part_rows(key, staged) if namespaces.of(key).journal else ():
             yield SnapshotBlock(PARTS, JOURNALED, [row])
+            await pause()
     for store, level, keys in _keys_by_level(shard):
+        await pause()
         alive = held_rows(store, shard.compression, keys, clock.now_ms())
         if dictionaries is not None and shard.compression.is_on:
             collect_dictionaries(alive, dictionaries)
+        journaled: list[HeldRow] = []
         if has_journal:
             is_journaled = [bool(namespaces.of(key).journal) for key, _ in alive]
-            for block in levels[JOURNALED].add(list(compress(alive, is_journaled))):
-                yield block
+            journaled = list(compress(alive, is_journaled))
             alive = list(compress(alive, map(not_, is_journaled)))
         recent, older = split_by_age(alive, since)
-        for block in chain(levels[JOURNALED + 1 + level].add(recent), levels[OLDER + level].add(older)):
-            yield block
-        if level % 2:
-            pause()
-        await asyncio.sleep(0)
-    for block in map(BlockBuilder.take, levels):
-        if block.rows:
-            yield block
-    removed = shard.tombstones.keys()
-    for start in range(0, len(removed), DELETIONS_PER_BLOCK):
-        versions = [
-            (key, shard.tombstones.version(key)) for key in removed[start : start + DELETIONS_PER_BLOCK]
-        ]
-        rows = [tombstone_row(key, version) for key, version in versions if version]
-        yield SnapshotBlock(TOMBSTONES, 0, rows)
-        await asyncio.sleep(0)
+        for warmth, found in (
+            (JOURNALED, journaled),
+            (JOURNALED + 1 + level, recent),
+            (OLDER + level, older),
+        ):
+            for block in levels[warmth].add(found):
+                if block is not None:
+                    yield block
+                await pause()
+        if level == LEVELS - 1:
+            await pause()  # The keys of the next segment are a step of their own.
+    for builder in levels:
+        if (last := builder.take()).rows:
+            yield last
+    await pause()
+    async for block in _deletions(
+        shard, TOMBSTONES, shard.tombstones.keys(), partial(_tombstone_rows, shard)
+    ):
+        yield block
     range_tombstones = [*unswept, *shard.range_tombstones]
-    for start in range(0, len(range_tombstones), DELETIONS_PER_BLOCK):
-        part = range_tombstones[start : start + DELETIONS_PER_BLOCK]
-        yield SnapshotBlock(RANGE_TOMBSTONES, 0, list(map(range_tombstone_row, part)))
-        await asyncio.sleep(0)
+    async for block in _deletions(
+        shard, RANGE_TOMBSTONES, range_tombstones, partial(map, range_tombstone_row)
+    ):
+        yield block
+
+
+async def _deletions(
+    shard: Shard, kind: str, items: list[_Item], rows_of: Callable[[list[_Item]], Iterable[SnapshotRow]]
+) -> AsyncIterator[SnapshotBlock]:
+    for first in range(0, len(items), DELETIONS_PER_BLOCK):
+        rows: list[SnapshotRow] = []
+        for start in range(first, min(len(items), first + DELETIONS_PER_BLOCK), DELETIONS_PER_STEP):
+            await shard.scheduler.pause("snapshot")
+            rows += rows_of(items[start : start + DELETIONS_PER_STEP])
+        yield SnapshotBlock(kind, 0, rows)
+
+
+def _tombstone_rows(shard: Shard, keys: list[str]) -> list[SnapshotRow]:
+    return [tombstone_row(key, version) for key in keys if (version := shard.tombstones.version(key))]
 
 
 def _keys_by_level(shard: Shard) -> Iterator[tuple[Store, int, list[str]]]:

@@ -40,6 +40,7 @@ from cacheservice.persistence.recovery import (
 from cacheservice.persistence.snapshot import capture
 from cacheservice.ring import Ring, RingMember
 from cacheservice.store import Entry, Store
+from cacheservice.util.scheduler import Scheduler
 from tests.unit.node.cluster import NO_NAMESPACES
 from tests.unit.node.no_transport import NoTransport
 from tests.unit.store.entries import entry_with
@@ -148,7 +149,7 @@ async def regrouped_from(
         for block in blocks:
             yield block
 
-    return [block async for block in regrouped(read(), entries, room)]
+    return [block async for block in regrouped(read(), entries, room, Scheduler(ManualClock().cpu_ns))]
 
 
 async def test_the_rows_of_a_large_snapshot_are_regrouped_by_hash_in_restore_order() -> None:
