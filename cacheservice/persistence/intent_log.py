@@ -263,6 +263,11 @@ class IntentLog:
         self._shard.disk.intents = self.intents
         _log.info("%s could be written; entries will survive a crash again", self._path)
 
+    async def prepare_snapshot(self) -> None:
+        """Does the long part of `begin_snapshot` in steps. No other snapshot may be in progress."""
+        for _ in self._content.snapshot.prepare_save():
+            await self._shard.scheduler.pause("snapshot")
+
     def begin_snapshot(self) -> None:
         self._content.snapshot.begin_save()
         self._evicted_at_begin, self._has_gap_since_begin = self._evicted(), False

@@ -413,6 +413,7 @@ class Snapshots:
     async def _write(self, node: Node, folder: DataFolder) -> SnapshotInfo:
         if intent_log := self.restorer.intent_log:
             await intent_log.retry_file()
+            await intent_log.prepare_snapshot()
         if self._journal is not None and self.stats.journal.is_failing:
             await asyncio.shield(self._journal.flush())  # Records that it drops now are in this snapshot.
         began = self._clock.now_ms()

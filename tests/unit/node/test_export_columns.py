@@ -32,7 +32,7 @@ def test_large_collections_are_written_in_steps() -> None:
     shard = Shard("n1", Store(1 << 20), ManualClock(), Namespaces(), Random(1))
     page = PageWriter(shard, ["members", "elements", "scores"], [], 1 << 20)
     page.add(found, bound_at(0), bound_at(1 << 64), 0)
-    assert max(page.write_contents(10)) <= 1_024
+    assert max(page.write_contents(10)) <= 512
     columns = {
         each.name: Column(b"".join(each.pieces()), each.offsets.getvalue(), each.list_offsets.getvalue())
         for each in page.columns

@@ -104,12 +104,13 @@ def test_keys_with_the_same_locator_come_once_and_only_under_their_prefix() -> N
     assert read(built(index_of(store_of([*keys, colliding("secret:{a}")])))) == in_order(keys)
 
 
-def test_a_leaf_may_lose_its_entries_before_it_is_split() -> None:
+@pytest.mark.parametrize("steps", [3, 4, 6])
+def test_a_leaf_may_lose_its_entries_before_it_is_split(steps: int) -> None:
     keys = [f"k:{{hot}}{number}" for number in range(MAX_LEAF_KEYS + 1)]
     store = store_of(keys)
     index = index_of(store)
-    index.build_step()
-    index.build_step()
+    for _ in range(steps):
+        index.build_step()
     assert not index.is_built
     store.pop_many(keys[1:])
     assert read(built(index)) == in_order(keys[:1])

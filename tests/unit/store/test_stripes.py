@@ -64,6 +64,13 @@ def test_no_key_is_skipped_after_segments_were_split(
     assert (len(listed) > len(keys)) is repeats
 
 
+def test_stores_without_the_prefix_are_skipped() -> None:
+    stores = [store_of(["k:1"]), store_of(["k:2"]), store_of(["k:3"])]
+    cursor, before = next_stripes(stores, "k:", 0, stores[1])
+    cursor, within = next_stripes(stores, "k:", cursor, stores[1])
+    assert (before, within, next_stripes(stores, "k:", cursor, stores[1])) == ([], [("k:2", ENTRY)], (0, []))
+
+
 def test_any_cursor_leads_to_the_end() -> None:
     stores, random = [store_of([f"k:{number}" for number in range(50)])], Random(1)
     for cursor in [*range(70), 1 << 22, 1 << 80, *(random.randrange(1 << 22) for _ in range(10))]:

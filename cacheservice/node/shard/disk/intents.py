@@ -6,7 +6,7 @@ can leave out the outdated entries. `cacheservice.persistence.intent_log` maps t
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from struct import Struct
 from typing import Final
 
@@ -21,6 +21,7 @@ _ALL: Final = 2
 _HEADER_BYTES: Final = 8
 _HASHES: Final = 3
 _RANGE_TOMBSTONE: Final = Struct("<BQI")
+_ZEROS: Final = bytes(64 * 1024)
 
 
 class ChangeSet:
@@ -85,9 +86,13 @@ class ChangeSet:
                 break
         return found
 
-    def clear(self) -> None:
+    def clear(self) -> Iterator[None]:
+        """Empties the set, and yields before each step. Nothing may be added meanwhile."""
         if not self.is_empty:
-            self._buffer[_HEADER_BYTES:] = bytes(len(self._buffer) - _HEADER_BYTES)
+            for start in range(_HEADER_BYTES, len(self._buffer), len(_ZEROS)):
+                yield
+                stop = min(start + len(_ZEROS), len(self._buffer))
+                self._buffer[start:stop] = _ZEROS[: stop - start]
             self._header[1] = 0
             self._header[0], self.is_empty = _EMPTY, True
 
@@ -119,14 +124,22 @@ class UnsavedChanges:
     def current(self) -> ChangeSet:
         return self.recording[0]
 
+    def prepare_save(self) -> Iterator[None]:
+        """Empties the second set in steps, which `begin_save` otherwise does at once."""
+        self.recording = [self.current]
+        return self._second().clear()
+
     def begin_save(self) -> None:
         """Starts the second set. A save that fails needs no further call."""
+        list(self.prepare_save())
         self.continue_save()
-        self.recording[1].clear()
+
+    def _second(self) -> ChangeSet:
+        return self._sets[1 - (self._buffer[0] & 1)]
 
     def continue_save(self) -> None:
         """Records in both sets, as the object did whose buffer this one has copied."""
-        self.recording = [self.current, self._sets[1 - (self._buffer[0] & 1)]]
+        self.recording = [self.current, self._second()]
 
     def saved(self) -> None:
         """Forgets the changes before `begin_save`."""
