@@ -41,6 +41,13 @@ def advise(nodes: Sequence[StatsResponse], *, knows_values: bool = True) -> list
     Without `knows_values`, as for an access log, nothing is said about whether values have changed.
     """
     namespaces = merge_namespaces(usage for node in nodes for usage in node.namespaces)
+    return advise_on(namespaces, nodes, knows_values=knows_values)
+
+
+def advise_on(
+    namespaces: Sequence[NamespaceFigures], nodes: Sequence[StatsResponse], *, knows_values: bool = True
+) -> list[Advice]:
+    """Like `advise`, for a caller that has merged the nodes' namespaces already."""
     parts: dict[str, list[StorePart]] = {}
     for part in (part for node in nodes for part in node.parts):
         parts.setdefault(part.namespace, []).append(part)

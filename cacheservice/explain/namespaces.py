@@ -85,4 +85,9 @@ def merge_namespaces(usages: Iterable[NamespaceUsage]) -> list[NamespaceFigures]
     by_name: dict[str, NamespaceFigures] = {}
     for usage in usages:
         by_name.setdefault(usage.namespace, NamespaceFigures(usage.namespace)).add(usage)
-    return sorted((each for each in by_name.values() if each.reads), key=lambda each: -each.misses)
+    return by_misses(by_name.values())
+
+
+def by_misses(namespaces: Iterable[NamespaceFigures]) -> list[NamespaceFigures]:
+    """Returns the namespaces that were read, the most misses first."""
+    return sorted((each for each in namespaces if each.reads), key=lambda each: -each.misses)

@@ -8,7 +8,7 @@ from itertools import chain
 from cacheservice.errors import ResourceExhausted
 from cacheservice.keys import namespace_of
 from cacheservice.store.segment import HASH_BITS
-from cacheservice.store.stats import Usage
+from cacheservice.store.stats import Sample, Usage
 from cacheservice.store.store import FoundEntry, RemovedEntry, Store
 
 
@@ -102,6 +102,12 @@ class PartitionedStore:
         for base, store in self._from(start):
             for position, count in store.counts(max(start - base, 0)):
                 yield base + position, count
+
+    def batches(self, size: int) -> Iterator[list[tuple[str, bytes]]]:
+        return chain.from_iterable(store.batches(size) for store in self._stores)
+
+    def sample(self) -> Iterator[Sample]:
+        return chain.from_iterable(store.sample() for store in self._stores)
 
     def usage(self) -> Iterator[Usage]:
         return chain.from_iterable(store.usage() for store in self._stores)

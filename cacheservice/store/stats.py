@@ -1,23 +1,30 @@
-"""Operation counters of a store, and its memory usage by namespace."""
+"""Operation counters of a store, and the sample of its entries from which other figures are estimated."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from typing import Final
 
 from cacheservice.keys import namespace_of
 from cacheservice.store.dictionary import bytes_saved
 from cacheservice.store.entry import is_compressed
 from cacheservice.store.segment import Segment
+from cacheservice.store.slots import FIRST_SLOT
+from cacheservice.store.table import Table
 
 Usage = dict[str, tuple[float, float, float]]
 """By namespace: number of entries, of bytes, and of bytes that are saved by compressed values."""
 
-SEGMENTS_COUNTED = 128
-"""Maximum number of segments that `usage_of` samples.
+Sample = tuple[float, list[tuple[str, bytes]]]
+"""Keys with their packed entries, and the number of entries that each of them stands for."""
 
-They have up to 163,840 entries, which is enough to know the share of each namespace to a tenth of a point.
-"""
+SAMPLED_ENTRIES: Final = 20_000
+"""Size of a sample: enough to know the share of each namespace to a point. A smaller store is read whole."""
+HEAVY_SEGMENTS: Final = 16
+"""A segment with one part in this many of the store's bytes is always sampled."""
+_ENTRIES_PER_STEP: Final = 32
+_SEGMENTS_PER_STEP: Final = 64
 
 
 @dataclass(slots=True)
@@ -49,19 +56,51 @@ class StoreStats:
         return self.expired_on_access + self.expired_unseen
 
 
-def usage_of(segments: Sequence[Segment], cost: Callable[[str, bytes], int]) -> Iterator[Usage]:
-    """Yields numbers of entries and bytes by namespace, one segment per step; the caller adds them up.
+def entries_of(table: Table, size: int) -> Iterator[list[tuple[str, bytes]]]:
+    """Yields the table's keys and packed entries, at most `size` in a step.
 
-    If there are more than SEGMENTS_COUNTED segments, that many are sampled, and the numbers are scaled up.
+    An entry that exists throughout is found once: it keeps its slot, and a segment that renumbers its slots
+    leaves the old table as it was.
     """
-    counted = segments[:: -(-len(segments) // SEGMENTS_COUNTED)]
-    scale = len(segments) / len(counted)
-    for segment in counted:
-        found: dict[str, list[float]] = {}
-        for key, packed in segment.items():
-            tally = found.setdefault(namespace_of(key), [0.0, 0.0, 0.0])
-            tally[0] += scale
-            tally[1] += scale * cost(key, packed)
+    for first in range(FIRST_SLOT, table.end, size):
+        yield [(table.key(slot), table.packed(slot)) for slot in table.slots_between(first, first + size)]
+
+
+def sample_of(segments: Iterator[tuple[int, Segment]], count: int, size: int) -> Iterator[Sample]:
+    """Yields a sample of a store of `count` entries and `size` bytes, in short steps. Some are empty.
+
+    It consists of whole segments, with up to about twice SAMPLED_ENTRIES. The chance of a segment grows with
+    its bytes, and its weight is the inverse (Horvitz and Thompson, JASA 1952). So a huge collection is
+    neither overlooked nor multiplied. The weights of all entries add up to the store's number of entries.
+    """
+    chosen: list[tuple[Table, float]] = []
+    credit, actual, estimated = 0.5, 0, 0.0
+    for number, (_, segment) in enumerate(segments):
+        chance = min(1.0, max(SAMPLED_ENTRIES / max(1, count), HEAVY_SEGMENTS * segment.bytes / max(1, size)))
+        credit += chance
+        if credit >= 1.0:
+            credit -= 1.0
+            chosen.append((segment.table, chance))
+            if chance < 1.0:
+                estimated += segment.count / chance
+        if chance < 1.0:
+            actual += segment.count
+        if not (number + 1) % _SEGMENTS_PER_STEP:
+            yield 1.0, []
+    for table, chance in chosen:
+        weight = actual / estimated / chance if chance < 1.0 and estimated else 1.0
+        for entries in entries_of(table, _ENTRIES_PER_STEP):
+            yield weight, entries
+
+
+def usage_of(samples: Iterator[Sample], cost: Callable[[str, bytes], int]) -> Iterator[Usage]:
+    """Yields the numbers of entries and bytes by namespace that each step of a sample stands for."""
+    for weight, entries in samples:
+        found: Usage = {}
+        for key, packed in entries:
+            namespace = namespace_of(key)
+            count, size, saved = found.get(namespace, (0.0, 0.0, 0.0))
             if is_compressed(packed):
-                tally[2] += scale * bytes_saved(packed)
-        yield {namespace: (entries, size, saved) for namespace, (entries, size, saved) in found.items()}
+                saved += weight * bytes_saved(packed)
+            found[namespace] = count + weight, size + weight * cost(key, packed), saved
+        yield found

@@ -523,7 +523,7 @@ Global___RedisRefusal: _TypeAlias = RedisRefusal  # noqa: Y015
 
 @_typing.final
 class RedisDatabase(_message.Message):
-    """The keys of a Redis database. A node with many entries counts them rarely, so the numbers can be minutes old."""
+    """The keys of a Redis database. The numbers can be ten seconds old, and are estimates above 20,000 entries."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -938,7 +938,9 @@ Global___CallerUsage: _TypeAlias = CallerUsage  # noqa: Y015
 
 @_typing.final
 class SlowCall(_message.Message):
-    """One slow call, with a breakdown of its latency."""
+    """One slow call, with a breakdown of its latency. A long step of background work has the method "background job",
+    and the name of the job as its only reason.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 from http import HTTPStatus
 from importlib.resources import files
@@ -10,15 +9,14 @@ from typing import Final
 from urllib.parse import parse_qs
 
 from cacheservice.errors import CacheServiceError, InvalidArgument, PermissionDenied
-from cacheservice.frontends.http.prometheus import CONTENT_TYPE, info_of, text_of
+from cacheservice.frontends.http.prometheus import CONTENT_TYPE, info_of, lines_of
 from cacheservice.frontends.http.server import HttpServer, Response
 from cacheservice.server.readiness import Health
+from cacheservice.server.telemetry.series import JOB, POINTS_PER_STEP
 from cacheservice.server.telemetry.telemetry import NodeTelemetry
 
 _PAGE: Final = files("cacheservice.frontends.http").joinpath("page.html").read_bytes()
 _STATUSES: Final = {InvalidArgument: HTTPStatus.BAD_REQUEST, PermissionDenied: HTTPStatus.FORBIDDEN}
-_CHARACTERS_PER_STEP: Final = 16_000
-"""Amount of rendered metrics after which a scrape yields to the event loop."""
 
 
 def http_server(telemetry: NodeTelemetry, health: Health) -> HttpServer:
@@ -39,15 +37,14 @@ def http_server(telemetry: NodeTelemetry, health: Health) -> HttpServer:
         return Response(json.dumps(lines).encode(), "application/json")
 
     async def metrics(_: str) -> Response:
-        size = 0
-        texts = [info_of(telemetry.resource.attributes)]
+        lines = [info_of(telemetry.resource.attributes)]
         for metric in await telemetry.metrics():
-            texts.append(text_of(metric))
-            size += len(texts[-1])
-            if size >= _CHARACTERS_PER_STEP:
-                size = 0
-                await asyncio.sleep(0)
-        return Response("".join(texts).encode(), CONTENT_TYPE)
+            for line in lines_of(metric):
+                lines.append(line)
+                if not len(lines) % POINTS_PER_STEP:
+                    await telemetry.scheduler.pause(JOB)
+        await telemetry.scheduler.pause(JOB)
+        return Response("".join(lines).encode(), CONTENT_TYPE)
 
     async def liveness(_: str) -> Response:
         return Response(b"alive\n")

@@ -53,8 +53,9 @@ def role(_connection: Connection, _: list[bytes]) -> Reply:
 @command(
     "info",
     -1,
-    "Has fewer fields, which describe this node. `keyspace` describes the cluster, and with many entries is "
-    "minutes old. Unless that section is named, it leaves out nodes that have not yet counted their keys.",
+    "Has fewer fields, which describe this node. `keyspace` describes the cluster, and can be ten seconds "
+    "old. Above 20,000 entries on a node it is an estimate, which may lack a small database; `DBSIZE` is "
+    "exact. Unless that section is named, it leaves out nodes that have not yet counted their keys.",
 )
 async def info(connection: Connection, args: list[bytes]) -> Reply:
     wanted = {name.lower() for name in args[1:]}

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Iterator
-from heapq import nlargest
+from collections.abc import Callable
+from heapq import heappush, heapreplace
 from typing import NamedTuple
 
 from cacheservice.clock import Clock
-from cacheservice.keys import namespace_of
 from cacheservice.node.collections.encoding import count_in
 from cacheservice.node.collections.stored import start_of
 from cacheservice.node.shard.compression import Compression, size_of
@@ -17,11 +16,12 @@ from cacheservice.store import PartitionedStore, Store, Usage, dead_before
 from cacheservice.store.entry import contents_bytes, is_collection, value_start
 from cacheservice.util.scheduler import Scheduler
 
-MAX_NAMESPACES = 10_000
+MAX_NAMESPACES = 1_000
 OTHERS = "*"
-MANY_ENTRIES = 100_000
-RECOUNT_PAUSE_FACTOR = 100
-"""From MANY_ENTRIES on, usage figures are cached for this many times the time it took to count them."""
+FEW_ENTRIES = 2_000
+RECOUNT_MS = 10_000
+"""Time for which figures from the entries are reused, in a store of at least FEW_ENTRIES."""
+_SIZES_PER_STEP = 128
 
 
 class NamespaceSize(NamedTuple):
@@ -35,7 +35,7 @@ class NamespaceSize(NamedTuple):
 
 
 class Sweeps:
-    """Invalidates and counts the entries of this node. A slice takes a millisecond or two."""
+    """Invalidates and counts the entries of this node."""
 
     def __init__(
         self, store: Store | PartitionedStore, compression: Compression, clock: Clock, scheduler: Scheduler
@@ -76,34 +76,48 @@ class Sweeps:
         """Returns the memory usage of the `limit` largest namespaces.
 
         "" stands for keys without a namespace. Beyond MAX_NAMESPACES, the remaining ones are combined as
-        OTHERS. With MANY_ENTRIES, the numbers can be some seconds old.
+        OTHERS. The numbers come from `Store.sample`, and can be RECOUNT_MS old.
         """
-        began = self._clock.now_ms()
-        if began >= self._counts_at or len(self._store) < MANY_ENTRIES:
+        now, are_few = self._clock.now_ms(), len(self._store) < FEW_ENTRIES
+        if are_few or now >= self._counts_at:
             self._usage = await self._count()
-            now = self._clock.now_ms()
-            self._counts_at = now + (now - began) * RECOUNT_PAUSE_FACTOR
-        largest = nlargest(limit, self._usage.items(), key=lambda item: item[1][1])
+            self._counts_at = 0 if are_few else now + RECOUNT_MS
+        await self._scheduler.pause("statistics")
+        largest = sorted(self._usage.items(), key=lambda item: -item[1][1])[:limit]
         return {name: NamespaceSize(*map(round, numbers)) for name, numbers in largest}
 
     async def _count(self) -> Usage:
         usage: Usage = {}
+        await self._scheduler.pause("statistics")
         for found in self._store.usage():
             for namespace, (entries, size, saved) in found.items():
-                name = _name_among(usage, namespace)
+                name = namespace if namespace in usage or len(usage) < MAX_NAMESPACES else OTHERS
                 before = usage.get(name, (0.0, 0.0, 0.0))
                 usage[name] = before[0] + entries, before[1] + size, before[2] + saved
-            await asyncio.sleep(0)
+            await self._scheduler.pause("statistics")
         return usage
 
     async def largest(self, limit: int) -> list[tuple[str, int]]:
-        """Returns the keys with the largest values, and their sizes in bytes, the largest first."""
-        largest: list[tuple[int, str]] = []
-        for sizes in self._value_sizes():
-            least = largest[-1][0] if len(largest) == limit else -1
-            largest = nlargest(limit, largest + [each for each in sizes if each[0] > least])
-            await asyncio.sleep(0)
-        return [(key, size) for size, key in largest]
+        """Returns the keys with the largest values, and their uncompressed sizes in bytes, the largest first.
+
+        Every entry is examined, because a sample would miss an outlier.
+        """
+        heap: list[tuple[int, str]] = []
+        kept: set[str] = set()
+        dead = dead_before(self._clock.now_ms() + 1)
+        length: Callable[[bytes], int] = size_of if self._compression.is_on else len
+        await self._scheduler.pause("big keys")
+        for entries in self._store.batches(_SIZES_PER_STEP):
+            for key, packed in entries:
+                size = length(packed) - value_start(packed) + contents_bytes(packed)
+                if (len(heap) < limit or size > heap[0][0]) and packed >= dead and key not in kept:
+                    kept.add(key)
+                    if len(heap) < limit:
+                        heappush(heap, (size, key))
+                    else:
+                        kept.remove(heapreplace(heap, (size, key))[1])
+            await self._scheduler.pause("big keys")
+        return [(key, size) for size, key in sorted(heap, reverse=True)]
 
     def element_count(self, key: str) -> int:
         """Returns the number of elements of the key's collection; 0 if it has none."""
@@ -111,32 +125,3 @@ class Sweeps:
         if packed is None or not is_collection(packed):
             return 0
         return count_in(packed, start_of(packed, value_start(packed)))
-
-    async def largest_by_namespace(self, limit: int) -> dict[str, int]:
-        """Returns the size in bytes of the largest value, for the `limit` namespaces where that is largest.
-
-        Namespaces are named as in `usage`. Every entry is examined, because sampling would miss an outlier.
-        """
-        largest: dict[str, int] = {}
-        for sizes in self._value_sizes():
-            for size, key in sizes:
-                name = _name_among(largest, namespace_of(key))
-                if size > largest.get(name, -1):
-                    largest[name] = size
-            await asyncio.sleep(0)
-        return dict(nlargest(limit, largest.items(), key=lambda item: item[1]))
-
-    def _value_sizes(self) -> Iterator[list[tuple[int, str]]]:
-        """Yields (uncompressed value size, key) of the unexpired entries, one segment per step."""
-        now = dead_before(self._clock.now_ms() + 1)
-        size: Callable[[bytes], int] = size_of if self._compression.is_on else len
-        for _, found in self._store.walk():
-            yield [
-                (size(held) - value_start(held) + contents_bytes(held), key)
-                for key, held in found
-                if held >= now
-            ]
-
-
-def _name_among(known: Collection[str], namespace: str) -> str:
-    return namespace if namespace in known or len(known) < MAX_NAMESPACES else OTHERS

@@ -87,6 +87,11 @@ class AdminServicer:
         parts = self._node.shard.store.parts
         stores = list(parts.values())
         usage = await self._node.sweeps.usage(MAX_REPORTED_NAMESPACES)
+        namespaces = await _namespaces(usage, self._node)
+        scheduler = self._node.shard.scheduler
+        await scheduler.pause("statistics")
+        slow_calls = self._slow_calls()
+        await scheduler.pause("statistics")
         leases = self._node.shard.leases.stats
         flushing_ms = self._node.flusher.remaining_ms()
         return pb.StatsResponse(
@@ -119,7 +124,7 @@ class AdminServicer:
             let_go=self._node.handoff.dropped_unowned,
             left_to_hand_off=self._node.left_behind(),
             parts=[stats_codec.store_part(namespace, store) for namespace, store in parts.items()],
-            namespaces=_namespaces(usage, self._node),
+            namespaces=namespaces,
             callers=[
                 pb.CallerUsage(
                     caller=name,
@@ -130,7 +135,7 @@ class AdminServicer:
                 for name, counters in self._node.shard.traffic_by_caller().items()
                 if any(counters.reads)
             ],
-            slow_calls=self._slow_calls(),
+            slow_calls=slow_calls,
             regions=self._regions(),
             redis_refusals=self._refusals(),
             flushes=len(flushing_ms),
@@ -175,13 +180,11 @@ class AdminServicer:
     async def BigKeys(self, request: pb.BigKeysRequest, context: Context) -> pb.BigKeysResponse:
         sweeps = self._node.sweeps
         largest = await sweeps.largest(decode.keys_limit(request))
-        return pb.BigKeysResponse(
-            keys=[
-                pb.BigKey(key=key, bytes=size, element_count=sweeps.element_count(key))
-                for key, size in largest
-            ],
-            ring_epoch=self._node.ring_epoch(),
-        )
+        response = pb.BigKeysResponse(ring_epoch=self._node.ring_epoch())
+        for key, size in largest:
+            await self._node.shard.scheduler.pause("big keys")
+            response.keys.add(key=key, bytes=size, element_count=sweeps.element_count(key))
+        return response
 
     async def Snapshot(self, request: pb.SnapshotRequest, context: Context) -> pb.SnapshotResponse:
         written = await self._snapshots.write(self._node)
@@ -224,10 +227,12 @@ class AdminServicer:
         return response
 
 
-def _namespaces(usage: Mapping[str, NamespaceSize], node: Node) -> list[pb.NamespaceUsage]:
+async def _namespaces(usage: Mapping[str, NamespaceSize], node: Node) -> list[pb.NamespaceUsage]:
     """Joins the sizes of namespaces with their read counters. A namespace may have only one of the two."""
+    await node.shard.scheduler.pause("statistics")
     rows, traffic = [], node.shard.traffic()
     for name in dict.fromkeys((*usage, *(name for name, counters in traffic.items() if any(counters.reads)))):
+        await node.shard.scheduler.pause("statistics")
         entries, size, saved = usage.get(name, (0, 0, 0))
         counters = traffic.get(name) or TrafficCounters()
         rows.append(

@@ -6,14 +6,15 @@ import asyncio
 import json
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from time import monotonic
 from typing import Any, Final
 
 from google.protobuf.json_format import MessageToDict
 
 from cacheservice.errors import CacheServiceError
-from cacheservice.explain.advice import advise
-from cacheservice.explain.namespaces import CAUSES, merge_namespaces
+from cacheservice.explain.advice import advise_on
+from cacheservice.explain.namespaces import CAUSES, NamespaceFigures, by_misses
 from cacheservice.membership import Member
 from cacheservice.node.node import Node
 from cacheservice.rpc.channel import CallFailed
@@ -32,6 +33,9 @@ STATS_TIMEOUT_SECONDS: Final = 2.0
 SEARCH_SECONDS: Final = 60.0
 """Interval and timeout of the search for big keys."""
 MAX_KEYS: Final = 10
+_JOB: Final = "status page"
+_LISTS: Final = ("parts", "namespaces", "callers", "slow_calls", "redis_refusals")
+"""The fields of a node's statistics that can be long."""
 
 
 class ClusterReport:
@@ -50,6 +54,7 @@ class ClusterReport:
         self._shows_keys = settings.http_keys == "shown"
         self._timeout = max(STATS_TIMEOUT_SECONDS, settings.forward_timeout_seconds)
         self._node = node
+        self._pause = partial(node.shard.scheduler.pause, _JOB)
         self._gossip = gossip
         self._channels = channels
         self._query: asyncio.Task[bytes] | None = None
@@ -74,6 +79,7 @@ class ClusterReport:
             await asyncio.wait(tasks)
 
     async def _query_members(self) -> bytes:
+        await self._pause()
         shares = self._node.peers.view.ring.shares()
         members = sorted(self._gossip.members, key=lambda member: member.node_id)
         stats: list[admin_pb2.StatsResponse] = []
@@ -81,14 +87,15 @@ class ClusterReport:
             self._status(members),
             asyncio.gather(*(self._member_report(each, shares, stats) for each in members)),
         )
+        namespaces = await self._namespaces(stats)
+        await self._pause()
         report = {
             "cluster_id": self._cluster_id,
             "shows_keys": self._shows_keys,
             "status": status,
-            "members": reports,
             "causes": CAUSES,
-            "advice": [each.text for each in advise(stats)],
-            "staleness": _staleness(stats),
+            "advice": [each.text for each in advise_on(namespaces, stats)],
+            "staleness": _staleness(namespaces),
         }
         if self._shows_keys:
             report["big_keys"] = self._big_keys
@@ -97,15 +104,41 @@ class ClusterReport:
                 self._searching = asyncio.create_task(
                     self._search([each for each in members if each.is_reachable])
                 )
-        return json.dumps(report).encode()
+        texts = []
+        for each in (report, *reports):
+            await self._pause()
+            texts.append(json.dumps(each))
+        return f'{texts[0].removesuffix("}")}, "members": [{", ".join(texts[1:])}]}}'.encode()
+
+    async def _namespaces(self, stats: list[admin_pb2.StatsResponse]) -> list[NamespaceFigures]:
+        """Does what `merge_namespaces` does, in steps."""
+        by_name: dict[str, NamespaceFigures] = {}
+        for usage in (usage for node in stats for usage in node.namespaces):
+            await self._pause()
+            by_name.setdefault(usage.namespace, NamespaceFigures(usage.namespace)).add(usage)
+        return by_misses(by_name.values())
+
+    async def _stats_as_dict(self, stats: admin_pb2.StatsResponse) -> dict[str, Any]:
+        """Does what `_as_dict` does, in steps."""
+        rest, lists = admin_pb2.StatsResponse(), dict[str, list[Any]]()
+        rest.CopyFrom(stats)
+        for name in _LISTS:
+            rest.ClearField(name)
+            for each in getattr(stats, name):
+                await self._pause()
+                lists.setdefault(name, []).append(_as_dict(each))
+        await self._pause()
+        return _as_dict(rest) | lists
 
     async def _status(self, members: list[Member]) -> dict[str, Any]:
         """Returns what `cacheservice status --json` does, for the members that this node reaches."""
         others = [each for each in members if each.is_reachable and each.node_id != self._node.node_id]
         found = await asyncio.gather(*map(self._status_of, others))
+        await self._pause()
         return merge_statuses([self._own_status(), *filter(None, found)]).as_json()
 
     async def _status_of(self, member: Member) -> admin_pb2.StatusResponse | None:
+        await self._pause()
         with suppress(CallFailed, CacheServiceError):
             admin = admin_of(self._channels, member)
             status: admin_pb2.StatusResponse = await admin.Status(
@@ -126,10 +159,11 @@ class ClusterReport:
         }
         if not member.is_reachable:
             return report
+        await self._pause()
         admin = admin_of(self._channels, member)
         try:
             stats.append(await admin.Stats(admin_pb2.StatsRequest(), timeout=self._timeout))
-            report["stats"] = _as_dict(stats[-1])
+            report["stats"] = await self._stats_as_dict(stats[-1])
             if self._shows_keys:
                 request = admin_pb2.HotKeysRequest(limit=MAX_KEYS)
                 report["hot_keys"] = _as_dict(await admin.HotKeys(request, timeout=self._timeout)).get(
@@ -161,8 +195,7 @@ class ClusterReport:
             return []
 
 
-def _staleness(stats: list[admin_pb2.StatsResponse]) -> list[dict[str, Any]]:
-    namespaces = merge_namespaces(usage for node in stats for usage in node.namespaces)
+def _staleness(namespaces: list[NamespaceFigures]) -> list[dict[str, Any]]:
     return [
         {
             "namespace": each.name,

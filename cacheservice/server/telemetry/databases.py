@@ -1,17 +1,18 @@
-"""Counts the keys of the Redis databases in the whole cluster, for INFO."""
+"""Estimates the keys of the Redis databases in the whole cluster, for INFO."""
 
 from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
 from contextlib import suppress
-from time import monotonic, thread_time
+from time import monotonic
 from typing import Final
 
 from cacheservice.errors import CacheServiceError
 from cacheservice.keys import DATABASES, is_in_database_0, namespace_of
 from cacheservice.membership import Member
 from cacheservice.node.node import Node
+from cacheservice.node.shard.sweeps import FEW_ENTRIES, RECOUNT_MS
 from cacheservice.resp.database import prefix_of
 from cacheservice.rpc.channel import CallFailed
 from cacheservice.server.peers.admin import admin_of
@@ -20,9 +21,6 @@ from cacheservice.server.peers.gossip import Gossip
 from cacheservice.store.entry import Freshness, dead_at, freshness, is_absent, ttl_of
 from cacheservice.v1.admin_pb2 import RedisDatabase, StatsRequest
 
-FEW_ENTRIES: Final = 1_000
-RECOUNT_PAUSE_FACTOR: Final = 100
-"""Above FEW_ENTRIES, the pause before the next count, as a multiple of the CPU time that the last took."""
 TIMEOUT_SECONDS: Final = 5.0
 """Time to wait for a node's counts. After that, its previous counts are used."""
 SHORT_TIMEOUT_SECONDS: Final = 0.1
@@ -34,7 +32,10 @@ _NUMBERS: Final = {namespace_of(prefix_of(number)): number for number in range(1
 
 
 class DatabaseSizes:
-    """Counts the keys of each Redis database when asked to. Each node counts those whose primary it is."""
+    """Counts the keys of each Redis database when asked to. Each node counts those whose primary it is.
+
+    The numbers come from `Store.sample`, and can be RECOUNT_MS old.
+    """
 
     def __init__(self, node: Node, gossip: Gossip, channels: PeerChannels) -> None:
         self._node = node
@@ -65,7 +66,7 @@ class DatabaseSizes:
 
     async def of_node(self) -> list[RedisDatabase]:
         """Returns the numbers of the keys whose primary is this node."""
-        is_due = monotonic() >= self._recounts_at or len(self._node.shard.store) <= FEW_ENTRIES
+        is_due = monotonic() >= self._recounts_at or len(self._node.shard.store) < FEW_ENTRIES
         if self._counting is None or (self._counting.done() and is_due):
             self._counting = asyncio.create_task(self._count())
         return await asyncio.shield(self._counting)
@@ -91,11 +92,12 @@ class DatabaseSizes:
             self._by_node[member.node_id] = parts
 
     async def _count(self) -> list[RedisDatabase]:
-        """Looks at every entry, a segment at a time, because a sample would miss a small database."""
-        node, seconds = self._node, 0.0
-        tallies: defaultdict[int, list[int]] = defaultdict(lambda: [0, 0, 0])
-        began = thread_time()
-        for _, entries in node.shard.store.walk():
+        node = self._node
+        store, scheduler = node.shard.store, node.shard.scheduler
+        self._recounts_at = 0.0 if len(store) < FEW_ENTRIES else monotonic() + RECOUNT_MS / 1_000
+        tallies: defaultdict[int, list[float]] = defaultdict(lambda: [0, 0, 0])
+        await scheduler.pause("statistics")
+        for weight, entries in store.sample():
             now = node.now_ms()
             for key, packed in entries:
                 number = 0 if is_in_database_0(key) else _NUMBERS.get(namespace_of(key))
@@ -105,16 +107,15 @@ class DatabaseSizes:
                     and node.ownership.primary_of(key) == node.node_id
                 ):
                     tally, ttl_ms = tallies[number], ttl_of(packed, now)
-                    tally[0] += 1
-                    tally[1] += ttl_ms > 0
-                    tally[2] += ttl_ms
-            seconds += thread_time() - began
-            await asyncio.sleep(0)
-            began = thread_time()
-        self._recounts_at = monotonic() + seconds * RECOUNT_PAUSE_FACTOR
+                    tally[0] += weight
+                    tally[1] += weight * (ttl_ms > 0)
+                    tally[2] += weight * ttl_ms
+            await scheduler.pause("statistics")
         return [
-            RedisDatabase(number=number, keys=keys, expiring_keys=expiring, ttl_seconds=ttl_ms / 1_000)
-            for number, (keys, expiring, ttl_ms) in tallies.items()
+            RedisDatabase(
+                number=number, keys=round(keys), expiring_keys=round(expiring), ttl_seconds=ms / 1e3
+            )
+            for number, (keys, expiring, ms) in tallies.items()
         ]
 
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 
 from opentelemetry.sdk.metrics.export import Metric
 
@@ -17,7 +17,7 @@ from cacheservice.node.node import Node
 from cacheservice.node.operations import GetOutcome
 from cacheservice.node.pubsub.topics import Topics
 from cacheservice.node.shard.stats.traffic import TrafficCounters
-from cacheservice.node.shard.sweeps import RECOUNT_PAUSE_FACTOR, NamespaceSize
+from cacheservice.node.shard.sweeps import NamespaceSize
 from cacheservice.node.verification.verifier import Verdict
 from cacheservice.persistence.snapshot import SnapshotStats
 from cacheservice.server.admission import Admission
@@ -29,7 +29,7 @@ from cacheservice.server.regions.links import RegionLinks
 from cacheservice.server.telemetry.log_counter import LOG_COUNTER
 from cacheservice.server.telemetry.redis_stats import RedisStats
 from cacheservice.server.telemetry.region_stats import collect_regions
-from cacheservice.server.telemetry.series import DurationHistograms, Series, by
+from cacheservice.server.telemetry.series import JOB, DurationHistograms, LabelledValues, Series, by
 from cacheservice.server.telemetry.slow_calls import SlowCalls
 from cacheservice.server.telemetry.timing import BOUNDARIES
 from cacheservice.store import FACTORS, Store
@@ -45,13 +45,6 @@ PART = "cacheservice.store.part"
 SHARED = "(shared)"
 """Label of the store partition that holds all namespaces without a memory share of their own."""
 MAX_NAMESPACES = 100
-FEW_ENTRIES = 2_000
-"""Stores with fewer entries are scanned for namespace sizes on every scrape."""
-COUNT_SECONDS = 50.0
-"""Minimum interval between scans for namespace sizes in a store with at least FEW_ENTRIES entries.
-
-With typical scrape intervals, this gives one scan per minute.
-"""
 
 _MEMBER_STATES = ("joining", "warming", "alive", "leaving", "suspect", "dead", "left")
 
@@ -102,40 +95,31 @@ class NodeMetrics:
         self._buffers = buffers
         self._durations = durations
         self._started = time.time_ns()
-        self._usage: Mapping[str, NamespaceSize] = {}
-        self._counts_at = 0.0
-        self._largest: Mapping[str, int] = {}
-        self._searching: asyncio.Task[None] | None = None
-
-    async def close(self) -> None:
-        """Ends the search for the largest values."""
-        if self._searching is not None:
-            self._searching.cancel()
-            await asyncio.wait([self._searching])
 
     async def collect(self) -> list[Metric]:
-        """Returns the current values of all metrics. Yields to the event loop while it scans the store."""
-        are_few = len(self._node.shard.store) < FEW_ENTRIES
-        if are_few or time.monotonic() >= self._counts_at:
-            self._usage = await self._node.sweeps.usage(MAX_NAMESPACES)
-            self._counts_at = 0.0 if are_few else time.monotonic() + COUNT_SECONDS
-        if are_few:
-            self._largest = await self._node.sweeps.largest_by_namespace(MAX_NAMESPACES)
-        elif self._searching is None or self._searching.done():
-            self._searching = asyncio.create_task(self._find_largest_values())
+        """Returns the current values of all metrics, which it reads in short steps."""
+        scheduler = self._node.shard.scheduler
+        usage = await self._node.sweeps.usage(MAX_NAMESPACES)
         series = Series(self._started, time.time_ns())
-        self._traffic(series, self._usage)
-        self._explanations(series)
-        self._callers(series)
-        self._store(series)
-        self._loads(series)
-        self._messages(series)
-        self._exports(series)
-        self._cluster(series)
-        self._agreement(series)
-        self._disk(series)
-        self._credentials(series)
-        self._process(series)
+        for add in (
+            self._traffic,
+            partial(_sizes, usage),
+            self._explanations,
+            self._callers,
+            self._store,
+            self._loads,
+            self._messages,
+            self._exports,
+            self._cluster,
+            self._agreement,
+            self._disk,
+            self._credentials,
+            self._process,
+            self._jobs,
+        ):
+            await scheduler.pause(JOB)
+            add(series)
+        await scheduler.pause(JOB)
         if self._settings.redis_listen is not None:
             self._redis.collect(series)
         if self._settings.regions:
@@ -148,15 +132,9 @@ class NodeMetrics:
             "Duration of the batches in which the Python client sends its operations.",
             self._durations.batches,
         )
-        return series.metrics
+        return await series.metrics(scheduler)
 
-    async def _find_largest_values(self) -> None:
-        """Finds each namespace's largest value in the background, then sleeps to limit the rate of scans."""
-        began = time.monotonic()
-        self._largest = await self._node.sweeps.largest_by_namespace(MAX_NAMESPACES)
-        await asyncio.sleep(max(COUNT_SECONDS, (time.monotonic() - began) * RECOUNT_PAUSE_FACTOR))
-
-    def _traffic(self, series: Series, usage: Mapping[str, NamespaceSize]) -> None:
+    def _traffic(self, series: Series) -> None:
         by_namespace = self._node.shard.traffic()
         series.counter(
             "cacheservice.reads",
@@ -168,11 +146,11 @@ class NodeMetrics:
             "cacheservice.writes",
             "{write}",
             "Writes of entries that this node owns, excluding replicated writes.",
-            {
-                ((NAMESPACE, name), ("cacheservice.operation", operation)): count
-                for name, traffic in by_namespace.items()
+            (
+                (((NAMESPACE, name), ("cacheservice.operation", operation)), count)
+                for name, traffic in list(by_namespace.items())
                 for operation, count in (("set", traffic.writes), ("delete", traffic.deletes))
-            },
+            ),
         )
         series.counter(
             "cacheservice.load.time_saved",
@@ -193,52 +171,28 @@ class NodeMetrics:
             "Load time saved by cache hits, by calling application.",
             _saved_by(CALLER_LABEL, by_caller),
         )
-        series.gauge(
-            "cacheservice.namespace.entries",
-            "{entry}",
-            "Entries of the largest namespaces, including replicas.",
-            by(NAMESPACE, {name: entries for name, (entries, _, _) in usage.items()}),
-        )
-        series.gauge(
-            "cacheservice.namespace.size",
-            "By",
-            "Memory used by the largest namespaces, including keys and overhead.",
-            by(NAMESPACE, {name: size for name, (_, size, _) in usage.items()}),
-        )
-        series.gauge(
-            "cacheservice.namespace.size_saved",
-            "By",
-            "Memory saved by compression in the largest namespaces.",
-            by(NAMESPACE, {name: saved for name, (_, _, saved) in usage.items()}),
-        )
-        series.gauge(
-            "cacheservice.namespace.largest_value",
-            "By",
-            "Uncompressed size of the namespace's largest value.",
-            by(NAMESPACE, self._largest),
-        )
 
     def _explanations(self, series: Series) -> None:
         series.counter(
             "cacheservice.misses",
             "{read}",
             "Misses of entries that this node owns, by cause.",
-            {
-                ((NAMESPACE, name), ("cacheservice.cause", cause.name.lower())): counts.by_cause[cause]
-                for name, counts in self._node.misses.by_namespace.items()
+            (
+                (((NAMESPACE, name), ("cacheservice.cause", cause.name.lower())), counts.by_cause[cause])
+                for name, counts in list(self._node.misses.by_namespace.items())
                 for cause in MissCause
                 if counts.by_cause[cause]
-            },
+            ),
         )
         series.counter(
             "cacheservice.verified_hits",
             "{read}",
             "Hits that were compared with a new load, by verdict.",
-            {
-                ((NAMESPACE, name), ("cacheservice.verdict", verdict.name.lower())): hits.by_verdict[verdict]
-                for name, hits in self._node.verifier.by_namespace.items()
-                for verdict in Verdict
-            },
+            (
+                (((NAMESPACE, name), ("cacheservice.verdict", each.name.lower())), hits.by_verdict[each])
+                for name, hits in list(self._node.verifier.by_namespace.items())
+                for each in Verdict
+            ),
         )
 
     def _callers(self, series: Series) -> None:
@@ -716,13 +670,49 @@ class NodeMetrics:
             "process.uptime", "s", "Time since the start.", (time.time_ns() - self._started) / 1_000_000_000
         )
 
+    def _jobs(self, series: Series) -> None:
+        jobs = self._node.shard.scheduler.stats
+        series.counter(
+            "cacheservice.job.cpu_time",
+            "s",
+            "CPU time of background work on the event loop.",
+            by("cacheservice.job", {job: stats.cpu_ns / 1e9 for job, stats in jobs.items()}),
+        )
+        series.counter(
+            "cacheservice.job.long_steps",
+            "{step}",
+            "Steps of background work that held the event loop for a millisecond or more.",
+            by("cacheservice.job", {job: stats.long_steps for job, stats in jobs.items()}),
+        )
 
-def _reads_by(label: str, traffic: Mapping[str, TrafficCounters]) -> dict[Labels, float]:
-    return {
-        ((label, name), ("cacheservice.outcome", outcome.name.lower())): counters.reads[outcome]
-        for name, counters in traffic.items()
+
+def _sizes(usage: Mapping[str, NamespaceSize], series: Series) -> None:
+    series.gauge(
+        "cacheservice.namespace.entries",
+        "{entry}",
+        "Entries of the largest namespaces, including replicas.",
+        by(NAMESPACE, {name: entries for name, (entries, _, _) in usage.items()}),
+    )
+    series.gauge(
+        "cacheservice.namespace.size",
+        "By",
+        "Memory used by the largest namespaces, including keys and overhead.",
+        by(NAMESPACE, {name: size for name, (_, size, _) in usage.items()}),
+    )
+    series.gauge(
+        "cacheservice.namespace.size_saved",
+        "By",
+        "Memory saved by compression in the largest namespaces.",
+        by(NAMESPACE, {name: saved for name, (_, _, saved) in usage.items()}),
+    )
+
+
+def _reads_by(label: str, traffic: Mapping[str, TrafficCounters]) -> LabelledValues:
+    return (
+        (((label, name), ("cacheservice.outcome", outcome.name.lower())), counters.reads[outcome])
+        for name, counters in list(traffic.items())
         for outcome in GetOutcome
-    }
+    )
 
 
 def _saved_by(label: str, traffic: Mapping[str, TrafficCounters]) -> dict[Labels, float]:

@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future
+from dataclasses import replace
 from functools import partial
 from importlib.metadata import entry_points
 from threading import Thread
@@ -22,14 +23,18 @@ from opentelemetry.sdk.metrics.export import (
 from opentelemetry.sdk.resources import Resource
 from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 
+from cacheservice.persistence.threads import yield_cpu
 from cacheservice.server.process.background import supervise
+from cacheservice.server.telemetry.series import JOB
 from cacheservice.telemetry.otel import SCOPE
+from cacheservice.util.scheduler import Scheduler
 
 _log = logging.getLogger(__name__)
 
 DEFAULT_INTERVAL_MS: Final = 60_000
 LAST_PUSH_SECONDS: Final = 2.0
 """Time that the last push may take when the node stops."""
+_POINTS_PER_TURN: Final = 4
 _EXPORTERS = {"grpc": "otlp_proto_grpc"}
 _DEFAULT_EXPORTER = "otlp_proto_http"
 
@@ -59,7 +64,10 @@ def exporter_of_environment(signal: str) -> Any:
 class MetricsPusher:
     """Pushes the metrics at the interval OTEL_METRIC_EXPORT_INTERVAL, and when the node stops."""
 
-    def __init__(self, exporter: MetricExporter, collect: Collect, resource: Resource) -> None:
+    def __init__(
+        self, exporter: MetricExporter, collect: Collect, resource: Resource, scheduler: Scheduler
+    ) -> None:
+        self._scheduler = scheduler
         self._exporter = exporter
         self._collect = collect
         self._resource = resource
@@ -83,9 +91,28 @@ class MetricsPusher:
 
     async def _export(self) -> None:
         """Sends the metrics. The exporter logs its errors itself."""
-        scope = ScopeMetrics(InstrumentationScope(SCOPE), await self._collect(), "")
+        metrics = []
+        for metric in await self._collect():
+            await self._scheduler.pause(JOB)
+            points: Any = _YieldingPoints(metric.data.data_points)
+            metrics.append(replace(metric, data=replace(metric.data, data_points=points)))
+        await self._scheduler.pause(JOB)
+        scope = ScopeMetrics(InstrumentationScope(SCOPE), metrics, "")
         data = MetricsData([ResourceMetrics(self._resource, [scope], "")])
         await in_daemon_thread(partial(self._exporter.export, data))
+
+
+class _YieldingPoints(list[Any]):
+    """Data points that make the thread which encodes them release the GIL after every few.
+
+    Encoding takes milliseconds, in which the event loop would wait a switch interval after each system call.
+    """
+
+    def __iter__(self) -> Iterator[Any]:
+        for number, point in enumerate(super().__iter__()):
+            if not number % _POINTS_PER_TURN:
+                yield_cpu()
+            yield point
 
 
 def in_daemon_thread(work: Callable[[], object]) -> asyncio.Future[None]:

@@ -1,6 +1,7 @@
 """The slow call log: the slowest calls of the last minutes, with a breakdown of their time.
 
 The transport reports slow requests on streams; `with_slow_log` in timing.py reports slow unary calls.
+The scheduler reports long steps of background jobs.
 """
 
 from __future__ import annotations
@@ -28,6 +29,10 @@ MINUTES: Final = 5
 """Number of minutes for which calls are kept."""
 MAX_KEPT: Final = 5
 """Number of slow calls that are kept per minute and cause, and reported per cause."""
+JOB_METHOD: Final = "background job"
+"""Stands for the method in a long step. Its time is spent on the job."""
+_JOBS: Final = len(REASONS)
+"""Index of the long steps among the causes."""
 _MINUTE: Final = 60.0
 _BATCH_OF_KIND: Final = {
     flat.GET: "get",
@@ -47,8 +52,8 @@ class SlowCall(NamedTuple):
     method: str
     namespace: str
     caller: str
-    spent: tuple[float, ...]
-    """Seconds spent on each cause of delay, in the order of REASONS."""
+    spent: list[tuple[float, str]]
+    """Seconds spent on each cause of delay, with its name."""
 
 
 CallDescription: TypeAlias = tuple[str, str, str]
@@ -75,24 +80,30 @@ class SlowCalls:
     def add(self, describe: Describe, request: Any, waits: CallWaits, queued: float, seconds: float) -> None:
         """Counts a slow call that took `seconds`, and keeps it if it is among this minute's slowest."""
         now = self.now()
-        if now >= self._minute_ends:
-            self._minute_ends = now + _MINUTE
-            self._minutes.append([[] for _ in REASONS])
-        if 2 * queued >= seconds and _are_slower(self._minutes[-1][QUEUE], seconds):
+        minute = self._minute(now)
+        if 2 * queued >= seconds and _are_slower(minute[QUEUE], seconds):
             self.counts[QUEUE] += 1
             return  # Fast path for an overloaded node, where every call is slow.
         spent = waits.breakdown(queued, seconds)
         reason = spent.index(max(spent))
         self.counts[reason] += 1
-        slowest = self._minutes[-1][reason]
-        if _are_slower(slowest, seconds):
+        if _are_slower(minute[reason], seconds):
             return
         method, key, caller = describe(request)
-        call = SlowCall(seconds, now, method, _name(namespace_of(key)), _name(caller), tuple(spent))
-        if len(slowest) < MAX_KEPT:
-            heappush(slowest, call)
-        else:
-            heappushpop(slowest, call)
+        named = list(zip(spent, REASONS, strict=True))
+        _keep(minute[reason], SlowCall(seconds, now, method, _name(namespace_of(key)), _name(caller), named))
+
+    def add_step(self, job: str, cpu_ns: int) -> None:
+        """Keeps a long step of a background job if it is among this minute's longest."""
+        now, seconds = self.now(), cpu_ns / 1e9
+        _keep(self._minute(now)[_JOBS], SlowCall(seconds, now, JOB_METHOD, "", "", [(seconds, job)]))
+
+    def _minute(self, now: float) -> list[list[SlowCall]]:
+        """Returns the heaps of the current minute."""
+        if now >= self._minute_ends:
+            self._minute_ends = now + _MINUTE
+            self._minutes.append([[] for _ in range(_JOBS + 1)])
+        return self._minutes[-1]
 
     def of_client(self, caller: str) -> OnSlow:
         """Returns the callback that logs slow batches on a stream of the application `caller`."""
@@ -112,10 +123,17 @@ class SlowCalls:
         now = self.now()
         since = now - MINUTES * _MINUTE
         kept: list[SlowCall] = []
-        for reason in range(len(REASONS)):
+        for reason in range(_JOBS + 1):
             recent = [call for minute in self._minutes for call in minute[reason] if call.finished > since]
             kept += nlargest(MAX_KEPT, recent)
         return [_to_proto(call, now) for call in sorted(kept, reverse=True)]
+
+
+def _keep(slowest: list[SlowCall], call: SlowCall) -> None:
+    if len(slowest) < MAX_KEPT:
+        heappush(slowest, call)
+    else:
+        heappushpop(slowest, call)
 
 
 def _are_slower(kept: list[SlowCall], seconds: float) -> bool:
@@ -129,7 +147,7 @@ def _name(text: str) -> str:
 
 
 def _to_proto(call: SlowCall, now: float) -> pb.SlowCall:
-    by_reason = sorted(zip(call.spent, REASONS, strict=True), reverse=True)
+    by_reason = sorted(call.spent, reverse=True)
     return pb.SlowCall(
         method=call.method,
         namespace=call.namespace,

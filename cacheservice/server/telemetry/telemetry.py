@@ -28,6 +28,7 @@ from cacheservice.server.readiness import Health
 from cacheservice.server.regions.links import RegionLinks
 from cacheservice.server.status import NodeStatus
 from cacheservice.server.telemetry.cluster_report import ClusterReport
+from cacheservice.server.telemetry.garbage import GarbageCollections
 from cacheservice.server.telemetry.node_metrics import Durations, NodeMetrics
 from cacheservice.server.telemetry.otlp import MetricsPusher, exporter_of_environment
 from cacheservice.server.telemetry.redis_stats import RedisStats
@@ -36,6 +37,7 @@ from cacheservice.server.telemetry.timing import BeginBatch, LoopDelay, TimedBat
 from cacheservice.server.telemetry.tracing import Tracing
 from cacheservice.telemetry.otel import SCOPE
 from cacheservice.util.certificates import Certificates
+from cacheservice.util.scheduler import Scheduler
 from cacheservice.wire.status import EXCHANGE, PEER_EXCHANGE
 
 VERSION = version("cacheservice")
@@ -44,6 +46,9 @@ VERSION = version("cacheservice")
 
 class NodeTelemetry:
     """A node's telemetry. Only the slow call log is active unless `http_listen` or an OTLP push is set."""
+
+    scheduler: Scheduler
+    """The node's scheduler, from `start` on."""
 
     def __init__(
         self, settings: Settings, health: Health, access: Access, certificates: Certificates | None
@@ -65,6 +70,7 @@ class NodeTelemetry:
         self._push: MetricsPusher | None = None
         self._report: ClusterReport | None = None
         self._explainer: Explainer | None = None
+        self._collections: GarbageCollections | None = None
 
     def observed(self, path: str, method: Method) -> Method:
         """Adds the slow call log, spans and metrics to a unary method. Returns streaming methods
@@ -104,6 +110,8 @@ class NodeTelemetry:
         explainer: Explainer,
     ) -> None:
         """Starts collecting metrics from the given components, and pushing them if configured."""
+        self.scheduler = node.shard.scheduler
+        self.scheduler.on_long_step = self.slow_calls.add_step
         if not self._is_enabled:
             return
         self._metrics = NodeMetrics(
@@ -127,7 +135,11 @@ class NodeTelemetry:
         self._explainer = explainer
         self._delay.start()
         if self._exporter is not None:
-            self._push = MetricsPusher(self._exporter, self._metrics.collect, self.resource)
+            self._push = MetricsPusher(self._exporter, self._metrics.collect, self.resource, self.scheduler)
+
+    def watch_garbage_collector(self) -> None:
+        """Counts the process's garbage collections as a job of this node. Call it after `start`."""
+        self._collections = GarbageCollections(self.scheduler)
 
     async def close(self) -> None:
         """Pushes the final metrics and spans, and stops all background tasks."""
@@ -135,8 +147,8 @@ class NodeTelemetry:
             await self._report.close()
         await asyncio.gather(*(each.close() for each in (self._push, self._tracing) if each is not None))
         self._delay.stop()
-        if self._metrics is not None:
-            await self._metrics.close()
+        if self._collections is not None:
+            self._collections.close()
 
     async def metrics(self) -> list[Metric]:
         """Returns the current values of all metrics; none before `start`, or if telemetry is disabled."""

@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+from collections import Counter
+
 import pytest
 
 from cacheservice.errors import EntryTooLarge
@@ -103,9 +105,12 @@ def test_usage_is_by_namespace_wherever_it_lies(store: PartitionedStore) -> None
         store.set(f"user:{number}", packed())
         store.set(f"other:{number}", packed())
     store.set("bare", packed())
-    found = {name: usage for step in store.usage() for name, usage in step.items()}
-    assert {name: entries for name, (entries, *_) in found.items()} == {"user": 30, "other": 30, "": 1}
-    assert sum(size for _, size, _ in found.values()) == sum(part.bytes for part in store.parts.values())
+    entries, size = Counter[str](), 0.0
+    for name, usage in (each for step in store.usage() for each in step.items()):
+        entries[name] += round(usage[0])
+        size += usage[1]
+    assert entries == {"user": 30, "other": 30, "": 1}
+    assert size == sum(part.bytes for part in store.parts.values())
 
 
 def test_a_walk_gives_all_keys_once_and_can_go_on_from_each_step(

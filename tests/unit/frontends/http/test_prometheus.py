@@ -2,16 +2,35 @@
 
 from __future__ import annotations
 
+import asyncio
+from time import thread_time_ns
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cacheservice.frontends.http.prometheus import info_of, text_of
-from cacheservice.server.telemetry.series import DurationHistograms, Series, by
+from cacheservice.clock import ManualClock
+from cacheservice.frontends.http.prometheus import info_of, lines_of
+from cacheservice.server.telemetry.series import POINTS_PER_STEP, DurationHistograms, Series, by
+from cacheservice.util.scheduler import Scheduler
 from tests.unit.server.telemetry.fetching import Samples
 
 texts = st.text(st.characters(exclude_categories=["Cs"]), max_size=20)
 numbers = st.integers(0, 2**63) | st.floats(allow_nan=False)
+
+
+def samples_in(series: Series) -> Samples:
+    with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+        metrics = runner.run(series.metrics(Scheduler(thread_time_ns)))
+    return Samples("".join(line for metric in metrics for line in lines_of(metric)))
+
+
+async def test_the_points_of_one_metric_are_made_in_several_steps() -> None:
+    series, scheduler = Series(1, 2), Scheduler(ManualClock().cpu_ns)
+    series.gauge("a", "", "", by("name", {str(number): number for number in range(10 * POINTS_PER_STEP)}))
+    [metric] = await series.metrics(scheduler)
+    assert len(metric.data.data_points) == 10 * POINTS_PER_STEP
+    assert scheduler.stats["metrics"].steps == 10
 
 
 @pytest.mark.slow
@@ -19,8 +38,7 @@ numbers = st.integers(0, 2**63) | st.floats(allow_nan=False)
 def test_labels_and_numbers_survive(values: dict[str, float]) -> None:
     series = Series(1, 2)
     series.gauge("a.b", "By", 'with "quotes", \\ and\na new line', by("cache.name", values))
-    [metric] = series.metrics
-    samples = Samples(text_of(metric))
+    samples = samples_in(series)
     assert samples == {
         ("a_b_bytes", frozenset({("cache_name", name)})): float(value) for name, value in values.items()
     }
@@ -33,7 +51,7 @@ def test_names_follow_from_unit_and_kind() -> None:
     series.gauge("hit", "1", "", 0.5)
     series.gauge("miss.ratio", "1", "", 0.5)
     series.gauge("ready", "", "", 1)
-    samples = Samples("".join(map(text_of, series.metrics)))
+    samples = samples_in(series)
     assert {name: value for (name, _), value in samples.items()} == {
         "saved_seconds_total": 1.5,
         "reads_total": 2,
@@ -52,7 +70,7 @@ def test_histograms_count_what_is_at_most_as_long(measured: list[tuple[float, in
         durations.of(("of", "it")).add(seconds, weight)
     series = Series(1, 2)
     series.histogram("took", "", durations)
-    samples = Samples("".join(map(text_of, series.metrics)))
+    samples = samples_in(series)
 
     def longest(bound: float) -> int:
         return sum(weight for seconds, weight in measured if seconds <= bound)

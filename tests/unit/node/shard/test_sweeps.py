@@ -7,10 +7,9 @@ import pytest
 from cacheservice.clock import ManualClock
 from cacheservice.node.shard.compression import Compression
 from cacheservice.node.shard.namespaces import Namespaces
-from cacheservice.node.shard.sweeps import RECOUNT_PAUSE_FACTOR, Sweeps
+from cacheservice.node.shard.sweeps import FEW_ENTRIES, RECOUNT_MS, Sweeps
 from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone
 from cacheservice.store import Entry, Store, pack
-from cacheservice.store.stats import SEGMENTS_COUNTED
 from cacheservice.util.scheduler import Scheduler
 
 
@@ -20,10 +19,13 @@ def store() -> Store:
 
 
 @pytest.fixture
-def sweeps(store: Store) -> Sweeps:
-    return Sweeps(
-        store, Compression(store, Namespaces()), ManualClock(1_000), Scheduler(ManualClock().cpu_ns)
-    )
+def clock() -> ManualClock:
+    return ManualClock(1_000)
+
+
+@pytest.fixture
+def sweeps(store: Store, clock: ManualClock) -> Sweeps:
+    return Sweeps(store, Compression(store, Namespaces()), clock, Scheduler(clock.cpu_ns))
 
 
 def fill(store: Store, count: int, size: int = 0) -> None:
@@ -58,46 +60,17 @@ async def test_usage_is_exact_in_a_small_store(store: Store, sweeps: Sweeps) -> 
     assert sum(each.size for each in usage.values()) == store.bytes
 
 
-@pytest.mark.slow
-async def test_usage_of_a_large_store_is_counted_in_a_sample(
-    store: Store, sweeps: Sweeps, monkeypatch: pytest.MonkeyPatch
+async def test_many_entries_are_not_counted_each_time(
+    store: Store, sweeps: Sweeps, clock: ManualClock
 ) -> None:
-    monkeypatch.setattr("cacheservice.store.store.MAX_ENTRIES", 32)
-    for number in range(20_000):
-        store.set(f"{'many' if number % 4 else 'few'}:{number}", pack(Entry(b"", 1, 0)))
-    assert len(list(store.usage())) <= SEGMENTS_COUNTED
-    usage = await sweeps.usage(100)
-    assert usage["many"][0] == pytest.approx(15_000, rel=0.2)
-    assert usage["few"][0] == pytest.approx(5_000, rel=0.2)
-
-
-class SlowClock:
-    """Ten milliseconds pass before each look."""
-
-    def __init__(self) -> None:
-        self.now = 1_000
-
-    def now_ms(self) -> int:
-        self.now += 10
-        return self.now
-
-    def wall_ms(self) -> int:
-        return self.now_ms()
-
-    def cpu_ns(self) -> int:
-        return self.now * 1_000_000
-
-
-async def test_many_entries_are_not_counted_each_time(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("cacheservice.node.shard.sweeps.MANY_ENTRIES", 100)
-    clock = SlowClock()
-    sweeps = Sweeps(store, Compression(store, Namespaces()), clock, Scheduler(ManualClock().cpu_ns))
-    fill(store, 100)
-    assert (await sweeps.usage(1))["key"][0] == 100
-    fill(store, 200)
-    clock.now += 10 * RECOUNT_PAUSE_FACTOR - 11
-    assert (await sweeps.usage(1))["key"][0] == 100
-    assert (await sweeps.usage(1))["key"][0] == 200
+    for count in (10, FEW_ENTRIES):
+        fill(store, count)
+        assert (await sweeps.usage(1))["key"].entries == count
+    store.set("key:more", pack(Entry(b"", 1, 0)))
+    clock.advance(RECOUNT_MS - 1)
+    assert (await sweeps.usage(1))["key"].entries == FEW_ENTRIES
+    clock.advance(1)
+    assert (await sweeps.usage(1))["key"].entries == FEW_ENTRIES + 1
 
 
 async def test_the_largest_values_are_found(store: Store, sweeps: Sweeps) -> None:
@@ -108,5 +81,3 @@ async def test_the_largest_values_are_found(store: Store, sweeps: Sweeps) -> Non
     assert await sweeps.largest(2) == [("plain", 1_000), ("tagged", 999)]
     assert [size for _, size in await sweeps.largest(10)] == [1_000, 999, *[10] * 8]
     assert len(await sweeps.largest(5_000)) == 3_002
-    assert await sweeps.largest_by_namespace(5) == {"": 1_000, "key": 10}
-    assert await sweeps.largest_by_namespace(1) == {"": 1_000}

@@ -16,7 +16,6 @@ from redis.asyncio import Redis
 
 from cacheservice.client import Client
 from cacheservice.server.app import NodeServer
-from cacheservice.server.telemetry.node_metrics import FEW_ENTRIES
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.admin_pb2 import StatsRequest
 from cacheservice.v1.admin_pb2_grpc import AdminServiceStub
@@ -29,7 +28,6 @@ pytestmark = pytest.mark.usefixtures("transport")
 
 DOCUMENT = Path(__file__).resolve().parents[4] / "docs/operations/monitoring.md"
 LOAD_SECONDS = 0.25
-LARGEST = "cacheservice_namespace_largest_value_bytes"
 CACHE = "cacheservice.v1.CacheService"
 
 
@@ -72,7 +70,6 @@ async def test_all_that_is_done_is_told_once_and_without_keys(stack: AsyncExitSt
     assert total("cacheservice_writes_total", namespace="user", operation="delete") == 1
     assert total("cacheservice_load_time_saved_seconds_total", namespace="slow") == 4 * LOAD_SECONDS
     assert total("cacheservice_namespace_entries", namespace="user") == 2 * 49
-    assert [samples.of(LARGEST, namespace="user") for samples in told] == [1, 1]
     assert total("cacheservice_store_entries") == 2 * 50
     assert total("cacheservice_cluster_members", member_state="alive") == 2 * 2
     assert total("cacheservice_replicas_missing") == 0
@@ -155,32 +152,16 @@ async def test_any_node_explains_a_key_without_its_value(stack: AsyncExitStack) 
         assert (await fetch(first.http_port, f"/why{query}")).status == 400
 
 
-async def test_a_scrape_does_not_count_the_entries_each_time(
-    stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("cacheservice.server.telemetry.node_metrics.COUNT_SECONDS", 3_600)
+async def test_a_long_step_names_its_job(stack: AsyncExitStack) -> None:
     server = await node(stack)
-    async with Client(address_of(server), timeout=20) as cache:
-        await cache.set_many({f"user:{number}": b"" for number in range(FEW_ENTRIES)})
-        await samples_of(server.http_port)
-        await cache.set("user:more", b"")
+    server._node.shard.scheduler.record("digging", 500_000)
+    server._node.shard.scheduler.record("digging", 7_000_000_000)
     samples = await samples_of(server.http_port)
-    assert samples.of("cacheservice_namespace_entries", namespace="user") == FEW_ENTRIES
-
-
-async def test_scrapes_neither_wait_for_the_largest_values_nor_search_each_time(
-    stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("cacheservice.server.telemetry.node_metrics.COUNT_SECONDS", 3_600)
-    server = await node(stack)
-    async with Client(address_of(server), timeout=20) as cache:
-        await cache.set_many({f"user:{number}": b"v" for number in range(FEW_ENTRIES)})
-        assert LARGEST not in (await samples_of(server.http_port)).labels
-        while LARGEST not in (await samples_of(server.http_port)).labels:
-            pass
-        await cache.set("user:more", b"larger")
-    for _ in range(5):
-        assert (await samples_of(server.http_port)).of(LARGEST, namespace="user") == 1
+    assert samples.of("cacheservice_job_cpu_time_seconds_total", job="digging") == 7.0005
+    assert samples.of("cacheservice_job_long_steps_total", job="digging") == 1
+    [member] = json.loads((await fetch(server.http_port, "/cluster")).text)["members"]
+    slowest = member["stats"]["slow_calls"][0]
+    assert (slowest["method"], slowest["spent"]) == ("background job", [{"reason": "digging", "seconds": 7}])
 
 
 async def test_calls_are_measured_by_method_and_status(stack: AsyncExitStack) -> None:

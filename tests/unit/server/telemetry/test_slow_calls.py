@@ -75,6 +75,15 @@ def test_the_slowest_are_kept_for_each_reason() -> None:
     assert kept.seconds() == [*loads, *replicas, 0.05]
 
 
+def test_long_steps_and_calls_do_not_displace_each_other() -> None:
+    kept = Kept()
+    for ms in range(1, 10):
+        kept.add(1)
+        kept.calls.add_step("expiry", ms * 1_000_000)
+    assert kept.seconds() == [*[1] * MAX_KEPT, 0.009, 0.008, 0.007, 0.006, 0.005]
+    assert sum(kept.calls.counts) == 9
+
+
 def test_later_ones_are_known_when_those_that_were_slower_are_forgotten() -> None:
     kept = Kept()
     for _ in range(MAX_KEPT):
