@@ -50,7 +50,6 @@ from cacheservice.errors import CacheServiceError
 from cacheservice.explain.advice import advise
 from cacheservice.explain.namespaces import merge_namespaces
 from cacheservice.ring import colocated_in
-from cacheservice.rpc.channel import CallFailed
 from cacheservice.status import ClusterStatus
 from cacheservice.v1 import admin_pb2
 from cacheservice.v1.admin_pb2 import (
@@ -65,7 +64,6 @@ from cacheservice.v1.cluster_pb2 import Topology
 
 _UNITS = (("days", 86_400), ("h", 3_600), ("min", 60))
 _NAMESPACES_SHOWN = 10
-_BIG_KEYS_SHOWN = 5
 _CALLER_COLUMNS = ("caller", "hits", "misses", "hit ratio", "database time saved")
 _COLOCATED_COLUMNS = ("colocated", "primary", "replicas", "entries", "bytes", "of its memory", "of its reads")
 _REGION_COLUMNS = ("region", "node", "state", "lag, s", "queued", "sent", "received", "gaps")
@@ -136,11 +134,10 @@ def stats(target: Target = DEFAULT_TARGET, json: Json = False) -> None:
 
 
 def _print_stats(target: str, status: ClusterStatus, json: bool) -> None:
-    responses, failures = run(query_all_nodes(target, _stats_and_big_keys))
-    found = [response for response, _ in responses.values()]
-    searched = {node_id: keys for node_id, (_, keys) in responses.items() if keys is not None}
-    unsearched = sorted(responses.keys() - searched.keys())
-    largest = merge_big_keys(searched, _BIG_KEYS_SHOWN)
+    responses, failures = run(
+        query_all_nodes(target, lambda node: node.Stats(StatsRequest(), timeout=TIMEOUT_SECONDS))
+    )
+    found = list(responses.values())
     hit_ratio = _overall_hit_ratio(found)
     colocated = colocated_usage(run(fetch_topology(target)), found)
     if json:
@@ -149,7 +146,6 @@ def _print_stats(target: str, status: ClusterStatus, json: bool) -> None:
                 "nodes": [_as_dict(response) for response in found],
                 "hit_ratio": hit_ratio,
                 "advice": [each._asdict() for each in advise(found)],
-                "big_keys": {"keys": [big._asdict() for big in largest], "unsearched": unsearched},
                 **({"colocated": [each._asdict() for each in colocated]} if colocated else {}),
                 "silent": failures,
                 **status.as_json(),
@@ -161,7 +157,6 @@ def _print_stats(target: str, status: ClusterStatus, json: bool) -> None:
         _print_colocated(colocated)
         _print_regions(found)
         _print_refusals(found)
-        _print_largest(largest, unsearched)
         _print_slow_calls(found)
         print(f"overall hit ratio: {'-' if hit_ratio is None else f'{hit_ratio:.2%}'}")
     exit_if_incomplete(failures)
@@ -201,14 +196,6 @@ def _print_colocated(colocated: Sequence[Colocated]) -> None:
         print(
             "A colocated namespace has only the memory and the core of its primary, however many nodes run."
         )
-
-
-def _print_largest(largest: Sequence[BigKey], unsearched: Sequence[str]) -> None:
-    if largest:
-        print()
-        print_table(("big key", "bytes", "elements", "nodes"), [big.row() for big in largest])
-    if unsearched:
-        print(f"\nthe big keys of {', '.join(unsearched)} are missing; `cacheservice bigkeys` waits longer")
 
 
 def _print_slow_calls(found: Sequence[StatsResponse]) -> None:
@@ -293,18 +280,6 @@ def _print_refusals(found: Sequence[StatsResponse]) -> None:
         print_table(("refused Redis command", "reason", "count", "seconds ago"), rows)
     for (command, _), parts in by_kind.items():
         print(f"{command}: {parts[0].advice}")
-
-
-async def _stats_and_big_keys(
-    node: Admin,
-) -> tuple[admin_pb2.StatsResponse, admin_pb2.BigKeysResponse | None]:
-    """Fetches a node's statistics and big keys. The big keys are None if their search fails or times out."""
-    response = await node.Stats(admin_pb2.StatsRequest(), timeout=TIMEOUT_SECONDS)
-    request = admin_pb2.BigKeysRequest(limit=_BIG_KEYS_SHOWN)
-    try:
-        return response, await node.BigKeys(request, timeout=TIMEOUT_SECONDS)
-    except CallFailed:
-        return response, None
 
 
 def _as_dict(message: Message) -> dict[str, Any]:

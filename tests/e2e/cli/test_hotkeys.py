@@ -81,15 +81,6 @@ def test_the_largest_values_come_first_with_the_nodes_that_hold_them(target: tup
     header, *rows = cli("bigkeys", "--limit", "1", *target).stdout.splitlines()
     assert header.split() == ["key", "bytes", "elements", "nodes"]
     assert [row.split()[:2] for row in rows] == [["big4", "5,000"]]
-    assert json.loads(cli("stats", "--json", *target).stdout)["big_keys"]["keys"][:2] == found["keys"]
-    assert rows[0].split() in map(str.split, cli("stats", *target).stdout.splitlines())
-
-
-def test_stats_do_without_big_keys(target: tuple[str, str], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("cacheservice.cli.stats._BIG_KEYS_SHOWN", 1_000_000)  # The nodes refuse that.
-    done = cli("stats", *target)
-    assert done.exit_code == 0
-    assert "the big keys of n1, n2 are missing" in done.stdout
 
 
 def test_more_than_a_thousand_keys_need_hours() -> None:
