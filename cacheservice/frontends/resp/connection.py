@@ -15,6 +15,7 @@ from typing import Any, Final, Protocol, TypeVar
 from cacheservice.frontends.resp.batches import (
     FREE_BYTES,
     INITIAL_TRANSACTIONS,
+    STEP_COMMANDS,
     TURN_SECONDS,
     Batcher,
     Order,
@@ -139,6 +140,8 @@ class Connection(Client):
         self._alone: list[bytes] | None = None
         """The command that runs alone, until it has its reply."""
         self._window: Window | None = None
+        self._order: Order | None = None
+        """The order of the window that is being filled."""
         self._max_transactions = INITIAL_TRANSACTIONS
         self._window_done = self._on_window_done
         self._replies: list[bytes] = []
@@ -315,23 +318,28 @@ class Connection(Client):
 
     def _begin_commands(self) -> bool:
         """Begins commands until one has to wait or the turn is over. Returns whether more input is needed."""
-        until = 0.0
+        until, left = 0.0, STEP_COMMANDS
         while not (self.is_busy or self.is_closed):
             if self._push_bytes and self._window is None:
                 self._take_pushes()
             if self.budget.unsent and (self.account is None or not self.budget.has_room(0)):
                 break
-            window = self._window or self._fill_window()
-            if window is not None:
-                self._window, self.is_busy = window, True
-                self.port.batcher.submit(window)
+            if self._window is None and not self._fill_window():
+                self.is_busy = True
+                self.gateway.scheduler.call_soon("pipeline", self._fill_long_window)
+            elif self._window is not None:
+                self.is_busy = True
+                self.port.batcher.submit(self._window)
             elif self._next is None:
                 return not self._parser.is_paused
-            elif self._is_scheduled or (until and monotonic() > until):
-                self._schedule()
+            elif self._is_scheduled:
+                break
+            elif not left or (until and monotonic() > until):
+                self._is_scheduled = True
+                self.gateway.scheduler.call_soon("pipeline", self._on_turn)
                 break
             else:
-                until = until or monotonic() + TURN_SECONDS
+                until, left = until or monotonic() + TURN_SECONDS, left - 1
                 self._run_alone(self._next)
         return False
 
@@ -349,12 +357,27 @@ class Connection(Client):
         else:
             self._output.send(data)
 
-    def _fill_window(self) -> Window | None:
-        """Takes the next commands that can run together. Leaves the one after them in `_next`."""
-        window: Window | None = None
-        order: Order | None = None
-        colocation = self.gateway.colocation
+    def _fill_long_window(self) -> None:
+        try:
+            if self._fill_window():
+                assert self._window is not None
+                self.port.batcher.submit_long(self._window)
+            else:
+                self.gateway.scheduler.call_soon("pipeline", self._fill_long_window)
+        except Exception:
+            internal_error()
+            self.is_busy = False
+            self.abort()
+        self.regulate()
+
+    def _fill_window(self) -> bool:
+        """Moves the next commands that can run together to `_window`. Leaves the one after them in `_next`.
+
+        Returns False if it has stopped after STEP_COMMANDS, and must be called again.
+        """
+        colocation, left = self.gateway.colocation, STEP_COMMANDS
         while True:
+            window = self._window
             args = self._next = self._next or self._parse(window is None)
             if (
                 args is None
@@ -363,10 +386,13 @@ class Connection(Client):
                 or self.account is None
                 or not self.gateway.is_open()
             ):
-                return window
+                break
+            if not left:
+                return False
+            left -= 1
             name = args[0].lower()
             if name in LOCAL_NAMES or (self.tracking is not None and self.tracking.must_run_alone(args)):
-                return window
+                break
             try:
                 request = request_of(
                     name,
@@ -377,26 +403,29 @@ class Connection(Client):
                     colocation,
                 )
             except Exception:
-                return window  # Run alone, the command is split across hash tags, or gets its error reply.
+                break  # Run alone, the command is split across hash tags, or gets its error reply.
             if colocation.names and colocation.namespace_of(request.keys[0]):
-                if order is None:
-                    order = Order(request)
-                elif not order.add(request):
-                    return window
+                if self._order is None:
+                    self._order = Order(request)
+                elif not self._order.add(request):
+                    break
             request.name = name
-            window = window or Window(
-                self.caller,
-                self.version,
-                self.database,
-                self.budget,
-                self._window_done,
-                self._max_transactions,
-                self.port.revise_misses is not None,
-            )
+            if window is None:
+                window = self._window = Window(
+                    self.caller,
+                    self.version,
+                    self.database,
+                    self.budget,
+                    self._window_done,
+                    self._max_transactions,
+                    self.port.revise_misses is not None,
+                )
             request.args = args
             if not window.add(request, self._parser.command_bytes):
-                return window
+                break
             self._consume_next(name)
+        self._order = None
+        return True
 
     def _parse(self, may_reply: bool) -> list[bytes] | None:
         try:
@@ -410,7 +439,7 @@ class Connection(Client):
             return None
 
     def _on_parser_paused(self) -> None:
-        self.turns.add(self._resume_parser)
+        self.gateway.scheduler.call_soon("command", self._resume_parser)
 
     def _resume_parser(self) -> None:
         self._parser.is_paused = False

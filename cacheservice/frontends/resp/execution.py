@@ -10,7 +10,7 @@ from functools import partial
 from typing import Final, Protocol
 
 from cacheservice.errors import AnswerTooLarge, CacheServiceError, Postponed
-from cacheservice.frontends.resp.batches import MAX_WINDOW_BYTES, MAX_WINDOW_KEYS
+from cacheservice.frontends.resp.batches import MAX_WINDOW_BYTES, MAX_WINDOW_KEYS, STEP_COMMANDS
 from cacheservice.frontends.resp.errors import error_reply
 from cacheservice.frontends.resp.many_keys import DELETIONS, SLICED, Tally
 from cacheservice.frontends.resp.registry import find_local
@@ -29,8 +29,6 @@ from cacheservice.server.gateway import (
     DeleteOutcome,
     DeleteResult,
     Gateway,
-    MaybeDeferred,
-    Result,
     Transaction,
     TransactionResult,
     resolve,
@@ -80,6 +78,8 @@ async def run_commands(
             return [await run_slices(context, ([args[0], *args[at : at + SLICE_KEYS]] for at in starts))]
         return await _run_split(context, Split(commands, context.database, context.gateway.colocation))
     for at in range(len(commands), len(response), 2):
+        if at > len(commands):
+            await context.gateway.scheduler.pause("command")
         await reply_to(context, [b"publish", response[at], response[at + 1]])
     return [Encoded(reply) for reply in response[: len(commands)]]
 
@@ -105,17 +105,15 @@ async def run_slices(context: CommandContext, slices: Iterable[list[bytes]]) -> 
 
 async def _delete(context: CommandContext, names: list[bytes]) -> int:
     """Unlike a transaction, a `Delete` has no completion record: after a failover, the count may be low."""
-
-    def begin() -> MaybeDeferred[list[Result]]:
-        deletes: list[Delete] = []
-        for name in names:
-            with suppress(Error):  # A key that is too long is missing.
-                deletes.append(Delete(key_of(context.database, name)))
-                deletes[-1].request_id = next_request_id()
-        return context.gateway.execute(context.caller, deletes, None) if deletes else []
-
+    deletes: list[Delete] = []
+    for index, name in enumerate(names):
+        if index % STEP_COMMANDS == 0:
+            await context.gateway.scheduler.pause("command")
+        with suppress(Error):  # A key that is too long is missing.
+            deletes.append(Delete(key_of(context.database, name)))
+            deletes[-1].request_id = next_request_id()
     count = 0
-    for result in await resolve(await context.turns.call(begin)):
+    for result in await resolve(context.gateway.execute(context.caller, deletes, None)) if deletes else []:
         if isinstance(result, CacheServiceError):
             raise result
         assert isinstance(result, DeleteResult)
@@ -125,7 +123,6 @@ async def _delete(context: CommandContext, names: list[bytes]) -> int:
 
 async def reply_to(context: CommandContext, args: list[bytes]) -> Reply:
     """Executes a command of the front end, and waits for its reply, which may be an error."""
-    await asyncio.sleep(0)  # A transaction may have thousands.
     try:
         local = find_local(args)
         assert local is not None
@@ -158,8 +155,9 @@ async def _run_split(context: CommandContext, split: Split) -> list[Reply]:
         raise no_room()
     context.budget.hold(size)
     try:
-        for left in range(split.part_count, 0, -MAX_WINDOW_KEYS):
-            await context.turns.call(_add_parts, split, min(left, MAX_WINDOW_KEYS))
+        for index in range(split.part_count):
+            await _pause_between_steps(context, index)
+            split.add_next()
         outcomes = await _execute(
             context, (build(indivisible(group), context.version, context.database) for group in split.groups)
         )
@@ -172,9 +170,9 @@ async def _run_split(context: CommandContext, split: Split) -> list[Reply]:
     return split.replies(responses)
 
 
-def _add_parts(split: Split, count: int) -> None:
-    for _ in range(count):
-        split.add_next()
+async def _pause_between_steps(context: CommandContext, done: int) -> None:
+    if done and done % STEP_COMMANDS == 0:
+        await context.gateway.scheduler.pause("command")
 
 
 async def _execute(
@@ -184,8 +182,13 @@ async def _execute(
     gateway, size = context.gateway, 0
     execute = partial(gateway.execute, context.caller)
     outcomes: list[list[bytes] | CacheServiceError] = []
-    for window in _windows(transactions):
-        results = await resolve(await context.turns.call(execute, window, None))
+    remaining = iter(transactions)
+    while window := await _next_window(context, remaining):
+        if outcomes or len(window) > STEP_COMMANDS:
+            await gateway.scheduler.pause("command")
+            results = await resolve(execute(window, None))
+        else:
+            results = await resolve(await context.turns.call(execute, window, None))
         for transaction, first in zip(window, results, strict=True):
             result = first
             if isinstance(result, (AnswerTooLarge, Postponed)):
@@ -203,17 +206,16 @@ async def _execute(
     return outcomes
 
 
-def _windows(transactions: Iterable[Transaction]) -> Iterator[list[Transaction]]:
+async def _next_window(context: CommandContext, transactions: Iterator[Transaction]) -> list[Transaction]:
     window: list[Transaction] = []
     size = 0
     for transaction in transactions:
         window.append(transaction)
         size += transaction.request.size()
         if size > MAX_WINDOW_BYTES or len(window) == MAX_WINDOW_KEYS:
-            yield window
-            window, size = [], 0
-    if window:
-        yield window
+            break
+        await _pause_between_steps(context, len(window))
+    return window
 
 
 def _response(outcome: list[bytes] | CacheServiceError) -> list[bytes]:

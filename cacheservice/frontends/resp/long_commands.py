@@ -111,7 +111,8 @@ class _Sender:
         self._send(rows.first_line, 0)
         while rows.runs and not self._connection.is_closed:
             run = rows.runs.popleft()
-            self._send(await self._connection.turns.call(rows.encoded, run), len(run))
+            await self._connection.gateway.scheduler.pause("command")
+            self._send(rows.encoded(run), len(run))
 
     async def _run_slices(self, args: list[bytes], first: bytes) -> bytes:
         """Returns the reply of the whole command. A write goes on even if the client has left."""

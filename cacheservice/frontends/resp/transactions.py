@@ -151,7 +151,7 @@ async def _run(connection: Connection, stages: list[list[list[bytes]]], watched:
     if watched and not parts[0] and await versions_of(connection, watched) != watched:
         return NULL_ARRAY
     replies: list[Reply] = []
-    room = connection.gateway.max_message_bytes
+    room, has_run_keyless = connection.gateway.max_message_bytes, False
     for stage, part in zip(stages, parts, strict=True):
         committed = await run_commands(connection, indivisible(part), watched) if part else []
         if part and not committed:
@@ -160,8 +160,12 @@ async def _run(connection: Connection, stages: list[list[list[bytes]]], watched:
         for args in stage:
             if isinstance(args, QueuedSlices):
                 reply = await run_slices(connection, args.slices())
+            elif _has_keys(args):
+                reply = next(remaining)
             else:
-                reply = next(remaining) if _has_keys(args) else await reply_to(connection, args)
+                if has_run_keyless:  # A transaction may have thousands.
+                    await connection.gateway.scheduler.pause("command")
+                reply, has_run_keyless = await reply_to(connection, args), True
             encoded = encode(reply, connection.version)
             room -= len(encoded)
             replies.append(Encoded(encoded) if room >= 0 else _OMITTED)

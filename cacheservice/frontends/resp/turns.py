@@ -1,4 +1,4 @@
-"""Lets the possibly expensive steps of all connections take turns."""
+"""Lets the transactions and scripts of all connections take turns."""
 
 from __future__ import annotations
 
@@ -16,19 +16,14 @@ T = TypeVar("T")
 class TurnQueue:
     """A FIFO queue that begins steps for TURN_SECONDS in each iteration of the event loop.
 
-    An iteration thus has at most one expensive step, as with the `Scheduler` of HTTP/2. But the cost of a
-    command is unknown beforehand, and cheap ones must run together to share messages to other nodes.
+    It is for requests that are short as a rule, but whose cost is unknown beforehand. Unlike the scheduler's
+    jobs they may use the whole loop, and cheap ones run together to share messages to other nodes.
     """
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._steps: deque[Callable[[], None]] = deque()
         self._is_scheduled = False
-
-    def add(self, step: Callable[[], None]) -> None:
-        """Queues the step behind all others."""
-        self._steps.append(step)
-        self._schedule()
 
     def call(self, function: Callable[..., T], *args: object) -> asyncio.Future[T]:
         """Queues a call, and returns the future of its outcome. Cancelling the future skips the call."""
@@ -41,7 +36,8 @@ class TurnQueue:
                 except Exception as error:
                     future.set_exception(error)
 
-        self.add(step)
+        self._steps.append(step)
+        self._schedule()
         return future
 
     def _schedule(self) -> None:

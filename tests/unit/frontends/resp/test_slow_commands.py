@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from cacheservice.frontends.resp.registry import LOCAL_COMMANDS, MAX_LOCAL_ARGUMENTS, find_local
+from cacheservice.frontends.resp.registry import MAX_LOCAL_ARGUMENTS, find_local
 from cacheservice.node.collections.encoding import ENCODING_VERSION, HEADER, SET
 from cacheservice.node.shard.colocation import Colocation
 from cacheservice.node.shard.namespaces import Namespaces
@@ -48,17 +48,14 @@ async def test_postponed_commands_run_once_and_in_order() -> None:
         assert primaries[0]._clock.now_ms() >= now + 100 - TOLERATED_MS
 
 
-async def test_other_work_runs_between_the_keyless_commands_of_a_transaction(
-    redis: RedisClient, monkeypatch: pytest.MonkeyPatch
+async def test_the_keyless_commands_of_a_transaction_are_steps(
+    cluster: RedisCluster, redis: RedisClient
 ) -> None:
-    turns: list[None] = []
-
-    def count_turns(*_: object) -> int:
-        asyncio.get_running_loop().call_soon(turns.append, None)
-        return len(turns)
-
-    monkeypatch.setattr(LOCAL_COMMANDS[b"info"], "run", count_turns)
-    assert (await redis.pipeline("MULTI", "INFO", "INFO", "INFO", "EXEC"))[-1] == [0, 1, 2]
+    stats = cluster.servers["n1"]._redis.port.gateway.scheduler.stats
+    await redis.pipeline("MULTI", "SET a 1", "TIME", "EXEC")
+    assert "command" not in stats
+    await redis.pipeline("MULTI", "TIME", "TIME", "TIME", "EXEC")
+    assert stats["command"].steps == 2
 
 
 async def test_a_command_on_many_hash_tags_needs_memory(cluster: RedisCluster, redis: RedisClient) -> None:

@@ -1,4 +1,4 @@
-"""Expensive steps of different connections never share an iteration of the event loop."""
+"""Long or expensive work of one connection leaves gaps for the others."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 from cacheservice.frontends.resp import turns
+from cacheservice.frontends.resp.batches import STEP_COMMANDS
 from cacheservice.frontends.resp.turns import TurnQueue
 from cacheservice.resp.protocol import ARGUMENTS_PER_STEP, Parser, encode
 from cacheservice.resp.table import COMMANDS
@@ -76,3 +77,26 @@ async def test_a_long_command_waits_for_its_turn_and_survives_the_end_of_input(
     assert not connection.transport.is_reading()
     connection.finish()
     assert await redis.until_closed() == [count, count]
+
+
+@pytest.mark.parametrize("command", ["SET k{} v", "GET k{}", "ECHO {}"])
+async def test_only_a_long_pipeline_is_a_job(cluster: RedisCluster, redis: RedisClient, command: str) -> None:
+    stats = cluster.servers["n1"]._redis.port.gateway.scheduler.stats
+    await redis.pipeline(*map(command.format, range(8)))
+    assert "pipeline" not in stats
+    assert len(await redis.pipeline(*map(command.format, range(4 * STEP_COMMANDS)))) == 4 * STEP_COMMANDS
+    assert stats["pipeline"].steps >= 3
+
+
+async def test_a_read_overtakes_a_long_pipeline_which_keeps_its_order(cluster: RedisCluster) -> None:
+    writer, reader = await cluster.connect(), await cluster.connect()
+    await writer("CLIENT SETNAME writer")
+    await reader("PING")
+    first, second = sorted(cluster.servers["n1"]._redis._open, key=lambda each: "name" not in each.labels)
+    count = 2 * STEP_COMMANDS
+    first.data_received(b"".join(b"SET k%d %d\r\n" % (n, n) for n in range(count)) + b"GETDEL k0\r\n")
+    second.data_received(b"GET k0\r\n")
+    for connection in (first, second):
+        connection.finish()
+    assert await reader.until_closed() == [None]
+    assert await writer.until_closed() == [b"OK"] * count + [b"0"]
