@@ -44,7 +44,7 @@ Call = Callable[[list[bytes], int], Any]
 
 
 class Interpreter:
-    """A child process that starts with the first script, and again after a script has exceeded a limit."""
+    """A child process for scripts. After one has exceeded a limit, the next one starts a new process."""
 
     def __init__(self, timer: Callable[[], float] = time.monotonic) -> None:
         self.used_seconds = 0.0
@@ -54,6 +54,14 @@ class Interpreter:
         self._timer = timer
         self._repaid_at: dict[str, float] = {}
         """By account, the time at which its past scripts will be within its part of SLOW_SHARE."""
+
+    def start(self) -> None:
+        """Starts the process ahead of the first script, which takes some 40 ms. Never raises."""
+        with self._lock:
+            try:
+                self._running_child()
+            except (Error, OSError):
+                self.close()
 
     def run(
         self,
@@ -95,19 +103,23 @@ class Interpreter:
             self._child.close()
             self._child = None
 
+    def _running_child(self) -> _Child:
+        if self._child is None or self._child.process.poll() is not None:
+            self.close()
+            self._child = _Child()
+            self._child.receive()
+        return self._child
+
     def _converse(self, request: Any, call: Call) -> list[bytes]:
         """Executes the script's commands, and returns the child's last message."""
         try:
-            if self._child is None or self._child.process.poll() is not None:
-                self.close()
-                self._child = _Child()
-                self._child.receive()
+            child = self._running_child()
             deadline = time.thread_time() + CPU_SECONDS
-            message = self._child.exchange(request)
+            message = child.exchange(request)
             while message[0] == b"CALL":
                 if time.thread_time() > deadline:
                     raise _out_of_time()
-                message = self._child.exchange(call(message[2:], int(message[1])))
+                message = child.exchange(call(message[2:], int(message[1])))
             return message
         except ProtocolError:
             raise Error(_TOO_LARGE) from None

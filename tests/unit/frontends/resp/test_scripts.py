@@ -254,3 +254,9 @@ async def test_a_script_publishes_unless_it_fails() -> None:
         assert "oops" in await redis(["EVAL", "redis.call('publish', 'results', 'no') error('oops')", "0"])
         assert await redis(["EVAL", "return redis.call('publish', 'results', 'yes')", "0"]) == 0
         assert await subscriber.receive() == [b"message", b"results", b"yes"]
+
+
+async def test_the_interpreter_runs_before_the_first_script() -> None:
+    scripting.INTERPRETER.close()
+    async with redis_cluster(redis_scripts=True):
+        assert scripting.INTERPRETER._child is not None
