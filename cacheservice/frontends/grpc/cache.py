@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any, TypeAlias
 
@@ -26,11 +25,17 @@ from cacheservice.server.gateway import (
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire.status import to_status
 
-BYTES_PER_STEP = 1024 * 1024
-"""Bytes of values that are encoded before the event loop serves other calls."""
-RESULT_BYTES = BYTES_PER_STEP // 256
-ERROR_BYTES = BYTES_PER_STEP // 32
+ROWS_PER_STEP = 128
+BYTES_PER_STEP = 512 * 1024
+"""Limits of one step of decoding a batch, or of encoding its results."""
+RESULT_BYTES = BYTES_PER_STEP // ROWS_PER_STEP
+ERROR_BYTES = 8 * RESULT_BYTES
 """Cost of encoding an error, in bytes of BYTES_PER_STEP. RESULT_BYTES is the fixed cost of a result."""
+MAX_PAUSED = 4
+"""Number of batches that may wait for the scheduler. Further ones run without a pause.
+
+They would otherwise pile up with their results, unseen by the memory budget and by load shedding.
+"""
 
 BatchResponse: TypeAlias = pb.BatchGetResponse | pb.BatchSetResponse | pb.BatchDeleteResponse
 
@@ -45,6 +50,7 @@ class CacheServicer:
         self._exchange = exchange
         self._bounds = bounds
         self._max_message_bytes = max_message_bytes
+        self._paused = 0
 
     def Get(self, request: pb.GetRequest, context: Context) -> Any:
         read = decode.get(request)
@@ -154,7 +160,7 @@ class CacheServicer:
     async def _encode_batch(
         self, response: BatchResponse, results: Sequence[Result], fill: Callable[[Any, Any], None]
     ) -> Any:
-        """Encodes the results into `response`, and yields to the event loop after every BYTES_PER_STEP.
+        """Encodes the results into `response`, in steps of BYTES_PER_STEP.
 
         Passing finished results to the response's constructor would copy each of them twice.
         """
@@ -162,6 +168,9 @@ class CacheServicer:
         parts: encode.SerializedParts = []
         size = 0
         for result in results:
+            if size >= BYTES_PER_STEP:
+                size = 0
+                await self._pause()
             if isinstance(result, GetResult) and isinstance(result.value, memoryview):
                 # Protobuf parses concatenated messages as one, so a large value need not be copied.
                 parts += [response.SerializeToString(), *encode.get_result_in_parts(result)]
@@ -174,9 +183,6 @@ class CacheServicer:
             else:
                 fill(row.response, result)
                 size += RESULT_BYTES + (len(result.value) if isinstance(result, GetResult) else 0)
-            if size >= BYTES_PER_STEP:
-                size = 0
-                await asyncio.sleep(0)
         return [*parts, response.SerializeToString()] if parts else response
 
     async def _execute_batch(
@@ -189,9 +195,20 @@ class CacheServicer:
     ) -> list[Result]:
         """Executes a batch. Invalid and forbidden elements get an error without affecting the others."""
         decode.batch_size(field, items)
-        batch = decode.Decoded(items, to_operation, field)
+        batch = decode.Decoded(items[:ROWS_PER_STEP], to_operation, field)
+        for start in range(ROWS_PER_STEP, len(items), ROWS_PER_STEP):
+            await self._pause()
+            batch.extend(items[start : start + ROWS_PER_STEP], to_operation)
         caller = caller_of(self._gateway, context)
         results = await resolve(
             self._gateway.execute(caller, batch.operations, time_left_ms(context), wait_ms)
         )
         return batch.with_refusals(results)
+
+    async def _pause(self) -> None:
+        if self._paused < MAX_PAUSED:
+            self._paused += 1
+            try:
+                await self._gateway.scheduler.pause("batch")
+            finally:
+                self._paused -= 1

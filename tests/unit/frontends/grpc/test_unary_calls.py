@@ -12,6 +12,7 @@ from unittest.mock import Mock, patch
 import pytest
 from google.protobuf.message import Message
 
+from cacheservice.frontends.grpc.cache import MAX_PAUSED, ROWS_PER_STEP
 from cacheservice.rpc.http2.connection import Connection
 from cacheservice.rpc.http2.headers import request_head, status_of, timeout_header
 from cacheservice.rpc.http2.memory_budget import MemoryBudget
@@ -152,3 +153,21 @@ async def test_they_do_not_wait_while_the_fields_of_a_large_one_are_counted(fiel
         assert not slow.ends
         await until(lambda: slow.ends)
         assert status_of(slow.ends[0]).code == code
+
+
+async def test_only_a_long_batch_is_a_job_and_few_wait(stack: AsyncExitStack) -> None:
+    server = await started(stack, "n1")
+    await settled(server)
+    caller, stats = Caller(stack, server), server._scheduler.stats
+
+    async def steps_after(calls: int, keys: list[str]) -> int:
+        heard = caller.call("BatchGet", [pb.BatchGetRequest(keys=keys)] * calls)
+        await until(lambda: all(each.messages for each in heard))
+        results = pb.BatchGetResponse.FromString(heard[0].messages[0]).results
+        assert [row.HasField("error") for row in results] == [not key for key in keys]
+        return stats.pop("batch").steps if "batch" in stats else 0
+
+    keys = ["k"] * ROWS_PER_STEP
+    assert await steps_after(1, keys) == 0
+    assert await steps_after(1, [*keys, "k", ""]) == 2
+    assert await steps_after(2 * MAX_PAUSED, [*keys, "k"]) == 2 * MAX_PAUSED
