@@ -17,7 +17,8 @@ class Scheduler:
     """A FIFO queue that runs one expensive step per event loop iteration.
 
     Reading a full buffer, or reassembling, decoding or storing a large message, takes milliseconds. Small
-    requests are served between these steps.
+    requests are served between these steps. Unlike the jobs of util/scheduler.py they may use the whole loop,
+    because they carry the ordinary requests of busy connections, and replication.
     """
 
     def __init__(self, soon: Soon) -> None:
