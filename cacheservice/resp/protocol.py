@@ -10,6 +10,7 @@ import math
 import re
 from collections.abc import Callable, Collection, Sequence
 from decimal import Decimal
+from io import BytesIO
 from typing import Final, TypeAlias
 
 from cacheservice.limits import MAX_BATCH, MAX_COMBINED
@@ -23,6 +24,8 @@ ARGUMENT_OVERHEAD: Final = 48
 """Bytes of memory that an argument takes beside its content."""
 ARGUMENTS_PER_STEP: Final = 2_048
 """Number of arguments after which a `Parser` may pause."""
+LARGE_ARGUMENT_BYTES: Final = 64 * 1024
+"""An argument that still lacks this many bytes gets a buffer of its own, and is copied only once."""
 MAX_EMPTY_COMMANDS: Final = 1_000
 """Maximum number of blank lines and empty arrays in a row. They are skipped without a pause."""
 SLICE_KEYS: Final = MAX_COMBINED
@@ -208,6 +211,10 @@ class Parser:
         self._later = bytearray()
         """Input after `_data`. The two are joined only once the parser can make progress."""
         self._later_bytes = 0
+        self._large: BytesIO | None = None
+        """The large argument that is being received. In `_data`, an empty one stands in for it."""
+        self._large_bytes = 0
+        self._large_missing = 0
         self._needed = 0
         """Bytes that `_later` needs for progress."""
         self._needs_newline = False
@@ -218,7 +225,8 @@ class Parser:
 
     def held_bytes(self) -> int:
         """Returns the memory of the input that has not been returned as a command."""
-        return len(self._data) + self._later_bytes + (self.command_bytes if self._missing else 0)
+        unparsed = len(self._data) + self._later_bytes + self._large_bytes
+        return unparsed + (self.command_bytes if self._missing else 0)
 
     def has_more_slices(self) -> bool:
         """Whether the slice that `next_command` has just returned is not the last."""
@@ -228,6 +236,8 @@ class Parser:
         if not self._data and not self._later_bytes:
             self._data, self._needed = data, 0
             return
+        if self._large_missing:
+            data = self._fill_large(data)
         self._later.extend(data)
         self._later_bytes += len(data)
         if self._needs_newline and b"\n" in data:
@@ -262,6 +272,22 @@ class Parser:
         """Goes back to `start`, and continues there after `needed` more bytes."""
         self._data, self._at, self._needed = self._data[start:], 0, needed
 
+    def _begin_large(self, size: int) -> None:
+        """Moves what has arrived of an argument to `_large`, and waits for the rest and its CRLF."""
+        self._large, self._large_missing = BytesIO(), size
+        self._fill_large(self._data[self._at :])
+        self._later = bytearray(self._fill_large(bytes(self._later)))
+        self._later_bytes = len(self._later)
+        self._data, self._at, self._needed = b"$0\r\n", 0, 2
+
+    def _fill_large(self, data: bytes) -> bytes:
+        """Appends data to the large argument, and returns what follows that."""
+        assert self._large is not None
+        size = self._large.write(data[: self._large_missing])
+        self._large_bytes += size
+        self._large_missing -= size
+        return data[size:]
+
     def _array(self) -> list[bytes] | None:
         data = self._data
         if not self._missing:
@@ -293,12 +319,19 @@ class Parser:
                 return None
             end = self._at + size
             if end + 2 > len(data):
-                self._wait(start, end + 2 - len(data))
+                if end - len(data) >= LARGE_ARGUMENT_BYTES:
+                    self._begin_large(size)
+                else:
+                    self._wait(start, end + 2 - len(data))
                 return None
             if data[end] != ord("\r") or data[end + 1] != ord("\n"):
                 self._at = start
                 raise ProtocolError("invalid CRLF in request")
-            arguments.append(data[self._at : end])
+            if self._large is None:
+                arguments.append(data[self._at : end])
+            else:
+                arguments.append(self._large.getvalue())  # This does not copy.
+                size, self._large, self._large_bytes = self._large_bytes, None, 0
             self.command_bytes += size + ARGUMENT_OVERHEAD
             self._at = end + 2
             self._missing -= 1

@@ -153,6 +153,8 @@ class Connection(Client):
         """Bytes of input and pushes that `regulate` has charged to the budget."""
         self._is_scheduled = False
         self._is_reading = True
+        self._has_read_much = False
+        """Whether reading waits for the next turn. uvloop would read 8 MB from one socket in a row."""
         self._needs_input = True
         self._has_input_ended = False
 
@@ -270,6 +272,9 @@ class Connection(Client):
     def data_received(self, data: bytes) -> None:
         if not self._has_input_ended:
             self._parser.feed(data)
+            if len(data) > LARGE_BYTES:
+                self._has_read_much = True
+                self._schedule()
             self._advance()
 
     def pause_writing(self) -> None:
@@ -296,7 +301,7 @@ class Connection(Client):
             self._soon(self._on_turn)
 
     def _on_turn(self) -> None:
-        self._is_scheduled = False
+        self._is_scheduled = self._has_read_much = False
         self._output.flush()
         self._advance()
 
@@ -540,7 +545,7 @@ class Connection(Client):
         clients, is_large = self.port.clients, unparsed > LARGE_BYTES
         is_paused = self._parser.is_paused  # Such a client keeps its place among the uploads.
         may_upload = clients.may_upload(self, is_large and (self._needs_input or is_paused))
-        should_read = (may_upload and not is_paused) or not is_large
+        should_read = (may_upload and not (is_paused or self._has_read_much)) or not is_large
         if should_read != self._is_reading and not self._has_input_ended:
             self._is_reading = should_read
             if should_read:

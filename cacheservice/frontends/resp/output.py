@@ -26,15 +26,25 @@ class Output:
 
     def send(self, data: bytes) -> None:
         """Writes the data now, as far as the client accepts it."""
-        if self._budget.unsent or self.is_paused or len(data) > CHUNK_BYTES:
+        if self._budget.unsent or self.is_paused:
             self.queue(data)
             self.flush()
-            return
-        self._write(data)
-        if self.is_paused:
-            self._budget.queue(len(data))
+        elif len(data) > CHUNK_BYTES:
+            self._send_large(data)
+        else:
+            self._write(data)
+            if self.is_paused:
+                self._budget.queue(len(data))
 
-    def queue(self, data: bytes) -> None:
+    def _send_large(self, data: bytes) -> None:
+        """Copies to the queue only what the client does not accept at once."""
+        for start in range(0, len(data), CHUNK_BYTES):
+            if self.is_paused or self._transport.is_closing():
+                self.queue(memoryview(data)[start:])
+                return
+            self.send(data[start : start + CHUNK_BYTES])
+
+    def queue(self, data: bytes | memoryview) -> None:
         """Keeps the data until the next `send` or `flush`."""
         self._queued.extend(data)
         self._budget.queue(len(data))

@@ -456,6 +456,12 @@ class Stream:
         prefix = message_header(0, self.id, self.flag, len(message))
         self._connection.write_soon(b"".join([first, prefix, message, self._final_frames(trailers)]))
 
+    def send_parts(self, parts: list[bytes | memoryview]) -> None:
+        """Like `send`, for a large message in parts that are not copied."""
+        if not self.has_ended:
+            self._queue([self.flag + sum(map(len, parts)).to_bytes(4), *parts])
+            self._connection.sending.add(self)
+
     def send_response_parts(self, parts: list[bytes | memoryview], trailers: bytes) -> None:
         """Ends a server's stream with one large message, given in parts that are not copied."""
         if not self.has_ended:

@@ -38,7 +38,7 @@ from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import peer_pb2
 from cacheservice.wire.compressed import DICTIONARY_BYTES, MAX_DICTIONARIES, dictionary_number
 from cacheservice.wire.flat import OTHER_COPY, PLAIN_COPY, FlatPeerRequest
-from cacheservice.wire.format import parse_request
+from cacheservice.wire.format import parse_request, tag, varint
 
 _log = logging.getLogger(__name__)
 
@@ -48,10 +48,13 @@ def size_of(batch: peer_pb2.Copies) -> int:
     return len(batch.keys) + len(batch.others)
 
 
-def fill(message: peer_pb2.Copies, changes: Sequence[Change], now: int) -> None:
+def fill(
+    message: peer_pb2.Copies, changes: Sequence[Change], now: int, views: list[memoryview] | None = None
+) -> None:
     """Puts the changes into an empty message.
 
     The message should already be part of its request, because protobuf copies a message that is added later.
+    With `views`, the column of values is put there instead, for `values_in_parts`.
     """
     keys: list[str] = []
     versions: list[int] = []
@@ -68,7 +71,7 @@ def fill(message: peer_pb2.Copies, changes: Sequence[Change], now: int) -> None:
         else:
             other_positions.append(position)
     if plain:
-        _fill_columns(message, keys, versions, plain, now)
+        _fill_columns(message, keys, versions, plain, now, views)
     if other_positions:
         message.other_positions.extend(other_positions)
         add = message.others.add
@@ -98,16 +101,42 @@ def _fill_attachments(message: peer_pb2.Copies, changes: Sequence[Change]) -> No
 
 
 def _fill_columns(
-    message: peer_pb2.Copies, keys: list[str], versions: list[int], plain: list[Packed], now: int
+    message: peer_pb2.Copies,
+    keys: list[str],
+    versions: list[int],
+    plain: list[Packed],
+    now: int,
+    views: list[memoryview] | None,
 ) -> None:
+    if views is not None:
+        views.extend([memoryview(packed)[value_start(packed) :] for packed in plain])
+        plain = [Packed(packed[: value_start(packed)]) for packed in plain]
     values, created, expires = unpack_all_plain(plain)
     message.keys.extend(keys)
     message.versions.extend(versions)
-    message.values.extend(values)
+    if views is None:
+        message.values.extend(values)
     if any(expires):
         message.ttl_ms.extend([time - now if time else 0 for time in expires])
     if any(time < now for time in created):
         message.age_ms.extend([now - time if time < now else 0 for time in created])
+
+
+def values_in_parts(values: list[memoryview]) -> list[bytes | memoryview]:
+    """Returns a serialised request with only a column of values, which are not copied.
+
+    Protobuf parses concatenated messages as one. It would copy each value four times to serialise it.
+    """
+    parts: list[bytes | memoryview] = []
+    for value in values:
+        parts.append(tag(peer_pb2.Copies.VALUES_FIELD_NUMBER) + varint(len(value)))
+        parts.append(value)
+    for field in (
+        peer_pb2.ReplicateRequest.COPIES_FIELD_NUMBER,
+        peer_pb2.PeerServiceExchangeRequest.REPLICATE_FIELD_NUMBER,
+    ):
+        parts.insert(0, tag(field) + varint(sum(map(len, parts))))
+    return parts
 
 
 def from_proto(batch: peer_pb2.Copies, now: int, bounds: decode.Bounds) -> list[Change | None]:

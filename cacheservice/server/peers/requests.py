@@ -85,6 +85,10 @@ class PeerRequest(PendingReply[Any]):
         """Creates the message from the rows of all requests in it."""
         raise NotImplementedError
 
+    def take_trailer(self) -> list[bytes | memoryview] | None:
+        """Returns the serialised fields that `to_request` has left out of its message, if any."""
+        return None
+
     def rows_of(self, response: peer_pb2.PeerServiceExchangeResponse) -> list[Any]:
         """Returns the response to each row of the message; or the whole response, if `kind` is empty."""
         raise NotImplementedError
@@ -157,6 +161,8 @@ class RequestSink(Protocol):
     def is_blocked(self) -> bool: ...
 
     def send(self, message: bytes, is_alone: bool = False) -> None: ...
+
+    def send_parts(self, parts: list[bytes | memoryview]) -> None: ...
 
 
 class OpenCall(Protocol):
@@ -310,7 +316,12 @@ class RequestBatcher:
         try:
             self._start(requests, now)
             message = self._flat(requests[0]) if len(requests) == 1 else None
-            call.stream.send(message or self._serialize(requests, call), is_alone)
+            message = message or self._serialize(requests, call)
+            trailer = requests[0].take_trailer()
+            if trailer is None:
+                call.stream.send(message, is_alone)
+            else:
+                call.stream.send_parts([message, *trailer])
         except Exception:
             _log.exception("bug in a stream to a peer; reopening it")
             call.cancel()

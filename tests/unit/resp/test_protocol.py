@@ -1,9 +1,13 @@
 from __future__ import annotations
 
+import tracemalloc
+
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from cacheservice.resp import protocol
-from cacheservice.resp.protocol import Parser, encode, format_double
+from cacheservice.resp.protocol import LARGE_ARGUMENT_BYTES, Parser, encode, format_double
 from tests.fuzz.resp import parsed
 
 
@@ -38,6 +42,51 @@ def test_input_may_arrive_before_earlier_commands_are_taken() -> None:
         assert parser.next_command() == [b"a"]
         parser.feed(data[cut:])
         assert list(iter(parser.next_command, None)) == [[b"b", b"c"], [b"d"], [b"e"]]
+
+
+_LARGE = bytes(range(256)) * (2 * LARGE_ARGUMENT_BYTES // 256)
+_COMMANDS = [[b"mset", b"a", _LARGE, _LARGE[1:], b"b"], [b"echo", _LARGE], [b"ping"]]
+_STREAM = b"".join(encode(command, 2) for command in _COMMANDS)
+_CUTS = st.builds(lambda n, offset: n * len(_LARGE) // 2 + offset, st.integers(0, 6), st.integers(0, 100))
+
+
+@given(st.dictionaries(_CUTS, st.booleans()))
+def test_large_arguments_arrive_however_they_are_cut(parses_at: dict[int, bool]) -> None:
+    parser, commands, start = Parser(1 << 20), list[list[bytes]](), 0
+    for end, parses in sorted((parses_at | {1 << 20: True}).items()):
+        parser.feed(_STREAM[start:end])
+        start = end
+        if parses:
+            commands += iter(parser.next_command, None)
+    assert commands == _COMMANDS
+    assert parser.held_bytes() == 0
+
+
+def test_a_large_argument_is_counted_and_copied_once() -> None:
+    parser, piece = Parser(2 << 20), bytes(10_000)
+    parser.feed(b"*1\r\n$1000000\r\n")
+    tracemalloc.start()
+    try:
+        for count in range(100):
+            assert parser.next_command() is None
+            assert 0 <= parser.held_bytes() - count * len(piece) < 100
+            parser.feed(piece)
+        parser.feed(b"\r\n")
+        assert parser.next_command()
+        assert tracemalloc.get_traced_memory()[1] < 1_500_000
+    finally:
+        tracemalloc.stop()
+    assert parser.command_bytes > 1_000_000
+
+
+def test_a_large_argument_must_end_with_crlf() -> None:
+    parser = Parser(1 << 20)
+    parser.feed(b"*1\r\n$%d\r\n" % len(_LARGE))
+    assert parser.next_command() is None
+    parser.feed(_LARGE + b"ab")
+    for _ in range(2):
+        with pytest.raises(protocol.ProtocolError, match="CRLF"):
+            parser.next_command()
 
 
 @pytest.mark.parametrize(

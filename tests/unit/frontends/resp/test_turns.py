@@ -82,7 +82,7 @@ async def test_a_long_command_waits_for_its_turn_and_survives_the_end_of_input(
 @pytest.mark.parametrize("command", ["SET k{} v", "GET k{}", "ECHO {}"])
 async def test_only_a_long_pipeline_is_a_job(cluster: RedisCluster, redis: RedisClient, command: str) -> None:
     stats = cluster.servers["n1"]._redis.port.gateway.scheduler.stats
-    await redis.pipeline(*map(command.format, range(8)))
+    await redis.pipeline(*map("SET k{} v".format, range(STEP_COMMANDS)))
     assert "pipeline" not in stats
     assert len(await redis.pipeline(*map(command.format, range(4 * STEP_COMMANDS)))) == 4 * STEP_COMMANDS
     assert stats["pipeline"].steps >= 3

@@ -41,6 +41,10 @@ class Call:
     def send(self, message: bytes, is_alone: bool = False) -> None:
         self.sent.put_nowait(peer_pb2.PeerServiceExchangeRequest.FromString(message))
 
+    def send_parts(self, parts: list[bytes | memoryview]) -> None:
+        self.parts = parts
+        self.send(b"".join(parts))
+
     async def finished(self) -> None:
         await asyncio.shield(self.end)
 

@@ -14,9 +14,9 @@ from cacheservice.node.operations import Change
 from cacheservice.server.codecs import replication
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.server.codecs.replication import ReplicaDecompressor
-from cacheservice.server.peers.dispatcher import ReplicateRequest, Route
+from cacheservice.server.peers.dispatcher import LARGE_BYTES, ReplicateRequest, Route
 from cacheservice.server.peers.requests import PeerHeaders, RequestBatcher
-from cacheservice.store import Dictionary
+from cacheservice.store import Dictionary, Entry, pack
 from cacheservice.v1 import peer_pb2
 from cacheservice.wire.flat import MAX_FLAT_BYTES
 from cacheservice.wire.status import to_status
@@ -111,3 +111,20 @@ def test_every_accepted_copy_can_be_read_and_copies_are_accepted_again_in_the_en
         assert any(each.compressed for each in arrived or ()) == any(each.compressed for each in last)
 
     asyncio.run(story())
+
+
+async def test_large_values_are_sent_without_a_copy() -> None:
+    link = Link()
+    now = link.clock.now_ms()
+    entries = [
+        Entry(b"a" * 3 * LARGE_BYTES, 1, now, now + 500),
+        Entry(b"tagged", 2, now, tags=("t",)),
+        Entry(b"", 3, now - 7),
+    ]
+    changes = [Change(f"k{each.version}", each.version, pack(each)) for each in entries]
+    route = Route(PeerHeaders("cluster", "n1"), "n2", 1, "")
+    submit(link.batcher, ReplicateRequest(route, changes, 600_000, link.clock))
+    copies = (await link.call.sent.get()).replicate.copies
+    arrived: list[Any] = replication.from_proto(copies, now, Bounds(MiB, 2))
+    assert [(each.key, each.packed) for each in arrived] == [(each.key, each.packed) for each in changes]
+    assert any(isinstance(part, memoryview) and part.obj is changes[0].packed for part in link.call.parts)
