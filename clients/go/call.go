@@ -59,7 +59,7 @@ func backoff(attempt int) time.Duration {
 
 // execute runs the calls concurrently, each until it has a result or an error, and returns the first error.
 func (c *cluster) execute(ctx context.Context, calls ...*call) error {
-	began := time.Now()
+	began, caller := time.Now(), ctx
 	deadline, ok := ctx.Deadline()
 	if !ok || deadline.Sub(began) > c.timeout {
 		var cancel context.CancelFunc
@@ -71,6 +71,7 @@ func (c *cluster) execute(ctx context.Context, calls ...*call) error {
 	var heldBack error
 	if outage == nil && slices.ContainsFunc(calls, func(call *call) bool { return call.attempt != nil && !call.renewal }) {
 		heldBack = c.abandoned.wait(ctx)
+		defer c.abandoned.leave(c.abandoned.enter(caller))
 	}
 	for _, call := range calls {
 		if call.err = cmp.Or(checkText("key", call.key, maxKeyBytes), outage); call.err == nil && call.attempt != nil {

@@ -2,6 +2,7 @@ package cacheservice_test
 
 import (
 	"context"
+	"runtime"
 	"strconv"
 	"strings"
 	"sync"
@@ -86,6 +87,10 @@ func simulate(t *testing.T, test func(fixture, *network)) {
 			if err := n.untilThawed(ctx); err != nil {
 				return err
 			}
+			if method == pb.CacheService_InvalidatePrefix_FullMethodName && n.slowRequests.Add(-1) >= 0 {
+				time.Sleep(500 * time.Millisecond)
+				ctx = context.WithoutCancel(ctx) // It is on its way already.
+			}
 			return call(ctx, method, request, response, conn, options...)
 		}))
 		test(newFixture(t, config), n)
@@ -146,6 +151,39 @@ func TestCancelledWriteDoesNotUndoALaterOne(t *testing.T) {
 			f.equal(f.isMissing(), true)
 		}
 	})
+}
+
+func TestWriteWaitsForACancelledCallThatHasNotReturned(t *testing.T) {
+	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1)) // So the cancelled goroutine runs only after the next call has begun.
+	for name, calls := range map[string]struct {
+		cancelled, later func(context.Context, fixture) error
+		isMissing        bool
+	}{
+		"set, then delete":         {setKey, deleteKey, true},
+		"set, then invalidation":   {setKey, invalidateKey, true},
+		"invalidation, then a set": {invalidateKey, setKey, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			simulate(t, func(f fixture, n *network) {
+				n.slowRequests.Store(1)
+				ctx, cancel := context.WithCancel(f.ctx)
+				go calls.cancelled(ctx, f)
+				synctest.Wait()
+				cancel()
+				f.is(calls.later(f.ctx, f), nil)
+				time.Sleep(time.Minute)
+				f.equal(f.isMissing(), calls.isMissing)
+			})
+		})
+	}
+}
+
+func setKey(ctx context.Context, f fixture) error { return errorOf(f.cache.Set(ctx, f.key, "value")) }
+
+func deleteKey(ctx context.Context, f fixture) error { return errorOf(f.client.Delete(ctx, f.key)) }
+
+func invalidateKey(ctx context.Context, f fixture) error {
+	return errorOf(f.client.InvalidatePrefix(ctx, f.key))
 }
 
 func TestCancelledWriteDoesNotFollowOneOfAnotherKey(t *testing.T) {

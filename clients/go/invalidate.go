@@ -56,8 +56,8 @@ type invalidation func(context.Context, pb.CacheServiceClient) (int, error)
 
 // invalidate runs an invalidation that may affect all keys with the prefix. It has no request id, so later writes
 // wait until each attempt has a response or has expired. An attempt outlives a cancelled caller to get that response.
-func (c *cluster) invalidate(ctx context.Context, p pattern, rpc invalidation) (removed int, err error) {
-	ctx, cancel := context.WithTimeout(ctx, c.timeout)
+func (c *cluster) invalidate(caller context.Context, p pattern, rpc invalidation) (removed int, err error) {
+	ctx, cancel := context.WithTimeout(caller, c.timeout)
 	defer cancel()
 	defer c.loads.forgetPrefix(p.prefix)
 	if err := c.outageError(); err != nil {
@@ -66,6 +66,7 @@ func (c *cluster) invalidate(ctx context.Context, p pattern, rpc invalidation) (
 	if err := c.abandoned.wait(ctx); err != nil {
 		return 0, err
 	}
+	defer c.abandoned.leave(c.abandoned.enter(caller))
 	var attempts []*invalidationAttempt
 	var tried []*node
 	err = c.unary(ctx, p.prefix, 0, func(ctx context.Context, n *node) error {
