@@ -31,6 +31,8 @@ export interface Listener {
   onResponse(connection: Connection, ringEpoch: bigint, now: number): void;
   onResult(call: Call, result: unknown): void;
   onFailure(call: Call, connection: Connection, error: CacheError): void;
+  /** Whether the call must wait for an abandoned write. */
+  isHeldBack(call: Call): boolean;
   /** The call was not sent, and needs routing again. */
   onReturned(call: Call): void;
   /** A lease was granted that no caller receives. */
@@ -191,7 +193,8 @@ export class Connection {
     while (count < limit && (bytes += this.#queue[count].bytes) <= MAX_MESSAGE_BYTES) count++;
     const calls = [];
     for (const call of this.#queue.splice(0, count)) {
-      if (call.isSettled || now >= call.deadline) this.listener.onReturned(call);
+      // An abort may have been reported since the call was queued, even one that happened before.
+      if (call.isSettled || now >= call.deadline || this.listener.isHeldBack(call)) this.listener.onReturned(call);
       else calls.push(call);
     }
     return calls;

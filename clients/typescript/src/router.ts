@@ -65,7 +65,9 @@ export class Router implements Listener {
       this.#pendingBytes += call.bytes;
       if (signal) call.unsubscribe = onAbort(signal, () => this.#cancel(call, signal.reason));
       this.#checking ??= setInterval(this.#scheduleCheck, CHECK_MS);
-      this.#route(call, now);
+      // An invalidation is sent at once. If a signal's listener makes it, the signal's other listeners must run first.
+      if (effect === Effect.Invalidation) queueMicrotask(() => this.#route(call, performance.now()));
+      else this.#route(call, now);
     }) as Promise<T>;
   }
 
@@ -131,6 +133,10 @@ export class Router implements Listener {
     this.#route(call, performance.now());
   }
 
+  isHeldBack(call: Call): boolean {
+    return !call.firstBatch && !call.isRenewal && this.#abandoned.blocks(call);
+  }
+
   onReturned(call: Call): void {
     this.#route(call, performance.now());
   }
@@ -143,7 +149,7 @@ export class Router implements Listener {
   #route(call: Call, now: number): void {
     if (call.isSettled) return;
     if (now >= call.deadline) return this.#fail(call, this.#noteTimeout(call));
-    if (now >= call.pausedUntil && (call.firstBatch || call.isRenewal || !this.#abandoned.blocks(call))) {
+    if (now >= call.pausedUntil && !this.isHeldBack(call)) {
       const connection = this.cluster.choose(call.key, call.tried, now);
       if (connection) {
         call.canFailOver = this.cluster.size - (call.tried?.size ?? 0) > 1;

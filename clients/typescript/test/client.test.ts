@@ -4,6 +4,8 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import { randomUUID } from "node:crypto";
 import { getEventListeners, once } from "node:events";
 import { createServer, type AddressInfo } from "node:net";
+import { Duplex, Writable } from "node:stream";
+import { setTimeout as delay } from "node:timers/promises";
 import { create } from "@bufbuild/protobuf";
 import { TimestampSchema } from "@bufbuild/protobuf/wkt";
 import { BasicTracerProvider, InMemorySpanExporter, SimpleSpanProcessor } from "@opentelemetry/sdk-trace-base";
@@ -334,6 +336,30 @@ test("a write waits for the abandoned writes of any key that began before it", (
   const abandoned = new AbandonedWrites();
   abandoned.add(call(Effect.Idempotent, 2));
   expect([1, 2, 3].map((time) => abandoned.blocks(call(Effect.Once, time)))).toEqual([false, true, true]);
+});
+
+test.each([
+  ["deletion", (cache: Client) => cache.delete(key)],
+  ["invalidation", (cache: Client) => cache.invalidatePrefix(key)],
+])("the %s in a signal's listener waits for the write that the signal cancels", async (_, remove) => {
+  const cache = connect();
+  await remove(cache); // Connects, and reads the node's clock.
+  const controller = new AbortController();
+  const removed = new Promise((resolve) => controller.signal.addEventListener("abort", () => resolve(remove(cache))));
+  // Delays the next message of any stream, as a slow network would.
+  const write = Writable.prototype.write as (this: Writable, ...args: unknown[]) => boolean;
+  const arrived = new Promise((resolve) => {
+    const spy = vi.spyOn(Duplex.prototype, "write").mockImplementation(function (this: Duplex, message) {
+      spy.mockRestore();
+      setImmediate(() => controller.abort("gone"));
+      void Promise.race([removed, delay(200)]).then(() => resolve(write.call(this, message)));
+      return true;
+    });
+  });
+  await expect(cache.set(key, "late", { signal: controller.signal })).rejects.toBe("gone");
+  await Promise.all([removed, arrived]);
+  await cache.delete(`${key}:other`);
+  expect(await cache.get(key)).toBeUndefined();
 });
 
 test("a lost lock aborts its signal, and throws when disposed", async () => {
