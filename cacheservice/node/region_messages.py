@@ -13,6 +13,8 @@ from cacheservice.node.outbox_records import OutboxRecord
 TIMEOUT_MS = 10_000
 """Time after which a request between regions is given up, and its values are no longer accepted."""
 BATCH_RECORDS = 1_000
+RECORDS_PER_STEP = 32
+"""Number of entries that a comparison or warming reads in one step of the scheduler."""
 BATCH_BYTES = 256 << 10
 """Size of the keys and entries at which a message is full. A single entry may be larger."""
 

@@ -10,25 +10,26 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
+from typing import TypeVar
 
 from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Change
-from cacheservice.node.rebalancing.plan import ByNode, add_receivers, sort_unverified
+from cacheservice.node.rebalancing.plan import MAX_BATCH_KEYS, ByNode, add_entries, add_removals, drop_unowned
 from cacheservice.node.rebalancing.refusals import Refusals
+from cacheservice.node.rebalancing.steps import Steps, keys_in, slices
 from cacheservice.node.rebalancing.transfer import TIMEOUT_MS, Transfer, prefetched
-from cacheservice.node.shard import merging
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tasks import resolve
 
 _log = logging.getLogger(__name__)
+T = TypeVar("T")
 
-KEYS_PER_STEP = 512
 KEYS_PER_ROUND = 8_192
 """Maximum number of entries in a round of the handoff, after which it records its progress."""
 BYTES_PER_ROUND = 2 << 20
@@ -137,22 +138,14 @@ class Handoff:
             self.has_unowned, self.verified, self._position = True, current.handoff, 0
         self.wake()
 
-    def is_spare(self, key: str) -> bool:
-        """Whether this node's entry is a second copy of a volatile key, before and after the handoff."""
-        holders = self._ownership.holders(key)
-        return (
-            holders.primary not in ("", self._node_id)
-            and holders.targets[:1] != [self._node_id]
-            and self._shard.namespaces.of(key).guarantee is Guarantee.VOLATILE
-        )
-
     def left_behind(self) -> int:
         """Returns the number of entries that the current handoff has yet to compare with their new owners."""
         current = self._ownership.configuration
         if not current.is_moving or not self._ownership.joined or self.completed == current.handoff:
             return 0
-        start = self._position if self._passes_done == len(_PASSES) - 1 else 0
-        return sum(count for _, count in self._shard.store.counts(start))
+        if self._passes_done != len(_PASSES) - 1:
+            return len(self._shard.store)
+        return sum(count for _, count in self._shard.store.counts(self._position))
 
     async def run(self) -> None:
         while True:
@@ -213,24 +206,30 @@ class Handoff:
         if term != self._ownership.term:
             raise _Interrupted
 
+    def _steps(self, items: Iterable[T]) -> Steps[T]:
+        return Steps(self._shard.scheduler, "handoff", items)
+
     async def _purge(self, term: int, *, verifies: bool) -> None:
         """Drops the entries of keys that this node does not hold; with `verifies`, outdated entries too."""
-        shard = self._shard
-        for position, found in shard.store.walk(self._position):
-            for batch in _slices(merging.changes_in(shard, found)):
-                unowned, by_primary = sort_unverified(self._node_id, self._ownership, batch)
-                self.dropped_unowned += sum(shard.drop_unowned(each.key, each.version) for each in unowned)
-                self._ownership.drop_stale(each.key for each in by_primary.pop(self._node_id, ()))
-                for primary, changes in by_primary.items() if verifies else ():
-                    differing = await self._transfer.differing(primary, changes, term)
-                    self._check(term)
-                    for change in differing:
-                        if shard.version(change.key) == change.version:
-                            shard.discard(change.key)
-                await asyncio.sleep(0)
+        async for position, found in self._steps(self._shard.store.walk(self._position)):
+            unverified: ByNode = {}
+            async for keys in self._steps(keys_in(found)):
                 self._check(term)
+                self.dropped_unowned += drop_unowned(self._shard, self._ownership, keys, unverified)
+            for primary, changes in unverified.items() if verifies else ():
+                await self._discard(await self._transfer.differing(primary, changes, term), term)
+            self._check(term)
             self._position = position
+        self._check(term)
         self._position, self.has_unowned = 0, False
+
+    async def _discard(self, differing: Sequence[Change], term: int) -> None:
+        """Discards the entries, except those that a write has replaced since they were compared."""
+        async for changes in self._steps(slices(differing)):
+            self._check(term)
+            for change in changes:
+                if self._shard.version(change.key) == change.version:
+                    self._shard.discard(change.key)
 
     async def _send_all(self, term: int, pass_: _Pass) -> None:
         self._check(term)
@@ -244,43 +243,38 @@ class Handoff:
 
     async def _send_completions(self, term: int) -> None:
         """Sends completion records to the new owners, also for keys that have no entry."""
-        keys = list(self._shard.completions.histories)
-        for start in range(0, len(keys), KEYS_PER_STEP):
+        for keys in slices(list(self._shard.completions.histories), MAX_BATCH_KEYS):
             by_node: dict[str, list[str]] = {}
-            for key in keys[start : start + KEYS_PER_STEP]:
-                holders = self._ownership.holders(key)
-                for target in holders.targets if holders.primary == self._node_id else ():
-                    if target != self._node_id and target not in holders.in_sync:
-                        by_node.setdefault(target, []).append(key)
+            async for part in self._steps(slices(keys)):
+                self._check(term)
+                for key in part:
+                    holders = self._ownership.holders(key)
+                    for target in holders.targets if holders.primary == self._node_id else ():
+                        if target != self._node_id and target not in holders.in_sync:
+                            by_node.setdefault(target, []).append(key)
             for node_id, wanted in by_node.items():
+                self._check(term)
                 self._ownership.drop_stale(wanted)
                 await self._transfer.send_states(node_id, wanted, term)
-                self._check(term)
-            await asyncio.sleep(0)
-            self._check(term)
+        self._check(term)
 
     async def _rounds(self, pass_: _Pass) -> AsyncGenerator[tuple[ByNode, int]]:
         """Yields each round's changes by receiving node, and the store position that the round reaches."""
-        store, position = self._shard.store, self._position
+        shard, store, position = self._shard, self._shard.store, self._position
         average = sum(part.bytes for part in store.parts.values()) // (len(store) or 1)
         round_size = min(KEYS_PER_ROUND, 1 + BYTES_PER_ROUND // (average or 1))
         by_node: ByNode = {}
+        segments = store.walk(position, pass_.begin, pass_.end)
         if pass_ is _LAST_PASS and len(self._ownership.configuration.placements) > 1:
-            holders = self._ownership.holders
-            await self._assign(
-                [each for each in merging.removals(self._shard) if holders(each.key).is_merging], by_node
-            )
-        for position, found in store.walk(self._position, pass_.begin, pass_.end):
-            await self._assign(merging.changes_in(self._shard, found), by_node)
+            async for keys in self._steps(slices(shard.tombstones.keys())):
+                add_removals(shard, self._ownership, keys, by_node)
+        async for position, found in self._steps(segments):
+            async for keys in self._steps(keys_in(found)):
+                add_entries(shard, self._ownership, keys, by_node)
             if sum(map(len, by_node.values())) >= round_size:
                 yield by_node, position
                 by_node = {}
         yield by_node, position
-
-    async def _assign(self, changes: Sequence[Change], by_node: ByNode) -> None:
-        for batch in _slices(changes):
-            add_receivers(self._node_id, self._ownership, batch, by_node)
-            await asyncio.sleep(0)
 
     async def _send(self, term: int, by_node: ByNode, pass_: _Pass) -> None:
         """Sends each node its changes. Raises PeerUnreachable if one is silent, _NoRoom if one is full."""
@@ -312,9 +306,3 @@ class Handoff:
             self._refusals.record(node_id, key)
         elif self._shard.namespaces.of(key).guarantee is not Guarantee.VOLATILE:
             raise _NoRoom(node_id)
-
-
-def _slices(changes: Sequence[Change]) -> Iterator[Sequence[Change]]:
-    """Yields the changes in slices, so that other tasks can run in between."""
-    for start in range(0, len(changes), KEYS_PER_STEP):
-        yield changes[start : start + KEYS_PER_STEP]

@@ -18,6 +18,7 @@ from cacheservice.node.operations import NO_BASE, Change, contents_in
 from cacheservice.node.rebalancing.large_copies import LargeCopies
 from cacheservice.node.rebalancing.pacer import Pacer
 from cacheservice.node.rebalancing.plan import batches, refused_keys
+from cacheservice.node.rebalancing.steps import Steps, slices
 from cacheservice.node.shard import merging
 from cacheservice.node.shard.disk.disk import NOT_DURABLE
 from cacheservice.node.shard.shard import Shard
@@ -59,11 +60,9 @@ class Transfer:
 
         With `if_room`, it accepts only entries that evict nothing.
         """
-        if not contents_in(changes):
-            return await self._send_unchanged(node_id, changes, term, if_room=if_room)
-        inline = (_with_contents(each) for each in changes if contents_in((each,)) <= MAX_INLINE_BYTES)
-        refused = await self._send_unchanged(node_id, inline, term, if_room=if_room)
-        for change in [each for each in changes if contents_in((each,)) > MAX_INLINE_BYTES]:
+        large: list[Change] = []
+        refused = await self._send_unchanged(node_id, _inline(changes, large), term, if_room=if_room)
+        for change in large:
             if prepared := await self._copies.prepare(node_id, change, if_room=if_room):
                 refused += await self._send_unchanged(node_id, [prepared], term, if_room=if_room)
             else:
@@ -102,7 +101,7 @@ class Transfer:
         starts = iter(range(0, len(changes), KEYS_PER_COMPARISON))
 
         async def compare() -> None:
-            for start in starts:
+            async for start in Steps(self._shard.scheduler, "handoff", starts):
                 group = changes[start : start + KEYS_PER_COMPARISON]
                 if missing := await self.differing(node_id, group, term):
                     refused.extend(await self.send(node_id, missing, term, if_room=if_room))
@@ -118,17 +117,18 @@ class Transfer:
     async def lacking(self, node_id: str, keys: Sequence[str], term: int, *, are_used: bool) -> list[str]:
         """Returns the keys of which the node has an older version, or none; see `Transport.held`."""
         versions = self._shard.versions(keys)
-        held: list[int] = []
-        for start in range(0, len(keys), KEYS_PER_COMPARISON):
-            held += await self._held(
-                node_id, keys[start : start + KEYS_PER_COMPARISON], term, are_used=are_used
-            )
+        held = await self._held(node_id, keys, term, are_used=are_used)
         return [key for key, ours, theirs in zip(keys, versions, held, strict=True) if theirs < ours]
 
     async def _held(self, node_id: str, keys: Sequence[str], term: int, *, are_used: bool) -> list[int]:
-        held = await self._transport.held(node_id, keys, term=term, are_used=are_used, timeout_ms=TIMEOUT_MS)
-        _check_durable(node_id, held)
-        await self._pace(COMPARISON_BYTES * len(keys))
+        held: list[int] = []
+        for start in range(0, len(keys), KEYS_PER_COMPARISON):
+            asked = keys[start : start + KEYS_PER_COMPARISON]
+            held += await self._transport.held(
+                node_id, asked, term=term, are_used=are_used, timeout_ms=TIMEOUT_MS
+            )
+            _check_durable(node_id, held)
+            await self._pace(COMPARISON_BYTES * len(asked))
         return held
 
     async def _send_batches(
@@ -140,7 +140,7 @@ class Transfer:
         *,
         if_room: bool,
     ) -> None:
-        for planned, size in outgoing:
+        async for planned, size in Steps(self._shard.scheduler, "handoff", outgoing):
             batch = self._without_groups(planned)
             if not batch:
                 continue
@@ -207,6 +207,19 @@ class Transfer:
             if change.key in unconfirmed:
                 self._add_hint(change.key)
         return [change for change in changes if change.key not in unconfirmed]
+
+
+def _inline(changes: Sequence[Change], large: list[Change]) -> Iterator[Change]:
+    """Yields the changes that travel in batches, and adds the others to `large`."""
+    for part in slices(changes):
+        if not contents_in(part):
+            yield from part
+            continue
+        for change in part:
+            if contents_in((change,)) > MAX_INLINE_BYTES:
+                large.append(change)
+            else:
+                yield _with_contents(change)
 
 
 def _with_contents(change: Change) -> Change:

@@ -16,6 +16,7 @@ from cacheservice.node.operations import Change
 from cacheservice.node.outbox_records import GAP, REMOVAL, TAG, VALUE, OutboxRecord
 from cacheservice.node.primary import Primary
 from cacheservice.node.rebalancing.plan import batches
+from cacheservice.node.rebalancing.steps import Steps
 from cacheservice.node.region_messages import BATCH_RECORDS, TIMEOUT_MS, Action, Request
 from cacheservice.node.regions.calls import MEMBER_TIMEOUT_MS, RETRY_SECONDS, Members
 from cacheservice.node.regions.outbox.backups import Backups
@@ -283,10 +284,11 @@ class OutboxReplication:
         """Commits the present state of the keys with their records. A failure makes them `unshared` again."""
         unshared = self._outbox.unshared
         due = (slot for slot in slots if slot in unshared and self._ownership.may_serve((slot.record.name,)))
-        for changes, _ in batches(map(self._confirmation, due)):
+        async for changes, _ in Steps(
+            self._shard.scheduler, "regions", batches(map(self._confirmation, due))
+        ):
             budget = RequestBudget(self._clock, self._clock.now_ms() + MEMBER_TIMEOUT_MS, 0)
             await resolve(self._primary.commit(budget, changes))
-            await asyncio.sleep(0)
 
     def _confirmation(self, slot: Slot) -> Change:
         del self._outbox.unshared[slot]

@@ -231,7 +231,7 @@ class Regions(ClusterObserver):
             case Action.PULL:
                 if self._ownership.configuration.may_be_split:
                     raise NotReady("the cluster may be split by a partition")
-                return self._warming.page(request.cursor)
+                return await self._warming.page(request.cursor)
             case Action.HOLD:
                 return Response(
                     [position for position, record in enumerate(records) if not self._hold(record)]

@@ -11,7 +11,15 @@ from cacheservice.errors import NotReady
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Change, bytes_in
 from cacheservice.node.outbox_records import VALUE, WARMING, OutboxRecord
-from cacheservice.node.region_messages import BATCH_BYTES, BATCH_RECORDS, Action, Cursor, Request, Response
+from cacheservice.node.region_messages import (
+    BATCH_BYTES,
+    BATCH_RECORDS,
+    RECORDS_PER_STEP,
+    Action,
+    Cursor,
+    Request,
+    Response,
+)
 from cacheservice.node.regions.batch import may_leave, valid_entry
 from cacheservice.node.regions.calls import RETRY_SECONDS, Link, Members
 from cacheservice.node.regions.outbox.outbox import PENDING, Outbox, Slot
@@ -119,7 +127,6 @@ class Warming:
             if is_full or page.cursor is None or page.cursor.part != cursor.part:
                 return Response(entries=entries, cursor=page.cursor)
             cursor = page.cursor
-            await asyncio.sleep(0)
 
     async def _fetch_page(self, region: str, cursor: Cursor) -> Response:
         """Gets the page at the cursor from the node that has it. Raises PeerUnreachable."""
@@ -135,9 +142,11 @@ class Warming:
         next_node = following[0] if following else Cursor(cursor.part + 1)
         return Response(entries=page.entries, cursor=page.cursor or next_node)
 
-    def page(self, cursor: Cursor) -> Response:
+    async def page(self, cursor: Cursor) -> Response:
         """Returns entries of one segment of the store, whose primary is this node."""
-        if not self._ownership.is_serving() or cursor.part >= len(PARTS):
+        term = self._ownership.term
+        await self._pause(term)
+        if cursor.part >= len(PARTS):
             raise NotReady("the cluster's configuration is changing")
         segment = next(self._shard.store.walk(cursor.position, 0.0, PARTS[cursor.part]), None)
         if segment is None:
@@ -146,6 +155,9 @@ class Warming:
         entries: list[Change] = []
         size, now = 0, self._clock.now_ms()
         for offset, key in enumerate(keys[cursor.offset :], cursor.offset):
+            if not offset % RECORDS_PER_STEP:
+                await self._pause(term)
+                now = self._clock.now_ms()
             packed = valid_entry(self._shard, key, now) if self._may_travel(key) else None
             if packed is not None and len(packed) <= MAX_ENTRY_BYTES and may_leave(self._shard, key, packed):
                 size += len(key) + len(packed)
@@ -153,6 +165,11 @@ class Warming:
                     return Response(entries=entries, cursor=cursor._replace(offset=offset))
                 entries.append(Change(key, version_of(packed), packed))
         return Response(entries=entries, cursor=cursor._replace(position=segment[0], offset=0))
+
+    async def _pause(self, term: int) -> None:
+        await self._shard.scheduler.pause("regions")
+        if term != self._ownership.term or not self._ownership.is_serving():
+            raise NotReady("the cluster's configuration is changing")
 
     def _may_travel(self, key: str) -> bool:
         slot = self._outbox.values.get(key)

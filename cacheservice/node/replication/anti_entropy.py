@@ -7,21 +7,24 @@ between full nodes drops second copies. Without repair, the next crash would los
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from itertools import chain, islice
 from math import inf
+from typing import TypeVar
 
 from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Change, contents_in
-from cacheservice.node.rebalancing.plan import batches, keys_by_replica
+from cacheservice.node.rebalancing.plan import add_by_replica, batches
 from cacheservice.node.rebalancing.refusals import Refusals
+from cacheservice.node.rebalancing.steps import Steps, slices
 from cacheservice.node.rebalancing.transfer import KEYS_PER_COMPARISON, Transfer
 from cacheservice.node.shard import merging
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import Store
+
+T = TypeVar("T")
 
 PAUSE_SECONDS = 1.0
 READ_KEYS_PER_SECOND = 5_000
@@ -71,6 +74,9 @@ class AntiEntropy:
             tasks.create_task(self._keep_following_reads())
             tasks.create_task(self._keep_sweeping())
 
+    def _steps(self, items: Iterable[T]) -> Steps[T]:
+        return Steps(self._shard.scheduler, "repair", items)
+
     def _dropped(self) -> int:
         """Returns a number that changes whenever a member drops or refuses an entry for lack of memory."""
         return self._shard.dropped_for_room + sum(self._agreement.dropped_for_room.values())
@@ -86,7 +92,8 @@ class AntiEntropy:
                     await self.follow_reads()
             elif is_needed:  # These reads may be days old.
                 for part in self._shard.store.parts.values():
-                    part.forget_reads()
+                    async for _ in self._steps(part.take_reads()):
+                        pass
             was_needed = is_needed
 
     async def follow_reads(self) -> None:
@@ -99,7 +106,9 @@ class AntiEntropy:
         self._check(term)
         for part in self._shard.store.parts.values():
             evictions = part.stats.evictions
-            for keys in _grouped(part.take_reads()) if part.evicts else ():
+            async for keys in self._steps(_grouped(part.take_reads()) if part.evicts else ()):
+                if not keys:
+                    continue
                 await self._repair(keys, term, are_read=True)
                 paced, evictions = len(keys) - (part.stats.evictions - evictions), part.stats.evictions
                 await asyncio.sleep(max(0, paced) / READ_KEYS_PER_SECOND)
@@ -126,7 +135,7 @@ class AntiEntropy:
         is_thorough = has_moved or self._refusals.lacks_room or refusals != self._swept_refusals
         for name, part in parts.items():
             hottest = (keys[: -(-len(keys) // HOT_DIVISOR)] for keys in part.ranked_keys())
-            for keys in _grouped(hottest) if has_moved and part.evicts else ():
+            async for keys in self._steps(_grouped(hottest) if has_moved and part.evicts else ()):
                 await self._repair(keys, term, are_read=True)
             seen += await self._sweep_part(name, part, term, is_thorough=is_thorough)
         self._refusals.swept(name for name, count in self.under_replicated.items() if count)
@@ -138,7 +147,7 @@ class AntiEntropy:
         # Unless `is_thorough`, it stops after the first segment if that lacked no copy.
         is_thorough = is_thorough or self.under_replicated[name] > 0
         seen = missing = 0
-        for position, keys in part.ranked_keys_around(self._positions[name]):
+        async for position, keys in self._steps(part.ranked_keys_around(self._positions[name])):
             self._positions[name] = position
             lacked, missing = await self._repair(keys, term, are_read=False)
             seen += len(keys)
@@ -159,12 +168,15 @@ class AntiEntropy:
     async def _repair(self, keys: Sequence[str], term: int, *, are_read: bool) -> tuple[int, int]:
         """Sends the replicas the entries that they lack. Returns how many they lacked before, and now."""
         lacked, missing = 0, set[str]()
-        for node_id, own in keys_by_replica(self._shard.node_id, self._ownership, keys).items():
+        by_replica: dict[str, list[str]] = {}
+        async for part in self._steps(slices(keys)):
+            add_by_replica(self._shard.node_id, self._ownership, part, by_replica)
+        self._check(term)
+        for node_id, own in by_replica.items():
             lacking = await self._transfer.lacking(node_id, own, term, are_used=are_read)
             self._check(term)
             lacked += len(lacking)
             missing |= await self._send(node_id, lacking, term, if_room=not are_read)
-        await asyncio.sleep(0)
         self._check(term)
         return lacked, len(missing)
 
@@ -181,7 +193,8 @@ class AntiEntropy:
                 elif change is not None:
                     missing.add(key)
 
-        for batch, _ in batches(fitting()):
+        async for batch, _ in self._steps(batches(fitting())):
+            self._check(term)
             missing.update(await self._transfer.send(node_id, batch, term, if_room=if_room))
             self._check(term)
             refused_size = min([refused_size, *(_size(each) for each in batch if each.key in missing)])
@@ -199,7 +212,12 @@ def _size(change: Change) -> int:
 
 
 def _grouped(lists: Iterator[list[str]]) -> Iterator[list[str]]:
-    """Yields the keys in lists of KEYS_PER_COMPARISON."""
-    keys = chain.from_iterable(lists)
-    while group := list(islice(keys, KEYS_PER_COMPARISON)):
-        yield group
+    """Yields the keys in lists of KEYS_PER_COMPARISON, and an empty list after each one that it reads."""
+    group: list[str] = []
+    for keys in lists:
+        group += keys
+        yield []
+        while len(group) >= KEYS_PER_COMPARISON:
+            yield group[:KEYS_PER_COMPARISON]
+            del group[:KEYS_PER_COMPARISON]
+    yield group

@@ -15,12 +15,12 @@ entry.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from enum import Enum, auto
 from itertools import islice
+from typing import TypeVar
 
 from cacheservice.clock import LOGICAL_BITS, Clock
 from cacheservice.errors import NotReady, ResourceExhausted, format_key
@@ -34,6 +34,7 @@ from cacheservice.node.collections.stored import summary_start
 from cacheservice.node.operations import Change
 from cacheservice.node.rebalancing.large_copies import LargeCopies
 from cacheservice.node.rebalancing.plan import ENTRY_BYTES, MAX_BATCH_KEYS, batches
+from cacheservice.node.rebalancing.steps import Steps, keys_in, slices
 from cacheservice.node.rebalancing.transfer import TIMEOUT_MS, Transfer
 from cacheservice.node.replication.forked_writes import ForkedWrite, ForkedWrites
 from cacheservice.node.replication.written_keys import WrittenKeys
@@ -44,7 +45,10 @@ from cacheservice.node.shard.shard import Shard
 from cacheservice.store import Entry, Packed, pack
 
 _log = logging.getLogger(__name__)
+T = TypeVar("T")
 
+OFFERS_PER_STEP = 16
+"""Number of offers that are made or judged in one step of the scheduler. Each unpacks whole entries."""
 NO_SOURCE = 1
 """The source version of an offered edit that began without an entry. A plain write has none."""
 
@@ -148,10 +152,16 @@ class Reconciliation:
             await self._offer_copies(self._copies_of)
             self._copies_of = None
 
+    def _steps(self, items: Iterable[T]) -> Steps[T]:
+        return Steps(self._shard.scheduler, "merge", items)
+
     async def _offer_listed(self, listed: dict[str, ForkedWrite], kind: OfferKind) -> None:
         while part := list(islice(listed.items(), MAX_BATCH_KEYS)):
             alone = {key: each for key, each in part if each.linked is None}
-            await self._offer(self._offers_of(alone, listed), kind)
+            offers: list[Change] = []
+            async for keys in self._steps(slices(alone, OFFERS_PER_STEP)):
+                offers += self._offers_of(keys, listed)
+            await self._offer(offers, kind)
             for key in alone:
                 del listed[key]
             for key, each in part:
@@ -210,10 +220,14 @@ class Reconciliation:
             is_listed = kind is OfferKind.WRITES and self._is_volatile(change.key)
             return since <= change.version < self._ownership.stale_below and not is_listed
 
-        await self._offer(self._as_deletions(filter(is_offered, merging.removals(self._shard))), kind)
-        for _, found in self._shard.store.walk():
-            await self._offer(filter(is_offered, merging.changes_in(self._shard, found)), kind)
-            await asyncio.sleep(0)
+        shard = self._shard
+        async for keys in self._steps(slices(shard.tombstones.keys())):
+            await self._offer(self._as_deletions(filter(is_offered, merging.removals(shard, keys))), kind)
+        async for _, found in self._steps(shard.store.walk()):
+            offers: list[Change] = []
+            async for keys in self._steps(keys_in(found)):
+                offers += filter(is_offered, merging.entries_of(shard, keys))
+            await self._offer(offers, kind)
 
     def _as_deletions(self, removals: Iterable[Change]) -> Iterator[Change]:
         offset = self._clock.now_ms() - self._clock.wall_ms()
@@ -224,25 +238,26 @@ class Reconciliation:
     async def _offer_copies(self, layout: Layout) -> None:
         """Offers the entries that were up to date here, and of which the primary has another version."""
         ownership = self._ownership
-        for position, found in self._shard.store.walk(self._copies_position):
-            if not ownership.configuration.may_be_split:
-                return
-            copies = [
-                each
-                for each in merging.changes_in(self._shard, found)
-                if each.version < ownership.stale_below
-                and self._is_volatile(each.key)
-                and self._node_id in layout.holders(each.key).in_sync
-            ]
-            for batch, _ in batches(copies):
+        async for position, found in self._steps(self._shard.store.walk(self._copies_position)):
+            copies: list[Change] = []
+            async for keys in self._steps(keys_in(found)):
+                copies += [
+                    each
+                    for each in merging.entries_of(self._shard, keys)
+                    if each.version < ownership.stale_below
+                    and self._is_volatile(each.key)
+                    and self._node_id in layout.holders(each.key).in_sync
+                ]
+            async for batch, _ in self._steps(batches(copies)):
+                if not ownership.configuration.may_be_split:
+                    return
                 for primary, changes in self._by_primary(batch).items():
                     differing = await self._transfer.differing(primary, changes, ownership.term)
                     await self._offer(differing, OfferKind.COPIES)
             self._copies_position = position
-            await asyncio.sleep(0)
 
     async def _offer(self, changes: Iterable[Change], kind: OfferKind) -> None:
-        for batch, size in batches(changes):
+        async for batch, size in self._steps(batches(changes)):
             for primary, offers in self._by_primary(batch).items():
                 timeout_ms = timeout_for_size_ms(TIMEOUT_MS, size)
                 if others := [each for each in offers if not _is_large(each)]:

@@ -12,6 +12,7 @@ from cacheservice.node.deferred import MaybeDeferred
 from cacheservice.node.observer import CommitObserver
 from cacheservice.node.operations import ABSENCE, CHECK, UNRESOLVED, WRITE, Change, bytes_in, contents_in
 from cacheservice.node.rebalancing.hints import Hints
+from cacheservice.node.rebalancing.plan import KEYS_PER_STEP
 from cacheservice.node.rebalancing.spare_replicas import SpareReplicas
 from cacheservice.node.replication.replicator import Replicator
 from cacheservice.node.shard import large, merging, transactions
@@ -43,6 +44,10 @@ class Replica:
         """`has_offers` tells whether this node has yet to offer its writes from a network partition."""
         self.fallback_keys = Hints(shard.budgets, "fallback keys")
         """Keys that this node has stored as the fallback for an excluded owner."""
+        self._former_fallbacks: list[str] = []
+        """Such keys whose owners have caught up. Their entries are yet to be dropped."""
+        self._former_below = 0
+        """Entries of `_former_fallbacks` from this version on were written later, and stay."""
         self.observer = CommitObserver()
         self._node_id = node_id
         self._shard = shard
@@ -182,13 +187,25 @@ class Replica:
         """Drops the entries that this node held as a fallback, once their owners have caught up."""
         ownership, fallback_keys = self._ownership, self.fallback_keys
         if ownership.joined and (is_new_handoff or not ownership.configuration.is_lagging):
-            for key in fallback_keys.keys:
-                holders = ownership.holders(key)
-                if holders.primary and self._node_id not in holders.owners:
-                    self._shard.drop_unowned(key, self._shard.version(key))
-            if is_new_handoff and fallback_keys:
-                ownership.stale_below = ownership.first_version  # It may have missed writes of them.
+            self._former_fallbacks.extend(fallback_keys.keys)
+            self._former_below = ownership.first_version
             fallback_keys.clear()
+            if is_new_handoff and self._former_fallbacks:
+                ownership.stale_below = ownership.first_version  # It may have missed writes of them.
+            self._drop_former_fallbacks()
+
+    def _drop_former_fallbacks(self) -> None:
+        """Takes one step, and queues the next. An excluded node goes on in a later term."""
+        shard, keys = self._shard, self._former_fallbacks
+        if not self._ownership.joined:
+            return
+        for key in keys[-KEYS_PER_STEP:]:
+            holders, version = self._ownership.holders(key), shard.version(key)
+            if holders.primary and self._node_id not in holders.owners and version < self._former_below:
+                shard.drop_unowned(key, version)
+        del keys[-KEYS_PER_STEP:]
+        if keys:
+            shard.scheduler.call_soon("repair", self._drop_former_fallbacks)
 
     def versions(
         self, keys: Sequence[str], sender: str, term: int, *, are_used: bool, timeout_ms: int

@@ -225,9 +225,20 @@ def changes_in(shard: Shard, found: Sequence[tuple[str, bytes]]) -> list[Change]
     return with_completions(shard, changes)
 
 
-def removals(shard: Shard) -> list[Change]:
-    """Returns all tombstones as changes for replication."""
-    versions = [(key, shard.tombstones.version(key)) for key in shard.tombstones.keys()]  # noqa: SIM118
+def entries_of(shard: Shard, keys: Sequence[str]) -> list[Change]:
+    """Returns the entries of those keys that have one, as changes for replication."""
+    now = shard.clock.now_ms()
+    found: list[tuple[str, bytes]] = []
+    for key in keys:
+        packed = shard.store.peek(key, now)
+        if packed is not None:
+            found.append((key, packed))
+    return changes_in(shard, found)
+
+
+def removals(shard: Shard, keys: Sequence[str]) -> list[Change]:
+    """Returns the tombstones of those keys that have one, as changes for replication."""
+    versions = [(key, shard.tombstones.version(key)) for key in keys]
     return [Change(key, version, None) for key, version in versions if version]
 
 

@@ -11,6 +11,7 @@ from cacheservice.node.cluster.transport import OfferKind
 from cacheservice.node.deferred import MaybeDeferred
 from cacheservice.node.node import Node
 from cacheservice.node.shard.stats.traffic import CALLER
+from cacheservice.node.tasks import resolve
 from cacheservice.rpc.server import (
     Context,
     MaybePending,
@@ -21,10 +22,10 @@ from cacheservice.rpc.server import (
     remaining_ms,
 )
 from cacheservice.server.auth.access import Access
-from cacheservice.server.codecs import configuration, decode, regions, replication
+from cacheservice.server.codecs import columns, configuration, decode, regions, replication
 from cacheservice.server.codecs import peer as peer_codec
 from cacheservice.server.config import Settings
-from cacheservice.server.control.peer_exchange import Call, PeerExchange
+from cacheservice.server.control.peer_exchange import Call, IncomingStream, PeerExchange
 from cacheservice.server.export import ClusterExport
 from cacheservice.server.gateway import Gateway
 from cacheservice.server.notifier import Notifier
@@ -56,6 +57,7 @@ class PeerServicer:
     ) -> None:
         """`budget` is the memory for messages of peers. `observe` adds telemetry to `PeerExchange.begin`."""
         self._budget = budget
+        self._default_timeout_ms = gateway.default_timeout_ms
         self._on_slow = on_slow
         self._access = access
         self._cluster_scan = cluster_scan
@@ -71,8 +73,8 @@ class PeerServicer:
             "scan": Call(exchange.in_task(self._scan), expires=True),
             "export": Call(exchange.in_task(self._export), expires=True),
             "replicate": Call(exchange.replicate),
-            "held": Call(exchange.held),
-            "hand_over": Call(exchange.hand_over),
+            "held": Call(exchange.in_task(self._held)),
+            "hand_over": Call(self._begin_hand_over),
             "stage": Call(exchange.stage),
             "enqueue": Call(exchange.enqueue, expires=True),
             "wake": Call(exchange.wake),
@@ -128,12 +130,52 @@ class PeerServicer:
         status = await self._node.agreement.handle(request.header.from_node, message)
         return _Response(agree=configuration.status_to_proto(status))
 
+    async def _held(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:
+        asked = request.held
+        decode.batch_size("keys", asked.keys)
+        versions = await self._node.receiver.versions(
+            columns.listed(asked.keys),
+            request.header.from_node,
+            request.term,
+            are_used=asked.are_used,
+            timeout_ms=request.timeout_ms or self._default_timeout_ms,
+        )
+        return _Response(held=peer_pb2.HeldResponse(versions=versions))
+
+    def _begin_hand_over(
+        self,
+        request: peer_pb2.PeerServiceExchangeRequest,
+        header: peer_pb2.PeerHeader,
+        stream: IncomingStream,
+    ) -> MaybePending:
+        handler = partial(self._hand_over, stream, self._node.now_ms())
+        return self._exchange.in_task(handler)(request, header, stream)
+
+    async def _hand_over(
+        self, stream: IncomingStream, arrived_at: int, request: peer_pb2.PeerServiceExchangeRequest
+    ) -> _Response:
+        # Batches are decoded in their first step, and so in order: one may need an earlier one's dictionary.
+        await self._node.shard.scheduler.pause("handoff")
+        sent = request.hand_over
+        changes = self._exchange.changes(request, sent.copies, stream, arrived_at)
+        held = await self._node.receiver.accept_handoff(
+            [change for change in changes if change is not None],
+            request.header.from_node,
+            request.term,
+            if_room=sent.if_room,
+            sender_entries=sent.sender_entries,
+            timeout_ms=request.timeout_ms or self._default_timeout_ms,
+        )
+        versions: list[int] = await resolve(self._exchange.reject_invalid(sent.copies, changes, held))
+        return _Response(hand_over=peer_pb2.HandOverResponse(versions=versions))
+
     async def _offer(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:
         offer = request.offer
         decode.batch_size("copies", range(replication.size_of(offer.copies)))
         # The entries' ages decide between conflicting writes, so count them from the time of sending.
         left_ms = remaining_ms(request.timeout_ms, request.deadline_ms) or 0
         sent_at = self._node.now_ms() - max(0, request.timeout_ms - left_ms)
+        await self._node.shard.scheduler.pause("merge")
         changes = replication.from_proto(offer.copies, sent_at, self._exchange.replica_bounds)
         kind = OfferKind.FOREIGN if offer.adds else OfferKind.COPIES if offer.are_copies else OfferKind.WRITES
         kind = OfferKind.LINKED if offer.are_linked else kind

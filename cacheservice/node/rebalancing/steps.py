@@ -1,0 +1,46 @@
+"""Divides loops over many keys into steps of the scheduler."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
+from typing import Generic, Self, TypeVar
+
+from cacheservice.node.rebalancing.plan import KEYS_PER_STEP
+from cacheservice.util.scheduler import Scheduler
+
+T = TypeVar("T")
+
+
+class Steps(Generic[T]):
+    """Iterates with a pause before each item. Producing an item and the loop's body are one step.
+
+    Other tasks may run before each item, and before the loop ends.
+    """
+
+    def __init__(self, scheduler: Scheduler, job: str, items: Iterable[T]) -> None:
+        self._scheduler = scheduler
+        self._job = job
+        self._items = iter(items)
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> T:
+        await self._scheduler.pause(self._job)
+        try:
+            return next(self._items)
+        except StopIteration:
+            raise StopAsyncIteration from None
+
+
+def slices(items: Iterable[T], size: int = KEYS_PER_STEP) -> Iterator[list[T]]:
+    """Yields the items in lists of `size`."""
+    remaining = iter(items)
+    while part := list(islice(remaining, size)):
+        yield part
+
+
+def keys_in(found: Sequence[tuple[str, bytes]]) -> Iterator[list[str]]:
+    """Yields the keys of a segment from `Store.walk` in slices. Its entries may change between two steps."""
+    return slices([key for key, _ in found])

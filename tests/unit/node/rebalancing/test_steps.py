@@ -1,0 +1,73 @@
+"""A handoff in steps: how much one step does, and what happens between two."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from cacheservice.errors import NotReady
+from cacheservice.node.node import Node
+from cacheservice.node.operations import Change, Set
+from cacheservice.node.rebalancing.plan import KEYS_PER_STEP, MAX_BATCH_KEYS, MESSAGE_WEIGHT, batches
+from cacheservice.store import Entry
+from tests.unit.node.cluster import RING, TIMEOUT_MS, Cluster
+
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
+KEYS = [f"k{number}" for number in range(3 * KEYS_PER_STEP)]
+
+
+async def half_stored(node: Node) -> asyncio.Task[list[int]]:
+    """Hands KEYS to the node, and returns when it has taken its first step."""
+    version = node.shard.next_version()
+    changes = [Change.of(key, Entry(b"old", version, node.now_ms())) for key in KEYS]
+    batch = asyncio.create_task(
+        node.receiver.accept_handoff(
+            changes, "n2", node.ownership.term, if_room=False, sender_entries=0, timeout_ms=TIMEOUT_MS
+        )
+    )
+    while not len(node.shard.store):  # noqa: ASYNC110
+        await asyncio.sleep(0)
+    assert len(node.shard.store) == KEYS_PER_STEP
+    return batch
+
+
+async def test_a_deletion_between_two_steps_of_a_batch_stays() -> None:
+    node = (await Cluster(max_bytes=1 << 24).start("n1", "n2")).nodes["n1"]
+    batch = await half_stored(node)
+    deletion = Change(KEYS[-1], node.shard.next_version(), None)
+    node.replica.apply_replicated([deletion], "n2", node.ownership.term, TIMEOUT_MS)
+    versions = await batch
+    assert (len(versions), versions[-1]) == (len(KEYS), deletion.version)
+    assert set(node.shard.store) == set(KEYS[:-1])
+
+
+async def test_the_rest_of_a_batch_is_refused_in_another_term() -> None:
+    node = (await Cluster(max_bytes=1 << 24).start("n1", "n2")).nodes["n1"]
+    batch = await half_stored(node)
+    node.ownership.term += 1
+    with pytest.raises(NotReady):
+        await batch
+    assert len(node.shard.store) == KEYS_PER_STEP
+
+
+def test_entries_that_cost_more_to_decode_make_smaller_batches() -> None:
+    for tags, size in ((), MAX_BATCH_KEYS), (("tag",), MAX_BATCH_KEYS // MESSAGE_WEIGHT):
+        changes = [Change.of("k", Entry(b"", 1, 0, tags=tags))] * MAX_BATCH_KEYS
+        assert {len(batch) for batch, _ in batches(changes)} == {size}
+
+
+@pytest.mark.slow
+async def test_a_fallback_drops_its_copies_in_steps() -> None:
+    cluster = await Cluster(max_bytes=1 << 24).start("n1", "n2", "n3")
+    ring, fallback = RING.among(cluster.nodes), cluster.nodes["n2"]
+    keys = [key for number in range(1_800) if "n2" not in ring.owners(key := f"k{number}", 2)]
+    await cluster.exclude("n3")
+    await cluster.execute("n1", *(Set(key, b"") for key in keys))
+    assert len(fallback.shard.store) == len(keys) > 3 * KEYS_PER_STEP
+    left: list[int] = []
+    fallback.on_term = lambda: left.append(len(fallback.shard.store))
+    await cluster.heal()
+    await cluster.until(lambda: not len(fallback.shard.store))
+    assert left[-1] == len(keys) - KEYS_PER_STEP
