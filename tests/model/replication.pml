@@ -194,7 +194,8 @@ proctype serve(byte me) {
         replicate(me)
 #endif
     }
-    /* A default read. It is local, and up to date only in the current term. */
+    /* A default read. It is local, and up to date only in the current term. This also stands for a primary that
+     * has accepted the term, stays the primary in it, and has not heard of its beginning (Ownership.expect). */
     :: d_step { me == primary && IS_CURRENT(me); j = STATE(node[me].entry); check_result(j, seen) }
 #ifdef NO_DEADLINE
     /* A request arrives that its caller gave up before all other operations. */

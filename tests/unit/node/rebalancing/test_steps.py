@@ -27,7 +27,7 @@ async def half_stored(node: Node) -> asyncio.Task[list[int]]:
             changes, "n2", node.ownership.term, if_room=False, sender_entries=0, timeout_ms=TIMEOUT_MS
         )
     )
-    while not len(node.shard.store):  # noqa: ASYNC110
+    while not len(node.shard.store):
         await asyncio.sleep(0)
     assert len(node.shard.store) == KEYS_PER_STEP
     return batch
