@@ -245,6 +245,7 @@ def test_many_that_expire_at_once_are_removed_in_slices() -> None:
     for number in range(20_000):
         store.set(f"short{number}", pack(Entry(b"", 1, 0, expires=500)))
         store.set(f"long{number}", PLAIN)
+    maintain(store, 0)  # Splits the segments that are nearly full.
     assert maintain(store, TICK_MS - 1) == 0
     segments = len(store._segments)
     assert store.get("short7", TICK_MS - 1) is None
