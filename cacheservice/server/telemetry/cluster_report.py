@@ -6,7 +6,7 @@ import asyncio
 import json
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from functools import partial
+from functools import lru_cache, partial
 from time import monotonic
 from typing import Any, Final
 
@@ -17,6 +17,7 @@ from cacheservice.explain.advice import advise_on
 from cacheservice.explain.namespaces import CAUSES, NamespaceFigures, by_misses
 from cacheservice.membership import Member
 from cacheservice.node.node import Node
+from cacheservice.ring import Ring
 from cacheservice.rpc.channel import CallFailed
 from cacheservice.server.config import Settings
 from cacheservice.server.peers.admin import admin_of
@@ -55,6 +56,7 @@ class ClusterReport:
         self._timeout = max(STATS_TIMEOUT_SECONDS, settings.forward_timeout_seconds)
         self._node = node
         self._pause = partial(node.shard.scheduler.pause, _JOB)
+        self._shares_of = lru_cache(maxsize=1)(Ring.shares)  # It looks at every virtual node.
         self._gossip = gossip
         self._channels = channels
         self._query: asyncio.Task[bytes] | None = None
@@ -80,7 +82,7 @@ class ClusterReport:
 
     async def _query_members(self) -> bytes:
         await self._pause()
-        shares = self._node.peers.view.ring.shares()
+        shares = self._shares_of(self._node.peers.view.ring)
         members = sorted(self._gossip.members, key=lambda member: member.node_id)
         stats: list[admin_pb2.StatsResponse] = []
         status, reports = await asyncio.gather(

@@ -34,7 +34,7 @@ _log = logging.getLogger(__name__)
 DEFAULT_INTERVAL_MS: Final = 60_000
 LAST_PUSH_SECONDS: Final = 2.0
 """Time that the last push may take when the node stops."""
-_POINTS_PER_TURN: Final = 4
+_ITEMS_PER_TURN: Final = 4
 _EXPORTERS = {"grpc": "otlp_proto_grpc"}
 _DEFAULT_EXPORTER = "otlp_proto_http"
 
@@ -94,7 +94,7 @@ class MetricsPusher:
         metrics = []
         for metric in await self._collect():
             await self._scheduler.pause(JOB)
-            points: Any = _YieldingPoints(metric.data.data_points)
+            points: Any = YieldingList(metric.data.data_points)
             metrics.append(replace(metric, data=replace(metric.data, data_points=points)))
         await self._scheduler.pause(JOB)
         scope = ScopeMetrics(InstrumentationScope(SCOPE), metrics, "")
@@ -102,17 +102,17 @@ class MetricsPusher:
         await in_daemon_thread(partial(self._exporter.export, data))
 
 
-class _YieldingPoints(list[Any]):
-    """Data points that make the thread which encodes them release the GIL after every few.
+class YieldingList(list[Any]):
+    """Data points or spans that make the thread which encodes them release the GIL after every few.
 
     Encoding takes milliseconds, in which the event loop would wait a switch interval after each system call.
     """
 
     def __iter__(self) -> Iterator[Any]:
-        for number, point in enumerate(super().__iter__()):
-            if not number % _POINTS_PER_TURN:
+        for number, item in enumerate(super().__iter__()):
+            if not number % _ITEMS_PER_TURN:
                 yield_cpu()
-            yield point
+            yield item
 
 
 def in_daemon_thread(work: Callable[[], object]) -> asyncio.Future[None]:

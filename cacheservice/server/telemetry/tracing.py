@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from contextvars import Token
 from itertools import islice
@@ -15,15 +15,15 @@ from typing import Any, Final, Self
 from opentelemetry.context import Context as TraceContext
 from opentelemetry.context import get_current
 from opentelemetry.sdk.resources import Resource
-from opentelemetry.sdk.trace import Span, TracerProvider
-from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter
+from opentelemetry.sdk.trace import ReadableSpan, Span, TracerProvider
+from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter, SpanExportResult
 from opentelemetry.sdk.trace.sampling import ALWAYS_OFF, ParentBased
 from opentelemetry.trace import SpanKind, StatusCode
 
 from cacheservice.limits import MAX_TRACES
 from cacheservice.rpc.server import Context, MaybePending, PendingResponse
 from cacheservice.rpc.traces import HEADER, TRACES, caller_context
-from cacheservice.server.telemetry.otlp import LAST_PUSH_SECONDS, in_daemon_thread
+from cacheservice.server.telemetry.otlp import LAST_PUSH_SECONDS, YieldingList, in_daemon_thread
 from cacheservice.server.telemetry.outcome import outcome, status_of
 from cacheservice.telemetry.otel import SCOPE, traceparent
 from cacheservice.wire.flat import FlatPeerRequest, FlatRequest
@@ -76,12 +76,25 @@ class ServedSpans:
             span.end()
 
 
+class _YieldingExporter(SpanExporter):
+    """Makes an exporter release the GIL while it encodes spans."""
+
+    def __init__(self, exporter: SpanExporter) -> None:
+        self._exporter = exporter
+
+    def export(self, spans: Sequence[ReadableSpan]) -> SpanExportResult:
+        return self._exporter.export(YieldingList(spans))
+
+    def shutdown(self) -> None:
+        self._exporter.shutdown()
+
+
 class Tracing:
     """Creates and exports server spans, only for calls whose caller has sampled its trace."""
 
     def __init__(self, exporter: SpanExporter, resource: Resource) -> None:
         self._provider = TracerProvider(ParentBased(ALWAYS_OFF), resource, shutdown_on_exit=False)
-        self._provider.add_span_processor(BatchSpanProcessor(exporter))
+        self._provider.add_span_processor(BatchSpanProcessor(_YieldingExporter(exporter)))
         self._tracer = self._provider.get_tracer(SCOPE)
         self._second = 0
         """The monotonic second in which the last span started."""

@@ -23,6 +23,8 @@ async def test_the_last_metrics_arrive_when_a_node_stops(
     collector: Collector, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("OTEL_RESOURCE_ATTRIBUTES", "service.namespace=shop")
+    turns: list[None] = []
+    monkeypatch.setattr(otlp, "yield_cpu", lambda: turns.append(None))
     async with AsyncExitStack() as stack:
         await started(stack, node_id="n7")
     [request] = collector.metrics
@@ -33,6 +35,7 @@ async def test_the_last_metrics_arrive_when_a_node_stops(
     assert metrics["cacheservice.node.ready"].gauge.data_points[0].as_int == 0
     assert metrics["cacheservice.store.evictions"].sum.is_monotonic
     assert metrics["process.memory.usage"].unit == "By"
+    assert len(turns) > len(metrics) / 2, "the encoder has to release the GIL"
 
 
 @pytest.mark.slow
