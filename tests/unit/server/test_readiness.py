@@ -19,6 +19,7 @@ from cacheservice.testing import free_port
 from cacheservice.v1.cache_pb2 import GET_OUTCOME_MISS, GetRequest
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from tests.unit.server.serving import address_of, started
+from tests.waiting import until
 
 pytestmark = pytest.mark.usefixtures("transport")
 
@@ -119,6 +120,7 @@ async def test_a_node_leaves_only_after_the_cleanup_of_the_last_handoff(
 ) -> None:
     """A rolling update stops the next node while large stores still drop their temporary replicas."""
     server = await started(stack)
+    await until(lambda: not server._node.is_purging)
     monkeypatch.setattr(server._node.handoff, "_purge", lambda *_, **__: asyncio.sleep(0))
     server._node.handoff.has_unowned = True
     draining = asyncio.create_task(server.drain(600))
