@@ -490,8 +490,8 @@ async def capture(
         for row in part_rows(key, staged) if namespaces.of(key).journal else ():
             yield SnapshotBlock(PARTS, JOURNALED, [row])
             await pause()
+    await pause()
     for store, level, keys in _keys_by_level(shard):
-        await pause()
         alive = held_rows(store, shard.compression, keys, clock.now_ms())
         if dictionaries is not None and shard.compression.is_on:
             collect_dictionaries(alive, dictionaries)
@@ -510,8 +510,7 @@ async def capture(
                 if block is not None:
                     yield block
                 await pause()
-        if level == LEVELS - 1:
-            await pause()  # The keys of the next segment are a step of their own.
+        await pause()
     for builder in levels:
         if (last := builder.take()).rows:
             yield last
@@ -545,7 +544,6 @@ def _tombstone_rows(shard: Shard, keys: list[str]) -> list[SnapshotRow]:
 def _keys_by_level(shard: Shard) -> Iterator[tuple[Store, int, list[str]]]:
     """Yields the keys of each segment in LEVELS parts, the hottest first, each with its store and level."""
     for store in shard.store.parts.values():
-        for keys in store.ranked_keys():
-            for level in range(LEVELS):
-                if batch := keys[len(keys) * level // LEVELS : len(keys) * (level + 1) // LEVELS]:
-                    yield store, level, batch
+        for level, keys in store.ranked_key_parts(LEVELS):
+            if keys:
+                yield store, level, keys

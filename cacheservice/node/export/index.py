@@ -23,7 +23,7 @@ POINT_BYTES: Final = 9
 MAX_LEAF_KEYS: Final = 512
 _PLANNED_LEAF_KEYS: Final = 256
 _LEAVES_PER_STEP: Final = 32
-KEYS_PER_STEP: Final = 512
+_KEYS_PER_STEP: Final = 256
 _SPLIT_KEYS_PER_STEP: Final = 64
 _LEAF_BYTES: Final = 160
 _LOCATOR_BYTES: Final = 8
@@ -120,7 +120,7 @@ class KeyIndex:
         elif self._overfull:
             self._continue_split(self._overfull[0])
         elif self._unadded:
-            keys, first = self._unadded, max(0, len(self._unadded) - KEYS_PER_STEP)
+            keys, first = self._unadded, max(0, len(self._unadded) - _KEYS_PER_STEP)
             for row in range(first, len(keys)):
                 key = keys[row]
                 if key.startswith(self._prefix) and (leaf := self._leaf_of(key)) is not None and leaf.is_own:

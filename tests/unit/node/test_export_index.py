@@ -104,7 +104,7 @@ def test_keys_with_the_same_locator_come_once_and_only_under_their_prefix() -> N
     assert read(built(index_of(store_of([*keys, colliding("secret:{a}")])))) == in_order(keys)
 
 
-@pytest.mark.parametrize("steps", [3, 4, 6])
+@pytest.mark.parametrize("steps", [3, 6, 8])
 def test_a_leaf_may_lose_its_entries_before_it_is_split(steps: int) -> None:
     keys = [f"k:{{hot}}{number}" for number in range(MAX_LEAF_KEYS + 1)]
     store = store_of(keys)

@@ -677,3 +677,23 @@ def test_a_step_of_an_invalidation_by_prefix_or_a_scan_looks_at_one_segment(most
     assert ends[-1] == 1 << HASH_BITS
     assert max(map(len, store.invalidate_prefix("p:", 1))) <= most_in_a_segment
     assert list(store.scan("p:", 0, 1 << HASH_BITS)) == []
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_parts_of_ranked_keys_have_each_key_once_whatever_changes_between_them(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(store_module, "MAX_ENTRIES", 64)
+    store, random, entry = Store(1 << 30), Random(seed), pack(Entry(b"", 1, 0))
+    lasting, others = [f"lasting{number}" for number in range(30)], [f"k{number}" for number in range(150)]
+    store.set_many([(key, entry) for key in lasting + others])
+    found: list[str] = []
+    for step, (_, keys) in enumerate(store.ranked_key_parts(4)):
+        found += keys
+        store.pop_many(others)
+        if step % 4 == seed % 4:
+            while store.maintain(0):
+                pass
+        store.set_many([(key, entry) for key in random.sample(others, random.choice([10, 100, 150]))])
+    assert len(found) == len(set(found))
+    assert set(lasting) <= set(found) <= {*lasting, *others}
