@@ -71,6 +71,7 @@ async def test_a_write_happens_once_despite_a_lost(
     assert await interrupted("increment", delta="1") == "1"
     assert await node.raw.get(f"{key}:increment") == b"1"
     assert await interrupted("set", value=1, if_absent=True)
+    assert int(await interrupted("set", value=2)) == (await node.raw.lookup(f"{key}:set")).version
     assert await interrupted("delete", if_version=str((await node.raw.set(f"{key}:delete", b"1")).version))
     assert await interrupted("rate_limit", limit=1, period_ms=3_600_000) == {"allowed": True, "remaining": 0}
 

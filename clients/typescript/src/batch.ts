@@ -122,7 +122,8 @@ export class Batch {
     if (flat) return [unflatten(this.calls[0], this.#flatKind, flat)];
     const { kind } = this.calls[0].request;
     let results: unknown[] | undefined;
-    if (kind === "set") results = set?.versions;
+    // Retries of plain writes are sent as operations.
+    if (kind === "set") results = set?.versions ?? operations?.results.map((result) => result.set?.version);
     else if (kind === "operation") results = operations?.results;
     else if (kind === "get")
       results = get?.values.map((value, row) => (hasValue(get.outcomes[row]) ? value : undefined));
