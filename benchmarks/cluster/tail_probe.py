@@ -107,7 +107,7 @@ class RedisCaller(Caller):
                 yield len(self.reads), line == VALUE
 
 
-DATA, HEADERS, RST_STREAM, SETTINGS, PING, WINDOW_UPDATE = 0, 1, 3, 4, 6, 8
+DATA, HEADERS, RST_STREAM, SETTINGS, PING, GOAWAY, WINDOW_UPDATE = 0, 1, 3, 4, 6, 7, 8
 END_STREAM = ACK = 1
 END_HEADERS = 4
 GET_HEADERS = {
@@ -150,6 +150,8 @@ class GrpcCaller(Caller):
             payload, self._unparsed = self._unparsed[9 : 9 + length], self._unparsed[9 + length :]
             if kind in (SETTINGS, PING) and not flags & ACK:
                 self.socket.sendall(self._encrypted(frame(kind, ACK, 0, payload if kind == PING else b"")))
+            elif kind == GOAWAY:
+                raise ConnectionError(f"the node has sent GOAWAY: {payload[4:]!r}")
             elif kind == DATA and VALUE in payload:
                 self._hits.add(stream)
             elif kind == RST_STREAM or (kind == HEADERS and flags & END_STREAM):
