@@ -13,8 +13,9 @@ import socket
 import ssl
 import struct
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import suppress
+from math import inf
 from multiprocessing.connection import Connection
 
 from cacheservice.v1.cache_pb2 import GetRequest
@@ -39,6 +40,8 @@ class Caller:
         self.reads: list[Read] = []
         self.sent_ns: list[int] = []
         self.due = time.monotonic()
+        """When to send the next read; infinite once the server has asked for a new connection."""
+        self.reconnect = lambda: type(self)(port, key, rate, tls)
         self._key = key
         self._rate = rate
         self._unparsed = b""
@@ -151,27 +154,34 @@ class GrpcCaller(Caller):
             if kind in (SETTINGS, PING) and not flags & ACK:
                 self.socket.sendall(self._encrypted(frame(kind, ACK, 0, payload if kind == PING else b"")))
             elif kind == GOAWAY:
-                raise ConnectionError(f"the node has sent GOAWAY: {payload[4:]!r}")
+                self.due = inf  # The connection has reached its maximum age.
             elif kind == DATA and VALUE in payload:
                 self._hits.add(stream)
             elif kind == RST_STREAM or (kind == HEADERS and flags & END_STREAM):
                 yield stream // 2, stream in self._hits
 
 
-def probe(callers: Sequence[Caller], parent: Connection) -> None:
+def probe(callers: list[Caller], parent: Connection) -> None:
     """Reads until the parent sends anything, and then sends it the reads of each caller, by its name."""
     gc.disable()
-    is_over = False
-    while not is_over:
-        due = min(callers, key=lambda caller: caller.due)
-        ready = select.select([*callers, parent], [], [], max(0, due.due - time.monotonic()))[0]
-        is_over = parent in ready
-        for caller in callers:
+    sending, is_over = list(callers), False
+    while (waiting := [each for each in callers if len(each.reads) < len(each.sent_ns)]) or not is_over:
+        due = min(sending, key=lambda caller: caller.due)
+        if is_over:
+            ready = select.select(waiting, [], [])[0]
+        else:
+            ready = select.select([*waiting, parent], [], [], max(0, due.due - time.monotonic()))[0]
+            is_over = parent in ready
+        for caller in waiting:
             if caller in ready:
                 caller.receive()
         if not ready:
             due.send()
+        for index, caller in enumerate(sending):
+            if caller.due == inf:
+                sending[index] = caller.reconnect()
+                callers.append(sending[index])
+    reads: dict[str, list[Read]] = {}
     for caller in callers:
-        while len(caller.reads) < len(caller.sent_ns):
-            caller.receive()
-    parent.send({caller.name: caller.reads for caller in callers})
+        reads.setdefault(caller.name, []).extend(caller.reads)
+    parent.send(reads)

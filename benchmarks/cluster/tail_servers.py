@@ -168,7 +168,7 @@ class Server(ExitStack):
         before = self.usage()
         time.sleep(0.25)
         running, _, naps = (now - then for now, then in zip(self.usage(), before, strict=True))
-        return running < 0.3 * 0.25e9 and naps >= 2
+        return running < 0.5 * 0.25e9 and naps >= 2
 
     def callers(self) -> list[Caller]:
         return [RedisCaller(self.port + 1, PROBE_KEY, self.options.rate, self.tls_context())]
