@@ -16,10 +16,12 @@ from typing import Any, Final
 SLICE_NS: Final = 200_000
 """CPU time after which no further step begins in a slice, unless the loop is busy."""
 BUSY_RATIO: Final = 0.5
-"""On a busy loop, a slice lasts this multiple of the time for which it has waited: jobs get a third."""
+"""Time that jobs get for each unit of time that a busy loop spends on other work: a third of the whole."""
+BUSY_NS: Final = 50_000
+"""CPU time from which an iteration of the loop has served requests, so that more may be waiting."""
 MAX_SLICE_NS: Final = 10_000_000
 FREE_ITERATIONS: Final = 2
-"""Iterations of the loop between two slices. A request is read in one, and may be answered in the next."""
+"""Minimum number of iterations between two slices. A request is read in one, and answered in the next."""
 LONG_STEP_NS: Final = 1_000_000
 """CPU time from which a step counts as long."""
 
@@ -47,7 +49,9 @@ class Scheduler:
         """The steps that wait, by job; the job whose turn is next comes first."""
         self._loop: asyncio.AbstractEventLoop | None = None
         """The loop in which the next slice is scheduled, if one is."""
-        self._waits_since = 0
+        self._credit = 0.0
+        """CPU time that the jobs have earned by waiting; negative after a slice that has taken more."""
+        self._counted_until = 0
         self._job = ""
         """The job whose step is running; "" outside a slice."""
         self._step_began = 0
@@ -89,27 +93,29 @@ class Scheduler:
         self._queues.setdefault(job, deque()).append(step)
         loop = asyncio.get_running_loop()
         if self._loop is not loop:
-            self._loop, self._waits_since = loop, self._cpu_ns()
+            self._loop, self._credit, self._counted_until = loop, 0.0, self._cpu_ns()
             loop.call_soon(self._iterate, loop, 0)
 
     def _iterate(self, loop: asyncio.AbstractEventLoop, free: int) -> None:
-        """Runs once in each iteration of the loop while steps wait; a slice follows `free` iterations."""
-        if free:
-            loop.call_soon(self._iterate, loop, free - 1)
+        """Runs once in each iteration of the loop while steps wait. The first `free` ones have no slice."""
+        before, self._counted_until = self._counted_until, self._cpu_ns()
+        self._credit += (self._counted_until - before) * BUSY_RATIO
+        if free or (self._credit < 0 and self._counted_until - before >= BUSY_NS):
+            loop.call_soon(self._iterate, loop, max(0, free - 1))
         elif self._queues:
+            credit = min(max(self._credit, 0), MAX_SLICE_NS)
             try:
-                self._run_slice()
+                self._run_slice(self._counted_until, max(SLICE_NS, int(credit)))
             finally:
                 self._job = ""
-                self._waits_since = self._cpu_ns()
+                self._credit = min(0, credit - (self._step_began - self._counted_until))
+                self._counted_until = self._step_began
                 loop.call_soon(self._iterate, loop, FREE_ITERATIONS)
         else:
             self._loop = None
 
-    def _run_slice(self) -> None:
-        now = self._step_began = self._cpu_ns()
-        share = int((now - self._waits_since) * BUSY_RATIO)
-        self._slice_ends = now + min(MAX_SLICE_NS, max(SLICE_NS, share))
+    def _run_slice(self, now: int, length: int) -> None:
+        self._step_began, self._slice_ends = now, now + length
         while self._queues and self._step_began < self._slice_ends:
             job = next(iter(self._queues))
             queue = self._queues.pop(job)

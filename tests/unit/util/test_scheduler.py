@@ -73,6 +73,14 @@ async def test_jobs_get_a_third_of_a_busy_loop() -> None:
     assert loop.scheduler.stats["handoff"].cpu_ns / loop.now == pytest.approx(1 / 3, abs=0.01)
 
 
+@pytest.mark.parametrize(("requests_ns", "share"), [(100_000, 1 / 3), (0, 1)])
+async def test_long_steps_get_no_more_while_there_are_requests(requests_ns: int, share: float) -> None:
+    """A server that begins one call in each iteration would otherwise begin three for each handshake."""
+    loop = Loop(requests_ns)
+    await loop.work("handshake", 100, 5_000_000)
+    assert loop.scheduler.stats["handshake"].cpu_ns / loop.now == pytest.approx(share, abs=0.02)
+
+
 async def test_a_slice_is_bounded_after_any_wait() -> None:
     loop = Loop(requests_ns=10**9)
     await loop.work("handoff", 1_000)
