@@ -33,9 +33,9 @@ REMOVALS_PER_STEP = 16
 """
 BYTES_PER_STEP = 256 << 10
 """Size of the removed entries from which a step ends early."""
-SLOTS_PER_STEP = 320
+SLOTS_PER_STEP = 160
 """Slots of a segment whose keys one step looks at."""
-TAG_LOOKUPS_PER_STEP = 256
+TAG_LOOKUPS_PER_STEP = 64
 """Number of look-ups, one for each tag in each segment, after which a step of an invalidation ends."""
 ROOM_BYTES = 1_024
 """Upper estimate of the overhead of a new entry, in bytes."""
@@ -46,7 +46,7 @@ MOVED_PER_WRITE = 4
 RETRY_MS = 100
 EXPIRATIONS_PER_STEP = 40
 EVICTIONS_PER_STEP = 50
-SEGMENTS_PER_STEP = 256
+SEGMENTS_PER_STEP = 128
 """Maximum number of segments without expired entries that one call of `Store.maintain` checks."""
 EARLY_SPLIT_SHIFT = 4
 """`Store.maintain` splits a segment that is within a sixteenth of the size at which a write would have to."""

@@ -57,12 +57,16 @@ class HotKeyDetector:
         self._since = now
         """Time at which an operation has the weight 1."""
         self._updated_at = now
+        self._candidates: set[str] = set()
+        """The keys that were counted with at least MIN_RATE since the last update."""
 
     def count(self, keys: Iterable[str], each: int, now: int) -> None:
         """Counts sampled accesses; every key in `keys` represents `each` operations."""
-        weight = each * self._weight(now)
+        weight = self._weight(now)
+        threshold = MIN_RATE / _rate(1.0, weight)
         for key in keys:
-            self._counts.add(key, weight)
+            if self._counts.add(key, each * weight) >= threshold:
+                self._candidates.add(key)
         if now - self._updated_at >= UPDATE_MS:
             self._update(now)
 
@@ -90,16 +94,13 @@ class HotKeyDetector:
         min_rate = max(MIN_RATE, MIN_SHARE * _rate(self._counts.total, weight))
         enter_threshold = min_rate / _rate(1.0, weight)
         exit_threshold = enter_threshold * HYSTERESIS
-        if self._counts.heaviest < exit_threshold:
-            self.keys = frozenset()
-            return
         self.keys = frozenset(
             key
-            for key, certain in self._counts.certain()
-            if certain >= exit_threshold
-            and (certain >= enter_threshold or key in self.keys)
+            for key in self._candidates | self.keys
+            if self._counts.bounds(key)[0] >= (exit_threshold if key in self.keys else enter_threshold)
             and self._may_be_hot(key)
         )
+        self._candidates.clear()
 
     def _weight(self, now: int) -> float:
         """Returns the forward-decay weight of an operation at `now`; rescales counts before they overflow."""
