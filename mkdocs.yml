@@ -141,6 +141,7 @@ nav:
       - Large collections: design/collections.md
       - Transports: design/transports.md
       - design/batching.md
+      - design/latency.md
       - Client core and drivers: design/client-core.md
   - Benchmarks:
       - Performance: benchmarks/performance.md

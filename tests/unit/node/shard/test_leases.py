@@ -156,7 +156,7 @@ def test_a_lost_loaders_lease_is_given_on_though_the_clock_moves_on_meanwhile() 
     clock = ManualClock()
 
     class Ticking:
-        wall_ms = clock.wall_ms
+        wall_ms, cpu_ns = clock.wall_ms, clock.cpu_ns
 
         def now_ms(self) -> int:
             clock.advance(1)
