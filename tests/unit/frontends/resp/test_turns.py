@@ -6,12 +6,13 @@ import asyncio
 
 import pytest
 
+from cacheservice.clock import ManualClock
 from cacheservice.frontends.resp import turns
 from cacheservice.frontends.resp.batches import STEP_COMMANDS
 from cacheservice.frontends.resp.turns import TurnQueue
 from cacheservice.resp.protocol import ARGUMENTS_PER_STEP, Parser, encode
 from cacheservice.resp.table import COMMANDS
-from tests.unit.frontends.resp.clients import RedisClient, RedisCluster
+from tests.unit.frontends.resp.clients import RedisClient, RedisCluster, redis_cluster
 
 
 class EarlierCalls:
@@ -100,3 +101,21 @@ async def test_a_read_overtakes_a_long_pipeline_which_keeps_its_order(cluster: R
         connection.finish()
     assert await reader.until_closed() == [None]
     assert await writer.until_closed() == [b"OK"] * count + [b"0"]
+
+
+async def test_the_reads_of_a_long_pipeline_keep_their_order_in_a_colocated_database() -> None:
+    async with redis_cluster(redis_placement="colocated") as cluster:
+        writer, reader = await cluster.connect(), await cluster.connect()
+        jobs = cluster.servers["n1"]._redis.port.gateway.scheduler
+        jobs._cpu_ns = ManualClock().cpu_ns  # One step in each slice.
+        await writer("CLIENT SETNAME writer")
+        [writing] = [each for each in cluster.servers["n1"]._redis._open if "name" in each.labels]
+        reads = asyncio.ensure_future(reader.pipeline(*["GET a"] * STEP_COMMANDS, "MGET b c", "GET a"))
+        count = 0
+        while not reads.done():
+            if not writing.is_busy:
+                count += 1
+                writing.data_received(b"SET a %d\r\nSET b %d\r\n" % (count, count))
+            await asyncio.sleep(0)
+        *_, (b, _), a = reads.result()
+        assert int(a) >= int(b)
