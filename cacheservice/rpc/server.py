@@ -270,7 +270,7 @@ class ServerOptions(NamedTuple):
     checks_own_deadline: tuple[str, ...] = ()
     """Paths of the methods that run whatever DEADLINE_HEADER says, and must call `time_left_ms` to act."""
     scheduler: Scheduler | None = None
-    """Runs the builtin server's TLS handshakes and long streams. By default, the server has its own."""
+    """Runs the builtin server's TLS handshakes. By default, the server has its own."""
 
 
 class Server(Protocol):

@@ -9,7 +9,7 @@ import asyncio
 import math
 from collections.abc import Callable, Coroutine
 from functools import lru_cache, partial
-from time import monotonic, thread_time_ns
+from time import monotonic
 from typing import Any, Final, NoReturn
 
 import grpc
@@ -51,7 +51,6 @@ from cacheservice.rpc.server import (
 )
 from cacheservice.rpc.timing import QueueDelayEstimator
 from cacheservice.rpc.traces import HEADER, caller_context
-from cacheservice.util.scheduler import Scheduler
 from cacheservice.wire.format import CHECKED_BYTES, LargeRequest, parse_request
 
 RESPONSE_GRACE_SECONDS: Final = 1.0
@@ -95,12 +94,10 @@ class ServedCall:
         stream: Stream,
         in_flight: InFlight[ServedCall],
         arrivals: QueueDelayEstimator,
-        scheduler: Scheduler,
         queue: FairQueue | None = None,
     ) -> None:
         """The call removes itself from `in_flight` when it ends. Without a `queue`, it starts immediately."""
         self.method = method
-        self.scheduler = scheduler
         self._stream = stream
         self.headers = stream.headers
         self._is_response_reserved = False
@@ -418,8 +415,7 @@ def _soon(call: Callable[[], None]) -> None:
 class Methods:
     """Starts, queues and times out the calls of all methods that are not pipelined."""
 
-    def __init__(self, scheduler: Scheduler | None = None) -> None:
-        self._scheduler = scheduler or Scheduler(thread_time_ns)
+    def __init__(self) -> None:
         self._queue = FairQueue(monotonic, _soon)
         self._arrivals = QueueDelayEstimator()
         self.handlers: dict[str, Handler] = {}
@@ -445,7 +441,7 @@ class Methods:
         return tasks.end_all(self._open, seconds)
 
     def _accept(self, method: Method, queue: FairQueue | None, stream: Stream) -> ServedCall:
-        served = ServedCall(method, stream, self._open, self._arrivals, self._scheduler, queue)
+        served = ServedCall(method, stream, self._open, self._arrivals, queue)
         self._open.add(served)
         if served.deadline is not None and self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(CHECK_SECONDS, self._check)

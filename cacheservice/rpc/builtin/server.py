@@ -35,7 +35,7 @@ class BuiltinServer:
         self, options: ServerOptions, budget: MemoryBudget | None = None, max_connections: int | None = None
     ) -> None:
         self._priority_paths = tuple(f"/{service}/" for service in options.priority_services)
-        self._methods = Methods(options.scheduler)
+        self._methods = Methods()
         self._pipelines = Pipelines()
         tls = limit = None
         if options.certificates is not None:

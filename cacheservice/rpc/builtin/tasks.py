@@ -13,12 +13,14 @@ from cacheservice.rpc.http2.connection import Stream
 from cacheservice.rpc.http2.headers import DONE, UNAVAILABLE, CallStatus
 from cacheservice.rpc.server import Method
 from cacheservice.rpc.traces import HEADER, caller_context
-from cacheservice.util.scheduler import Scheduler
 
 CANCEL_SECONDS = 1.0
 """Time that cancelled methods get to finish."""
-WRITES_PER_STEP = 16
-"""Number of responses that a stream sends in one step, if the caller accepts them all."""
+WRITES_PER_TURN = 16
+"""Number of responses that are sent before other tasks get a turn, if the caller accepts them all.
+
+Streams are no job of the scheduler: with a job's share of the time, subscribers would fall behind publishers.
+"""
 RETAINED_REQUEST_BYTES = 16_384
 """Minimum size of a request that stays charged to the budget for the life of its server stream."""
 
@@ -27,7 +29,6 @@ class _Call(Protocol):
     """The members of calls.ServedCall that the coroutines use."""
 
     method: Method
-    scheduler: Scheduler
     requests: list[bytes]
     is_half_closed: bool
     written: int
@@ -115,8 +116,8 @@ async def write(call: _Call, response: Any) -> None:
     call.stream.send_headers()
     call.stream.send(call.encoded(call.method.serialize(response)))
     call.written += 1
-    if call.written % WRITES_PER_STEP == 0:
-        await call.scheduler.pause("stream")
+    if call.written % WRITES_PER_TURN == 0:
+        await asyncio.sleep(0)
     while call.stream.is_blocked:
         await call.progress()
 

@@ -14,6 +14,7 @@ from grpc_health.v1.health_pb2_grpc import HealthStub
 from cacheservice.errors import AnswerTooLarge, InternalError, InvalidArgument, NotReady, Overloaded
 from cacheservice.frontends.grpc.health import HealthServicer
 from cacheservice.rpc.builtin.calls import MAX_REQUESTS, Methods, ServedCall
+from cacheservice.rpc.builtin.tasks import WRITES_PER_TURN
 from cacheservice.rpc.http2.connection import MAX_STREAMS
 from cacheservice.rpc.http2.frames import Setting
 from cacheservice.server.readiness import Health
@@ -178,19 +179,19 @@ async def test_compressed_requests(methods: Methods) -> None:
 async def test_who_takes_all_does_not_keep_the_node_to_itself(
     channel: grpc.aio.Channel, servicer: Servicer
 ) -> None:
-    """Although each response leaves at once."""
-    turns = 0
+    """Nor does it sit out a turn, in which a publisher would get ahead of its subscribers."""
+    seen: list[int] = []
 
     async def take_turns() -> None:
-        nonlocal turns
         while True:
             await asyncio.sleep(0)
-            turns += servicer.written not in (0, 1_000)
+            if servicer.written not in (0, 1_000):
+                seen.append(servicer.written)
 
     taking = asyncio.create_task(take_turns())
     assert len([each async for each in many(channel, b"1 1000")]) == 1_000
     taking.cancel()
-    assert turns
+    assert len(seen) == len(set(seen)) >= 1_000 // WRITES_PER_TURN - 2
 
 
 @pytest.mark.parametrize("size", [0, 1_024])
