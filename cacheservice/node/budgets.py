@@ -22,7 +22,9 @@ MAX_TABLE_BYTES = 64 << 20
 """Limit for a single table on a large node, so that growing or listing it does not hold up the node."""
 _STEP_SHIFT: Final = 10
 _MAX_STEP_BYTES: Final = 8 << 10
-"""Tables evict 1/1024 of their common limit at a time, up to this: choosing a victim costs more than a row.
+"""Tables evict 1/1024 of their common limit at a time, and at most this many bytes.
+
+They do not evict row by row, because choosing a victim costs more than dropping a row.
 """
 
 Key = TypeVar("Key")

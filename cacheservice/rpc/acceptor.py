@@ -60,7 +60,7 @@ class HandshakeQueue:
         self._is_scheduled = False
 
     async def run(self, rank: Rank, step: Callable[[], Item]) -> Item:
-        """Calls `step` in its turn, and returns or raises what it does."""
+        """Calls `step` when this handshake is next. Returns its result, or raises its error."""
         outcome: asyncio.Future[Item] = asyncio.get_running_loop().create_future()
         self._waiting[rank][outcome] = step
         self._schedule()
@@ -105,7 +105,8 @@ def _resolve(future: asyncio.Future[None]) -> None:
 class Acceptor(ABC):
     """The base of a server. `tls` returns the TLS context for each new connection; None means plaintext.
 
-    Handshakes are a job of `scheduler`. A server that is alone on its event loop needs none.
+    Handshakes are a job of `scheduler`. By default the server makes its own, which suits a server that is
+    alone on its event loop.
     """
 
     def __init__(self, tls: Callable[[], ssl.SSLContext] | None, scheduler: Scheduler | None = None) -> None:

@@ -22,7 +22,11 @@ from cacheservice.server.peers.transport import GrpcTransport
 from cacheservice.v1.cache_pb2 import ScanRequest, ScanResponse
 
 _FINGERPRINTS = 1 << 20
-"""With these, a cursor stays below 2**53 while the stores of all nodes have at most 2,048 partitions."""
+"""Number of values that the configuration's fingerprint in an integer cursor can have.
+
+A position takes 22 more bits, so a cursor stays below 2**53 while all nodes together have at most 2,048
+partitions in their stores.
+"""
 
 
 class ClusterScan:

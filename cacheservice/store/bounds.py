@@ -29,10 +29,12 @@ BATCHES_PER_USE = 4
 That still ranks entries well enough for handoff, and saves a tenth of the time of a large read.
 """
 REMOVALS_PER_STEP = 16
-"""Entries that a step of an invalidation removes. Each costs its caller several times as much as the store.
+"""Maximum number of entries that one step of an invalidation or a flush removes.
+
+It is small because the store's caller spends several times as long on each entry as the store does.
 """
 BYTES_PER_STEP = 256 << 10
-"""Size of the removed entries from which a step ends early."""
+"""A step ends early once it has removed entries of this many bytes."""
 SLOTS_PER_STEP = 160
 """Slots of a segment whose keys one step looks at."""
 TAG_LOOKUPS_PER_STEP = 64

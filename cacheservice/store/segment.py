@@ -195,7 +195,8 @@ class Split:
     """Moves the entries of a segment whose hash has a 1 as its next bit to a new segment.
 
     Most of the work can be done ahead, in steps that change nothing. Reads between them do no harm, because
-    the eviction order is copied last. After any other use of the segment, the split is no longer `is_valid`.
+    the eviction order is copied last. Any change of the segment's entries or table makes `is_valid` false,
+    and the split must then begin again.
     """
 
     def __init__(self, segment: Segment) -> None:

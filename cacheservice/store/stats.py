@@ -20,9 +20,12 @@ Sample = tuple[float, list[tuple[str, bytes]]]
 """Keys with their packed entries, and the number of entries that each of them stands for."""
 
 SAMPLED_ENTRIES: Final = 20_000
-"""Size of a sample: enough to know the share of each namespace to a point. A smaller store is read whole."""
+"""Number of entries in a sample, enough to know each namespace's share to about a percentage point.
+
+A smaller store is read whole.
+"""
 HEAVY_SEGMENTS: Final = 16
-"""A segment with one part in this many of the store's bytes is always sampled."""
+"""A segment that has at least 1/HEAVY_SEGMENTS of the store's bytes is always sampled."""
 _ENTRIES_PER_STEP: Final = 32
 _SEGMENTS_PER_STEP: Final = 64
 
@@ -67,11 +70,12 @@ def entries_of(table: Table, size: int) -> Iterator[list[tuple[str, bytes]]]:
 
 
 def sample_of(segments: Iterator[tuple[int, Segment]], count: int, size: int) -> Iterator[Sample]:
-    """Yields a sample of a store of `count` entries and `size` bytes, in short steps. Some are empty.
+    """Yields a sample of a store of `count` entries and `size` bytes, in short steps; some have no entries.
 
-    It consists of whole segments, with up to about twice SAMPLED_ENTRIES. The chance of a segment grows with
-    its bytes, and its weight is the inverse (Horvitz and Thompson, JASA 1952). So a huge collection is
-    neither overlooked nor multiplied. The weights of all entries add up to the store's number of entries.
+    The sample consists of whole segments, with up to about twice SAMPLED_ENTRIES in all. A segment with many
+    bytes has a higher chance to be chosen, and the weight of its entries is the inverse of that chance
+    (Horvitz and Thompson, JASA 1952). So a huge collection is neither overlooked nor multiplied. The weights
+    are scaled so that they add up to the store's number of entries.
     """
     chosen: list[tuple[Table, float]] = []
     credit, actual, estimated = 0.5, 0, 0.0

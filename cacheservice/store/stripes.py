@@ -1,11 +1,13 @@
 """Lists entries a few at a time, from a cursor of 22 bits for each store, without hashing or sorting keys.
 
-A stripe consists of the keys in a range of hashes whose hashes end in the same five bits. These bits also
-choose a key's bucket, so a table finds a stripe directly. The range is that of a segment at the time of its
-first stripe, and the cursor keeps it until the last, even if the segment is split or merged meanwhile.
+The listing goes through the hashes range by range, and through each range in 32 stripes. A stripe has the
+keys of the range whose hashes end in the same five bits. These bits also choose a key's bucket, so a table
+finds a stripe directly. A range is that of one segment when its first stripe is listed. The cursor keeps the
+range until its last stripe, even if the segment is split or merged meanwhile.
 
-From the highest bits down, a cursor has the number of the store, a place in the range, and the stripe. The
-place is the range's start for stripe 0. Otherwise it is the middle, whose lowest set bit gives the width.
+From the highest bits down, a cursor has the number of the store, a place among the hashes (17 bits), and the
+stripe (5 bits). For stripe 0, the place is the range's start. Otherwise it is the range's middle, which also
+tells the width: the lowest set bit of the middle is half of it.
 """
 
 from __future__ import annotations
@@ -35,8 +37,8 @@ def next_stripes(
     """Returns the next cursor, and some keys with the prefix and their entries, including dead ones.
 
     The first cursor is 0, and 0 follows the last. A call looks at about one segment at most. An entry that
-    exists all the time comes once, or again if the store has grown eightfold between two calls. If the
-    prefix is known to be in `only` one store, the others are skipped.
+    exists all the time comes once, or again if the store has grown eightfold between two calls. `only` is
+    the store that has all keys with the prefix, if that is known; the others are then skipped.
     """
     number, stripe = cursor // (_PLACES * _STRIPES), cursor % _STRIPES
     found: list[tuple[str, bytes]] = []

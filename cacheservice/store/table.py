@@ -121,7 +121,7 @@ class Table:
     def items_by_hash(self, remainder: int, modulus: int, prefix: bytes) -> list[tuple[str, bytes]]:
         """Returns the keys with the prefix whose hashes leave that remainder, and their packed entries.
 
-        `modulus` is a power of two, of at most FINGERPRINT_BITS.
+        `modulus` is a power of two, at most 2**FINGERPRINT_BITS.
         """
         items: list[tuple[str, bytes]] = []
         rows, bucket = self._rows, remainder & self._mask

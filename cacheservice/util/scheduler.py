@@ -1,7 +1,8 @@
 """Runs all long work of an event loop in short slices of time, so that requests go first.
 
 A job is a kind of work, such as expiry or a handoff. It divides itself into steps of about 0.1 ms, and awaits
-`Scheduler.pause` before each. However many jobs there are, one iteration of the loop has at most one slice.
+`Scheduler.pause` before each. A slice is the time for which steps run one after another. However many jobs
+there are, one iteration of the loop has at most one slice. See docs/design/latency.md.
 """
 
 from __future__ import annotations
@@ -14,12 +15,13 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 SLICE_NS: Final = 200_000
-"""CPU time after which no further step begins in a slice, unless the loop is busy."""
+"""CPU time after which no further step begins in a slice. A busy loop has longer slices; see BUSY_RATIO."""
 BUSY_RATIO: Final = 0.5
 """Time that jobs get for each unit of time that a busy loop spends on other work: a third of the whole."""
 BUSY_NS: Final = 50_000
-"""CPU time from which an iteration of the loop has served requests, so that more may be waiting."""
+"""An iteration of the loop that takes this much CPU time counts as busy: more requests may be waiting."""
 MAX_SLICE_NS: Final = 10_000_000
+"""Limit to which a slice grows on a busy loop."""
 FREE_ITERATIONS: Final = 2
 """Minimum number of iterations between two slices. A request is read in one, and answered in the next."""
 LONG_STEP_NS: Final = 1_000_000
@@ -41,7 +43,7 @@ class Scheduler:
     def __init__(self, cpu_ns: Callable[[], int]) -> None:
         """`cpu_ns` returns the CPU time of the loop's thread; see `Clock.cpu_ns`."""
         self.stats: dict[str, JobStats] = {}
-        """By job. Jobs are named by constants, so this is bounded."""
+        """The counters of each job. Jobs are named by constants, so there are only a few."""
         self.on_long_step: Callable[[str, int], None] = lambda _job, _cpu_ns: None
         """Gets the job and the CPU time of each step that has taken LONG_STEP_NS or more."""
         self._cpu_ns = cpu_ns
@@ -52,13 +54,14 @@ class Scheduler:
         self._credit = 0.0
         """CPU time that the jobs have earned by waiting; negative after a slice that has taken more."""
         self._counted_until = 0
+        """The reading of `cpu_ns` up to which `_credit` is settled."""
         self._job = ""
         """The job whose step is running; "" outside a slice."""
         self._step_began = 0
         self._slice_ends = 0
 
     async def pause(self, job: str) -> None:
-        """Waits until `job` may take a step, which lasts until the task's next `await`.
+        """Waits until `job` may take a step, which lasts until the task pauses again or has to wait.
 
         Returns at once if the task is running in a slice that has time left. Otherwise other tasks run
         meanwhile, so whatever the caller has checked before may no longer hold.
@@ -97,7 +100,10 @@ class Scheduler:
             loop.call_soon(self._iterate, loop, 0)
 
     def _iterate(self, loop: asyncio.AbstractEventLoop, free: int) -> None:
-        """Runs once in each iteration of the loop while steps wait. The first `free` ones have no slice."""
+        """Is called once in each iteration of the loop while steps wait, and runs a slice if one is due.
+
+        None is due for another `free` iterations, nor while the loop is busy and `_credit` is negative.
+        """
         before, self._counted_until = self._counted_until, self._cpu_ns()
         self._credit += (self._counted_until - before) * BUSY_RATIO
         if free or (self._credit < 0 and self._counted_until - before >= BUSY_NS):
@@ -128,7 +134,7 @@ class Scheduler:
                 self._end_step()
 
     def _end_step(self) -> int:
-        """Counts the running step, and returns the time."""
+        """Counts the running step as ended, and returns the current reading of `cpu_ns`."""
         began, self._step_began = self._step_began, self._cpu_ns()
         self.record(self._job, self._step_began - began)
         return self._step_began
@@ -137,7 +143,7 @@ class Scheduler:
 class _Turn(asyncio.Future[None]):
     """A future whose task continues within `resume`, and not in the loop's next iteration.
 
-    So a slice knows what a step has cost before it begins another, and many short steps share a slice.
+    The step thus runs inside the slice, which can measure it, and begin another one if time is left.
     """
 
     _wake: Callable[[Any], object]

@@ -27,12 +27,12 @@ from cacheservice.wire.status import to_status
 
 ROWS_PER_STEP = 128
 BYTES_PER_STEP = 512 * 1024
-"""Limits of one step of decoding a batch, or of encoding its results."""
+"""One step decodes ROWS_PER_STEP rows of a batch, or encodes BYTES_PER_STEP of its results."""
 RESULT_BYTES = BYTES_PER_STEP // ROWS_PER_STEP
 ERROR_BYTES = 8 * RESULT_BYTES
-"""Cost of encoding an error, in bytes of BYTES_PER_STEP. RESULT_BYTES is the fixed cost of a result."""
+"""Towards BYTES_PER_STEP, a result counts as RESULT_BYTES plus its value, and an error as ERROR_BYTES."""
 MAX_PAUSED = 4
-"""Number of batches that may wait for the scheduler. Further ones run without a pause.
+"""Number of batches that may wait for the scheduler at the same time. Further ones run without a pause.
 
 They would otherwise pile up with their results, unseen by the memory budget and by load shedding.
 """

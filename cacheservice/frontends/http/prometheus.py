@@ -65,7 +65,7 @@ def _line(name: str, labels: list[str], value: float) -> str:
 
 
 def _labels(attributes: Mapping[str, Any] | None) -> list[str]:
-    """Returns the labels as they are written, sorted. Of those that get the same name, the last counts."""
+    """Returns `name="value"` for each attribute, sorted. If two get the same name, the last one is kept."""
     values = {_sanitize(name): _escape(str(value)) for name, value in (attributes or {}).items()}
     return [name + '="' + value.replace('"', r"\"") + '"' for name, value in sorted(values.items())]
 

@@ -141,7 +141,7 @@ class Connection(Client):
         """The command that runs alone, until it has its reply."""
         self._window: Window | None = None
         self._order: Order | None = None
-        """The order of the window that is being filled."""
+        """The order of the requests on colocated keys in the window that is being filled."""
         self._max_transactions = INITIAL_TRANSACTIONS
         self._window_done = self._on_window_done
         self._replies: list[bytes] = []
@@ -154,7 +154,7 @@ class Connection(Client):
         self._is_scheduled = False
         self._is_reading = True
         self._has_read_much = False
-        """Whether reading waits for the next turn. uvloop would read 8 MB from one socket in a row."""
+        """Whether a large read has paused reading until `_on_turn`. uvloop would read 8 MB in a row."""
         self._needs_input = True
         self._has_input_ended = False
 
@@ -378,7 +378,7 @@ class Connection(Client):
     def _fill_window(self) -> bool:
         """Moves the next commands that can run together to `_window`. Leaves the one after them in `_next`.
 
-        Returns False if it has stopped after STEP_COMMANDS, and must be called again.
+        Returns whether the window is complete. If not, it has moved STEP_COMMANDS, and must be called again.
         """
         colocation, left = self.gateway.colocation, STEP_COMMANDS
         while True:

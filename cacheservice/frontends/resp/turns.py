@@ -14,10 +14,11 @@ T = TypeVar("T")
 
 
 class TurnQueue:
-    """A FIFO queue that begins steps for TURN_SECONDS in each iteration of the event loop.
+    """A FIFO queue that begins calls for TURN_SECONDS in each iteration of the event loop.
 
-    It is for requests that are short as a rule, but whose cost is unknown beforehand. Unlike the scheduler's
-    jobs they may use the whole loop, and cheap ones run together to share messages to other nodes.
+    It is for requests that are usually short, but whose cost is unknown beforehand. Cheap ones run together,
+    and share messages to other nodes. They are not jobs of util/scheduler.py, which would limit them to a
+    third of a busy loop's time.
     """
 
     def __init__(self) -> None:

@@ -110,7 +110,7 @@ class PageWriter:
         self._unwritten: list[bytes] = []
         """The entries that `write_contents` has yet to write."""
         self._unwritten_values: list[Packed | CompressedEntry] = []
-        """The same, with their dictionaries, which the store may drop between two steps."""
+        """Those entries with their compression dictionaries, which the store may drop between two steps."""
         self._read_at = 0
 
     def add(self, found: dict[bytes, bytes], start: bytes, end: bytes, now: int) -> bytes:

@@ -49,7 +49,7 @@ IDLE_MS = 2_000
 EXPIRY_SECONDS = 30
 """Time without a request after which an index is dropped."""
 _SPAN_WORK = 8
-"""Fixed cost of a range or a collection, in keys."""
+"""Work that is added to each number that `_steps` yields: the fixed cost of a range or a collection."""
 _ARCS_PER_STEP = 32
 
 
@@ -131,7 +131,7 @@ class _Spans:
         self._last_kind: tuple[bool, bool, bool] | None = None
 
     def extend(self) -> None:
-        """Adds some arcs to an incomplete ring."""
+        """Adds the ring's next few arcs to the spans. Call it until `is_complete`."""
         position = self.ends[-1] if self.ends else 0
         for _ in range(_ARCS_PER_STEP):
             holders, position = _arc_at(self._layout, self._common_prefix, position)
@@ -344,7 +344,7 @@ class Exporter:
         return KeyIndex(prefix, start, end, Locators(parts), self._sections, self._own_span, expected)
 
     def _build_steps(self, index: KeyIndex) -> Iterator[int]:
-        """Adds a segment to the index, or does as much other work on it, and keeps all within the budget."""
+        """Builds a little of the index, such as one segment's keys. Then fits all indexes into the budget."""
         index.build_step()
         while index.holds_keys:
             yield STEP_WORK

@@ -56,7 +56,7 @@ MAX_COORDINATED = 2_000
 MAX_SYNC_MS = 10_000
 """Limits the wait for the disk after a peer has sent range tombstones. Normally, it times out first."""
 CONCURRENT_SWEEPS = 32
-"""Sweeps that one request runs at a time. Each waits for a slice, which takes long under load."""
+"""Sweeps that one request runs at a time. They wait for the scheduler together, which is slow under load."""
 _DURABLE_KINDS = {RangeKind.TAG: RangeKind.DURABLE_TAG, RangeKind.PREFIX: RangeKind.DURABLE_PREFIX}
 
 

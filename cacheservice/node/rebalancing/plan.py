@@ -107,7 +107,7 @@ def refused_keys(changes: Sequence[Change], held: Sequence[int]) -> list[str]:
 MAX_BATCH_KEYS: Final = 512
 """Maximum number of entries in a batch, which is encoded in a single step, and decoded in another."""
 MESSAGE_WEIGHT: Final = 4
-"""Number of plain entries that any other change counts as: it is encoded as a message, not in columns."""
+"""A change that is not a plain entry counts as this many keys of a batch, because it is slower to encode."""
 MAX_BATCH_BYTES: Final = 128 * 1024
 """Size from which a batch is complete, in bytes."""
 ENTRY_BYTES: Final = 10

@@ -35,12 +35,15 @@ class Steps(Generic[T]):
 
 
 def slices(items: Iterable[T], size: int = KEYS_PER_STEP) -> Iterator[list[T]]:
-    """Yields the items in lists of `size`."""
+    """Yields the items in lists of at most `size`. Each is the work of one step, not a slice of time."""
     remaining = iter(items)
     while part := list(islice(remaining, size)):
         yield part
 
 
 def keys_in(found: Sequence[tuple[str, bytes]]) -> Iterator[list[str]]:
-    """Yields the keys of a segment from `Store.walk` in slices. Its entries may change between two steps."""
+    """Yields the keys of a segment from `Store.walk`, in one list for each step.
+
+    The entries are left out, because they may change between two steps. The caller must read them again.
+    """
     return slices([key for key, _ in found])

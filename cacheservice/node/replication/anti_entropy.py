@@ -66,7 +66,7 @@ class AntiEntropy:
         self._positions = dict.fromkeys(shard.store.parts, 0)
         """By store partition: where the next sweep begins."""
         self._samples = dict.fromkeys(shard.store.parts, (0.0, 0.0))
-        """By store partition: the keys that lacked a copy, and all keys seen, in about the last full pass."""
+        """By store partition: how many keys lacked a copy, and how many were seen, in about the last pass."""
         self._swept_handoff = self._swept_refusals = 0
 
     async def run(self) -> None:
@@ -158,7 +158,10 @@ class AntiEntropy:
         return seen
 
     def _estimate(self, name: str, entries: int, seen: int, missing: int) -> None:
-        """Updates `under_replicated` after a sweep. One is too small a sample: segments fill up in turn."""
+        """Updates `under_replicated` from this sweep and, with less weight, from earlier ones.
+
+        One sweep alone is too small a sample, because segments fill up one after another.
+        """
         weight = 1 - seen / entries if missing and seen < entries else 0.0
         were_missing, were_seen = self._samples[name]
         all_missing, all_seen = were_missing * weight + missing, were_seen * weight + seen
@@ -212,7 +215,10 @@ def _size(change: Change) -> int:
 
 
 def _grouped(lists: Iterator[list[str]]) -> Iterator[list[str]]:
-    """Yields the keys in lists of KEYS_PER_COMPARISON, and an empty list after each one that it reads."""
+    """Yields the keys in lists of at most KEYS_PER_COMPARISON.
+
+    It also yields an empty list after reading each of `lists`, so that the caller can end its step there.
+    """
     group: list[str] = []
     for keys in lists:
         group += keys

@@ -17,10 +17,10 @@ T = TypeVar("T")
 
 
 class Receiver:
-    """Passes a message to `Replica` in slices, as if each had been a message of its own.
+    """Passes a message to `Replica` in parts, one in each step, as if each had been a message of its own.
 
     That is safe because these messages have no order among each other or with writes, and contain no
-    transactions. If the term ends between two slices, the message fails with NotReady and is sent again.
+    transactions. If the term ends between two parts, the message fails with NotReady and is sent again.
     """
 
     def __init__(self, scheduler: Scheduler, replica: Replica) -> None:
@@ -64,5 +64,5 @@ class Receiver:
         for start in range(0, len(items) or 1, KEYS_PER_STEP):  # Checks an empty message's term too.
             await self._scheduler.pause("handoff")
             results.append(step(items[start : start + KEYS_PER_STEP]))
-        # Waiting only now lets the slices share a sync of the journal.
+        # Waiting only now lets the parts share a sync of the journal.
         return [version for result in results for version in await resolve(result)]

@@ -45,7 +45,7 @@ class Replica:
         self.fallback_keys = Hints(shard.budgets, "fallback keys")
         """Keys that this node has stored as the fallback for an excluded owner."""
         self._former_fallbacks: list[str] = []
-        """Such keys whose owners have caught up. Their entries are yet to be dropped."""
+        """Fallback keys whose owners have caught up. Their entries are yet to be dropped."""
         self._former_below = 0
         """Entries of `_former_fallbacks` from this version on were written later, and stay."""
         self.observer = CommitObserver()
@@ -195,7 +195,7 @@ class Replica:
             self._drop_former_fallbacks()
 
     def _drop_former_fallbacks(self) -> None:
-        """Takes one step, and queues the next. An excluded node goes on in a later term."""
+        """Drops some of the entries, and queues a step for the rest. If excluded, waits for a later term."""
         shard, keys = self._shard, self._former_fallbacks
         if not self._ownership.joined:
             return

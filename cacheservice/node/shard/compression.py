@@ -55,7 +55,7 @@ RECOMPRESS_BYTES_PER_STEP: Final = 8 * 1024
 RECOMPRESS_OVERHEAD_BYTES: Final = 400
 """Fixed cost of recompressing an entry, expressed in bytes of RECOMPRESS_BYTES_PER_STEP."""
 LOOKUP_BYTES: Final = 32
-"""The same for looking at an entry."""
+"""Cost of looking at an entry, also expressed in bytes of RECOMPRESS_BYTES_PER_STEP."""
 _BEFORE_ALL: Final = -1
 """A time at which no entry has expired. Expired entries need their dictionary until they are removed."""
 

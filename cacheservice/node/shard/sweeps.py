@@ -1,4 +1,4 @@
-"""Operations on many keys of this node, in slices, so that other tasks can run in between."""
+"""Operations on many keys of this node, in steps, so that other tasks can run in between."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ MAX_NAMESPACES = 1_000
 OTHERS = "*"
 FEW_ENTRIES = 2_000
 RECOUNT_MS = 10_000
-"""Time for which figures from the entries are reused, in a store of at least FEW_ENTRIES."""
+"""Time for which the sizes of namespaces and databases are reused, in a store of at least FEW_ENTRIES."""
 _SIZES_PER_STEP = 128
 
 

@@ -1,7 +1,7 @@
 """Remembers deletions and invalidations, so that a delayed older write cannot resurrect an entry.
 
-A tombstone stands for a single key, a range tombstone for all entries with a tag or prefix. Each holds until
-the node's upkeep calls `expire` after its time, so that no request has to drop any.
+A tombstone stands for a single key, a range tombstone for all entries with a tag or prefix. Requests do not
+drop expired ones. Those stay in force until the node's background work calls `expire`.
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ _VERSION_MASK: Final = (1 << _VERSION_BITS) - 1
 _TIME_MASK: Final = (1 << _TIME_BITS) - 1
 _BATCH_PART: Final = 64
 _PARTS: Final = 64
-"""A power of two. A dict is resized in one step, which would take 15 ms for a full table."""
+"""Number of dicts for an account's rows, a power of two. Resizing a single one would take up to 15 ms."""
 
 
 def _part_of(name: str) -> int:
@@ -64,7 +64,8 @@ class _Rows:
         self.count = 0
         self.parts: dict[int, _Part] = {}
         self._heads: list[int] = []
-        """A heap with a number for each part: a lower bound of its rows times _PARTS, plus its index."""
+        """A heap that finds the part with the oldest row. For each part it has `row * _PARTS + index`, where
+        `row` is the part's oldest row, or an older one that has since been removed."""
 
     def get(self, name: str) -> int:
         """Returns the name's row, or 0."""
@@ -102,7 +103,9 @@ class _Rows:
 
 
 class VersionTable:
-    """Remembers a version for each name, until `expire` finds it `lifetime_ms` old or `trim` evicts it.
+    """Remembers a version for each name, until `Budgets.trim` evicts it or `expire` finds it too old.
+
+    A row is too old `lifetime_ms` after it was put.
 
     Times are readings of `Clock.now_ms`, and none is before `now`. `on_drop` gets the name, version and time
     of each row that has expired or was evicted.

@@ -44,7 +44,7 @@ Call = Callable[[list[bytes], int], Any]
 
 
 class Interpreter:
-    """A child process for scripts. After one has exceeded a limit, the next one starts a new process."""
+    """A child process that runs scripts. After a script has exceeded a limit, the next gets a new process."""
 
     def __init__(self, timer: Callable[[], float] = time.monotonic) -> None:
         self.used_seconds = 0.0
@@ -56,7 +56,7 @@ class Interpreter:
         """By account, the time at which its past scripts will be within its part of SLOW_SHARE."""
 
     def start(self) -> None:
-        """Starts the process ahead of the first script, which takes some 40 ms. Never raises."""
+        """Starts the process now, so that the first script need not wait some 40 ms for it. Never raises."""
         with self._lock:
             try:
                 self._running_child()

@@ -17,8 +17,10 @@ class Scheduler:
     """A FIFO queue that runs one expensive step per event loop iteration.
 
     Reading a full buffer, or reassembling, decoding or storing a large message, takes milliseconds. Small
-    requests are served between these steps. Unlike the jobs of util/scheduler.py they may use the whole loop,
-    because they carry the ordinary requests of busy connections, and replication.
+    requests are served between these steps.
+
+    This is not the `Scheduler` of util/scheduler.py, whose jobs get only a third of a busy loop's time. The
+    steps here have no such limit, because they carry replication and the requests of busy connections.
     """
 
     def __init__(self, soon: Soon) -> None:

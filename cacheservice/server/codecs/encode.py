@@ -32,7 +32,7 @@ _RESPONSE = tag(pb.GetResult.RESPONSE_FIELD_NUMBER)
 _RESULTS = tag(pb.BatchGetResponse.RESULTS_FIELD_NUMBER)
 _SCAN_STEP_BYTES: Final = 128 * 1024
 _SCAN_ENTRY_BYTES: Final = 2 * 1024
-"""Number of bytes of a value that take as long to encode as an entry's other fields."""
+"""Fixed cost of encoding an entry, expressed in bytes of _SCAN_STEP_BYTES."""
 
 
 SerializedParts: TypeAlias = list[bytes | memoryview]
@@ -225,7 +225,7 @@ def add_entries(response: pb.ScanResponse, page: EntryPage) -> bool:
 def _add_entry(
     response: pb.ScanResponse, key: str, entry: Entry, held_bytes: int, now: int, with_value: bool
 ) -> None:
-    """Sets only the fields that differ from their defaults, because each takes its time."""
+    """Adds an entry to the response. Skips fields that keep their default, because setting one is slow."""
     value, kind, expires, load_ms = entry.value, "", entry.expires, entry.load_ms
     if entry.collection:
         expires, load_ms = own_expiry(expires, load_ms), 0

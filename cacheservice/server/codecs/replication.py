@@ -54,7 +54,8 @@ def fill(
     """Puts the changes into an empty message.
 
     The message should already be part of its request, because protobuf copies a message that is added later.
-    With `views`, the column of values is put there instead, for `values_in_parts`.
+    If `views` is given, the values of plain entries are added to it and not to the message. The caller sends
+    them with `values_in_parts`.
     """
     keys: list[str] = []
     versions: list[int] = []

@@ -154,7 +154,8 @@ class PeerServicer:
     async def _hand_over(
         self, stream: IncomingStream, arrived_at: int, request: peer_pb2.PeerServiceExchangeRequest
     ) -> _Response:
-        # Batches are decoded in their first step, and so in order: one may need an earlier one's dictionary.
+        # A batch may need the compression dictionary of an earlier one, so batches must be decoded in order.
+        # They are, because each is decoded in its first step, and a job's steps run in the order queued.
         await self._node.shard.scheduler.pause("handoff")
         sent = request.hand_over
         changes = self._exchange.changes(request, sent.copies, stream, arrived_at)

@@ -31,6 +31,6 @@ class GarbageCollections:
         if phase == "start":
             self._began = thread_time_ns()
         elif not self._loop.is_closed():
-            # A collection begins at any allocation, also amid a change of the statistics or of the slow log.
+            # Recorded later, because a collection can interrupt a change of the statistics or the slow log.
             cpu_ns = thread_time_ns() - self._began
             self._loop.call_soon_threadsafe(self._record, JOB, cpu_ns, context=Context())

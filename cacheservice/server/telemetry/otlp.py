@@ -103,9 +103,10 @@ class MetricsPusher:
 
 
 class YieldingList(list[Any]):
-    """Data points or spans that make the thread which encodes them release the GIL after every few.
+    """A list of data points or spans. A thread that iterates over it releases the GIL after every few items.
 
-    Encoding takes milliseconds, in which the event loop would wait a switch interval after each system call.
+    The exporter's thread encodes them for milliseconds. Meanwhile the event loop would otherwise have to wait
+    for the GIL after each of its system calls, each time for Python's switch interval.
     """
 
     def __iter__(self) -> Iterator[Any]:

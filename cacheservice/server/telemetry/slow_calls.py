@@ -30,7 +30,7 @@ MINUTES: Final = 5
 MAX_KEPT: Final = 5
 """Number of slow calls that are kept per minute and cause, and reported per cause."""
 JOB_METHOD: Final = "background job"
-"""Stands for the method in a long step. Its time is spent on the job."""
+"""The method under which a long step is listed as a slow call. The job's name is its only cause of delay."""
 _JOBS: Final = len(REASONS)
 """Index of the long steps among the causes."""
 _MINUTE: Final = 60.0

@@ -58,7 +58,7 @@ class HotKeyDetector:
         """Time at which an operation has the weight 1."""
         self._updated_at = now
         self._candidates: set[str] = set()
-        """The keys that were counted with at least MIN_RATE since the last update."""
+        """The keys whose rate may have reached MIN_RATE since the last update. No others can become hot."""
 
     def count(self, keys: Iterable[str], each: int, now: int) -> None:
         """Counts sampled accesses; every key in `keys` represents `each` operations."""

@@ -28,7 +28,7 @@ WRITE: Final = -1
 DELETE: Final = -2
 _MISS: Final = int(GetOutcome.MISS)
 KEYS_PER_STEP: Final = 12
-"""Number of sampled keys that are counted together."""
+"""Number of sampled keys that are counted in one step."""
 MAX_BUFFERED_KEYS: Final = 1_000
 """Number of sampled keys that may wait for the scheduler. Beyond it, a request has to count some."""
 
@@ -121,7 +121,7 @@ class Traffic(Sampler):
         """Counters by caller, as of the last `flush`."""
         self.observer = ShardObserver()
         self.call_soon: Callable[[Callable[[], None]], object] | None = None
-        """Queues a step of counting. Without it, requests take these steps."""
+        """Gives a step of counting to the scheduler. If None, the request that records a sample counts."""
         self._is_queued = False
         self._recorded_at = now
 
