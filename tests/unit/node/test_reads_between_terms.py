@@ -9,9 +9,11 @@ import pytest
 
 from cacheservice.node.cluster.agreement import READ_LEASE_MS
 from cacheservice.node.cluster.configuration import Configuration, Flush, Message, Step
+from cacheservice.node.cluster.ownership import MAX_AWAITED_KEYS
 from cacheservice.node.node import Node
-from cacheservice.node.operations import Get, Set
+from cacheservice.node.operations import Get, GetResult, Set
 from cacheservice.node.shard.tombstones import RangeKind
+from cacheservice.node.tasks import resolve
 from tests.unit.node.cluster import RING, TIMEOUT_MS, Cluster
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
@@ -75,6 +77,23 @@ async def test_after_accepting_a_node_reads_no_key_that_another_may_be_writing()
         set() < readable(node) == {key for key in own if "n2" not in node.ownership.holders(key).owners} < own
     )
     await accept(node, await promise(node))  # The first proposal may have been committed.
+    assert not readable(node)
+
+
+async def test_a_read_does_not_overtake_a_write_that_waits_for_the_term() -> None:
+    node = (await Cluster().start(*THREE)).nodes["n1"]
+    key, *others = sorted(readable(node))
+    await promise(node)
+    write = node.coordinator.execute([Set(key, b"new")], TIMEOUT_MS)
+    read = node.coordinator.execute([Get(key)], TIMEOUT_MS)
+    assert readable(node) == set(others)
+    [result] = await resolve(read)
+    assert isinstance(result, GetResult)
+    assert result.value == b"new"
+    await resolve(write)
+    await promise(node)
+    assert key in readable(node)
+    node.ownership.hold_reads([f"other{number}" for number in range(MAX_AWAITED_KEYS + 1)])
     assert not readable(node)
 
 
