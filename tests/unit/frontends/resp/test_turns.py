@@ -107,7 +107,7 @@ async def test_the_reads_of_a_long_pipeline_keep_their_order_in_a_colocated_data
     async with redis_cluster(redis_placement="colocated") as cluster:
         writer, reader = await cluster.connect(), await cluster.connect()
         jobs = cluster.servers["n1"]._redis.port.gateway.scheduler
-        jobs._cpu_ns = ManualClock().cpu_ns  # One step in each slice.
+        jobs._cpu_ns = ManualClock().cpu_ns  # A step or two in each slice.
         await writer("CLIENT SETNAME writer")
         [writing] = [each for each in cluster.servers["n1"]._redis._open if "name" in each.labels]
         reads = asyncio.ensure_future(reader.pipeline(*["GET a"] * STEP_COMMANDS, "MGET b c", "GET a"))

@@ -10,6 +10,7 @@ import sys
 import weakref
 from collections.abc import Callable, Coroutine
 from contextlib import AsyncExitStack, suppress
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +22,7 @@ from cacheservice.rpc import acceptor
 from cacheservice.rpc.http2.dispatch import ConnectionLimit, reserve_of
 from cacheservice.rpc.http2.server import Server
 from cacheservice.util.certificates import Certificates, Tls, names_in
-from cacheservice.util.scheduler import Scheduler
+from cacheservice.util.scheduler import MAX_SLICE_NS, Scheduler
 from tests.certificates import Authority
 from tests.unit.rpc.echo import Echoes
 from tests.unit.rpc.raw_client import (
@@ -187,7 +188,7 @@ def client_hello(certificates: Certificates) -> bytes:
 
 
 async def test_peers_go_first_and_then_the_newest(tls: Tls, stack: AsyncExitStack) -> None:
-    certificates, scheduler = Certificates(tls), Scheduler(ManualClock().cpu_ns)
+    certificates, scheduler = Certificates(tls), Scheduler(count(0, MAX_SLICE_NS).__next__)  # One step a slice.
     answered: list[str] = []
     callers: dict[str, socket.socket] = {}
 
