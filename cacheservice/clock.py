@@ -29,7 +29,7 @@ Accepting it could soon leave no room for later versions.
 """
 
 SIMULATED_STEP_NS: Final = 250_000
-"""CPU time that a simulated clock adds at each reading. It exceeds SLICE_NS, so a job yields at each step."""
+"""CPU time that a simulated clock adds at each reading. Jobs then yield after every step or two."""
 
 _ORIGIN_NS: Final = time_ns() - monotonic_ns()
 """Offset from the monotonic clock to the wall clock. Read once, so that all clocks of a process agree."""

@@ -13,9 +13,9 @@ from types import CoroutineType
 from typing import Any, Final, Protocol, TypeVar
 
 from cacheservice.frontends.resp.batches import (
+    COMMANDS_PER_STEP,
     FREE_BYTES,
     INITIAL_TRANSACTIONS,
-    STEP_COMMANDS,
     TURN_SECONDS,
     Batcher,
     Order,
@@ -323,7 +323,7 @@ class Connection(Client):
 
     def _begin_commands(self) -> bool:
         """Begins commands until one has to wait or the turn is over. Returns whether more input is needed."""
-        until, left = 0.0, STEP_COMMANDS
+        until, left = 0.0, COMMANDS_PER_STEP
         while not (self.is_busy or self.is_closed):
             if self._push_bytes and self._window is None:
                 self._take_pushes()
@@ -378,9 +378,9 @@ class Connection(Client):
     def _fill_window(self) -> bool:
         """Moves the next commands that can run together to `_window`. Leaves the one after them in `_next`.
 
-        Returns whether the window is complete. If not, it has moved STEP_COMMANDS, and must be called again.
+        Returns whether the window is complete. If not, it has moved COMMANDS_PER_STEP; call it again.
         """
-        colocation, left = self.gateway.colocation, STEP_COMMANDS
+        colocation, left = self.gateway.colocation, COMMANDS_PER_STEP
         while True:
             window = self._window
             args = self._next = self._next or self._parse(window is None)

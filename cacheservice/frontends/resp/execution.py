@@ -10,7 +10,7 @@ from functools import partial
 from typing import Final, Protocol
 
 from cacheservice.errors import AnswerTooLarge, CacheServiceError, Postponed
-from cacheservice.frontends.resp.batches import MAX_WINDOW_BYTES, MAX_WINDOW_KEYS, STEP_COMMANDS
+from cacheservice.frontends.resp.batches import COMMANDS_PER_STEP, MAX_WINDOW_BYTES, MAX_WINDOW_KEYS
 from cacheservice.frontends.resp.errors import error_reply
 from cacheservice.frontends.resp.many_keys import DELETIONS, SLICED, Tally
 from cacheservice.frontends.resp.registry import find_local
@@ -107,7 +107,7 @@ async def _delete(context: CommandContext, names: list[bytes]) -> int:
     """Unlike a transaction, a `Delete` has no completion record: after a failover, the count may be low."""
     deletes: list[Delete] = []
     for index, name in enumerate(names):
-        if index % STEP_COMMANDS == 0:
+        if index % COMMANDS_PER_STEP == 0:
             await context.gateway.scheduler.pause("command")
         with suppress(Error):  # A key that is too long is missing.
             deletes.append(Delete(key_of(context.database, name)))
@@ -171,7 +171,7 @@ async def _run_split(context: CommandContext, split: Split) -> list[Reply]:
 
 
 async def _pause_between_steps(context: CommandContext, done: int) -> None:
-    if done and done % STEP_COMMANDS == 0:
+    if done and done % COMMANDS_PER_STEP == 0:
         await context.gateway.scheduler.pause("command")
 
 
@@ -184,7 +184,7 @@ async def _execute(
     outcomes: list[list[bytes] | CacheServiceError] = []
     remaining = iter(transactions)
     while window := await _next_window(context, remaining):
-        if outcomes or len(window) > STEP_COMMANDS:
+        if outcomes or len(window) > COMMANDS_PER_STEP:
             await gateway.scheduler.pause("command")
             results = await resolve(execute(window, None))
         else:

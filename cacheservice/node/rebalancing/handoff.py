@@ -21,7 +21,7 @@ from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Change
 from cacheservice.node.rebalancing.plan import MAX_BATCH_KEYS, ByNode, add_entries, add_removals, drop_unowned
 from cacheservice.node.rebalancing.refusals import Refusals
-from cacheservice.node.rebalancing.steps import Steps, keys_in, slices
+from cacheservice.node.rebalancing.steps import Steps, chunks, keys_in
 from cacheservice.node.rebalancing.transfer import TIMEOUT_MS, Transfer, prefetched
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
@@ -225,7 +225,7 @@ class Handoff:
 
     async def _discard(self, differing: Sequence[Change], term: int) -> None:
         """Discards the entries, except those that a write has replaced since they were compared."""
-        async for changes in self._steps(slices(differing)):
+        async for changes in self._steps(chunks(differing)):
             self._check(term)
             for change in changes:
                 if self._shard.version(change.key) == change.version:
@@ -243,9 +243,9 @@ class Handoff:
 
     async def _send_completions(self, term: int) -> None:
         """Sends completion records to the new owners, also for keys that have no entry."""
-        for keys in slices(list(self._shard.completions.histories), MAX_BATCH_KEYS):
+        for keys in chunks(list(self._shard.completions.histories), MAX_BATCH_KEYS):
             by_node: dict[str, list[str]] = {}
-            async for part in self._steps(slices(keys)):
+            async for part in self._steps(chunks(keys)):
                 self._check(term)
                 for key in part:
                     holders = self._ownership.holders(key)
@@ -266,7 +266,7 @@ class Handoff:
         by_node: ByNode = {}
         segments = store.walk(position, pass_.begin, pass_.end)
         if pass_ is _LAST_PASS and len(self._ownership.configuration.placements) > 1:
-            async for keys in self._steps(slices(shard.tombstones.keys())):
+            async for keys in self._steps(chunks(shard.tombstones.keys())):
                 add_removals(shard, self._ownership, keys, by_node)
         async for position, found in self._steps(segments):
             async for keys in self._steps(keys_in(found)):

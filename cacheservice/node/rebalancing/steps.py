@@ -34,7 +34,7 @@ class Steps(Generic[T]):
             raise StopAsyncIteration from None
 
 
-def slices(items: Iterable[T], size: int = KEYS_PER_STEP) -> Iterator[list[T]]:
+def chunks(items: Iterable[T], size: int = KEYS_PER_STEP) -> Iterator[list[T]]:
     """Yields the items in lists of at most `size`. Each is the work of one step, not a slice of time."""
     remaining = iter(items)
     while part := list(islice(remaining, size)):
@@ -46,4 +46,4 @@ def keys_in(found: Sequence[tuple[str, bytes]]) -> Iterator[list[str]]:
 
     The entries are left out, because they may change between two steps. The caller must read them again.
     """
-    return slices([key for key, _ in found])
+    return chunks([key for key, _ in found])

@@ -18,7 +18,7 @@ from cacheservice.node.operations import NO_BASE, Change, contents_in
 from cacheservice.node.rebalancing.large_copies import LargeCopies
 from cacheservice.node.rebalancing.pacer import Pacer
 from cacheservice.node.rebalancing.plan import batches, refused_keys
-from cacheservice.node.rebalancing.steps import Steps, slices
+from cacheservice.node.rebalancing.steps import Steps, chunks
 from cacheservice.node.shard import merging
 from cacheservice.node.shard.disk.disk import NOT_DURABLE
 from cacheservice.node.shard.shard import Shard
@@ -211,7 +211,7 @@ class Transfer:
 
 def _inline(changes: Sequence[Change], large: list[Change]) -> Iterator[Change]:
     """Yields the changes that travel in batches, and adds the others to `large`."""
-    for part in slices(changes):
+    for part in chunks(changes):
         if not contents_in(part):
             yield from part
             continue

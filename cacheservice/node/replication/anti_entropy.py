@@ -18,7 +18,7 @@ from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Change, contents_in
 from cacheservice.node.rebalancing.plan import add_by_replica, batches
 from cacheservice.node.rebalancing.refusals import Refusals
-from cacheservice.node.rebalancing.steps import Steps, slices
+from cacheservice.node.rebalancing.steps import Steps, chunks
 from cacheservice.node.rebalancing.transfer import KEYS_PER_COMPARISON, Transfer
 from cacheservice.node.shard import merging
 from cacheservice.node.shard.shard import Shard
@@ -172,7 +172,7 @@ class AntiEntropy:
         """Sends the replicas the entries that they lack. Returns how many they lacked before, and now."""
         lacked, missing = 0, set[str]()
         by_replica: dict[str, list[str]] = {}
-        async for part in self._steps(slices(keys)):
+        async for part in self._steps(chunks(keys)):
             add_by_replica(self._shard.node_id, self._ownership, part, by_replica)
         self._check(term)
         for node_id, own in by_replica.items():

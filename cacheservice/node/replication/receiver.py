@@ -34,7 +34,7 @@ class Receiver:
         look_up = partial(
             self._replica.versions, sender=sender, term=term, are_used=are_used, timeout_ms=timeout_ms
         )
-        return await self._in_slices(keys, look_up)
+        return await self._in_chunks(keys, look_up)
 
     async def accept_handoff(
         self,
@@ -55,9 +55,9 @@ class Receiver:
             sender_entries=sender_entries,
             timeout_ms=timeout_ms,
         )
-        return await self._in_slices(changes, accept)
+        return await self._in_chunks(changes, accept)
 
-    async def _in_slices(
+    async def _in_chunks(
         self, items: Sequence[T], step: Callable[[Sequence[T]], MaybeDeferred[list[int]]]
     ) -> list[int]:
         results = []

@@ -34,7 +34,7 @@ from cacheservice.node.collections.stored import summary_start
 from cacheservice.node.operations import Change
 from cacheservice.node.rebalancing.large_copies import LargeCopies
 from cacheservice.node.rebalancing.plan import ENTRY_BYTES, MAX_BATCH_KEYS, batches
-from cacheservice.node.rebalancing.steps import Steps, keys_in, slices
+from cacheservice.node.rebalancing.steps import Steps, chunks, keys_in
 from cacheservice.node.rebalancing.transfer import TIMEOUT_MS, Transfer
 from cacheservice.node.replication.forked_writes import ForkedWrite, ForkedWrites
 from cacheservice.node.replication.written_keys import WrittenKeys
@@ -159,7 +159,7 @@ class Reconciliation:
         while part := list(islice(listed.items(), MAX_BATCH_KEYS)):
             alone = {key: each for key, each in part if each.linked is None}
             offers: list[Change] = []
-            async for keys in self._steps(slices(alone, OFFERS_PER_STEP)):
+            async for keys in self._steps(chunks(alone, OFFERS_PER_STEP)):
                 offers += self._offers_of(keys, listed)
             await self._offer(offers, kind)
             for key in alone:
@@ -221,7 +221,7 @@ class Reconciliation:
             return since <= change.version < self._ownership.stale_below and not is_listed
 
         shard = self._shard
-        async for keys in self._steps(slices(shard.tombstones.keys())):
+        async for keys in self._steps(chunks(shard.tombstones.keys())):
             await self._offer(self._as_deletions(filter(is_offered, merging.removals(shard, keys))), kind)
         async for _, found in self._steps(shard.store.walk()):
             offers: list[Change] = []

@@ -237,7 +237,7 @@ class PipelinedCall:
     def _end_turn(self) -> None:
         if self._left_in_turn == 0:
             self._left_in_turn = -1
-            self._stream.budget.shared_budget.scheduler.wait(self._next_turn)
+            self._stream.budget.shared_budget.step_queue.wait(self._next_turn)
 
     def _next_turn(self) -> None:
         """Renews the stream's allowance of requests, after the other busy streams have had their turn."""

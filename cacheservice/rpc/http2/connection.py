@@ -61,7 +61,7 @@ from cacheservice.rpc.http2.messages import (
 )
 from cacheservice.rpc.http2.receiver import ENDED_LOCALLY, NULL_RECEIVER, End, Receiver
 from cacheservice.rpc.http2.refused_streams import RefusedStreams
-from cacheservice.rpc.http2.scheduler import LARGE_BYTES
+from cacheservice.rpc.http2.step_queue import LARGE_BYTES
 
 MAX_PARTS: Final = 1_024
 """Maximum number of parts of an incomplete message, unless they exceed this many bytes on average."""
@@ -227,13 +227,13 @@ class Stream:
     def _wait_for_turn(self) -> None:
         if not self.paused & _FOR_TURN:
             self.paused |= _FOR_TURN
-            self.budget.shared_budget.scheduler.wait(self.take_turn)
+            self.budget.shared_budget.step_queue.wait(self.take_turn)
 
     def take_turn(self) -> None:
-        """Delivers a large message, or the half-close after it, when the scheduler runs this stream."""
+        """Delivers a large message, or the half-close after it, when the step queue runs this stream."""
         self.paused -= _FOR_TURN
         if not self.has_ended:
-            self.budget.shared_budget.scheduler.pause()
+            self.budget.shared_budget.step_queue.skip()
             self._deliver_buffered(has_turn=True)
 
     def _deliver_buffered(self, has_turn: bool = False) -> None:

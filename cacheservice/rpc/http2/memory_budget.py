@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 from cacheservice.rpc.http2.receiver import Receiver
-from cacheservice.rpc.http2.scheduler import Scheduler, Soon
+from cacheservice.rpc.http2.step_queue import Soon, StepQueue
 
 WINDOW_BYTES: Final = 4 * 1024 * 1024
 """Flow-control window that a client grants a server for each stream, in bytes."""
@@ -90,7 +90,7 @@ class MemoryBudget:
         """
         self.shares: dict[str, CallerShare] = {}
         """Memory use by application. Half the limit is guaranteed to the applications in equal parts."""
-        self.scheduler = Scheduler(soon)
+        self.step_queue = StepQueue(soon)
         self.soon = soon
         self._waiting: dict[ConnectionBudget, None] = {}
         self._is_woken = False
@@ -152,7 +152,7 @@ class ConnectionBudget:
         """Bytes that each stream is waiting for."""
         self._parked: dict[WaitingStream, int] = {}
         """Bytes that each waiting stream has already received of its message."""
-        self._scheduler: Scheduler | None = None
+        self._step_queue: StepQueue | None = None
         self._blocked_responders: dict[WaitingStream, None] = {}
         """Streams that wait until the peer has accepted earlier responses."""
 
@@ -285,8 +285,8 @@ class ConnectionBudget:
 
     def schedule(self, step: Callable[[], None]) -> None:
         """Runs an expensive step in a later turn of the event loop, round-robin with other connections."""
-        self._scheduler = self._scheduler or Scheduler(self.shared_budget.scheduler.wait)
-        self._scheduler.wait(step)
+        self._step_queue = self._step_queue or StepQueue(self.shared_budget.step_queue.wait)
+        self._step_queue.wait(step)
 
     def wait_to_respond(self, stream: WaitingStream) -> None:
         """Calls `writable` of the stream's receiver once `may_respond` is True."""

@@ -8,7 +8,7 @@ from typing import Final
 
 from cacheservice.rpc.http2.frames import NoRoom, TooLarge, Unreadable
 from cacheservice.rpc.http2.memory_budget import ConnectionBudget
-from cacheservice.rpc.http2.scheduler import LARGE_BYTES
+from cacheservice.rpc.http2.step_queue import LARGE_BYTES
 
 MESSAGE_HEADER_BYTES: Final = 5
 """Size of the prefix of a gRPC message: a flag for compression, and the length."""

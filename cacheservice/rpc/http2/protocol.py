@@ -288,15 +288,15 @@ class Http2Protocol(asyncio.Protocol):
         """Pauses reading until the other busy connections have had their turn."""
         if self._transport is not None and not self._transport.is_closing():
             self._transport.pause_reading()
-            self.connection.budget.shared_budget.scheduler.wait(self._transport.resume_reading)
+            self.connection.budget.shared_budget.step_queue.wait(self._transport.resume_reading)
 
     def _read_later(self) -> None:
         """Pauses reading briefly while calls are being shed, so that many are refused in one write."""
         if self._transport is not None and not self._transport.is_closing():
             self._transport.pause_reading()
-            scheduler = self.connection.budget.shared_budget.scheduler
+            step_queue = self.connection.budget.shared_budget.step_queue
             self._loop.call_later(
-                self.connection.refusals.pause, scheduler.wait, self._transport.resume_reading
+                self.connection.refusals.pause, step_queue.wait, self._transport.resume_reading
             )
 
     def eof_received(self) -> None:

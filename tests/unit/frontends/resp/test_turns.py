@@ -8,7 +8,7 @@ import pytest
 
 from cacheservice.clock import ManualClock
 from cacheservice.frontends.resp import turns
-from cacheservice.frontends.resp.batches import STEP_COMMANDS
+from cacheservice.frontends.resp.batches import COMMANDS_PER_STEP
 from cacheservice.frontends.resp.turns import TurnQueue
 from cacheservice.resp.protocol import ARGUMENTS_PER_STEP, Parser, encode
 from cacheservice.resp.table import COMMANDS
@@ -83,9 +83,11 @@ async def test_a_long_command_waits_for_its_turn_and_survives_the_end_of_input(
 @pytest.mark.parametrize("command", ["SET k{} v", "GET k{}", "ECHO {}"])
 async def test_only_a_long_pipeline_is_a_job(cluster: RedisCluster, redis: RedisClient, command: str) -> None:
     stats = cluster.servers["n1"]._redis.port.gateway.scheduler.stats
-    await redis.pipeline(*map("SET k{} v".format, range(STEP_COMMANDS)))
+    await redis.pipeline(*map("SET k{} v".format, range(COMMANDS_PER_STEP)))
     assert "pipeline" not in stats
-    assert len(await redis.pipeline(*map(command.format, range(4 * STEP_COMMANDS)))) == 4 * STEP_COMMANDS
+    assert (
+        len(await redis.pipeline(*map(command.format, range(4 * COMMANDS_PER_STEP)))) == 4 * COMMANDS_PER_STEP
+    )
     assert stats["pipeline"].steps >= 3
 
 
@@ -94,7 +96,7 @@ async def test_a_read_overtakes_a_long_pipeline_which_keeps_its_order(cluster: R
     await writer("CLIENT SETNAME writer")
     await reader("PING")
     first, second = sorted(cluster.servers["n1"]._redis._open, key=lambda each: "name" not in each.labels)
-    count = 2 * STEP_COMMANDS
+    count = 2 * COMMANDS_PER_STEP
     first.data_received(b"".join(b"SET k%d %d\r\n" % (n, n) for n in range(count)) + b"GETDEL k0\r\n")
     second.data_received(b"GET k0\r\n")
     for connection in (first, second):
@@ -110,7 +112,7 @@ async def test_the_reads_of_a_long_pipeline_keep_their_order_in_a_colocated_data
         jobs._cpu_ns = ManualClock().cpu_ns  # A step or two in each slice.
         await writer("CLIENT SETNAME writer")
         [writing] = [each for each in cluster.servers["n1"]._redis._open if "name" in each.labels]
-        reads = asyncio.ensure_future(reader.pipeline(*["GET a"] * STEP_COMMANDS, "MGET b c", "GET a"))
+        reads = asyncio.ensure_future(reader.pipeline(*["GET a"] * COMMANDS_PER_STEP, "MGET b c", "GET a"))
         count = 0
         while not reads.done():
             if not writing.is_busy:

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from cacheservice.rpc.http2.frames import FrameKind, frame
 from cacheservice.rpc.http2.messages import MESSAGE_HEADER_BYTES, MessageBuffer
-from cacheservice.rpc.http2.scheduler import LARGE_BYTES
+from cacheservice.rpc.http2.step_queue import LARGE_BYTES
 from tests.unit.rpc.both_ends import BothEnds
 from tests.unit.rpc.victim import Victim
 

@@ -81,7 +81,7 @@ async def test_they_wait_for_a_time_then_for_their_turn(socket: Socket, wait: fl
         await asyncio.sleep(0)
     assert not socket.is_read
     was_read: list[bool] = []
-    turns = socket.protocol.connection.budget.shared_budget.scheduler
+    turns = socket.protocol.connection.budget.shared_budget.step_queue
     for _ in range(10):
         turns.wait(lambda: was_read.append(socket.is_read))
     await let_pass(0.2 * pause)

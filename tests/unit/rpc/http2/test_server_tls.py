@@ -17,7 +17,6 @@ from typing import Any
 import pytest
 import uvloop
 
-from cacheservice.clock import ManualClock
 from cacheservice.rpc import acceptor
 from cacheservice.rpc.http2.dispatch import ConnectionLimit, reserve_of
 from cacheservice.rpc.http2.server import Server
@@ -188,7 +187,10 @@ def client_hello(certificates: Certificates) -> bytes:
 
 
 async def test_peers_go_first_and_then_the_newest(tls: Tls, stack: AsyncExitStack) -> None:
-    certificates, scheduler = Certificates(tls), Scheduler(count(0, MAX_SLICE_NS).__next__)  # One step a slice.
+    certificates, scheduler = (
+        Certificates(tls),
+        Scheduler(count(0, MAX_SLICE_NS).__next__),
+    )  # One step a slice.
     answered: list[str] = []
     callers: dict[str, socket.socket] = {}
 

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from cacheservice.rpc.http2.scheduler import Scheduler
+from cacheservice.rpc.http2.step_queue import StepQueue
 
 
 class Loop:
@@ -22,11 +22,11 @@ class Loop:
 class Steps:
     def __init__(self) -> None:
         self.loop = Loop()
-        self.scheduler = Scheduler(lambda call: self.loop.scheduled.append(call))
+        self.step_queue = StepQueue(lambda call: self.loop.scheduled.append(call))
         self.done: list[str] = []
 
     def wait(self, name: str) -> None:
-        self.scheduler.wait(lambda: self.done.append(name))
+        self.step_queue.wait(lambda: self.done.append(name))
 
     def after(self, turns: int) -> list[str]:
         for _ in range(turns):
@@ -47,7 +47,7 @@ def test_each_turn_has_one_step() -> None:
 
 def test_what_a_step_has_begun_has_the_next_turn_for_itself() -> None:
     steps = Steps()
-    steps.scheduler.wait(steps.scheduler.pause)
+    steps.step_queue.wait(steps.step_queue.skip)
     steps.wait("next")
     assert steps.after(2) == []
     assert steps.after(1) == ["next"]
@@ -59,7 +59,7 @@ def test_a_step_that_fails_holds_up_no_other() -> None:
     def fail() -> None:
         raise RuntimeError("closed")
 
-    steps.scheduler.wait(fail)
+    steps.step_queue.wait(fail)
     steps.wait("next")
     with pytest.raises(RuntimeError, match="closed"):
         steps.loop.turn()

@@ -13,7 +13,7 @@ Soon = Callable[[Callable[[], None]], object]
 """Schedules a function to run after the current callback, like `call_soon` of an event loop."""
 
 
-class Scheduler:
+class StepQueue:
     """A FIFO queue that runs one expensive step per event loop iteration.
 
     Reading a full buffer, or reassembling, decoding or storing a large message, takes milliseconds. Small
@@ -33,7 +33,7 @@ class Scheduler:
         self._waiting.append(step)
         self._schedule()
 
-    def pause(self) -> None:
+    def skip(self) -> None:
         """Skips one iteration, to leave time for work that the current step has started."""
         self._waiting.appendleft(_nothing)
         self._schedule()
