@@ -13,7 +13,7 @@ from cacheservice.testing import ProcessCluster
 from tests.e2e.processes import PATIENT, settled
 from tests.e2e.test_elasticity import Load, drain
 
-BASELINE = "77c726fac6721736e9aabf544da4fa27e20eb01c"
+BASELINE = "461c5fdf87853af21f6869da2c7e3d99abbcf6d5"
 """The commit to upgrade from.
 
 Until 0.1.0 is tagged, a change of the peer protocol or of the files keeps no fallback: commit the change, and
