@@ -15,6 +15,8 @@ from typing import Any, Protocol
 
 from cacheservice.util.threads import try_start_thread
 
+JOIN_SECONDS = 1.0
+
 
 class Gate(Protocol):
     """A lock that is already held, and is released once, by another thread."""
@@ -80,16 +82,33 @@ def new_poll() -> Any:
     return _GreenletPoll() if "gevent.monkey" in sys.modules else select.poll()
 
 
-def start_real_thread(work: Callable[[], object]) -> None:
+class RealThread:
     """Runs `work` in a thread of the system. Then ends that thread's hub, with its descriptors and pool."""
 
-    def run() -> None:
-        try:
-            work()
-        finally:
-            import_module("gevent").get_hub().destroy()
+    def __init__(self, work: Callable[[], object]) -> None:
+        self._alive = unpatched("allocate_lock")()
+        self._alive.acquire()
+        unpatched("start_new_thread")(self._run, (work,))
 
-    unpatched("start_new_thread")(run, ())
+    def _run(self, work: Callable[[], object]) -> None:
+        try:
+            try:
+                work()
+            finally:
+                import_module("gevent").get_hub().destroy()
+        finally:
+            self._alive.release()
+
+    def is_alive(self) -> bool:
+        return bool(self._alive.locked())
+
+    def join(self) -> None:
+        """Waits for the end of the hub, for up to JOIN_SECONDS. It blocks the caller's other greenlets.
+
+        A process aborts if Python shuts down while another thread is inside a greenlet.
+        """
+        if self._alive.acquire(True, JOIN_SECONDS):
+            self._alive.release()
 
 
 def thread_starter() -> Callable[[Callable[[], object]], object]:

@@ -468,6 +468,29 @@ assert not hasattr(getattr(cache._background._loop, "_selector", None), "hub")
 """
 
 
+SLOW_HUB = """
+from gevent import hub, monkey
+
+def destroy(self, destroy=hub.Hub.destroy):
+    monkey.get_original("time", "sleep")(0.05)
+    destroy(self)
+    print("destroyed")
+
+hub.Hub.destroy = destroy
+cache.get_or_load("hub:a", str.encode, ttl=60)
+cache.invalidate_tag("hub")
+cache.close()
+print("closed")
+"""
+
+
+def test_closing_waits_for_the_hub_of_the_background_thread(shared_cluster: ProcessCluster) -> None:
+    ended = run(
+        "from gevent import monkey; monkey.patch_all()\n" + CLIENT + SLOW_HUB, *shared_cluster.addresses
+    )
+    assert ended.stdout.split()[-2:] == ["destroyed", "closed"]
+
+
 @each_loop
 def test_greenlets_and_gevents_thread_pool_take_turns(shared_cluster: ProcessCluster, loop: str) -> None:
     patch = "from gevent import monkey; monkey.patch_all()\n"
