@@ -80,11 +80,13 @@ def h2spec(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return built(tmp_path_factory.mktemp("h2spec"))
 
 
-async def verdicts(h2spec: Path, node: NodeServer, method: str, *sections: str) -> dict[Case, bool]:
+async def verdicts(
+    h2spec: Path, node: NodeServer, method: str, *sections: str, seconds: int = 2
+) -> dict[Case, bool]:
     """Whether each case has passed; one that was skipped has not."""
     report = h2spec.with_name(f"{method}.xml")
     path = f"/cacheservice.v1.CacheService/{method}"
-    options = (f"--port={node.port}", f"--path={path}", "--timeout=2", f"--junit-report={report}")
+    options = (f"--port={node.port}", f"--path={path}", f"--timeout={seconds}", f"--junit-report={report}")
     checking = await asyncio.create_subprocess_exec(h2spec, *options, *sections)
     await checking.wait()
     passed: dict[Case, bool] = {}
@@ -99,6 +101,8 @@ async def test_h2spec(h2spec: Path, stack: AsyncExitStack, caplog: pytest.LogCap
     node = await started(stack)
     await CacheServiceStub(await channel_to(stack, node)).Set(SetRequest(key="h2spec", value=b"a value"))
     passed = await verdicts(h2spec, node, "Get")
+    # The node serves a thousand calls before it refuses one, which can take longer than the usual timeout.
+    passed |= await verdicts(h2spec, node, "Get", "http2/5.1.2", seconds=60)
     watching = await verdicts(h2spec, node, "Watch", *HALF_CLOSED)
     assert watching.keys() == set(HALF_CLOSED.values())
     assert len(passed) > 140
