@@ -158,9 +158,14 @@ class Server(ExitStack):
             self.redis.zadd(BOARD, {f"player{n}": n for n in batch})
 
     def usage(self) -> tuple[int, int, int]:
-        """Returns the main thread's nanoseconds on a core and waiting for one, and how often it has slept."""
+        """Returns the main thread's nanoseconds on a core and waiting for one, and how often it has slept.
+
+        The wait includes the time that a hypervisor has taken from an average core (steal time).
+        """
         folder = Path(f"/proc/{self.processes[1].pid}")
         running, waiting, _ = map(int, (folder / "schedstat").read_text().split())
+        stolen_ticks = int(Path("/proc/stat").read_text().split()[8])
+        waiting += stolen_ticks * 10**9 // os.sysconf("SC_CLK_TCK") // len(ALL_CORES)
         status = (folder / "status").read_text().split()
         return running, waiting, int(status[status.index("voluntary_ctxt_switches:") + 1])
 
