@@ -49,6 +49,6 @@ def test_memory_that_is_set_aside_evicts_and_has_a_bound() -> None:
         pass
     assert len(store) == 0
     assert MAX_BYTES <= store.bytes <= MAX_BYTES * 9 // 8
-    assert not store.maintain(0)
+    assert not all(store.maintain(0) for _ in range(1_000)), "the empty segments are merged, and that ends"
     assert store.set_aside(-store.bytes)
     assert store.bytes == 0

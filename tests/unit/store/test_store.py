@@ -337,7 +337,7 @@ def test_a_huge_entry_evicts_some_at_once_and_maintenance_the_rest() -> None:
         assert store.stats.evictions - evictions <= EVICTIONS_PER_STEP
         slices += 1
     assert slices > 2
-    assert not store.maintain(0)
+    assert not all(store.maintain(0) for _ in range(1_000)), "segments are merged, and that ends"
     assert store.peek("huge", 0) is not None
     assert store.bytes > store.max_bytes - 200
     check_books(store)
