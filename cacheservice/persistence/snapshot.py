@@ -235,6 +235,7 @@ class Snapshots:
                 node.config.replication_timeout_ms // 2,  # A write may wait for two commits.
             )
         self.restorer.journal_outdated(node.shard)
+        node.invalidations.open_disk()
         if self._journal is not None:
             await self._journal.begin()
             self._has_journal.set()

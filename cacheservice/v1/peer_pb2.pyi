@@ -1937,22 +1937,26 @@ class InvalidateResponse(_message.Message):
     REMOVED_FIELD_NUMBER: _builtins.int
     DISK_ERROR_FIELD_NUMBER: _builtins.int
     IS_UNSAVED_FIELD_NUMBER: _builtins.int
+    IS_STARTING_FIELD_NUMBER: _builtins.int
     removed: _builtins.int
     """Number of removed entries of which the receiver is the primary."""
     disk_error: _builtins.str
     """Set if the receiver's disk fails, and may still have covered entries with journal = "write"."""
     is_unsaved: _builtins.bool
     """Whether the receiver's disk fails, and lacks range tombstones that concern such namespaces, with or without entries."""
+    is_starting: _builtins.bool
+    """Whether the receiver still reads its files, and will log the range tombstones only afterwards."""
     def __init__(
         self,
         *,
         removed: _builtins.int = ...,
         disk_error: _builtins.str = ...,
         is_unsaved: _builtins.bool = ...,
+        is_starting: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk_error", b"disk_error", "is_unsaved", b"is_unsaved", "removed", b"removed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk_error", b"disk_error", "is_starting", b"is_starting", "is_unsaved", b"is_unsaved", "removed", b"removed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

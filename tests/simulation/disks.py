@@ -233,6 +233,7 @@ class Disks:
         if node.shard.namespaces.strictest_journal():
             node.shard.disk.begin_journal()
             self.journals.setdefault(node_id, []).append(SavedJournal(now, disk_clock.at(now)))
+        node.invalidations.open_disk()
         return f"restores {len(node.shard.store)} entries ({recovery.stage.name})"
 
     def _start_clock(self, node_id: str, clock: Clock) -> DiskClock:

@@ -9,15 +9,17 @@ from random import Random
 
 import pytest
 
-from cacheservice.errors import NotOnDisk
+from cacheservice.errors import NotOnDisk, NotReady
 from cacheservice.node.cluster.availability import assess
 from cacheservice.node.operations import Increment, IncrementResult, Set, SetResult
 from cacheservice.node.shard.namespaces import Guarantee, JournalMode, NamespacePolicy, Namespaces
+from cacheservice.node.shard.tombstones import RangeKind
+from cacheservice.persistence.blocks import RANGE_TOMBSTONES
 from cacheservice.server.status import facts_of
 from tests.simulation.marks import SEEDS, in_simulation
 from tests.simulation.model import TIMEOUT_MS, ModelClient, check_agreement
 from tests.simulation.test_blocking_pops import call
-from tests.simulation.test_snapshots import read
+from tests.simulation.test_snapshots import read, snapshot_all
 from tests.simulation.virtual_time import run
 from tests.simulation.world import SimNode, World
 
@@ -472,3 +474,33 @@ def test_a_node_that_reboots_with_its_clock_ahead_costs_no_entry(wrong: str, cra
             world.stop()
 
     assert run(scenario()) == [b"kept"] * len(keys)
+
+
+@pytest.mark.parametrize("coordinator", ["n1", "n2"])
+def test_an_invalidation_during_a_restore_reaches_that_disk(coordinator: str) -> None:
+    async def scenario() -> None:
+        world = World(0, 3, namespaces=Namespaces(NamespacePolicy(journal=JournalMode.WRITE)))
+        try:
+            await world.until_whole(30)
+            for number in range(10):
+                await world.nodes["n1"].serve(Set(f"page:{number}", b"old"), TIMEOUT_MS)
+            await snapshot_all(world)
+            world.disks.recent_seconds = 3
+            world.crash("n2")
+            restoring = world.start("n2").node
+            await asyncio.sleep(2)
+            assert restoring.is_restoring
+            invalidations = world.nodes[coordinator].node.invalidations
+            if coordinator == "n2":
+                with pytest.raises(NotReady):
+                    await invalidations.invalidate(RangeKind.PREFIX, "page:", TIMEOUT_MS)
+                return
+            await invalidations.invalidate(RangeKind.PREFIX, "page:", TIMEOUT_MS)
+            await world.until_whole(60)
+            assert RANGE_TOMBSTONES in [
+                kind for each in world.disks.journals["n2"] for kind, _ in each.blocks
+            ]
+        finally:
+            world.stop()
+
+    run(scenario())

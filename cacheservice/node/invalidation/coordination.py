@@ -145,6 +145,10 @@ class Invalidations:
         self._shard.add_range_tombstone(tombstone)
         self.sender.require([tombstone])
 
+    def open_disk(self) -> None:
+        """Logs the range tombstones that have arrived since the start. Call it once the logs are attached."""
+        self._unawaited_sync = self._shard.disk.open()
+
     def term_began(self, before: Configuration) -> None:
         current = self._ownership.configuration
         self._shard.source_versions.term_began(
@@ -350,9 +354,9 @@ class Invalidations:
             await self._save_version(tombstones[0].version, saved, fail_at)
         if await self._await_refused_keys(covered, give_up_at, is_complete=is_complete):
             is_complete = False  # The node that has returned needs a pass too.
-        for node_id, (_, disk_error, _) in applied.items():
-            if disk_error and is_complete:
-                reason = f"invalidated, but not on the disk of {node_id}: {disk_error}"
+        for node_id, each in applied.items():
+            if each.disk_error and is_complete:
+                reason = f"invalidated, but not on the disk of {node_id}: {each.disk_error}"
                 raise NotOnDisk(reason, **{INVALIDATION_KEY: APPLIED})
         removed = sum(each.removed for each in applied.values())
         excluded = [node_id for node_id in others if node_id not in remote]
@@ -441,7 +445,7 @@ class Invalidations:
 
     def _require_available(self, tombstones: list[RangeTombstone]) -> set[Guarantee]:
         """Returns the guarantees that range tombstones of one kind cover. Raises Unavailable."""
-        if not self._ownership.term:
+        if not (self._ownership.term and self._shard.disk.is_open):
             raise NotReady(
                 "not invalidated: this node has not joined a cluster yet; retry, or check its seeds"
             )
@@ -535,7 +539,7 @@ class Invalidations:
         """Waits for the disk, and returns this node's confirmation. Raises NotReady if the disk is slow."""
         disk = self._shard.disk
         if durable is None:
-            return Applied(removed)
+            return Applied(removed, is_starting=not disk.is_open)
         if disk.is_slow and self._ownership.configuration.has_left_behind(self._node_id):
             self._unawaited_sync = disk.sync()
             return Applied(removed, is_unsaved=True)
@@ -549,7 +553,7 @@ class Invalidations:
 
     @property
     def is_syncing(self) -> bool:
-        """Whether this node's slow disk still lacks range tombstones that it confirmed while excluded."""
+        """Whether this node's disk still lacks range tombstones that it confirmed while excluded."""
         return self._unawaited_sync is not None and not self._unawaited_sync.done()
 
     def _remove(self, tombstones: list[RangeTombstone]) -> asyncio.Future[int]:

@@ -126,7 +126,8 @@ class RangeTombstoneSender:
             results = await asyncio.gather(
                 *(self._request(each, tombstones, timeout_ms) for each in node_ids)
             )
-            applied = {each: result for each, result in zip(node_ids, results, strict=True) if result}
+            responses = zip(node_ids, results, strict=True)
+            applied = {each: result for each, result in responses if result and not result.is_starting}
             return applied
         finally:
             for peer in self._backlogs:

@@ -259,6 +259,8 @@ class Applied(NamedTuple):
     """Set if its disk fails, and may still have covered entries with `journal = "write"`."""
     is_unsaved: bool = False
     """Whether a disk error kept them out of its journal, even if they cover no entry there."""
+    is_starting: bool = False
+    """Whether it cannot log them before it has read its files. Its former process must then be excluded."""
 
 
 @dataclass(frozen=True, slots=True)
