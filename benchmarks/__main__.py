@@ -13,7 +13,7 @@ BENCHMARKS = {
     "client": "adapters builds forwarding frameworks go hot_key near_cache operations peers reconnects"
     " redis_protocol stubs typescript",
     "cluster": "abuse failover follow follow_race full_pods job_queues leaderboard leaderboard_faults"
-    " membership proxies regions sql strict tail transports",
+    " membership production proxies regions sql strict tail transports",
     "persistence": "imports snapshots",
     "demos": "django_stampede feed feed_cluster flush fresh fresh_race loading restart staleness stampede",
 }
