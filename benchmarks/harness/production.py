@@ -198,7 +198,7 @@ class Ours(System):
         self.options = {"tls": tls, "timeout": TIMEOUT}
         for n, target in enumerate(self.targets):
             flags = f"serve --node-id n{n} --listen {target} --seeds {','.join(self.targets[:3])}"
-            flags += f" --redis-listen {HOST}:{self.port + 50 + n}"
+            flags += f" --redis-listen {HOST}:{self.port + 50 + n} --redis-placement spread"
             flags += f" --max-memory {FULL_MIB if setting.full else 1024}MiB"
             flags += setting.tls * " --tls-ca ca.crt --tls-cert node.crt --tls-key node.key"
             flags += setting.rules * " --access-file access.toml"
@@ -206,11 +206,14 @@ class Ours(System):
             self.spawn([*self.program, *flags.split(), *more_flags])
 
     def wait(self) -> None:
-        logs = [self.folder / f"{self.port + n}.log" for n in range(self.setting.nodes)]
-        wait_until(
-            lambda: all(log.exists() and "ready node=" in log.read_text() for log in logs), "nodes not ready"
-        )
+        wait_until(lambda: all(map(self.is_ready, range(self.setting.nodes))), "our nodes are not ready")
         wait_until(lambda: all(map(self.sees_all_serve, self.targets)), "our nodes form no cluster")
+
+    def is_ready(self, number: int) -> bool:
+        log = (self.folder / f"{self.port + number}.log").read_text()
+        if os.waitid(os.P_PID, self.pids[number], os.WEXITED | os.WNOHANG | os.WNOWAIT):
+            raise RuntimeError(f"a node has exited: {log}")
+        return "ready node=" in log
 
     def sees_all_serve(self, target: str) -> bool:
         with self.channel(target) as channel:
