@@ -10,7 +10,7 @@ from pathlib import Path
 BENCHMARKS = {
     "store": "all_figures churn compression compression_hits hit_ratio memory miss_causes plot policies"
     " speed",
-    "client": "adapters builds forwarding frameworks go hot_key near_cache operations peers reconnects"
+    "client": "adapters builds forwarding frameworks go near_cache operations peers reconnects"
     " redis_protocol stubs typescript",
     "cluster": "abuse failover follow follow_race full_pods job_queues leaderboard leaderboard_faults"
     " membership production proxies regions sql strict tail transports",

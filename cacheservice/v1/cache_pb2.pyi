@@ -353,7 +353,7 @@ class _FlatKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_FlatKind.Val
     FLAT_KIND_UNSPECIFIED: _FlatKind.ValueType  # 0
     """Not valid."""
     FLAT_KIND_GET: _FlatKind.ValueType  # 1
-    """Reads the value -> `outcome` is a GetOutcome, and `value`. A read that reports more, such as a hot key, a
+    """Reads the value -> `outcome` is a GetOutcome, and `value`. A read that reports more, such as a
     compressed value or a lease, gets GetResultColumns instead.
     """
     FLAT_KIND_GET_NEAREST: _FlatKind.ValueType  # 2
@@ -401,7 +401,7 @@ class FlatKind(_FlatKind, metaclass=_FlatKindEnumTypeWrapper):
 FLAT_KIND_UNSPECIFIED: FlatKind.ValueType  # 0
 """Not valid."""
 FLAT_KIND_GET: FlatKind.ValueType  # 1
-"""Reads the value -> `outcome` is a GetOutcome, and `value`. A read that reports more, such as a hot key, a
+"""Reads the value -> `outcome` is a GetOutcome, and `value`. A read that reports more, such as a
 compressed value or a lease, gets GetResultColumns instead.
 """
 FLAT_KIND_GET_NEAREST: FlatKind.ValueType  # 2
@@ -604,7 +604,6 @@ class GetResponse(_message.Message):
     TICKET_FIELD_NUMBER: _builtins.int
     AWAITED_LOAD_FIELD_NUMBER: _builtins.int
     LOAD_FAILURE_FIELD_NUMBER: _builtins.int
-    HOT_MS_FIELD_NUMBER: _builtins.int
     SERVED_BY_FIELD_NUMBER: _builtins.int
     HOPS_FIELD_NUMBER: _builtins.int
     FROM_REPLICA_FIELD_NUMBER: _builtins.int
@@ -644,10 +643,6 @@ class GetResponse(_message.Message):
     """
     awaited_load: Global___AwaitedLoad.ValueType
     """Only for reads with a ticket."""
-    hot_ms: _builtins.int
-    """Not 0: the key is hot. For this many milliseconds, the caller should spread its reads over all owners, or use a
-    near cache.
-    """
     served_by: _builtins.str
     """The id of the node that read the entry from its store."""
     hops: _builtins.int
@@ -683,7 +678,6 @@ class GetResponse(_message.Message):
         ticket: _builtins.int = ...,
         awaited_load: Global___AwaitedLoad.ValueType = ...,
         load_failure: Global___LoadFailure | None = ...,
-        hot_ms: _builtins.int = ...,
         served_by: _builtins.str = ...,
         hops: _builtins.int = ...,
         from_replica: _builtins.bool = ...,
@@ -692,7 +686,7 @@ class GetResponse(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["load_failure", b"load_failure"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_seconds", b"age_seconds", "awaited_load", b"awaited_load", "from_replica", b"from_replica", "held_bytes", b"held_bytes", "hops", b"hops", "hot_ms", b"hot_ms", "lease_ms", b"lease_ms", "lease_token", b"lease_token", "load_failure", b"load_failure", "outcome", b"outcome", "recently_changed", b"recently_changed", "ring_epoch", b"ring_epoch", "served_by", b"served_by", "ticket", b"ticket", "ttl_seconds", b"ttl_seconds", "value", b"value", "verify", b"verify", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_seconds", b"age_seconds", "awaited_load", b"awaited_load", "from_replica", b"from_replica", "held_bytes", b"held_bytes", "hops", b"hops", "lease_ms", b"lease_ms", "lease_token", b"lease_token", "load_failure", b"load_failure", "outcome", b"outcome", "recently_changed", b"recently_changed", "ring_epoch", b"ring_epoch", "served_by", b"served_by", "ticket", b"ticket", "ttl_seconds", b"ttl_seconds", "value", b"value", "verify", b"verify", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2238,12 +2232,8 @@ class GetResultColumns(_message.Message):
     FROM_REPLICA_FIELD_NUMBER: _builtins.int
     LEASES_FIELD_NUMBER: _builtins.int
     LOAD_FAILURES_FIELD_NUMBER: _builtins.int
-    HOT_FIELD_NUMBER: _builtins.int
-    HOT_MS_FIELD_NUMBER: _builtins.int
     COMPRESSED_FIELD_NUMBER: _builtins.int
     TICKETS_FIELD_NUMBER: _builtins.int
-    hot_ms: _builtins.int
-    """As hot_ms of GetResponse, of those keys."""
     @_builtins.property
     def outcomes(self) -> _containers.RepeatedScalarFieldContainer[Global___GetOutcome.ValueType]:
         """GetOutcome of each key."""
@@ -2273,10 +2263,6 @@ class GetResultColumns(_message.Message):
         """The loads that failed, as load_failure of GetResponse."""
 
     @_builtins.property
-    def hot(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Positions from 0 of the keys that are hot; see hot_ms of GetResponse."""
-
-    @_builtins.property
     def compressed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Positions from 0 of the values that are compressed; see Dictionary. Empty unless the caller has asked for it."""
 
@@ -2294,14 +2280,12 @@ class GetResultColumns(_message.Message):
         from_replica: _abc.Iterable[_builtins.bool] | None = ...,
         leases: _abc.Iterable[Global___LeaseAt] | None = ...,
         load_failures: _abc.Iterable[Global___LoadFailureAt] | None = ...,
-        hot: _abc.Iterable[_builtins.int] | None = ...,
-        hot_ms: _builtins.int = ...,
         compressed: _abc.Iterable[_builtins.int] | None = ...,
         tickets: _abc.Iterable[Global___TicketAt] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["compressed", b"compressed", "from_replica", b"from_replica", "hot", b"hot", "hot_ms", b"hot_ms", "leases", b"leases", "load_failures", b"load_failures", "outcomes", b"outcomes", "tickets", b"tickets", "ttl_ms", b"ttl_ms", "values", b"values", "versions", b"versions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compressed", b"compressed", "from_replica", b"from_replica", "leases", b"leases", "load_failures", b"load_failures", "outcomes", b"outcomes", "tickets", b"tickets", "ttl_ms", b"ttl_ms", "values", b"values", "versions", b"versions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -43,10 +43,6 @@ class ResultReceiver(ABC):
         """Returns the callers that wait for these rows."""
 
     @abstractmethod
-    def callers(self, row: int) -> int:
-        """Number of callers of single-key operations that wait for the row."""
-
-    @abstractmethod
     def awaited(self) -> Sequence[Future[Any]]:
         """Returns the futures that the callers wait for."""
 
@@ -92,56 +88,12 @@ class SingleKeyCallers(ResultReceiver):
     def select(self, rows: Sequence[int]) -> Self:
         return type(self)([self.futures[row] for row in rows])
 
-    def callers(self, row: int) -> int:
-        del row
-        return 1
-
     def awaited(self) -> Sequence[Future[Any]]:
         return self.futures
 
     @property
     def is_done(self) -> bool:
         return self.futures[0].done() and all(future.done() for future in self.futures)
-
-    @property
-    def is_multi_key(self) -> bool:
-        return False
-
-
-class SharedRows(ResultReceiver):
-    """Several futures per row, of callers that read the same key. Callers may have cancelled them."""
-
-    __slots__ = ("rows",)
-
-    def __init__(self, rows: Sequence[Sequence[Future[Any]]]) -> None:
-        self.rows = rows
-
-    def done(self, keys: Sequence[str], results: Sequence[Any]) -> None:
-        del keys
-        check_rows(results, len(self.rows))
-        for row, futures in enumerate(self.rows):
-            for future in futures:
-                if not future.done():
-                    future.set_result(results[row])
-
-    def failed(self, row: int, key: str, error: CacheServiceError) -> None:
-        del key
-        for future in self.rows[row]:
-            if not future.done():
-                future.set_exception(error.copy())
-
-    def select(self, rows: Sequence[int]) -> Self:
-        return type(self)([self.rows[row] for row in rows])
-
-    def callers(self, row: int) -> int:
-        return len(self.rows[row])
-
-    def awaited(self) -> Sequence[Future[Any]]:
-        return [future for futures in self.rows for future in futures]
-
-    @property
-    def is_done(self) -> bool:
-        return self.rows[0][0].done() and all(future.done() for futures in self.rows for future in futures)
 
     @property
     def is_multi_key(self) -> bool:
@@ -179,10 +131,6 @@ class MultiKeyCaller(ResultReceiver):
     def select(self, rows: Sequence[int]) -> MultiKeyCaller:
         del rows
         return self
-
-    def callers(self, row: int) -> int:
-        del row
-        return 0
 
     def awaited(self) -> Sequence[Future[Any]]:
         return (self.future,)
@@ -240,10 +188,6 @@ class JoinedCallers(ResultReceiver):
             if chunk:
                 parts.append((receiver.select(chunk), len(chunk)))
         return JoinedCallers(parts)
-
-    def callers(self, row: int) -> int:
-        del row
-        return 0
 
     def awaited(self) -> Sequence[Future[Any]]:
         return [future for receiver, _ in self._parts for future in receiver.awaited()]

@@ -65,7 +65,6 @@ class Placement:
             member.address for member in members if zone and member.zone == zone and member.state in _ALIVE
         )
         self._owner_addresses: dict[tuple[str, ...], tuple[str, ...]] = {}
-        self._suspect_addresses = frozenset(self._address[node_id] for node_id in self._suspects)
 
     @property
     def addresses(self) -> list[str]:
@@ -92,10 +91,6 @@ class Placement:
             in_order = sorted(node_ids, key=lambda node_id: node_id in self._suspects)
             found = self._owner_addresses[node_ids] = tuple(self._address[node_id] for node_id in in_order)
         return found
-
-    def readers(self, key: str) -> list[str]:
-        """Addresses of the nodes that hold the key and are not suspected."""
-        return [address for address in self.owners(key) if address not in self._suspect_addresses]
 
     def nearest(self, key: str) -> str:
         """Returns the address of a healthy owner in the client's zone, or else of the preferred owner."""

@@ -30,7 +30,6 @@ from cacheservice.node.shard.columns import Reads
 from cacheservice.node.shard.leases import EARLIEST_LOADS
 from cacheservice.node.shard.response_size import ROW_BYTES, is_pop, overflowing_positions, popped_bytes
 from cacheservice.node.shard.shard import Shard, outcome_of
-from cacheservice.node.shard.stats.hot_keys import HOT_MS
 from cacheservice.store import (
     VIEWED_BYTES,
     Entry,
@@ -80,8 +79,6 @@ def get(shard: Shard, operation: Get) -> GetResult:
     if shard.recent_traffic.sampled(1, now):
         saved_ms = 0 if packed is None or result.lease is not None else load_ms_of(packed)
         shard.recent_traffic.record((operation.key,), (result.outcome,), (saved_ms,), now)
-    if shard.hot.keys and packed is not None and shard.hot.among((operation.key,), now):
-        result.hot_ms = HOT_MS
     return result
 
 
@@ -149,7 +146,7 @@ def get_value(shard: Shard, key: str, lease: int, keep_compressed: bool) -> byte
     now = shard.clock.now_ms()
     packed = shard.store.get(key, now)
     may_verify = lease & VERIFIES and shard.verifier.is_on and shard.namespaces.of(key).verify
-    if packed is None or may_verify or is_compressed(packed) or key in shard.hot.keys:
+    if packed is None or may_verify or is_compressed(packed):
         return _columns(shard, [key], [packed], now, True, lease, keep_compressed)
     horizon = EARLIEST_LOADS * shard.max_early_refresh if lease else 0.0
     if not (is_plain(packed) or is_fresh_for_loads(packed, now, horizon)):
@@ -191,8 +188,6 @@ def _columns(
     if not values_only:
         reads.versions = versions_of(found)
         reads.ttl_ms = [0 if packed is None else ttl_of(packed, now) for packed in found]
-    if shard.hot.keys:
-        _mark_hot(shard, reads, keys, found, now)
     if keep_compressed:
         reads.compressed = shard.compression.dictionaries_of(found)
     if omitted:
@@ -245,13 +240,6 @@ def _record_rows(
     ]
     outcomes = [reads.outcomes[row] for row in rows]
     shard.recent_traffic.record([keys[row] for row in rows], outcomes, saved_ms, now)
-
-
-def _mark_hot(shard: Shard, reads: Reads, keys: list[str], served: list[Packed | None], now: int) -> None:
-    if hot := shard.hot.among(keys, now):
-        # Missing keys are not reported as hot: replicas would have to ask the primary for each read.
-        reads.hot = tuple(row for row, key in enumerate(keys) if key in hot and served[row] is not None)
-        reads.hot_ms = HOT_MS if reads.hot else 0
 
 
 def read_fresh(shard: Shard, key: str, now: int) -> bytes | None:

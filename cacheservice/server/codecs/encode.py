@@ -84,8 +84,6 @@ def fill_get(response: pb.GetResponse, result: GetResult, with_value: bool = Tru
         response.hops = result.hops
     if result.from_replica:
         response.from_replica = True
-    if result.hot_ms:
-        response.hot_ms = result.hot_ms
     if result.held_bytes:
         response.held_bytes = result.held_bytes
     if result.lease is not None:

@@ -327,7 +327,6 @@ def _get_from_proto(get: cache_pb2.GetResponse) -> GetResult:
         get.from_replica,
         Lease(get.lease_token, get.lease_ms, get.recently_changed, get.verify) if get.lease_token else None,
         None if failure is None else LoadFailure(failure.error, failure.retry_after_ms, failure.may_wait),
-        get.hot_ms,
         get.held_bytes,
         get.ticket,
         AwaitedLoad(get.awaited_load) if get.awaited_load else None,

@@ -598,7 +598,7 @@ type FlatKind int32
 const (
 	// Not valid.
 	FlatKind_FLAT_KIND_UNSPECIFIED FlatKind = 0
-	// Reads the value -> `outcome` is a GetOutcome, and `value`. A read that reports more, such as a hot key, a
+	// Reads the value -> `outcome` is a GetOutcome, and `value`. A read that reports more, such as a
 	// compressed value or a lease, gets GetResultColumns instead.
 	FlatKind_FLAT_KIND_GET FlatKind = 1
 	// As GET, with READ_PREFERENCE_NEAREST.
@@ -983,9 +983,6 @@ type GetResponse struct {
 	// Only for reads that requested the lease. Set while the key's loads are paused; see ReleaseLeaseRequest.error. Also
 	// set when max_loads_per_second delays the load; on a MISS, the caller then waits as for another caller's load.
 	LoadFailure *LoadFailure `protobuf:"bytes,11,opt,name=load_failure,json=loadFailure,proto3" json:"load_failure,omitempty"`
-	// Not 0: the key is hot. For this many milliseconds, the caller should spread its reads over all owners, or use a
-	// near cache.
-	HotMs uint32 `protobuf:"varint,12,opt,name=hot_ms,json=hotMs,proto3" json:"hot_ms,omitempty"`
 	// The id of the node that read the entry from its store.
 	ServedBy string `protobuf:"bytes,7,opt,name=served_by,json=servedBy,proto3" json:"served_by,omitempty"`
 	// How often the request was forwarded; 0 if the called node served it.
@@ -1114,13 +1111,6 @@ func (x *GetResponse) GetLoadFailure() *LoadFailure {
 		return x.LoadFailure
 	}
 	return nil
-}
-
-func (x *GetResponse) GetHotMs() uint32 {
-	if x != nil {
-		return x.HotMs
-	}
-	return 0
 }
 
 func (x *GetResponse) GetServedBy() string {
@@ -4179,10 +4169,6 @@ type GetResultColumns struct {
 	Leases []*LeaseAt `protobuf:"bytes,6,rep,name=leases,proto3" json:"leases,omitempty"`
 	// The loads that failed, as load_failure of GetResponse.
 	LoadFailures []*LoadFailureAt `protobuf:"bytes,7,rep,name=load_failures,json=loadFailures,proto3" json:"load_failures,omitempty"`
-	// Positions from 0 of the keys that are hot; see hot_ms of GetResponse.
-	Hot []uint32 `protobuf:"varint,8,rep,packed,name=hot,proto3" json:"hot,omitempty"`
-	// As hot_ms of GetResponse, of those keys.
-	HotMs uint32 `protobuf:"varint,9,opt,name=hot_ms,json=hotMs,proto3" json:"hot_ms,omitempty"`
 	// Positions from 0 of the values that are compressed; see Dictionary. Empty unless the caller has asked for it.
 	Compressed []uint32 `protobuf:"varint,10,rep,packed,name=compressed,proto3" json:"compressed,omitempty"`
 	// As `ticket` of GetResponse.
@@ -4268,20 +4254,6 @@ func (x *GetResultColumns) GetLoadFailures() []*LoadFailureAt {
 		return x.LoadFailures
 	}
 	return nil
-}
-
-func (x *GetResultColumns) GetHot() []uint32 {
-	if x != nil {
-		return x.Hot
-	}
-	return nil
-}
-
-func (x *GetResultColumns) GetHotMs() uint32 {
-	if x != nil {
-		return x.HotMs
-	}
-	return 0
 }
 
 func (x *GetResultColumns) GetCompressed() []uint32 {
@@ -7005,7 +6977,7 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\x06ticket\x18\x05 \x01(\x06R\x06ticket\x12\x1b\n" +
 	"\tin_loader\x18\x06 \x01(\bR\binLoaderB\b\n" +
 	"\x06_leaseB\x10\n" +
-	"\x0e_known_version\"\xf8\x04\n" +
+	"\x0e_known_version\"\xef\x04\n" +
 	"\vGetResponse\x125\n" +
 	"\aoutcome\x18\x01 \x01(\x0e2\x1b.cacheservice.v1.GetOutcomeR\aoutcome\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\x12\x18\n" +
@@ -7022,15 +6994,14 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\x06verify\x18\x10 \x01(\bR\x06verify\x12\x16\n" +
 	"\x06ticket\x18\x11 \x01(\x06R\x06ticket\x12?\n" +
 	"\fawaited_load\x18\x12 \x01(\x0e2\x1c.cacheservice.v1.AwaitedLoadR\vawaitedLoad\x12?\n" +
-	"\fload_failure\x18\v \x01(\v2\x1c.cacheservice.v1.LoadFailureR\vloadFailure\x12\x15\n" +
-	"\x06hot_ms\x18\f \x01(\rR\x05hotMs\x12\x1b\n" +
+	"\fload_failure\x18\v \x01(\v2\x1c.cacheservice.v1.LoadFailureR\vloadFailure\x12\x1b\n" +
 	"\tserved_by\x18\a \x01(\tR\bservedBy\x12\x12\n" +
 	"\x04hops\x18\b \x01(\rR\x04hops\x12!\n" +
 	"\ffrom_replica\x18\t \x01(\bR\vfromReplica\x12\x1d\n" +
 	"\n" +
 	"held_bytes\x18\r \x01(\rR\theldBytes\x12\x1d\n" +
 	"\n" +
-	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\xd2\x04\n" +
+	"ring_epoch\x18\x0f \x01(\x06R\tringEpochJ\x04\b\f\x10\rR\x06hot_ms\"\xd2\x04\n" +
 	"\n" +
 	"SetRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
@@ -7295,7 +7266,7 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"deadlineMs\x122\n" +
 	"\aattempt\x18\r \x01(\v2\x18.cacheservice.v1.AttemptR\aattempt\x12'\n" +
 	"\x0frequest_offsets\x18\x0e \x03(\rR\x0erequestOffsetsB\a\n" +
-	"\x05batchJ\x04\b\a\x10\bR\fjoin_answers\"\xae\x03\n" +
+	"\x05batchJ\x04\b\a\x10\bR\fjoin_answers\"\x9e\x03\n" +
 	"\x10GetResultColumns\x127\n" +
 	"\boutcomes\x18\x01 \x03(\x0e2\x1b.cacheservice.v1.GetOutcomeR\boutcomes\x12\x16\n" +
 	"\x06values\x18\x02 \x03(\fR\x06values\x12\x1a\n" +
@@ -7303,14 +7274,13 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\x06ttl_ms\x18\x04 \x03(\x04R\x05ttlMs\x12!\n" +
 	"\ffrom_replica\x18\x05 \x03(\bR\vfromReplica\x120\n" +
 	"\x06leases\x18\x06 \x03(\v2\x18.cacheservice.v1.LeaseAtR\x06leases\x12C\n" +
-	"\rload_failures\x18\a \x03(\v2\x1e.cacheservice.v1.LoadFailureAtR\floadFailures\x12\x10\n" +
-	"\x03hot\x18\b \x03(\rR\x03hot\x12\x15\n" +
-	"\x06hot_ms\x18\t \x01(\rR\x05hotMs\x12\x1e\n" +
+	"\rload_failures\x18\a \x03(\v2\x1e.cacheservice.v1.LoadFailureAtR\floadFailures\x12\x1e\n" +
 	"\n" +
 	"compressed\x18\n" +
 	" \x03(\rR\n" +
 	"compressed\x123\n" +
-	"\atickets\x18\v \x03(\v2\x19.cacheservice.v1.TicketAtR\atickets\"\x86\x01\n" +
+	"\atickets\x18\v \x03(\v2\x19.cacheservice.v1.TicketAtR\aticketsJ\x04\b\b\x10\tJ\x04\b\t\x10\n" +
+	"R\x03hotR\x06hot_ms\"\x86\x01\n" +
 	"\n" +
 	"Dictionary\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\rR\x06number\x12\x12\n" +

@@ -13,7 +13,6 @@ from hypothesis import strategies as st
 from cacheservice.client.batching.batch import (
     Batch,
     DeleteBatch,
-    HotReadBatch,
     LeasedCopyBatch,
     LeasedRead,
     LeasedReadBatch,
@@ -90,7 +89,7 @@ OPERATIONS: dict[str, Callable[[str], RpcOperation]] = {
 
 steps = st.lists(
     st.tuples(
-        st.sampled_from(["read", "read hot", "read leased", "write", "remove", *OPERATIONS, "take", "seal"]),
+        st.sampled_from(["read", "read leased", "write", "remove", *OPERATIONS, "take", "seal"]),
         st.sampled_from("abcd"),
     ),
     max_size=60,
@@ -107,8 +106,6 @@ async def test_operations_on_one_key_are_done_in_their_order(
         match step:
             case "read":
                 expected.append((waiting.read(key), model.values.get(key)))
-            case "read hot":
-                expected.append((waiting.read_hot(key), model.values.get(key)))
             case "read leased":
                 found = LeasedRead(model.values.get(key), key in model.values)
                 expected.append((waiting.read_leased(key), found))
@@ -151,9 +148,7 @@ async def test_what_waits_leaves_together_in_two_halves(read: Callable[[Batcher,
     assert [len(batch.keys) for batch in taken(waiting)] == [MIN_BATCH_KEYS]
 
 
-@pytest.mark.parametrize(
-    "kind", [ReadBatch, HotReadBatch, LeasedReadBatch, LeasedCopyBatch, VersionedReadBatch]
-)
+@pytest.mark.parametrize("kind", [ReadBatch, LeasedReadBatch, LeasedCopyBatch, VersionedReadBatch])
 async def test_a_part_of_reads_asks_for_the_same(kind: type[ReadBatch]) -> None:
     futures = [asyncio.get_running_loop().create_future() for _ in range(3)]
     part = kind(["a", "b", "c"], SingleKeyCallers([*futures]), TIMES, nearest=True).select([0, 2])

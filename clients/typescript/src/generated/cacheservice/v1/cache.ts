@@ -150,7 +150,6 @@ export interface GetResponse {
   ticket: bigint;
   awaitedLoad: AwaitedLoad;
   loadFailure: LoadFailure | undefined;
-  hotMs: number;
   servedBy: string;
   hops: number;
   fromReplica: boolean;
@@ -425,8 +424,6 @@ export interface GetResultColumns {
   fromReplica: boolean[];
   leases: LeaseAt[];
   loadFailures: LoadFailureAt[];
-  hot: number[];
-  hotMs: number;
   compressed: number[];
   tickets: TicketAt[];
 }
@@ -997,7 +994,6 @@ function createBaseGetResponse(): GetResponse {
     ticket: 0n,
     awaitedLoad: 0,
     loadFailure: undefined,
-    hotMs: 0,
     servedBy: "",
     hops: 0,
     fromReplica: false,
@@ -1049,9 +1045,6 @@ export const GetResponse: MessageFns<GetResponse> = {
     }
     if (message.loadFailure !== undefined) {
       LoadFailure.encode(message.loadFailure, writer.uint32(90).fork()).join();
-    }
-    if (message.hotMs !== 0) {
-      writer.uint32(96).uint32(message.hotMs);
     }
     if (message.servedBy !== "") {
       writer.uint32(58).string(message.servedBy);
@@ -1183,14 +1176,6 @@ export const GetResponse: MessageFns<GetResponse> = {
             message.loadFailure = LoadFailure.decode(reader, reader.uint32());
             continue;
           }
-          case 12: {
-            if (tag !== 96) {
-              break;
-            }
-
-            message.hotMs = reader.uint32();
-            continue;
-          }
           case 7: {
             if (tag !== 58) {
               break;
@@ -1262,7 +1247,6 @@ export const GetResponse: MessageFns<GetResponse> = {
     message.loadFailure = (object.loadFailure !== undefined && object.loadFailure !== null)
       ? LoadFailure.fromPartial(object.loadFailure)
       : undefined;
-    message.hotMs = object.hotMs ?? 0;
     message.servedBy = object.servedBy ?? "";
     message.hops = object.hops ?? 0;
     message.fromReplica = object.fromReplica ?? false;
@@ -4986,8 +4970,6 @@ function createBaseGetResultColumns(): GetResultColumns {
     fromReplica: [],
     leases: [],
     loadFailures: [],
-    hot: [],
-    hotMs: 0,
     compressed: [],
     tickets: [],
   };
@@ -5037,16 +5019,6 @@ export const GetResultColumns: MessageFns<GetResultColumns> = {
     }
     for (const v of message.loadFailures) {
       LoadFailureAt.encode(v!, writer.uint32(58).fork()).join();
-    }
-    if (message.hot.length !== 0) {
-      writer.uint32(66).fork();
-      for (const v of message.hot) {
-        writer.uint32(v);
-      }
-      writer.join();
-    }
-    if (message.hotMs !== 0) {
-      writer.uint32(72).uint32(message.hotMs);
     }
     if (message.compressed.length !== 0) {
       writer.uint32(82).fork();
@@ -5170,32 +5142,6 @@ export const GetResultColumns: MessageFns<GetResultColumns> = {
             message.loadFailures.push(LoadFailureAt.decode(reader, reader.uint32()));
             continue;
           }
-          case 8: {
-            if (tag === 64) {
-              message.hot.push(reader.uint32());
-
-              continue;
-            }
-
-            if (tag === 66) {
-              const end2 = reader.uint32() + reader.pos;
-              while (reader.pos < end2) {
-                message.hot.push(reader.uint32());
-              }
-
-              continue;
-            }
-
-            break;
-          }
-          case 9: {
-            if (tag !== 72) {
-              break;
-            }
-
-            message.hotMs = reader.uint32();
-            continue;
-          }
           case 10: {
             if (tag === 80) {
               message.compressed.push(reader.uint32());
@@ -5246,8 +5192,6 @@ export const GetResultColumns: MessageFns<GetResultColumns> = {
     message.fromReplica = object.fromReplica?.map((e) => e) || [];
     message.leases = object.leases?.map((e) => LeaseAt.fromPartial(e)) || [];
     message.loadFailures = object.loadFailures?.map((e) => LoadFailureAt.fromPartial(e)) || [];
-    message.hot = object.hot?.map((e) => e) || [];
-    message.hotMs = object.hotMs ?? 0;
     message.compressed = object.compressed?.map((e) => e) || [];
     message.tickets = object.tickets?.map((e) => TicketAt.fromPartial(e)) || [];
     return message;
