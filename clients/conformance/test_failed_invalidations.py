@@ -24,7 +24,6 @@ from cacheservice.errors import (
     Unauthenticated,
     Unavailable,
 )
-from cacheservice.server.auth import access
 from cacheservice.testing import LocalCluster, ProcessCluster
 from clients.conformance.adapter import Adapter, CallError, polling
 from tests.certificates import NAME, Authority, settings_of
@@ -140,7 +139,7 @@ async def guarded(
     adapter: Adapter, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[LocalCluster]:
     """A node with an access file. The adapter has a client of it, which knows the node's clock."""
-    monkeypatch.setattr(access, "RELOAD_SECONDS", 0.01)
+    monkeypatch.setattr("cacheservice.server.auth.reload.RELOAD_SECONDS", 0.01)
     tls = Authority().issue(tmp_path / "node")
     settings: dict[str, Any] = {
         "access_file": grant(tmp_path),
@@ -161,7 +160,7 @@ async def test_a_lost_denial_does_not_block_a_client_without_the_right(
     adapter: Adapter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as loss:
-        loss.setattr("cacheservice.server.auth.rules.Permission.error", lambda *_: Unavailable("lost"))
+        loss.setattr("cacheservice.server.auth.principals.Permission.error", lambda *_: Unavailable("lost"))
         with pytest.raises(CallError):
             await adapter("invalidate_prefix", prefix="cart:")
     await eventually(adapter, "set", key="later", value=1)

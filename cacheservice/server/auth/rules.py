@@ -7,11 +7,10 @@ import logging
 import os
 import re
 import tomllib
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from difflib import get_close_matches
 from functools import cached_property
-from operator import methodcaller
-from typing import Annotated, Any, BinaryIO, Literal, NamedTuple, Self
+from typing import Annotated, Any, BinaryIO, Self
 
 from pydantic import (
     BaseModel,
@@ -23,12 +22,11 @@ from pydantic import (
     model_validator,
 )
 
-from cacheservice.errors import PermissionDenied, format_key
 from cacheservice.keys import FOLLOWER_NAMESPACE
 from cacheservice.limits import MAX_KEY_BYTES
 from cacheservice.node.budgets import Accounts
 from cacheservice.node.shard.quotas import Quota
-from cacheservice.server.codecs.columns import MAX_DISTINCT_ERRORS
+from cacheservice.server.auth.principals import Principal
 from cacheservice.server.codecs.watch import MAX_PREFIXES
 from cacheservice.server.config import Size
 from cacheservice.util.files import WatchedFile
@@ -40,65 +38,11 @@ EVERYBODY = "*"
 NODE_ID = "{node_id}"
 """Stands for a node's id in a name under [nodes]."""
 _ID = "([A-Za-z0-9._-]+)"
-_WORKER = re.compile(r"-w[0-9]+\Z")
-"""The suffix that a worker adds to its parent's node_id. Workers use their parent's certificate."""
 
-Action = Literal["read", "write", "invalidate"]
-ACTIONS: tuple[Action, ...] = ("read", "write", "invalidate")
 Prefix = Annotated[str, StringConstraints(max_length=MAX_KEY_BYTES)]
 Prefixes = Annotated[tuple[Prefix, ...], Field(max_length=MAX_PREFIXES)]
 """The key prefixes of one right. The limits of Watch apply, because a watch may cover all of them."""
 TokenHash = Annotated[str, StringConstraints(pattern="^sha256:[0-9a-f]{64}$")]
-
-
-class Permission:
-    """One right of one caller, with the prefixes of the keys, tags and topics that it covers."""
-
-    __slots__ = ("_action", "_caller", "_shared_error", "allows", "prefixes")
-
-    def __init__(self, caller: str, action: Action, prefixes: Iterable[str]) -> None:
-        self.prefixes = tuple(prefixes)
-        self.allows = methodcaller("startswith", self.prefixes)
-        """Whether the right covers a key, and thereby every key that starts with it."""
-        self._caller = caller
-        self._action = action
-        self._shared_error = self._error("this key, like others of the batch")
-
-    def error(self, key: str) -> PermissionDenied:
-        """Returns the error for an attempt to use the right on a key outside its prefixes."""
-        return self._error(format_key(key))
-
-    def batch_error(self, key: str, earlier_errors: int) -> PermissionDenied:
-        """Returns the error for a forbidden key of a batch. After MAX_DISTINCT_ERRORS, keys share one."""
-        return self.error(key) if earlier_errors < MAX_DISTINCT_ERRORS else self._shared_error
-
-    def _error(self, subject: str) -> PermissionDenied:
-        message = f"{self._caller} may not {self._action} {subject}"
-        return PermissionDenied(message, caller=self._caller, right=self._action)
-
-
-class Principal(NamedTuple):
-    """A node, operator, application or other region in the access file, with its rights."""
-
-    name: str
-    role: Literal["node", "operator", "application", "region"]
-    read: Permission
-    write: Permission
-    invalidate: Permission
-    requests_per_second: int = 0
-    """Maximum number of operations that each node executes for the caller; 0 for no limit."""
-    node_ids: tuple[str, ...] = ()
-    """The node ids in the certificate; empty for a certificate that all nodes share."""
-
-    def may_be(self, node_id: str) -> bool:
-        """Whether the principal may send requests in the name of `node_id`."""
-        ids = self.node_ids
-        return self.role == "node" and (not ids or node_id in ids or _WORKER.sub("", node_id) in ids)
-
-    @classmethod
-    def with_all_rights(cls, name: str, role: Literal["node", "operator"]) -> Principal:
-        read, write, invalidate = (Permission(name, action, ("",)) for action in ACTIONS)
-        return cls(name, role, read, write, invalidate)
 
 
 class _Section(BaseModel):
@@ -227,7 +171,7 @@ class Rules:
         if any(name in self._nodes.revoked for name in names):
             return None
         if ids := self._nodes.ids_in(names):
-            return self._node._replace(node_ids=tuple(ids))
+            return Principal.with_all_rights(self._node.name, "node", tuple(ids))
         known = (self._by_name[name] for name in names if name in self._by_name)
         return next(known, self._everybody)
 
@@ -248,12 +192,12 @@ def _accounts(applications: dict[str, _Application]) -> Accounts:
 
 def _principal(name: str, identity: _Identity) -> Principal:
     if isinstance(identity, _Region):
-        read, write, invalidate = (Permission(name, action, ()) for action in ACTIONS)
-        return Principal(name, "region", read, write, invalidate)
+        return Principal(name, "region", (), (), ())
     if not isinstance(identity, _Application):
         return Principal.with_all_rights(name, "operator")
-    read, write, invalidate = (Permission(name, action, getattr(identity, action)) for action in ACTIONS)
-    return Principal(name, "application", read, write, invalidate, identity.requests_per_second)
+    return Principal(
+        name, "application", identity.read, identity.write, identity.invalidate, identity.requests_per_second
+    )
 
 
 class AccessFile(WatchedFile[Rules]):

@@ -26,10 +26,11 @@ from cacheservice.server.config import Settings
 from cacheservice.server.peers.gossip import Gossip
 from cacheservice.server.process.memory import NodeBuffers, resident_bytes
 from cacheservice.server.regions.links import RegionLinks
+from cacheservice.server.telemetry.histograms import DurationHistograms
 from cacheservice.server.telemetry.log_counter import LOG_COUNTER
 from cacheservice.server.telemetry.redis_stats import RedisStats
 from cacheservice.server.telemetry.region_stats import collect_regions
-from cacheservice.server.telemetry.series import JOB, DurationHistograms, LabelledValues, Series, by
+from cacheservice.server.telemetry.series import JOB, LabelledValues, Series, by
 from cacheservice.server.telemetry.slow_calls import SlowCalls
 from cacheservice.server.telemetry.timing import BOUNDARIES
 from cacheservice.store import FACTORS, Store

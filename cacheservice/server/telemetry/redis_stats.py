@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from cacheservice.resp import scripting
 from cacheservice.rpc.server import LATE_SECONDS
+from cacheservice.server.telemetry.histograms import DurationHistograms
 from cacheservice.server.telemetry.refusals import Refusals
-from cacheservice.server.telemetry.series import DurationHistograms, Series, by
+from cacheservice.server.telemetry.series import Series, by
 from cacheservice.server.telemetry.slow_calls import CallDescription, SlowCalls
 from cacheservice.server.telemetry.timing import BOUNDARIES
 from cacheservice.telemetry.latency import CallWaits

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from opentelemetry.sdk.metrics.export import (
@@ -16,6 +15,7 @@ from opentelemetry.sdk.metrics.export import (
     Sum,
 )
 
+from cacheservice.server.telemetry.histograms import DurationHistograms
 from cacheservice.telemetry.otel import Labels
 from cacheservice.util.scheduler import Scheduler
 
@@ -25,37 +25,6 @@ MetricValues = float | Mapping[Labels, float] | LabelledValues
 
 JOB = "metrics"
 POINTS_PER_STEP = 16
-
-
-class DurationHistogram:
-    """A histogram of durations. `boundaries` are the upper bounds of the buckets, in seconds."""
-
-    __slots__ = ("_boundaries", "counts", "total")
-
-    def __init__(self, boundaries: Sequence[float]) -> None:
-        self._boundaries = boundaries
-        self.counts = [0] * (len(boundaries) + 1)
-        self.total = 0.0
-
-    def add(self, seconds: float, weight: int = 1) -> None:
-        self.counts[bisect_left(self._boundaries, seconds)] += weight
-        self.total += seconds * weight
-
-
-class DurationHistograms:
-    """Histograms with the same boundaries, by their attributes."""
-
-    def __init__(self, boundaries: Sequence[float]) -> None:
-        self.boundaries = boundaries
-        self.by_labels: dict[Labels, DurationHistogram] = {}
-
-    def of(self, *labels: tuple[str, str | int]) -> DurationHistogram:
-        """Returns the histogram for these labels, creating it if needed. Callers must bound the
-        cardinality."""
-        found = self.by_labels.get(labels)
-        if found is None:
-            found = self.by_labels[labels] = DurationHistogram(self.boundaries)
-        return found
 
 
 class Series:

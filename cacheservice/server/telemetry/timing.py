@@ -12,8 +12,8 @@ from typing import Any, Final, Protocol
 from cacheservice.node.shard.stats.sampler import Sampler
 from cacheservice.node.shard.stats.traffic import CALLER
 from cacheservice.rpc.server import LATE_SECONDS, MaybePending, PendingResponse, is_awaitable
+from cacheservice.server.telemetry.histograms import DurationHistograms
 from cacheservice.server.telemetry.outcome import UntilEnd, outcome, status_of
-from cacheservice.server.telemetry.series import DurationHistograms
 from cacheservice.server.telemetry.slow_calls import CallDescription, SlowCalls, first_key
 from cacheservice.telemetry.latency import CALL_WAITS, OWNERS, CallWaits, waits_of_next_call
 

@@ -11,7 +11,8 @@ from hypothesis import strategies as st
 
 from cacheservice.clock import ManualClock
 from cacheservice.frontends.http.prometheus import info_of, lines_of
-from cacheservice.server.telemetry.series import POINTS_PER_STEP, DurationHistograms, Series, by
+from cacheservice.server.telemetry.histograms import DurationHistograms
+from cacheservice.server.telemetry.series import POINTS_PER_STEP, Series, by
 from cacheservice.util.scheduler import Scheduler
 from tests.unit.server.telemetry.fetching import Samples
 

@@ -14,7 +14,6 @@ import uvloop
 
 from cacheservice.frontends.resp.clients import PATIENCE_SECONDS, Clients
 from cacheservice.frontends.resp.listener import RedisListener
-from cacheservice.server.auth import access
 from tests.certificates import NAME, Authority, put, settings_of
 from tests.unit.frontends.resp.clients import RedisClient, RedisCluster, redis_cluster
 from tests.waiting import until
@@ -51,7 +50,7 @@ def tls() -> ssl.SSLContext:
 async def guarded(
     tmp_path: Path, tls: ssl.SSLContext, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[RedisCluster]:
-    monkeypatch.setattr(access, "RELOAD_SECONDS", 0.01)
+    monkeypatch.setattr("cacheservice.server.auth.reload.RELOAD_SECONDS", 0.01)
     files, rules = Authority().issue(tmp_path), tmp_path / "access.toml"
     tls.load_verify_locations(files.ca)
     rules.write_text(NODES + APPLICATIONS)

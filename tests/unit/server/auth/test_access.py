@@ -91,7 +91,7 @@ def start(
     monkeypatch: pytest.MonkeyPatch,
     transport: str,
 ) -> Start:
-    monkeypatch.setattr(access, "RELOAD_SECONDS", 0.01)
+    monkeypatch.setattr("cacheservice.server.auth.reload.RELOAD_SECONDS", 0.01)
     files = settings_of(authority.issue(tmp_path / "node"))
     client_auth = "optional" if transport == "builtin" else "require"
     return lambda **settings: started(

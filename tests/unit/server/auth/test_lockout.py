@@ -161,7 +161,7 @@ async def test_a_revoked_token_loses_its_streams_and_its_applications_connection
     rules: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("cacheservice.server.auth.access.REVOCATION_GRACE_SECONDS", 0)
+    monkeypatch.setattr("cacheservice.server.auth.reload.REVOCATION_GRACE_SECONDS", 0)
     node = await start(max_connections=6)
     server: Any = node._server
     async with Client(address_of(node), tls=identity("token of web"), timeout=60) as stolen:

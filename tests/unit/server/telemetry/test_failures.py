@@ -48,7 +48,7 @@ def certificate(name: str, last_year: int) -> bytes:
 async def test_an_access_file_that_is_not_in_force(
     stack: AsyncExitStack, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, unusable: bytes
 ) -> None:
-    monkeypatch.setattr("cacheservice.server.auth.access.RELOAD_SECONDS", 0.01)
+    monkeypatch.setattr("cacheservice.server.auth.reload.RELOAD_SECONDS", 0.01)
     file = tmp_path / "access.toml"
     put(file, RULES)
     server = await node(stack, access_file=file, **settings_of(Authority().issue(tmp_path)))

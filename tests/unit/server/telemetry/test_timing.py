@@ -10,7 +10,7 @@ import pytest
 
 from cacheservice.errors import Overloaded
 from cacheservice.rpc.builtin.calls import Methods
-from cacheservice.server.telemetry.series import DurationHistograms
+from cacheservice.server.telemetry.histograms import DurationHistograms
 from cacheservice.server.telemetry.timing import BOUNDARIES, timed
 from tests.unit.rpc.handlers import add_handlers
 from tests.unit.server.serving import serving
