@@ -1,7 +1,8 @@
-"""TLS on accepted connections.
+"""TLS on the event loop's connections.
 
 The event loop's own TLS performs each step of a handshake as soon as its data arrives. When a thousand
 clients reconnect, that stops a node for seconds. Here, the acceptor decides when each step runs.
+A message also costs less here, and an idle connection has no read buffer.
 """
 
 from __future__ import annotations
@@ -9,11 +10,14 @@ from __future__ import annotations
 import asyncio
 import socket
 import ssl
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
+from cacheservice.rpc.sockets import descriptor_of, write_now
+
 SHUTDOWN_SECONDS: Final = 1.0
-"""Time for a caller to close its side after ours, before the socket is closed regardless."""
+"""Time for a peer to close its side after ours, before the socket is closed regardless."""
 RECORD_BYTES: Final = 16_384
 """Maximum plaintext of one TLS record."""
 PIECE_BYTES: Final = 65_536
@@ -21,7 +25,7 @@ PIECE_BYTES: Final = 65_536
 
 
 def write_in_pieces(transport: Any, parts: list[bytes | memoryview]) -> None:
-    """Writes to a TLS transport, ours or the event loop's, at most PIECE_BYTES at a time."""
+    """Writes to a TLS transport, at most PIECE_BYTES at a time."""
     piece: list[bytes | memoryview] = []
     room = PIECE_BYTES
     for part in parts:
@@ -40,16 +44,26 @@ def write_in_pieces(transport: Any, parts: list[bytes | memoryview]) -> None:
 
 
 class TlsTransport:
-    """The server's side of one TLS connection: a protocol to the TCP transport, and a transport to ours.
+    """One side of a TLS connection: a protocol to the TCP transport, and a transport to ours.
 
-    Call `shake_hands` until `is_established`, then `serve`, and give the object to the event loop.
+    A server calls `shake_hands` until `is_established`, then `serve`, and gives the object to the event loop.
+    A client, which names the server that it expects, calls `connect`.
     """
 
-    def __init__(self, context: ssl.SSLContext) -> None:
+    def __init__(self, context: ssl.SSLContext, server_name: str | None = None) -> None:
         self.is_established = False
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
-        self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
+        self._tls = context.wrap_bio(self._incoming, self._outgoing, server_name is None, server_name)
+        # SSLObject's own methods only pass their arguments on, but are interpreted.
+        native: Any = getattr(self._tls, "_sslobj", self._tls)
+        self._read: Callable[[int], bytes] = native.read
+        self._encrypt: Callable[[Any], int] = native.write
+        self._feed: Callable[[bytes], int] = self._incoming.write
+        self._take_records: Callable[[], bytes] = self._outgoing.read
+        self._descriptor = -1
+        self._has_partial_record = True
+        """Whether OpenSSL may hold the beginning of a record."""
         self._protocol: Any = None
         self._tcp: Any = None
         self._is_closing = False
@@ -84,20 +98,47 @@ class TlsTransport:
         self._protocol = protocol
         return self
 
+    def connect(self, tcp: Any, protocol: asyncio.BaseProtocol) -> None:
+        """Takes over a TCP transport, and begins a client's handshake.
+
+        The protocol gets `connection_made` when that has succeeded, and otherwise only `connection_lost`.
+        """
+        self._tcp = tcp
+        tcp.set_protocol(self.serve(protocol))
+        self._continue_connecting(b"")
+
+    def _continue_connecting(self, data: bytes) -> None:
+        self._feed(data)
+        try:
+            self._tls.do_handshake()
+        except ssl.SSLWantReadError:
+            self._flush()
+        except ssl.SSLError as error:
+            self._fail(error)
+        else:
+            self.is_established = True
+            self._flush()
+            self.connection_made(self._tcp)
+            self.data_received(self._incoming.read())
+
     # What the TCP transport calls.
 
     def connection_made(self, tcp: asyncio.BaseTransport) -> None:
         self._tcp = tcp
+        self._descriptor = descriptor_of(tcp)
         self._protocol.connection_made(self)
 
     def data_received(self, data: bytes) -> None:
         if self._is_closing or self._has_input_ended:
             return
+        if not self.is_established:
+            self._continue_connecting(data)
+            return
         parts: list[bytes] = []
         is_open = True
         try:
             for start in range(0, len(data), PIECE_BYTES):
-                self._incoming.write(data[start : start + PIECE_BYTES])
+                self._feed(data if len(data) <= PIECE_BYTES else data[start : start + PIECE_BYTES])
                 is_open = is_open and self._decrypt(parts)
         except ssl.SSLError as error:
             self._fail(error)
@@ -109,21 +150,25 @@ class TlsTransport:
             self.eof_received()
 
     def _decrypt(self, parts: list[bytes]) -> bool:
-        """Appends the plaintext of each complete record. Returns False at the caller's close_notify."""
+        """Appends the plaintext of each complete record. Returns False at the peer's close_notify."""
         try:
-            while self._incoming.pending:
-                part = self._tls.read(RECORD_BYTES)
+            while (pending := self._incoming.pending) > 0:
+                # Python allocates the whole size first, and plaintext is shorter than its record.
+                part = self._read(
+                    RECORD_BYTES if self._has_partial_record or pending > RECORD_BYTES else pending
+                )
+                self._has_partial_record = False
                 if not part:
                     return False
                 parts.append(part)
         except ssl.SSLWantReadError:
-            pass
+            self._has_partial_record = True
         return True
 
     def eof_received(self) -> bool:
         """Handles close_notify or a FIN. Our protocol may keep the connection open, to finish writing."""
         is_first, self._has_input_ended = not self._has_input_ended, True
-        if self._is_closing:
+        if self._is_closing or not self.is_established:
             self._tcp.close()
         elif is_first and not self._protocol.eof_received():
             self.close()
@@ -144,18 +189,19 @@ class TlsTransport:
 
     # What our protocol calls.
 
-    def write(self, data: bytes | bytearray | memoryview) -> None:
+    def write(self, data: bytes | bytearray | memoryview, is_urgent: bool = False) -> None:
+        """Encrypts and sends the data; if it `is_urgent`, as `write_now` does."""
         if len(data) > PIECE_BYTES:
             write_in_pieces(self, [memoryview(data)])
             return
         if not data or self.is_closing():
             return
         try:
-            self._tls.write(data)
+            self._encrypt(data)
         except ssl.SSLError as error:
             self._fail(error)
         else:
-            self._tcp.write(self._outgoing.read())
+            write_now(self._tcp, self._descriptor if is_urgent else -1, self._take_records())
 
     def _flush(self) -> None:
         """Sends what OpenSSL has produced by itself, such as an alert."""
@@ -163,9 +209,9 @@ class TlsTransport:
             self._tcp.write(self._outgoing.read())
 
     def close(self) -> None:
-        """Sends close_notify, and discards input until the caller closes too.
+        """Sends close_notify, and discards input until the peer closes too.
 
-        Closing a socket with unread input would reset it, and the caller would lose what it has not read.
+        Closing a socket with unread input would reset it, and the peer would lose what it has not read.
         """
         if self.is_closing():
             return
@@ -190,6 +236,9 @@ class TlsTransport:
 
     def is_closing(self) -> bool:
         return self._is_closing or bool(self._tcp.is_closing())
+
+    def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
+        self._protocol = protocol
 
     def can_write_eof(self) -> bool:
         return False

@@ -28,6 +28,7 @@ from cacheservice.rpc.http2.frames import ProtocolError
 from cacheservice.rpc.http2.headers import is_grpc_response
 from cacheservice.rpc.http2.protocol import NO_LINGER, PING
 from cacheservice.rpc.http2.receiver import End
+from cacheservice.rpc.tls import RECORD_BYTES
 from cacheservice.util.address import endpoint
 from cacheservice.util.greenlets import new_poll
 from cacheservice.util.interruptions import raise_if_interrupted
@@ -89,6 +90,7 @@ class PolledConnection:
         self._poller = poller
         self._on_ready = on_ready
         self._socket: Any = None
+        self._is_secure = False
         self._descriptor = -1
         self._step: Callable[[], None] = self._resolve
         self._resolver: threading.Thread | None = None
@@ -200,6 +202,7 @@ class PolledConnection:
             self._begin()
         else:
             self._socket = tls.wrap_socket(self._socket, server_hostname=name, do_handshake_on_connect=False)
+            self._is_secure = True
             self._shake_hands()
 
     def _shake_hands(self) -> None:
@@ -216,8 +219,16 @@ class PolledConnection:
         self._await(select.POLLIN, self._receive)
         self.http2.begin()
 
+    def _native_tls(self) -> Any:
+        """Returns what an open SSLSocket wraps, or None. Its own methods are interpreted."""
+        return getattr(self._socket, "_sslobj", None) if self._is_secure else None
+
     def _receive(self) -> None:
-        data: bytes = self._socket.recv(READ_BYTES)
+        tls = self._native_tls()
+        try:
+            data: bytes = self._socket.recv(READ_BYTES) if tls is None else tls.read(RECORD_BYTES)
+        except ssl.SSLEOFError:
+            data = b""
         if not data:
             raise ConnectionError("the connection was closed")
         self.http2.receive(data)
@@ -248,7 +259,8 @@ class PolledConnection:
             return
         sent = 0
         try:
-            sent = self._socket.send(data)
+            tls = self._native_tls()
+            sent = self._socket.send(data) if tls is None else tls.write(data)
         except OSError as error:
             raise_if_interrupted(error)
             if error.errno is None:

@@ -16,6 +16,7 @@ from cacheservice.rpc.http2.calls import ClientCall, ConnectFailed, UnaryCall
 from cacheservice.rpc.http2.headers import PERMISSION_DENIED, encode_headers, request_head
 from cacheservice.rpc.http2.memory_budget import MemoryBudget
 from cacheservice.rpc.http2.protocol import PING_TIMEOUT_SECONDS, Http2Protocol
+from cacheservice.rpc.tls import TlsTransport
 from cacheservice.util.address import endpoint
 from cacheservice.util.error_copies import copy_error
 from cacheservice.util.futures import UPKEEP, running_loop
@@ -30,26 +31,31 @@ class _Dialed(asyncio.Protocol):
     def __init__(self) -> None:
         self._received = b""
         self._error: Exception | None = None
+        self._changed = asyncio.Event()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)
+        self._changed.set()
 
     def data_received(self, data: bytes) -> None:
         self._received += data
 
     def connection_lost(self, error: Exception | None) -> None:
         self._error = error
+        self._changed.set()
 
     async def hand_over(self, protocol: Http2Protocol, tls: ssl.SSLContext | None, name: str | None) -> None:
         """Performs the TLS handshake, if any, and starts the protocol. Raises OSError."""
-        transport: asyncio.Transport | None = self.transport
         if tls is not None and not self.transport.is_closing():
-            loop = asyncio.get_running_loop()
-            transport = await loop.start_tls(self.transport, self, tls, server_hostname=name)
-        if transport is None or self.transport.is_closing():
+            self._changed.clear()
+            secured, early, self._received = TlsTransport(tls, name), self._received, b""
+            secured.connect(self.transport, self)
+            secured.data_received(early)  # No TLS server speaks first, so any data fails the handshake.
+            await self._changed.wait()
+        if self.transport.is_closing():
             raise self._error or ConnectionError("the connection was closed")
-        transport.set_protocol(protocol)
-        protocol.connection_made(transport)
+        self.transport.set_protocol(protocol)
+        protocol.connection_made(self.transport)
         if self._received:
             protocol.data_received(self._received)
 

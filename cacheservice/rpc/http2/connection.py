@@ -454,7 +454,9 @@ class Stream:
         self._count_sent(size)
         first = header(FrameKind.HEADERS, Flag.END_HEADERS, self.id, len(self.response)) + self.response
         prefix = message_header(0, self.id, self.flag, len(message))
-        self._connection.write_soon(b"".join([first, prefix, message, self._final_frames(trailers)]))
+        connection = self._connection
+        write = connection.write_now if len(connection.streams) == 1 else connection.write_soon
+        write(b"".join([first, prefix, message, self._final_frames(trailers)]))
 
     def send_parts(self, parts: list[bytes | memoryview]) -> None:
         """Like `send`, for a large message in parts that are not copied."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import socket
 import struct
 import sys
@@ -15,7 +14,8 @@ from typing import Any, Final, cast
 from cacheservice.rpc.http2.connection import Accept, Connection, Write, WriteMany
 from cacheservice.rpc.http2.frames import ProtocolError, is_one_frame
 from cacheservice.rpc.http2.memory_budget import MemoryBudget
-from cacheservice.rpc.tls import write_in_pieces
+from cacheservice.rpc.sockets import descriptor_of, write_now
+from cacheservice.rpc.tls import TlsTransport, write_in_pieces
 from cacheservice.util.certificates import names_in
 
 _log = logging.getLogger(__name__)
@@ -61,9 +61,6 @@ NO_LINGER: Final = struct.pack("ii", 1, 0)
 _TCP_INFO: Final[int] = getattr(socket, "TCP_INFO", 0) if sys.platform.startswith("linux") else 0
 
 
-_write: Final[Callable[[int, bytes], int]] = os.write
-
-
 def _discard(_: object) -> None: ...
 
 
@@ -80,23 +77,22 @@ class CorkedWriter:
         self._held: list[bytes] = []
         self._held_bytes = 0
         self._descriptor = -1
-        self._buffered: Callable[[], int] = int
+        self._direct: object = None
 
-    def write_directly(self, descriptor: int, buffered: Callable[[], int]) -> None:
-        """Lets `write_now` use a plain socket whenever its transport has `buffered` no bytes."""
-        self._descriptor, self._buffered = descriptor, buffered
+    def write_directly(self, transport: object) -> None:
+        """Lets `write_now` use the transport's socket. Call it with None before that is closed."""
+        self._direct = transport
+        self._descriptor = -1 if transport is None else descriptor_of(transport)
 
     def write_now(self, data: bytes) -> None:
-        """Writes data that nothing will join. uvloop would hold it until the end of its iteration."""
-        if self._is_corked or self._descriptor < 0 or self._buffered():
+        """Writes data that nothing will join, without waiting for the end of the loop's iteration."""
+        transport = self._direct
+        if self._is_corked or transport is None:
             self.write(data)
-            return
-        try:
-            sent: int = _write(self._descriptor, data)
-        except OSError:
-            sent = 0  # The transport deals with a full or broken socket.
-        if sent < len(data):
-            self._write(data[sent:])
+        elif isinstance(transport, TlsTransport):
+            transport.write(data, True)
+        else:
+            write_now(transport, self._descriptor, data)
 
     def write(self, data: bytes) -> None:
         if not self._is_corked:
@@ -129,7 +125,7 @@ class CorkedWriter:
     def discard(self) -> None:
         """Drops all data from now on, because the socket takes no more."""
         self._write = self._write_many = _discard
-        self._descriptor = -1
+        self._direct = None
 
     def _flush(self) -> None:
         if held := self._held:
@@ -198,8 +194,7 @@ class Http2Protocol(asyncio.Protocol):
         if isinstance(peer, tuple):
             self._expires_at += peer[1] % AGE_JITTER_SECONDS
         self._socket = self._transport.get_extra_info("socket")
-        if self._socket is not None and not is_tls and os.name == "posix":
-            writer.write_directly(self._socket.fileno(), self._transport.get_write_buffer_size)
+        writer.write_directly(transport)
         if self._accept is None and self._socket is not None:
             # Otherwise the kernel would go on sending the requests of a closed connection, for minutes.
             with suppress(OSError):
@@ -300,7 +295,7 @@ class Http2Protocol(asyncio.Protocol):
             )
 
     def eof_received(self) -> None:
-        """Does nothing: the transport closes itself. Under TLS, uvloop does not call it for a bare FIN."""
+        """Does nothing: the transport closes itself."""
 
     def pause_writing(self) -> None:
         if self._transport is not None:
@@ -392,7 +387,7 @@ class Http2Protocol(asyncio.Protocol):
         """Closes the socket at once."""
         if self._transport is not None:
             self._writer.uncork()
-            self._writer.write_directly(-1, int)
+            self._writer.write_directly(None)
             self._is_aborted = True
             self._transport.abort()
 

@@ -3,6 +3,7 @@ from __future__ import annotations
 import asyncio
 import random
 import socket
+from types import SimpleNamespace
 
 import pytest
 
@@ -88,10 +89,16 @@ async def test_nothing_is_written_to_a_socket_that_is_lost(
     assert not written
 
 
+def transport_of(ours: socket.socket, written: list[bytes]) -> object:
+    return SimpleNamespace(
+        get_extra_info={"socket": ours}.get, get_write_buffer_size=written.__len__, write=written.append
+    )
+
+
 def test_a_direct_write_overtakes_nothing(writer: CorkedWriter, written: list[bytes]) -> None:
     ours, theirs = socket.socketpair()
     with ours, theirs:
-        writer.write_directly(ours.fileno(), lambda: len(written))
+        writer.write_directly(transport_of(ours, written))
         writer.write_now(b"a")
         writer.cork()
         writer.write_now(b"b")
@@ -109,7 +116,7 @@ def test_the_transport_gets_what_a_socket_does_not_take(writer: CorkedWriter, wr
     data = random.randbytes(1 << 20)
     with ours, theirs, theirs.makefile("rb") as received:
         ours.setblocking(False)
-        writer.write_directly(ours.fileno(), int)
+        writer.write_directly(transport_of(ours, written))
         writer.write_now(data)
         writer.write_now(b"full")
         ours.close()
