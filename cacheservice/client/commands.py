@@ -606,6 +606,8 @@ class Commands(ABC, Generic[Value]):
             try:
                 if in_loader():
                     read = await router.read_many(part, deadlines, kind=LoaderReadBatch)
+                elif self._near is None and len(keys) == 1 and nearest is self._nearest:
+                    read = await _read_as_many(router, keys[0])
                 elif self._near is None:
                     read = await router.read_many(part, deadlines, nearest=nearest)
                 else:
@@ -855,3 +857,12 @@ def _lookup(key: str, response: pb.GetResponse, values: Values[Value]) -> Lookup
         len(data),
         response.held_bytes or len(data),
     )
+
+
+async def _read_as_many(router: Operations, key: str) -> dict[str, bytes]:
+    """Reads one key with the result and errors of `read_many`, at the cost of a `get`."""
+    try:
+        value = await router.read(key)
+    except CacheServiceError as error:
+        raise error.with_results({}, {key: error}) from None
+    return {} if value is None else {key: value}

@@ -23,6 +23,7 @@ from cacheservice.client.batching.batch import (
     OperationBatch,
     ReadBatch,
     ReleaseLease,
+    RevocationBatch,
     WriteBatch,
     new_request_id,
     new_tuple,
@@ -180,6 +181,25 @@ class Delete(Operation):
     def batch(self, future: Future[Any], deadlines: Deadlines, release_lease: ReleaseLease) -> Batch:
         del release_lease
         return DeleteBatch([self.key], SingleKeyCallers([future]), deadlines)
+
+
+def only_operation(batch: Batch) -> Operation | None:
+    """Returns the operation that a new batch of one row stands for, if it can travel as a flat message."""
+    if len(batch.keys) != 1 or batch.request_id:
+        return None
+    key = batch.keys[0]
+    operation: Operation
+    if isinstance(batch, ReadBatch):
+        if type(batch) is LeasedReadBatch:
+            return GetOrLease(key)
+        return Get(key, batch.nearest) if type(batch) is ReadBatch else None
+    if isinstance(batch, WriteBatch):
+        operation = Set(key, batch.values[0], batch.ttl_ms[0], batch.stale_ms[0], False)
+    elif isinstance(batch, OperationBatch) and type(batch) is not RevocationBatch:
+        operation = batch.operations[0]
+    else:
+        return Delete(key) if isinstance(batch, DeleteBatch) else None
+    return operation if operation.size < MAX_FLAT_BYTES else None
 
 
 class Touch(Operation):

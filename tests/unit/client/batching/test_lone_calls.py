@@ -256,3 +256,21 @@ async def test_a_traced_call_carries_its_context(play: Play, stack: AsyncExitSta
     call.traceparent = f"00-{'1' * 32}-{'2' * 16}-01"
     await asyncio.to_thread(lambda: cache._multiplexers.current().run(call))
     assert node.requests[-1].traceparents == [call.traceparent]
+
+
+@pytest.mark.parametrize(
+    ("method", "argument", "kind"),
+    [
+        ("get_many", ["the only key"], pb.FLAT_KIND_GET),
+        ("set_many", {"the only key": b"v"}, pb.FLAT_KIND_SET),
+        ("delete_many", ["the only key"], pb.FLAT_KIND_DELETE),
+    ],
+)
+async def test_a_batch_of_one_key_is_flat_and_is_retried(
+    stack: AsyncExitStack, alone: Alone, method: str, argument: object, kind: int
+) -> None:
+    relay = await Relay.start(split_address(address_of(await started(stack)))[1], stack)
+    cache = await alone(f"127.0.0.1:{relay.port}")
+    relay.cuts, relay.cuts_at = 1, b"the only key"
+    await getattr(cache, method)(argument)
+    assert pb.ExchangeRequest.FromString(message_with(b"the only key", relay.cut_data[0])).flat.kind == kind
