@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Final
@@ -29,6 +29,7 @@ SLOTS = 1 << 14
 """Number of equal parts of the hash space. Most have the same owners throughout."""
 _SLOT_SHIFT: Final = 64 - 14
 _MAX_GROUPS = 1 << 16
+_digest: Final[Callable[[bytes], bytes]] = xxh3_64_digest
 _UNRESOLVED: Final = 0
 _MIXED: Final = 1
 NOT_COLOCATED: Final[frozenset[str]] = frozenset()
@@ -65,6 +66,10 @@ class _Table:
         """Owners of the keys that belong to each token; filled on demand."""
         self.groups: list[tuple[str, ...]] = [(), ()]
         self._numbers: dict[tuple[str, ...], int] = {}
+
+    def owners_at(self, slot: int) -> tuple[str, ...]:
+        """Returns the owners of all keys in the slot; none if they differ, or are not known yet."""
+        return self.groups[self.slots[slot]]
 
     def number(self, group: tuple[str, ...]) -> int:
         found = self._numbers.get(group)
@@ -132,11 +137,18 @@ class Ring:
         enough. After the primary, nodes in zones that are not used yet come before others.
         """
         table = self._tables.get(count) or self._table(count)
-        return table.groups[table.slots[slot_of(key, self.colocated)]] or self._resolve(table, key, count)
+        return table.owners_at(slot_of(key, self.colocated)) or self._resolve(table, key, count)
 
     def owns(self, node_id: str, keys: Collection[str]) -> bool:
         """Whether the node is the primary of all the keys."""
-        return self.holds(node_id, keys, 1)
+        # Replication needs the table of all owners next, so only one has to be in the processor's cache.
+        count = self.replication_factor
+        table = self._tables.get(count) or self._table(count)
+        for key in keys:
+            owners = table.owners_at(slot_of(key, self.colocated)) or self._resolve(table, key, count)
+            if not owners or owners[0] != node_id:
+                return False
+        return True
 
     def holds(self, node_id: str, keys: Collection[str], count: int) -> bool:
         """Whether the node is among the `count` nodes that hold each of the keys."""
@@ -144,9 +156,8 @@ class Ring:
             # Every member holds every key, for example while one of three nodes is down.
             return any(member.node_id == node_id for member in self.members)
         table = self._tables.get(count) or self._table(count)
-        slots, groups = table.slots, table.groups
         for key in keys:
-            owners = groups[slots[slot_of(key, self.colocated)]] or self._resolve(table, key, count)
+            owners = table.owners_at(slot_of(key, self.colocated)) or self._resolve(table, key, count)
             if node_id not in owners:
                 return False
         return True
@@ -260,7 +271,7 @@ def position_bytes(key: bytes) -> bytes:
 def slot_of(key: str, colocated: frozenset[str]) -> int:
     """Returns the slot of the hash space that the key is in, from 0 to SLOTS - 1."""
     # The first 14 bits of the position. An integer with all 64 takes longer, and is hardly ever needed.
-    digest = xxh3_64_digest((placement_tag(key, colocated) if colocated or "{" in key else key).encode())
+    digest = _digest((placement_tag(key, colocated) if colocated or "{" in key else key).encode())
     return digest[0] << 6 | digest[1] >> 2
 
 
