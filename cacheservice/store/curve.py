@@ -9,6 +9,7 @@ from cacheservice.store.entry import FLAGS
 from cacheservice.store.policy import EvictionPolicy
 from cacheservice.store.segment import Segment
 from cacheservice.store.slots import MAX_SLOTS
+from cacheservice.store.tag_filter import TagFilter
 
 FACTORS = (0.5, 1.0, 2.0)
 MAX_SAMPLED = 2_048
@@ -32,7 +33,7 @@ class _Miniature:
     def __init__(self, make_policy: Callable[[], EvictionPolicy], max_bytes: float) -> None:
         self.max_bytes = max_bytes
         self.hits = 0
-        self.entries = Segment(make_policy(), _cost)
+        self.entries = Segment(make_policy(), _cost, TagFilter(0))
 
     def get(self, key: str, dead: bytes) -> bool:
         stored = self.entries.get(key, hash(key))

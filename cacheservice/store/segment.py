@@ -14,6 +14,7 @@ from cacheservice.store.expiry import ExpiryIndex
 from cacheservice.store.policy import EvictionPolicy
 from cacheservice.store.slots import FIRST_SLOT, Renumbering
 from cacheservice.store.table import Table
+from cacheservice.store.tag_filter import TagFilter
 
 MAX_ENTRIES = 1_280
 """Maximum number of entries in a segment; a larger one is split."""
@@ -30,9 +31,13 @@ class Segment:
     `key_hash` is `hash(key)`, and `cost` is the result of the cost function for the entry.
     """
 
-    __slots__ = ("_cost", "_read", "bytes", "depth", "expiry", "policy", "table", "tags")
+    __slots__ = ("_cost", "_read", "_tag_filter", "bytes", "depth", "expiry", "policy", "table", "tags")
 
-    def __init__(self, policy: EvictionPolicy, cost: Callable[[str, bytes], int], depth: int = 0) -> None:
+    def __init__(
+        self, policy: EvictionPolicy, cost: Callable[[str, bytes], int], tag_filter: TagFilter, depth: int = 0
+    ) -> None:
+        """All segments of a store share its `tag_filter`."""
+        self._tag_filter = tag_filter
         self.table = Table()
         self.policy = policy
         self.expiry = ExpiryIndex()
@@ -141,13 +146,14 @@ class Segment:
 
     def merged(self, other: Segment) -> Segment:
         """Returns a segment with the entries of both halves of a split. Neither half changes."""
-        merged = Segment(self.policy, self._cost, self.depth - 1)
+        merged = Segment(self.policy, self._cost, self._tag_filter, self.depth - 1)
         merged._copy_all(self)
         renumbering = [0] * other.table.end
         for slot in other.table.slots():
             key, packed = other.table.key(slot), other.table.packed(slot)
             renumbering[slot] = merged.table.add(key, hash(key), packed)
-            merged._index(renumbering[slot], packed)
+            merged.expiry.record(renumbering[slot], packed)
+            merged.tags.add(renumbering[slot], tags_of(packed))
         merged.policy.absorb(other.policy, renumbering)
         merged.bytes = self.bytes + other.bytes
         return merged
@@ -184,11 +190,17 @@ class Segment:
     def _index(self, slot: int, packed: bytes) -> None:
         self.expiry.record(slot, packed)
         if packed[FLAGS]:
-            self.tags.add(slot, tags_of(packed))
+            tags = tags_of(packed)
+            self.tags.add(slot, tags)
+            for tag in tags:
+                self._tag_filter.add(tag)
 
     def _unindex(self, slot: int, packed: bytes) -> None:
         if packed[FLAGS]:
-            self.tags.remove(slot, tags_of(packed))
+            tags = tags_of(packed)
+            self.tags.remove(slot, tags)
+            for tag in tags:
+                self._tag_filter.remove(tag)
 
 
 class Split:
@@ -239,7 +251,7 @@ class Split:
             pass
         segment = self.segment
         segment.depth += 1
-        other = Segment(segment.policy, segment._cost, segment.depth)
+        other = Segment(segment.policy, segment._cost, segment._tag_filter, segment.depth)
         other.bytes = self._going_bytes
         segment.bytes -= other.bytes
         other._copy_from(segment, self._going, self._copies[0])

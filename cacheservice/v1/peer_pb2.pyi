@@ -39,6 +39,10 @@ class _FlatPeerKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_FlatPeer
     """As `replicate`, stores a plain entry: `version`, `value`, `ttl_ms`, `age_ms` and `completions` -> `version`."""
     FLAT_PEER_KIND_OTHER_COPY: _FlatPeerKind.ValueType  # 4
     """As `replicate`, stores the ReplicaEntry that is serialised in `value`, with `completions` -> `version`."""
+    FLAT_PEER_KIND_GET_ENTRY: _FlatPeerKind.ValueType  # 5
+    """As `forward` with one hop left, a Get of `key` whose known_version is `version` -> `outcome`, `value`, `version`,
+    the time to live in `first`, the age in `second`, and held_bytes in `third`. Any other result is a ForwardResponse.
+    """
 
 class FlatPeerKind(_FlatPeerKind, metaclass=_FlatPeerKindEnumTypeWrapper):
     """What a FlatPeerRequest asks for. Any other outcome than the one described gets the response of `owned` or
@@ -53,6 +57,10 @@ FLAT_PEER_KIND_PLAIN_COPY: FlatPeerKind.ValueType  # 3
 """As `replicate`, stores a plain entry: `version`, `value`, `ttl_ms`, `age_ms` and `completions` -> `version`."""
 FLAT_PEER_KIND_OTHER_COPY: FlatPeerKind.ValueType  # 4
 """As `replicate`, stores the ReplicaEntry that is serialised in `value`, with `completions` -> `version`."""
+FLAT_PEER_KIND_GET_ENTRY: FlatPeerKind.ValueType  # 5
+"""As `forward` with one hop left, a Get of `key` whose known_version is `version` -> `outcome`, `value`, `version`,
+the time to live in `first`, the age in `second`, and held_bytes in `third`. Any other result is a ForwardResponse.
+"""
 Global___FlatPeerKind: _TypeAlias = FlatPeerKind  # noqa: Y015
 
 @_typing.final
@@ -1934,29 +1942,51 @@ class InvalidateResponse(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    REMOVED_FIELD_NUMBER: _builtins.int
+    @_typing.final
+    class RemovedByEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    REMOVED_BY_FIELD_NUMBER: _builtins.int
     DISK_ERROR_FIELD_NUMBER: _builtins.int
     IS_UNSAVED_FIELD_NUMBER: _builtins.int
     IS_STARTING_FIELD_NUMBER: _builtins.int
-    removed: _builtins.int
-    """Number of removed entries of which the receiver is the primary."""
     disk_error: _builtins.str
     """Set if the receiver's disk fails, and may still have covered entries with journal = "write"."""
     is_unsaved: _builtins.bool
     """Whether the receiver's disk fails, and lacks range tombstones that concern such namespaces, with or without entries."""
     is_starting: _builtins.bool
     """Whether the receiver still reads its files, and will log the range tombstones only afterwards."""
+    @_builtins.property
+    def removed_by(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """Number of removed entries of which the receiver is the primary, by tag or prefix."""
+
     def __init__(
         self,
         *,
-        removed: _builtins.int = ...,
+        removed_by: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         disk_error: _builtins.str = ...,
         is_unsaved: _builtins.bool = ...,
         is_starting: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk_error", b"disk_error", "is_starting", b"is_starting", "is_unsaved", b"is_unsaved", "removed", b"removed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk_error", b"disk_error", "is_starting", b"is_starting", "is_unsaved", b"is_unsaved", "removed_by", b"removed_by"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -37,7 +37,7 @@ def overload(monkeypatch: pytest.MonkeyPatch) -> None:
     remove, invalidate = Sweeps.remove, SimNode.invalidate
     lost: set[tuple[str, RangeTombstone]] = set()
 
-    async def remove_slowly(*arguments: Any) -> int:
+    async def remove_slowly(*arguments: Any) -> object:
         await asyncio.sleep(SWEEP_SECONDS)
         return await remove(*arguments)
 

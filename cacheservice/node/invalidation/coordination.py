@@ -8,7 +8,7 @@ See sender.py for how it reaches them.
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Coroutine, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -33,11 +33,13 @@ from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.deferred import Deferred
+from cacheservice.node.invalidation.batcher import BatchResult, Invalidation, InvalidationBatcher
 from cacheservice.node.invalidation.flusher import Flusher
 from cacheservice.node.invalidation.sender import RangeTombstoneSender
 from cacheservice.node.observer import ClusterObserver
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
+from cacheservice.node.shard.stats.traffic import CALLER
 from cacheservice.node.shard.sweeps import Sweeps
 from cacheservice.node.shard.tombstones import (
     FLUSHED_KINDS,
@@ -139,6 +141,7 @@ class Invalidations:
         self._peers = peers
         self._unawaited_sync: asyncio.Future[str] | None = None
         self._admissions: defaultdict[str, _Admission] = defaultdict(_Admission)
+        self._batcher = InvalidationBatcher(self._invalidate_batch)
 
     def record(self, tombstone: RangeTombstone) -> None:
         """Records a range tombstone that was made or restored here, so that the other nodes get it, too."""
@@ -246,24 +249,29 @@ class Invalidations:
         admission = self._admissions[self._shard.account()]
         with before_any_effect():
             await admission.enter(len(patterns), timeout_ms // 2)
-        give_up_at = deadline - timeout_ms // 10
+        # Prefixes cost their sweeps rather than their calls, and a failing disk fails only some tags.
+        may_share = plain_kind(kind) is RangeKind.TAG and not self._shard.disk.failure
+        group = (kind, CALLER.get()) if may_share else object()
         try:
-            return await self._coordinate(kind, patterns, deadline, give_up_at)
-        except NoOwnerReachable as error:
-            # A tag may cover any key. Those that are still served must not stay stale for the others' sake.
-            is_refused = kind is RangeKind.TAG and error.metadata.get(INVALIDATION_KEY) == REFUSED
-            if is_refused and self._covered(RangeTombstone(RangeKind.VOLATILE_TAG, "", 0)):
-                with suppress(CacheServiceError):
-                    await self._coordinate(RangeKind.VOLATILE_TAG, patterns, deadline, give_up_at)
-            raise
+            return await self._batcher.invalidate(Invalidation(kind, patterns, timeout_ms, deadline), group)
         finally:
             admission.leave(len(patterns))
 
-    async def _coordinate(
-        self, kind: RangeKind, patterns: list[str], deadline: int, give_up_at: int
-    ) -> InvalidationResult:
-        removed, is_first = 0, True
-        announced = [RangeTombstone(kind, pattern, 0) for pattern in patterns]
+    async def _invalidate_batch(self, batch: Invalidation, is_announced: asyncio.Event) -> BatchResult:
+        try:
+            return await self._coordinate(batch, is_announced)
+        except NoOwnerReachable as error:
+            # A tag may cover any key. Those that are still served must not stay stale for the others' sake.
+            is_refused = batch.kind is RangeKind.TAG and error.metadata.get(INVALIDATION_KEY) == REFUSED
+            if is_refused and self._covered(RangeTombstone(RangeKind.VOLATILE_TAG, "", 0)):
+                with suppress(CacheServiceError):
+                    await self._coordinate(batch._replace(kind=RangeKind.VOLATILE_TAG), is_announced)
+            raise
+
+    async def _coordinate(self, batch: Invalidation, is_announced: asyncio.Event) -> BatchResult:
+        deadline, give_up_at = batch.deadline, batch.deadline - batch.timeout_ms // 10
+        removed, is_first = Counter[str](), True
+        announced = [RangeTombstone(batch.kind, pattern, 0) for pattern in batch.patterns]
         while self._clock.now_ms() < give_up_at:
             with before_any_effect(is_first=is_first):
                 # Otherwise retries would fill the nodes with announcements.
@@ -272,11 +280,12 @@ class Invalidations:
                 if announcement is None:
                     continue
                 await self._until_available(announced, give_up_at)
+            is_announced.set()
             if announcement.closed_at <= deadline and self._clock.now_ms() < announcement.open_until:
                 result, is_complete = await self._execute(announcement, deadline, give_up_at)
                 removed, is_first = removed + result.removed, False
                 if is_complete:
-                    return InvalidationResult(removed, result.unreachable)
+                    return BatchResult(removed, result.unreachable)
             else:
                 await asyncio.sleep(0.001)  # With a millisecond left, no announcement is long enough.
         with before_any_effect(is_first=is_first):
@@ -334,7 +343,7 @@ class Invalidations:
 
     async def _execute(
         self, announcement: _Announcement, deadline: int, give_up_at: int
-    ) -> tuple[InvalidationResult, bool]:
+    ) -> tuple[BatchResult, bool]:
         """Applies the range tombstones on all nodes. Returns the result, and False if a pass must follow."""
         # That is so if the announcement has expired or missed a member, because an edit may have escaped.
         tombstones, unreachable = announcement.tombstones, announcement.unreachable
@@ -358,10 +367,12 @@ class Invalidations:
             if each.disk_error and is_complete:
                 reason = f"invalidated, but not on the disk of {node_id}: {each.disk_error}"
                 raise NotOnDisk(reason, **{INVALIDATION_KEY: APPLIED})
-        removed = sum(each.removed for each in applied.values())
+        removed: Counter[str] = Counter()
+        for each in applied.values():
+            removed.update(each.removed)
         excluded = [node_id for node_id in others if node_id not in remote]
         unreachable = list(dict.fromkeys([*unreachable, *excluded, *self.recently_dead()]))
-        return InvalidationResult(removed, tuple(unreachable)), is_complete
+        return BatchResult(removed, tuple(unreachable)), is_complete
 
     async def _send(
         self, node_ids: list[str], tombstones: list[RangeTombstone], deadline: int, fail_at: int
@@ -513,8 +524,9 @@ class Invalidations:
 
         Raises NotReady for a version that this node's clock cannot follow, and for a slow disk.
         """
-        removed, durable, has_known = 0, None, False
-        sweeps: list[asyncio.Future[int]] = []
+        removed: Counter[str] = Counter()
+        durable, has_known = None, False
+        sweeps: list[asyncio.Future[Counter[str]]] = []
         for _, group in groupby(tombstones, lambda tombstone: (tombstone.kind, tombstone.version)):
             together = list(group)
             if new := list(filter(self._shard.add_range_tombstone, together)):
@@ -525,16 +537,16 @@ class Invalidations:
             durable = self._shard.disk.wait_for_range_tombstones(together, MAX_SYNC_MS) or durable
             has_known |= new != together
             if len(sweeps) == CONCURRENT_SWEEPS:
-                removed += await sweeps.pop(0)
+                removed.update(await sweeps.pop(0))
         for sweep in sweeps:
-            removed += await sweep
+            removed.update(await sweep)
         # The sweep of a known range tombstone, or of a later one, may not have ended.
         if has_known and self._shard.running_sweeps:
             await asyncio.wait(self._shard.running_sweeps)
         return await self._applied(removed, tombstones, durable)
 
     async def _applied(
-        self, removed: int, tombstones: Sequence[RangeTombstone], durable: Deferred[str] | None
+        self, removed: Counter[str], tombstones: Sequence[RangeTombstone], durable: Deferred[str] | None
     ) -> Applied:
         """Waits for the disk, and returns this node's confirmation. Raises NotReady if the disk is slow."""
         disk = self._shard.disk
@@ -556,21 +568,26 @@ class Invalidations:
         """Whether this node's disk still lacks range tombstones that it confirmed while excluded."""
         return self._unawaited_sync is not None and not self._unawaited_sync.done()
 
-    def _remove(self, tombstones: list[RangeTombstone]) -> asyncio.Future[int]:
+    def _remove(self, tombstones: list[RangeTombstone]) -> asyncio.Future[Counter[str]]:
         """Removes the entries of range tombstones of one kind and version, even if the caller is cancelled.
 
         The range tombstones are already recorded, so nobody would remove the entries later.
         """
+        if not self._sweeps.may_remove(tombstones):
+            self._publish(tombstones)
+            done = asyncio.get_running_loop().create_future()
+            done.set_result(Counter())
+            return done
         sweep = asyncio.create_task(self._sweep(tombstones))
         self._shard.running_sweeps[sweep] = tombstones
         sweep.add_done_callback(self._shard.running_sweeps.pop)
         return asyncio.shield(sweep)
 
-    async def _sweep(self, tombstones: list[RangeTombstone]) -> int:
+    async def _sweep(self, tombstones: list[RangeTombstone]) -> Counter[str]:
         kind = tombstones[0].kind
 
-        def on_removed(key: str) -> bool:
-            self._shard.observer.invalidated(key, tombstones)
+        def on_removed(key: str, tombstone: RangeTombstone) -> bool:
+            self._shard.observer.invalidated(key, [tombstone])
             if plain_kind(kind) is RangeKind.TAG:  # A request for a lease names no tags.
                 self._shard.settling.changed(key)
             return self._ownership.is_primary(key)
@@ -582,8 +599,12 @@ class Invalidations:
         try:
             return await self._sweeps.remove(tombstones, on_removed, None if kind is plain else is_spared)
         finally:
-            for tombstone in tombstones:
-                self._shard.changes.invalidated(RangeTombstone(plain, tombstone.pattern, tombstone.version))
+            self._publish(tombstones)
+
+    def _publish(self, tombstones: list[RangeTombstone]) -> None:
+        """Tells the change feed that the entries of the range tombstones are gone."""
+        for kind, pattern, version in tombstones:
+            self._shard.changes.invalidated(RangeTombstone(plain_kind(kind), pattern, version))
 
     async def propagate(self, timeout_ms: int) -> None:
         """Sends range tombstones to the nodes that lack them. Must be called often."""

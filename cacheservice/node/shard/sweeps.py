@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Iterator
 from heapq import heappush, heapreplace
 from typing import NamedTuple
 
@@ -13,6 +14,7 @@ from cacheservice.node.shard.compression import Compression, size_of
 from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone, plain_kind
 from cacheservice.store import PartitionedStore, Store, Usage, dead_before
 from cacheservice.store.entry import contents_bytes, is_collection, value_start
+from cacheservice.store.store import RemovedEntry
 from cacheservice.util.scheduler import Scheduler
 
 MAX_NAMESPACES = 1_000
@@ -46,28 +48,41 @@ class Sweeps:
         self._usage: Usage = {}
         self._counts_at = 0
 
+    def may_remove(self, tombstones: list[RangeTombstone]) -> bool:
+        """Whether `remove` may find an entry. The answer takes no longer in a large store."""
+        if plain_kind(tombstones[0].kind) is not RangeKind.TAG:
+            return True
+        filters = [part.tag_filter for part in self._store.parts.values()]
+        return any(tags.may_have(each.pattern) for tags in filters for each in tombstones)
+
     async def remove(
         self,
         tombstones: list[RangeTombstone],
-        counts: Callable[[str], bool],
+        counts: Callable[[str, RangeTombstone], bool],
         is_spared: Callable[[str], bool] | None = None,
-    ) -> int:
-        """Removes the entries that `tombstones` cover; returns how many satisfy `counts(key)`.
+    ) -> Counter[str]:
+        """Removes the entries that `tombstones` cover, which must all have one kind and version.
 
-        All must have one kind and version.
-        By tag, it costs as much as the same number of deletions; by prefix, it also looks at every key.
+        Calls `counts` with each key and one range tombstone that covers it, and returns by pattern how often
+        that was true. By tag, it costs as much as the same number of deletions; by prefix, it also looks at
+        every key.
         """
-        patterns, version = [tombstone.pattern for tombstone in tombstones], tombstones[0].version
+        by_pattern, version = {each.pattern: each for each in tombstones}, tombstones[0].version
+        steps: Iterator[list[RemovedEntry]]
         if plain_kind(tombstones[0].kind) is RangeKind.TAG:
-            steps = self._store.invalidate_tag(patterns, version, is_spared)
+            steps = self._store.invalidate_tag(list(by_pattern), version, is_spared)
         else:
             steps = (
-                step for each in patterns for step in self._store.invalidate_prefix(each, version, is_spared)
+                [(key, (prefix,)) for key, _ in step]
+                for prefix in by_pattern
+                for step in self._store.invalidate_prefix(prefix, version, is_spared)
             )
-        counted = 0
+        counted: Counter[str] = Counter()
         await self._scheduler.pause("invalidation")
         for removed in steps:
-            counted += sum(counts(key) for key, _ in removed)
+            for key, patterns in removed:
+                pattern = next(filter(by_pattern.__contains__, patterns), tombstones[0].pattern)
+                counted[pattern] += counts(key, by_pattern[pattern])
             await self._scheduler.pause("invalidation")
         return counted
 

@@ -6,7 +6,7 @@ drop expired ones. Those stay in force until the node's background work calls `e
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import NamedTuple, assert_never
@@ -253,8 +253,8 @@ def _moment(ramp: Ramp, key: str) -> int:
 class Applied(NamedTuple):
     """A node's confirmation that it has removed the entries of some range tombstones from its memory."""
 
-    removed: int
-    """Number of removed entries whose primary is this node."""
+    removed: Mapping[str, int]
+    """Number of removed entries whose primary is this node, by tag or prefix."""
     disk_error: str = ""
     """Set if its disk fails, and may still have covered entries with `journal = "write"`."""
     is_unsaved: bool = False

@@ -52,7 +52,14 @@ from cacheservice.resp.transaction import build
 from cacheservice.server.codecs import collections, columns, decode, encode
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.v1 import cache_pb2, peer_pb2
-from cacheservice.wire.flat import FlatRequest, hash_request
+from cacheservice.wire.flat import (
+    MAX_FLAT_BYTES,
+    PEER_GET_ENTRY,
+    FlatPeerRequest,
+    FlatRequest,
+    FlatResponse,
+    hash_request,
+)
 from cacheservice.wire.status import from_status, to_status
 
 _MAX_UINT32: Final = 2**32 - 1
@@ -269,6 +276,34 @@ def results_from_proto(response: peer_pb2.ForwardResponse) -> list[Result]:
     versions: list[int] = columns.listed(response.stored.versions)
     replicas: list[int] = columns.listed(response.stored.replicas)
     return [SetResult(True, version, replicas[row]) for row, version in enumerate(versions)]
+
+
+def flat_get(operation: Operation) -> FlatPeerRequest | None:
+    """Returns a forwarded operation as a flat message; None unless it is a plain read of the primary."""
+    if not isinstance(operation, Get) or operation.lease or operation.nearest or operation.in_loader:
+        return None
+    request = FlatPeerRequest(PEER_GET_ENTRY, operation.key)
+    request.version = operation.known_version
+    return request
+
+
+def flat_get_result(result: Result) -> FlatResponse | None:
+    """Returns the result of a `flat_get` as a flat message; None unless it is small, and this node's own."""
+    if not isinstance(result, GetResult) or result.hops or result.from_replica:
+        return None
+    value = result.value
+    if not isinstance(value, bytes) or len(value) >= MAX_FLAT_BYTES:
+        return None
+    return FlatResponse(
+        int(result.outcome), value, result.version, result.ttl_ms, result.age_ms, result.held_bytes
+    )
+
+
+def get_result_from_flat(response: FlatResponse, served_by: str) -> GetResult:
+    """The reverse of `flat_get_result`."""
+    result = GetResult(_OUTCOMES[response.outcome], response.value, response.version, served_by=served_by)
+    result.ttl_ms, result.age_ms, result.held_bytes = response.first, response.second, response.third
+    return result
 
 
 def result_from_proto(result: peer_pb2.OperationResult) -> Result:

@@ -98,7 +98,7 @@ class PeerServicer:
         access, exchange, begin = self._access, self._exchange, self._begin
         stream = exchange.open_stream(partial(access.check_sender, context) if access.has_rules else None)
         return Pipeline(
-            lambda request: begin(request, stream),
+            exchange.handler_for(stream, begin),
             read=read_peer_request,
             shed=exchange.shed,
             on_slow=self._on_slow,
@@ -188,7 +188,8 @@ class PeerServicer:
         tombstones = list(map(peer_codec.range_tombstone_from_proto, request.invalidate.range_tombstones))
         CALLER.set(request.invalidate.caller)
         applied = await self._node.invalidations.apply(tombstones)
-        return _Response(invalidate=peer_pb2.InvalidateResponse(**applied._asdict()))
+        fields = applied._asdict()
+        return _Response(invalidate=peer_pb2.InvalidateResponse(removed_by=fields.pop("removed"), **fields))
 
     async def _regions(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:
         node, sent = self._node, request.regions.request

@@ -22,7 +22,7 @@ from cacheservice.telemetry.latency import QUEUE, REASONS, CallWaits
 from cacheservice.v1 import admin_pb2 as pb
 from cacheservice.v1 import cache_pb2, peer_pb2
 from cacheservice.wire import flat
-from cacheservice.wire.flat import FlatPeerRequest, FlatRequest
+from cacheservice.wire.flat import PEER_GET, FlatPeerRequest, FlatRequest
 from cacheservice.wire.status import EXCHANGE, PEER_EXCHANGE
 
 MINUTES: Final = 5
@@ -179,7 +179,8 @@ def describe_peer_request(request: peer_pb2.PeerServiceExchangeRequest | FlatPee
             caller = peer_pb2.PeerHeader.FromString(request.header).caller
         except DecodeError:
             caller = ""
-        return f"{PEER_EXCHANGE[1:]} owned", request.key, caller
+        call = "owned" if request.kind == PEER_GET else "forward"
+        return f"{PEER_EXCHANGE[1:]} {call}", request.key, caller
     kind = request.WhichOneof("request")
     if kind is None:
         return PEER_EXCHANGE[1:], "", ""

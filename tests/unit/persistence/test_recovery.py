@@ -241,15 +241,15 @@ async def test_a_snapshot_has_the_range_tombstone_of_a_running_sweep_although_it
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     clock = ManualClock(NOW)
-    node, is_captured = node_with(clock), asyncio.Event()
+    node, is_captured = node_with(clock), asyncio.Future[dict[str, int]]()
     merging.merge(node.shard, Change.of("key", Entry(b"old", 1, NOW)))
-    monkeypatch.setattr(node.sweeps, "remove", lambda *_: is_captured.wait())
+    monkeypatch.setattr(node.sweeps, "remove", lambda *_: is_captured)
     applying = asyncio.create_task(node.invalidations.apply([RangeTombstone(RangeKind.PREFIX, "k", 2)]))
     await asyncio.sleep(0)
     clock.advance(RANGE_TOMBSTONE_MS)
     node.shard.range_tombstones.expire()
     blocks = [block async for block in capture(node.shard, clock)]
-    is_captured.set()
+    is_captured.set_result({})
     await applying
     blocks.sort(key=lambda block: block.restore_order)
     assert not (await restored(blocks, SnapshotTime.of(clock), clock)).shard.holds("key")

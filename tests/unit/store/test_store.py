@@ -590,7 +590,7 @@ def test_the_steps_of_an_invalidation_by_tag_are_bounded_by_work_and_not_by_segm
     for number in range(1_000):
         store.set(f"p:{number}", pack(Entry(b"", 1, 0, tags=("red", str(number)))))
     assert list(map(len, store.invalidate_tag(["1"], 1))) == [1]
-    assert len(list(store.invalidate_tag(["blue"] * TAG_LOOKUPS_PER_STEP, 1))) >= len(list(places(store))) > 1
+    assert len(list(store.invalidate_tag(["2"] * TAG_LOOKUPS_PER_STEP, 0))) >= len(list(places(store))) > 1
     assert max(map(len, store.invalidate_tag(["red"], 1))) == REMOVALS_PER_STEP
     assert not len(store)
 

@@ -21,7 +21,7 @@ from hypothesis.stateful import (
 from cacheservice.errors import EntryTooLarge
 from cacheservice.store import POLICIES, Entry, Packed, Store, pack, unpack
 from cacheservice.store import store as store_module
-from cacheservice.store.entry import MAX_TIME, dead_at, version_of
+from cacheservice.store.entry import MAX_TIME, dead_at
 from cacheservice.store.expiry import TICK_MS
 from cacheservice.store.segment import HASH_BITS, Segment
 from cacheservice.store.store import FoundEntry, RemovedEntry
@@ -255,7 +255,7 @@ class StoreAgainstDict(RuleBasedStateMachine):
     def _invalidate(self, steps: Iterator[list[RemovedEntry]], keys: set[str]) -> None:
         held, invalidated = self.held(), self.store.stats.invalidated
         assert sorted(each for step in steps for each in step) == sorted(
-            (key, version_of(held[key])) for key in keys
+            (key, unpack(Packed(held[key])).tags) for key in keys
         )
         assert self.held() == {key: packed for key, packed in held.items() if key not in keys}
         assert self.store.stats.invalidated - invalidated == len(keys)

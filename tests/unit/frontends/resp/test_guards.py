@@ -111,7 +111,9 @@ async def test_a_forbidden_command_fails_no_other_on_its_key(
     redis = await guarded.connect(ssl=tls)
     put(tmp_path / "access.toml", (NODES + APPLICATIONS.replace('write = ["web:"]', 'write = [""]')).encode())
     await redis("AUTH web")
-    await until(lambda: guarded.servers["n1"]._access._lookup((), "Bearer web").write.allows("k"))
+    rights = guarded.servers["n1"]._access
+    caller = rights.authenticate((), "Bearer web")
+    await until(lambda: rights.principal(caller).write.allows("k"))
     replies = await redis.pipeline("RPUSH k a", "RPUSH k b", "LPOP k", "RPUSH k c")
     assert replies.pop(2).startswith("NOPERM")
     assert replies == [1, 2, 3]

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from cacheservice.clock import LOGICAL_BITS, MAX_AHEAD_MS, MAX_FOLLOWED_MS
-from cacheservice.errors import NoOwnerReachable, NotReady
+from cacheservice.errors import DeadlineExceeded, NoOwnerReachable, NotReady
 from cacheservice.node.invalidation import coordination
 from cacheservice.node.invalidation import sender as sending
 from cacheservice.node.operations import Change, Set
@@ -230,8 +230,8 @@ async def test_what_was_begun_is_done_though_the_caller_goes_away(cluster: Clust
 async def test_the_same_range_tombstone_removes_nothing_twice(cluster: Cluster) -> None:
     tombstone = RangeTombstone(RangeKind.TAG, "t", cluster.nodes["n1"].shard.next_version())
     here = sum(RING.owners(key, 1) == ("n1",) for key in KEYS)
-    assert (await cluster.nodes["n1"].invalidations.apply([tombstone])).removed == here > 0
-    assert (await cluster.nodes["n1"].invalidations.apply([tombstone])).removed == 0
+    assert (await cluster.nodes["n1"].invalidations.apply([tombstone])).removed == {tombstone.pattern: here}
+    assert (await cluster.nodes["n1"].invalidations.apply([tombstone])).removed == {}
 
 
 async def test_the_response_comes_in_time_though_others_hang(cluster: Cluster) -> None:
@@ -333,10 +333,47 @@ async def test_concurrent_invalidations_count_their_own_entries(cluster: Cluster
     assert [each.removed for each in done] == [0, 10]
 
 
+async def test_tags_that_meet_share_their_calls_and_keep_their_counts(cluster: Cluster) -> None:
+    await cluster.execute("n1", *(Set(f"page:{number}", b"v", tags=("x", "few")) for number in range(3)))
+    first = asyncio.create_task(invalidate(cluster, "n1", RangeKind.TAG, "first"))
+    await asyncio.sleep(0)
+    later = []
+    for tag in ("t", "none", "few", "t"):
+        await asyncio.sleep(0)
+        later.append(asyncio.create_task(invalidate(cluster, "n1", RangeKind.TAG, tag)))
+    assert [each.removed for each in await asyncio.gather(first, *later)] == [0, len(KEYS), 0, 3, 0]
+    assert [size for _, target, size in tombstones_sent(cluster) if target == "n2"] == [1, 3]
+
+
+async def test_a_cancelled_invalidation_leaves_its_batch_to_the_others(cluster: Cluster) -> None:
+    await cluster.execute("n1", Set("page:1", b"v", tags=("page",)))
+    gone, stays = (
+        asyncio.create_task(invalidate(cluster, "n1", RangeKind.TAG, tag)) for tag in ("page", "t")
+    )
+    await asyncio.sleep(0)
+    gone.cancel()
+    assert (await stays).removed == len(KEYS)
+
+
+async def test_a_hurried_invalidation_does_not_fail_a_patient_one(cluster: Cluster) -> None:
+    invalidations = cluster.nodes["n1"].invalidations
+    calls = (invalidations.invalidate(RangeKind.TAG, tag, ms) for tag, ms in (("x", 0), ("t", TIMEOUT_MS)))
+    hurried, patient = await asyncio.gather(*calls, return_exceptions=True)
+    assert isinstance(hurried, DeadlineExceeded)
+    assert patient == InvalidationResult(len(KEYS), ())
+
+
+async def test_a_tag_that_no_entry_has_needs_no_sweep(cluster: Cluster) -> None:
+    await invalidate(cluster, "n1", RangeKind.TAG, "t")
+    steps = [node.shard.scheduler.stats["invalidation"].steps for node in cluster.nodes.values()]
+    await invalidate(cluster, "n1", RangeKind.TAG, "t")
+    assert [node.shard.scheduler.stats["invalidation"].steps for node in cluster.nodes.values()] == steps
+
+
 async def test_a_tag_does_not_wait_for_the_sweep_of_a_prefix(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(cluster.nodes["n2"].sweeps, "remove", lambda *_: asyncio.sleep(0.2, 0))
+    monkeypatch.setattr(cluster.nodes["n2"].sweeps, "remove", lambda *_: asyncio.sleep(0.2, {}))
     slow = asyncio.create_task(invalidate(cluster, "n1", RangeKind.PREFIX, "other:"))
     await asyncio.sleep(0.05)
     monkeypatch.undo()

@@ -288,7 +288,7 @@ async def test_invalidations_beyond_the_limit_wait_for_half_of_their_timeout(
 ) -> None:
     invalidations = cluster.nodes["n1"].invalidations
     monkeypatch.setattr("cacheservice.node.invalidation.coordination.MAX_COORDINATED", 2)
-    monkeypatch.setattr(invalidations.sender, "_request", lambda *_: asyncio.sleep(0.2, Applied(0)))
+    monkeypatch.setattr(invalidations.sender, "_request", lambda *_: asyncio.sleep(0.2, Applied({})))
     calls = (invalidations.invalidate(RangeKind.TAG, f"t{each}", 1_000) for each in range(8))
     results = await asyncio.gather(*calls, return_exceptions=True)
     assert [isinstance(each, NotReady) for each in results] == [False] * 6 + [True] * 2
@@ -311,7 +311,7 @@ async def test_an_application_cannot_keep_the_operator_from_a_flush(
     node = cluster.nodes["n1"]
     node.shard.budgets.accounts = Accounts({"": "blog"}, ["blog"])
     monkeypatch.setattr("cacheservice.node.invalidation.coordination.MAX_COORDINATED", 2)
-    monkeypatch.setattr(node.invalidations.sender, "_request", lambda *_: asyncio.sleep(0.2, Applied(0)))
+    monkeypatch.setattr(node.invalidations.sender, "_request", lambda *_: asyncio.sleep(0.2, Applied({})))
 
     async def flood() -> None:
         CALLER.set("blog")

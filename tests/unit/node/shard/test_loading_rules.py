@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -297,7 +298,7 @@ def test_a_loader_misses_the_value_of_a_load_from_before_a_flush(at: Fixture) ->
 async def test_a_loader_misses_what_awaits_the_last_sweep_of_a_flush(at: Fixture) -> None:
     at.set(tags=("t",))
     invalidate(at, "t", RangeKind.FLUSHED_TAG)
-    sweep = asyncio.create_task(asyncio.sleep(0, 0))
+    sweep = asyncio.create_task(asyncio.sleep(0, Counter[str]()))
     at.shard.running_sweeps[sweep] = list(at.shard.range_tombstones)
     assert [reading.get(at.shard, Get("a", in_loader=each)).value for each in (False, True)] == [b"v", b""]
     await sweep

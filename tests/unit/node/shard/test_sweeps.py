@@ -45,8 +45,10 @@ async def test_others_have_their_turn_meanwhile(store: Store, sweeps: Sweeps) ->
             await asyncio.sleep(0)
 
     task = asyncio.create_task(other())
-    assert await sweeps.remove([RangeTombstone(RangeKind.TAG, "t1", 1)], lambda _: True) == 10_000
-    assert await sweeps.remove([RangeTombstone(RangeKind.PREFIX, "key:", 1)], lambda _: True) == 20_000
+    assert await sweeps.remove([RangeTombstone(RangeKind.TAG, "t1", 1)], lambda *_: True) == {"t1": 10_000}
+    assert await sweeps.remove([RangeTombstone(RangeKind.PREFIX, "key:", 1)], lambda *_: True) == {
+        "key:": 20_000
+    }
     task.cancel()
     assert turns > 10
     assert len(store) == 0

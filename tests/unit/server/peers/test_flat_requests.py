@@ -9,7 +9,7 @@ import pytest
 
 from cacheservice.errors import InvalidArgument
 from cacheservice.node.cluster.transport import PeerUnreachable
-from cacheservice.node.operations import Change, GetOutcome, Set, SetResult
+from cacheservice.node.operations import Change, Get, GetOutcome, GetResult, Set, SetResult
 from cacheservice.node.shard.columns import Reads
 from cacheservice.server.app import NodeServer
 from cacheservice.server.codecs.decode import MAX_AGE_MS
@@ -40,6 +40,21 @@ async def test_forwarded_reads_and_writes(servers: list[NodeServer]) -> None:
             [GetOutcome.HIT], [value]
         )
     assert await transport.read("n2", [foreign], values_only=True, **PATIENT) is None
+
+
+@pytest.mark.parametrize("size", [None, 5, MAX_FLAT_BYTES])
+@pytest.mark.parametrize("primary", [0, 1])
+async def test_a_forwarded_entry(servers: list[NodeServer], primary: int, size: int | None) -> None:
+    transport, key = servers[0]._transport, key_of(servers[primary])
+    if size is not None:
+        await transport.forward("n2", [Set(key, bytes(size), 600_000)], hops_left=1, **PATIENT)
+    for read in (Get(key), Get(key, servers[0]._node.shard.version(key))):
+        [alone] = await transport.forward("n2", [read], hops_left=1, **PATIENT)
+        batched, _ = await transport.forward("n2", [read, read], hops_left=1, **PATIENT)
+        for each in (alone, batched):
+            assert isinstance(each, GetResult)
+            each.ttl_ms, each.age_ms = each.ttl_ms + each.age_ms, 0
+        assert alone == batched
 
 
 async def test_forwarded_columns_keep_times_request_ids_and_errors(servers: list[NodeServer]) -> None:

@@ -209,7 +209,7 @@ async def test_a_forwarded_read_waits_for_the_owner(
     _, channel = await two_nodes(stack)
     cache: Any = CacheServiceStub(channel)
     if method == "Get":
-        await cache.Get(pb.GetRequest(key=OTHERS))
+        await cache.Get(pb.GetRequest(key=OTHERS, in_loader=True))  # `slow` does not delay flat messages.
     else:
         call = cache.Exchange()
         await call.write(pb.ExchangeRequest(batch_id=1, get=pb.GetColumns(keys=[OTHERS])))

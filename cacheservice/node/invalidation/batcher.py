@@ -1,0 +1,110 @@
+"""Lets invalidations that meet share their calls to all nodes, as a database's group commit shares a sync.
+
+One that finds no other begins at once. Those that arrive while it is being announced form the next batch. So
+batches grow with the load, and none waits for the sweep of an earlier batch, which may be long.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable, Hashable
+from contextlib import suppress
+from typing import NamedTuple
+
+from cacheservice.errors import CacheServiceError
+from cacheservice.node.invalidation.sender import TOMBSTONES_PER_REQUEST
+from cacheservice.node.shard.tombstones import InvalidationResult, RangeKind
+
+
+class BatchResult(NamedTuple):
+    """Like `InvalidationResult`, with the removed entries by tag or prefix."""
+
+    removed: Counter[str]
+    unreachable: tuple[str, ...]
+
+
+class Invalidation(NamedTuple):
+    """What a caller, or a batch of callers, asks for. `deadline` is by `Clock.now_ms`."""
+
+    kind: RangeKind
+    patterns: list[str]
+    timeout_ms: int
+    deadline: int
+
+
+Execute = Callable[[Invalidation, asyncio.Event], Awaitable[BatchResult]]
+"""Executes an invalidation on all nodes, and sets the event once it is announced."""
+
+
+class _Batch:
+    task: asyncio.Task[BatchResult]
+
+    def __init__(self, first: Invalidation) -> None:
+        self.first = first
+        self.callers: list[Invalidation] = []
+        """The invalidations whose callers are still waiting."""
+        self.room = TOMBSTONES_PER_REQUEST
+        """Number of patterns that may still join; negative once the batch has begun."""
+        self.announced = asyncio.Event()
+
+    def accepts(self, asked: Invalidation) -> bool:
+        """Whether there is room, and the deadlines are similar. The earliest one holds for all."""
+        apart_ms = abs(asked.deadline - self.first.deadline)
+        return (
+            len(asked.patterns) <= self.room and apart_ms <= min(asked.timeout_ms, self.first.timeout_ms) // 4
+        )
+
+
+class InvalidationBatcher:
+    """Combines invalidations, and gives each caller its own count of removed entries."""
+
+    def __init__(self, execute: Execute) -> None:
+        self._execute = execute
+        self._batches: dict[Hashable, list[_Batch]] = {}
+        """The batches that have not ended, by group; the oldest first."""
+
+    async def invalidate(self, asked: Invalidation, group: Hashable) -> InvalidationResult:
+        """Executes `asked`, possibly with others of its `group`, whose kind and errors it shares."""
+        batches = self._batches.setdefault(group, [])
+        batch = next((each for each in reversed(batches) if each.accepts(asked)), None) or self._add(
+            asked, group
+        )
+        batch.callers.append(asked)
+        batch.room -= len(asked.patterns)
+        try:
+            removed, unreachable = await asyncio.shield(batch.task)
+        except CacheServiceError as error:
+            raise error.copy() from None
+        except asyncio.CancelledError:
+            batch.callers.remove(asked)
+            if not batch.callers:
+                batch.room = -1
+                batch.task.cancel()
+            raise
+        return InvalidationResult(sum(removed.pop(each, 0) for each in asked.patterns), unreachable)
+
+    def _add(self, first: Invalidation, group: Hashable) -> _Batch:
+        batches, batch = self._batches[group], _Batch(first)
+
+        def ended(_: object) -> None:
+            batch.announced.set()
+            batches.remove(batch)
+            if not batches:
+                del self._batches[group]
+
+        begun = (each for each in batches if each.room < 0 and not each.announced.is_set())
+        batch.task = asyncio.create_task(self._run(batch, next(begun, None)))
+        batch.task.add_done_callback(ended)
+        batches.append(batch)
+        return batch
+
+    async def _run(self, batch: _Batch, ahead: _Batch | None) -> BatchResult:
+        if ahead is not None:
+            with suppress(TimeoutError):  # The batch ahead may have far more time to wait for a stalled node.
+                async with asyncio.timeout(batch.first.timeout_ms / 8_000):
+                    await ahead.announced.wait()
+        batch.room = -1
+        patterns = dict.fromkeys(pattern for each in batch.callers for pattern in each.patterns)
+        earliest = min(batch.callers, key=lambda each: each.deadline)
+        return await self._execute(earliest._replace(patterns=list(patterns)), batch.announced)
