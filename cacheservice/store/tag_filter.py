@@ -40,8 +40,10 @@ class TagFilter:
         elif excess > 1:
             self._excess[index] = excess - 1
 
-    def may_have(self, tag: str) -> bool:
-        return len(self._counters) > 0 and self._counters[self._index(tag)] > 0
+    def count(self, tag: str) -> int:
+        """Returns the number of entries with the tag, or a higher one."""
+        index = self._index(tag)
+        return self._counters[index] + self._excess.get(index, 0) if self._counters else 0
 
     def _index(self, tag: str) -> int:
         hashed: i64 = hash(tag)

@@ -12,7 +12,8 @@ from collections.abc import Awaitable, Callable, Hashable
 from contextlib import suppress
 from typing import NamedTuple
 
-from cacheservice.errors import CacheServiceError
+from cacheservice.clock import Clock
+from cacheservice.errors import INVALIDATION_KEY, REFUSED, CacheServiceError
 from cacheservice.node.invalidation.sender import TOMBSTONES_PER_REQUEST
 from cacheservice.node.shard.tombstones import InvalidationResult, RangeKind
 
@@ -32,6 +33,11 @@ class Invalidation(NamedTuple):
     timeout_ms: int
     deadline: int
 
+    @property
+    def give_up_at(self) -> int:
+        """When to fail, so that the error still reaches the caller."""
+        return self.deadline - self.timeout_ms // 10
+
 
 Execute = Callable[[Invalidation, asyncio.Event], Awaitable[BatchResult]]
 """Executes an invalidation on all nodes, and sets the event once it is announced."""
@@ -46,6 +52,7 @@ class _Batch:
         """The invalidations whose callers are still waiting."""
         self.room = TOMBSTONES_PER_REQUEST
         """Number of patterns that may still join; negative once the batch has begun."""
+        self.is_shared = False
         self.announced = asyncio.Event()
 
     def accepts(self, asked: Invalidation) -> bool:
@@ -59,13 +66,17 @@ class _Batch:
 class InvalidationBatcher:
     """Combines invalidations, and gives each caller its own count of removed entries."""
 
-    def __init__(self, execute: Execute) -> None:
+    def __init__(self, execute: Execute, clock: Clock) -> None:
+        self._clock = clock
         self._execute = execute
         self._batches: dict[Hashable, list[_Batch]] = {}
         """The batches that have not ended, by group; the oldest first."""
 
     async def invalidate(self, asked: Invalidation, group: Hashable) -> InvalidationResult:
-        """Executes `asked`, possibly with others of its `group`, whose kind and errors it shares."""
+        """Executes `asked`, possibly with others of its `group`, which must all be of one kind.
+
+        If a shared batch fails, each caller goes on alone for as long as its own deadline allows.
+        """
         batches = self._batches.setdefault(group, [])
         batch = next((each for each in reversed(batches) if each.accepts(asked)), None) or self._add(
             asked, group
@@ -75,7 +86,9 @@ class InvalidationBatcher:
         try:
             removed, unreachable = await asyncio.shield(batch.task)
         except CacheServiceError as error:
-            raise error.copy() from None
+            if not batch.is_shared or self._clock.now_ms() >= asked.give_up_at:
+                raise error.copy() from None
+            removed, unreachable = await self._repeat_alone(asked, error)
         except asyncio.CancelledError:
             batch.callers.remove(asked)
             if not batch.callers:
@@ -83,6 +96,14 @@ class InvalidationBatcher:
                 batch.task.cancel()
             raise
         return InvalidationResult(sum(removed.pop(each, 0) for each in asked.patterns), unreachable)
+
+    async def _repeat_alone(self, asked: Invalidation, earlier: CacheServiceError) -> BatchResult:
+        try:
+            return await self._execute(asked, asyncio.Event())
+        except CacheServiceError as error:
+            if error.metadata.get(INVALIDATION_KEY) == REFUSED:  # That need not be true of the batch.
+                raise earlier.copy() from None
+            raise
 
     def _add(self, first: Invalidation, group: Hashable) -> _Batch:
         batches, batch = self._batches[group], _Batch(first)
@@ -104,7 +125,7 @@ class InvalidationBatcher:
             with suppress(TimeoutError):  # The batch ahead may have far more time to wait for a stalled node.
                 async with asyncio.timeout(batch.first.timeout_ms / 8_000):
                     await ahead.announced.wait()
-        batch.room = -1
+        batch.room, batch.is_shared = -1, len(batch.callers) > 1
         patterns = dict.fromkeys(pattern for each in batch.callers for pattern in each.patterns)
         earliest = min(batch.callers, key=lambda each: each.deadline)
         return await self._execute(earliest._replace(patterns=list(patterns)), batch.announced)

@@ -55,6 +55,8 @@ from cacheservice.node.shard.tombstones import (
 
 MAX_COORDINATED = 2_000
 """A node begins no invalidation for an account while it coordinates this many of its tags and prefixes."""
+MAX_SHARED_ENTRIES = 200
+"""An invalidation that may cover more of this node's entries does not join others in a batch."""
 MAX_SYNC_MS = 10_000
 """Limits the wait for the disk after a peer has sent range tombstones. Normally, it times out first."""
 CONCURRENT_SWEEPS = 32
@@ -141,7 +143,7 @@ class Invalidations:
         self._peers = peers
         self._unawaited_sync: asyncio.Future[str] | None = None
         self._admissions: defaultdict[str, _Admission] = defaultdict(_Admission)
-        self._batcher = InvalidationBatcher(self._invalidate_batch)
+        self._batcher = InvalidationBatcher(self._invalidate_batch, clock)
 
     def record(self, tombstone: RangeTombstone) -> None:
         """Records a range tombstone that was made or restored here, so that the other nodes get it, too."""
@@ -249,8 +251,8 @@ class Invalidations:
         admission = self._admissions[self._shard.account()]
         with before_any_effect():
             await admission.enter(len(patterns), timeout_ms // 2)
-        # Prefixes cost their sweeps rather than their calls, and a failing disk fails only some tags.
-        may_share = plain_kind(kind) is RangeKind.TAG and not self._shard.disk.failure
+        # The other callers of a batch would have to wait for a long sweep.
+        may_share = self._sweeps.estimate(kind, patterns) <= MAX_SHARED_ENTRIES
         group = (kind, CALLER.get()) if may_share else object()
         try:
             return await self._batcher.invalidate(Invalidation(kind, patterns, timeout_ms, deadline), group)
@@ -269,7 +271,7 @@ class Invalidations:
             raise
 
     async def _coordinate(self, batch: Invalidation, is_announced: asyncio.Event) -> BatchResult:
-        deadline, give_up_at = batch.deadline, batch.deadline - batch.timeout_ms // 10
+        deadline, give_up_at = batch.deadline, batch.give_up_at
         removed, is_first = Counter[str](), True
         announced = [RangeTombstone(batch.kind, pattern, 0) for pattern in batch.patterns]
         while self._clock.now_ms() < give_up_at:
@@ -573,7 +575,7 @@ class Invalidations:
 
         The range tombstones are already recorded, so nobody would remove the entries later.
         """
-        if not self._sweeps.may_remove(tombstones):
+        if not self._sweeps.estimate(tombstones[0].kind, [each.pattern for each in tombstones]):
             self._publish(tombstones)
             done = asyncio.get_running_loop().create_future()
             done.set_result(Counter())

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator
 from heapq import heappush, heapreplace
+from math import inf
 from typing import NamedTuple
 
 from cacheservice.clock import Clock
@@ -48,12 +49,11 @@ class Sweeps:
         self._usage: Usage = {}
         self._counts_at = 0
 
-    def may_remove(self, tombstones: list[RangeTombstone]) -> bool:
-        """Whether `remove` may find an entry. The answer takes no longer in a large store."""
-        if plain_kind(tombstones[0].kind) is not RangeKind.TAG:
-            return True
-        filters = [part.tag_filter for part in self._store.parts.values()]
-        return any(tags.may_have(each.pattern) for tags in filters for each in tombstones)
+    def estimate(self, kind: RangeKind, patterns: list[str]) -> float:
+        """Returns at once an upper bound of the entries with these tags; infinity for prefixes."""
+        if plain_kind(kind) is not RangeKind.TAG:
+            return inf
+        return sum(sum(map(part.tag_filter.count, patterns)) for part in self._store.parts.values())
 
     async def remove(
         self,

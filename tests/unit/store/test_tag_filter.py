@@ -22,7 +22,7 @@ def test_it_has_each_tag_until_its_last_removal(max_bytes: int, steps: list[tupl
         for _ in range(min(-change, model[tag])):
             tags.remove(tag)
         model[tag] = max(0, model[tag] + change)
-        assert all(map(tags.may_have, +model))
+        assert all(tags.count(each) >= model[each] for each in model)
     for tag in model.elements():
         tags.remove(tag)
-    assert not any(map(tags.may_have, "abcd"))
+    assert not any(map(tags.count, "abcd"))

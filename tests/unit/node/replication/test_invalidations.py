@@ -363,6 +363,29 @@ async def test_a_hurried_invalidation_does_not_fail_a_patient_one(cluster: Clust
     assert patient == InvalidationResult(len(KEYS), ())
 
 
+async def test_a_large_tag_travels_alone(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(coordination, "MAX_SHARED_ENTRIES", 5)
+    await asyncio.gather(*(invalidate(cluster, "n1", RangeKind.TAG, tag) for tag in ("a", "t", "b")))
+    assert sorted(size for _, target, size in tombstones_sent(cluster) if target == "n2") == [1, 2]
+
+
+async def test_the_callers_of_a_failed_batch_go_on_alone(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    invalidations = cluster.nodes["n1"].invalidations
+    next_version = invalidations.next_version
+
+    def refuse_one(above: int, within_ms: int, tombstones: list[RangeTombstone]) -> int:
+        if any(each.pattern == "refused" for each in tombstones):
+            raise NotReady("no room")
+        return next_version(above, within_ms, tombstones)
+
+    monkeypatch.setattr(invalidations, "next_version", refuse_one)
+    calls = (invalidate(cluster, "n1", RangeKind.TAG, tag) for tag in ("refused", "t"))
+    refused, done = await asyncio.gather(*calls, return_exceptions=True)
+    assert (type(refused), done) == (NotReady, InvalidationResult(len(KEYS), ()))
+
+
 async def test_a_tag_that_no_entry_has_needs_no_sweep(cluster: Cluster) -> None:
     await invalidate(cluster, "n1", RangeKind.TAG, "t")
     steps = [node.shard.scheduler.stats["invalidation"].steps for node in cluster.nodes.values()]
