@@ -142,6 +142,7 @@ nav:
       - Transports: design/transports.md
       - design/batching.md
       - design/latency.md
+      - Tracking: design/tracking.md
       - Client core and drivers: design/client-core.md
   - Benchmarks:
       - Performance: benchmarks/performance.md

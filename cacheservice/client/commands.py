@@ -515,9 +515,10 @@ class Commands(ABC, Generic[Value]):
                 await invalidation.before_retry(self.nodes, self._known_topology())
                 raise
 
+        is_everywhere = False
         try:
-            with self._invalidating():
-                response = await self._call_irrevocable(attempt, idempotent=True)
+            response = await self._call_irrevocable(attempt, idempotent=True)
+            is_everywhere = not response.unreachable
         except GeneratorExit:
             raise
         except BaseException:
@@ -525,6 +526,8 @@ class Commands(ABC, Generic[Value]):
                 self._failed_invalidations.add(invalidation)
                 self._start_repeats()
             raise
+        finally:
+            self._invalidated(is_everywhere=is_everywhere)
         return Invalidated(response.removed, tuple(response.unreachable))
 
     async def scan_page(self, request: pb.ScanRequest) -> pb.ScanResponse:
@@ -675,7 +678,8 @@ class Commands(ABC, Generic[Value]):
                 return await self._change(operation)
             self._router()  # Binds the client to the running event loop, which has its own pops and copies.
             await self._pops.wait_for_returns(key, self._timeout)
-            if self._near is not None and self._near.covers(key):
+            # Only reads on a stream are tracked, and `for_copy` makes the request larger.
+            if self._near is not None and self._near.covers(key) and operation.size < MAX_ON_STREAM // 2:
                 copies, request = self._near.copies, operation.request
                 return operation.result_of(await read_collection(copies, key, request, self._read_collection))
             return await self._execute(operation)
@@ -810,8 +814,9 @@ class Commands(ABC, Generic[Value]):
     def _writing(self, keys: Collection[str]) -> AbstractContextManager[None]:
         return _NO_COPIES if self._near is None else self._near.copies.writing(keys)
 
-    def _invalidating(self) -> AbstractContextManager[None]:
-        return _NO_COPIES if self._near is None else self._near.copies.invalidating()
+    def _invalidated(self, *, is_everywhere: bool = False) -> None:
+        if self._near is not None:
+            self._near.watch.invalidated(is_everywhere=is_everywhere)
 
 
 async def delete_unstored(

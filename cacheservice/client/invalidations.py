@@ -10,7 +10,7 @@ import asyncio
 import logging
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AbstractContextManager, asynccontextmanager, suppress
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -165,15 +165,15 @@ class FailedInvalidations:
         nodes: Nodes,
         topology: Topology | None,
         timeout: float,
-        invalidating: Callable[[], AbstractContextManager[None]],
+        invalidated: Callable[[], None],
     ) -> None:
-        """Returns when none is left. `invalidating` tells the near cache."""
+        """Returns when none is left. `invalidated` tells the near cache."""
         while failed := list(self._failed):
             for each in failed:
                 await each.until_ended()
             distinct = {(each.prefix, each.tags, each.over): each for each in failed if each.is_in_doubt}
-            with invalidating():
-                await asyncio.gather(*(_repeat(each, nodes, topology, timeout) for each in distinct.values()))
+            await asyncio.gather(*(_repeat(each, nodes, topology, timeout) for each in distinct.values()))
+            invalidated()
             for each in failed:
                 self._failed.pop(each, None)
 

@@ -322,6 +322,9 @@ class _PipelinedCall:
     def has_room_for(self, size: int) -> bool:  # noqa: ARG002
         return True  # grpcio has no memory budget.
 
+    def is_behind(self) -> bool:
+        return len(self._unsent) > 1
+
     def send(self, message: bytes) -> None:
         self._unsent.append(message)
         self._progress.set()
@@ -338,6 +341,8 @@ class _PipelinedCall:
             await self._write_until(lambda: not self._in_flight)
         finally:
             stopping.remove_done_callback(self._wake)
+            if self._pipeline.on_end is not None:
+                self._pipeline.on_end()
 
     def _requests_in(self, message: bytes) -> Iterable[Any]:
         read, split = self._pipeline.read, self._pipeline.split

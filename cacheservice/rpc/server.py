@@ -155,6 +155,9 @@ class PipelineContext(Identity, Protocol):
     def send(self, message: bytes) -> None:
         """Sends a serialised message that is not a response, ahead of all responses that are built later."""
 
+    def is_behind(self) -> bool:
+        """Whether earlier messages are waiting for the caller to read them."""
+
     def has_room_for(self, size: int) -> bool:
         """Whether the server's memory budget, if any, lets this caller get a response of `size` bytes."""
 
@@ -174,7 +177,9 @@ class Pipeline:
         shed: Callable[[Any, float, float], bytes | None] | None = None,
         on_slow: OnSlow | None = None,
         budget: MemoryBudget | None = None,
+        on_end: Callable[[], None] | None = None,
     ) -> None:
+        self.on_end = on_end
         self.begin = begin
         """Starts one request. The server calls it in the order of arrival."""
         self.read = read

@@ -1,10 +1,10 @@
-"""Serves the rpc Watch, which streams the changes of keys so that near caches can drop their copies."""
+"""Serves the rpc Watch, which streams the changes of keys on one node or on all."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 
 from cacheservice.clock import Clock
 from cacheservice.errors import NotReady
@@ -30,9 +30,15 @@ class Relay:
     """
 
     def __init__(
-        self, prefixes: Sequence[str], account: str, backlog: Backlog, channels: PeerChannels, clock: Clock
+        self, request: pb.WatchRequest, account: str, backlog: Backlog, channels: PeerChannels, clock: Clock
     ) -> None:
-        self._request = pb.WatchRequest(prefixes=prefixes, this_node_only=True, caller=account)
+        self._request = pb.WatchRequest(
+            prefixes=request.prefixes,
+            this_node_only=True,
+            caller=account,
+            by_key=request.by_key,
+            heartbeats_only=request.heartbeats_only,
+        )
         self._backlog = backlog
         self._channels = channels
         self._clock = clock
@@ -80,7 +86,12 @@ class Relay:
                     return
                 at_ms = int(remote.to_local(message.moment_ms, self._clock.now_ms()))
                 notification = Notification(
-                    node_id, at_ms, message.ring_epoch, watch_codec.event_of(message), message.unconfirmed_ms
+                    node_id,
+                    at_ms,
+                    message.ring_epoch,
+                    watch_codec.event_of(message),
+                    message.unconfirmed_ms,
+                    message.term,
                 )
                 self._backlog.add(notification)
                 self._last[node_id] = notification._replace(event=None)
@@ -103,7 +114,7 @@ class Watches:
         namespaces: Namespaces,
     ) -> None:
         policies = {"": namespaces.default, **namespaces.by_name} if namespaces.any_strict else {}
-        self._strict = {name: policy.is_strict for name, policy in policies.items()}
+        self.strict = {name: policy.is_strict for name, policy in policies.items()}
         self._node_id = node_id
         self._events = events
         self._channels = channels
@@ -135,9 +146,11 @@ class Watches:
         wakeup = asyncio.Event()
         backlog = self._events.backlog(wakeup.set, account)
         relay = (
-            None if request.this_node_only else Relay(prefixes, account, backlog, self._channels, self._clock)
+            None if request.this_node_only else Relay(request, account, backlog, self._channels, self._clock)
         )
-        with self._events.watched(prefixes, backlog, account, 0 if relay is None else len(self._peers)):
+        relays = 0 if relay is None else len(self._peers)
+        watched = None if request.heartbeats_only and not prefixes else prefixes
+        with self._events.watched(watched, backlog, account, relays, request.by_key):
             self._wakeups.add(wakeup)
             try:
                 if relay is None:
@@ -145,7 +158,7 @@ class Watches:
                 else:
                     self._relays[relay] = backlog
                     self._announce(relay, backlog)
-                await self._write_all(backlog, wakeup, write)
+                await self._write_all(backlog, wakeup, write, is_steady=request.by_key)
             finally:
                 self._wakeups.discard(wakeup)
                 if relay is not None:
@@ -159,6 +172,8 @@ class Watches:
         backlog: Backlog,
         wakeup: asyncio.Event,
         write: Callable[[pb.WatchResponse], Awaitable[None]],
+        *,
+        is_steady: bool,
     ) -> None:
         heartbeat_at = self._clock.now_ms() + HEARTBEAT_MS
         is_first = True
@@ -174,10 +189,10 @@ class Watches:
                 continue
             message = watch_codec.to_proto(*taken)
             if is_first:
-                message.strict_namespaces.update(self._strict)
+                message.strict_namespaces.update(self.strict)
                 is_first = False
             await write(message)
-            if taken[0].node_id == self._node_id:
+            if taken[0].node_id == self._node_id and not is_steady:
                 heartbeat_at = self._clock.now_ms() + HEARTBEAT_MS
 
     def _announce(self, relay: Relay, backlog: Backlog) -> None:

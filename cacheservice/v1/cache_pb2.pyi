@@ -2137,6 +2137,7 @@ class ExchangeRequest(_message.Message):
     DELETE_FIELD_NUMBER: _builtins.int
     OPERATIONS_FIELD_NUMBER: _builtins.int
     FLAT_FIELD_NUMBER: _builtins.int
+    TRACK_FIELD_NUMBER: _builtins.int
     MORE_FIELD_NUMBER: _builtins.int
     TRACEPARENTS_FIELD_NUMBER: _builtins.int
     DEADLINE_MS_FIELD_NUMBER: _builtins.int
@@ -2174,6 +2175,10 @@ class ExchangeRequest(_message.Message):
         """One operation, in the form that costs the least."""
 
     @_builtins.property
+    def track(self) -> Global___TrackRequest:
+        """Asks for the changes of the keys that this stream reads."""
+
+    @_builtins.property
     def more(self) -> _containers.RepeatedCompositeFieldContainer[Global___ExchangeRequest]:
         """Further batches, executed in order after this one. Each gets its own response. One message with several batches
         is cheaper than one message for each.
@@ -2203,17 +2208,18 @@ class ExchangeRequest(_message.Message):
         delete: Global___DeleteColumns | None = ...,
         operations: Global___KeyOperations | None = ...,
         flat: Global___FlatRequest | None = ...,
+        track: Global___TrackRequest | None = ...,
         more: _abc.Iterable[Global___ExchangeRequest] | None = ...,
         traceparents: _abc.Iterable[_builtins.str] | None = ...,
         deadline_ms: _builtins.int = ...,
         attempt: _collections_pb2.Attempt | None = ...,
         request_offsets: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "batch", b"batch", "delete", b"delete", "flat", b"flat", "get", b"get", "operations", b"operations", "set", b"set"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "batch", b"batch", "delete", b"delete", "flat", b"flat", "get", b"get", "operations", b"operations", "set", b"set", "track", b"track"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "batch", b"batch", "batch_id", b"batch_id", "deadline_ms", b"deadline_ms", "delete", b"delete", "flat", b"flat", "get", b"get", "more", b"more", "operations", b"operations", "request_offsets", b"request_offsets", "set", b"set", "timeout_ms", b"timeout_ms", "traceparents", b"traceparents"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "batch", b"batch", "batch_id", b"batch_id", "deadline_ms", b"deadline_ms", "delete", b"delete", "flat", b"flat", "get", b"get", "more", b"more", "operations", b"operations", "request_offsets", b"request_offsets", "set", b"set", "timeout_ms", b"timeout_ms", "traceparents", b"traceparents", "track", b"track"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_batch: _TypeAlias = _typing.Literal["get", "set", "delete", "operations", "flat"]  # noqa: Y015
+    _WhichOneofReturnType_batch: _TypeAlias = _typing.Literal["get", "set", "delete", "operations", "flat", "track"]  # noqa: Y015
     _WhichOneofArgType_batch: _TypeAlias = _typing.Literal["batch", b"batch"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_batch) -> _WhichOneofReturnType_batch | None: ...
 
@@ -2627,9 +2633,11 @@ class ExchangeResponse(_message.Message):
     DELETE_FIELD_NUMBER: _builtins.int
     OPERATIONS_FIELD_NUMBER: _builtins.int
     FLAT_FIELD_NUMBER: _builtins.int
+    TRACK_FIELD_NUMBER: _builtins.int
     ERRORS_FIELD_NUMBER: _builtins.int
     REFUSED_FIELD_NUMBER: _builtins.int
     DICTIONARY_FIELD_NUMBER: _builtins.int
+    CHANGES_FIELD_NUMBER: _builtins.int
     CLOCK_MS_FIELD_NUMBER: _builtins.int
     batch_id: _builtins.int
     """The request's batch_id."""
@@ -2660,6 +2668,10 @@ class ExchangeResponse(_message.Message):
         """The result of a FlatRequest."""
 
     @_builtins.property
+    def track(self) -> Global___TrackResponse:
+        """The result of a TrackRequest."""
+
+    @_builtins.property
     def errors(self) -> _containers.RepeatedCompositeFieldContainer[Global___ExchangeError]:
         """The keys that failed; usually empty."""
 
@@ -2671,6 +2683,10 @@ class ExchangeResponse(_message.Message):
     def dictionary(self) -> Global___Dictionary:
         """Present: this message carries only a dictionary, and belongs to no batch."""
 
+    @_builtins.property
+    def changes(self) -> Global___Changes:
+        """Present: this message carries only changes and ring_epoch, and belongs to no batch. See TrackRequest."""
+
     def __init__(
         self,
         *,
@@ -2681,20 +2697,140 @@ class ExchangeResponse(_message.Message):
         delete: Global___DeleteResultColumns | None = ...,
         operations: Global___KeyResults | None = ...,
         flat: Global___FlatResponse | None = ...,
+        track: Global___TrackResponse | None = ...,
         errors: _abc.Iterable[Global___ExchangeError] | None = ...,
         refused: _status_pb2.Status | None = ...,
         dictionary: Global___Dictionary | None = ...,
+        changes: Global___Changes | None = ...,
         clock_ms: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "delete", b"delete", "dictionary", b"dictionary", "flat", b"flat", "get", b"get", "operations", b"operations", "refused", b"refused", "set", b"set"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "changes", b"changes", "delete", b"delete", "dictionary", b"dictionary", "flat", b"flat", "get", b"get", "operations", b"operations", "refused", b"refused", "set", b"set", "track", b"track"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "batch_id", b"batch_id", "clock_ms", b"clock_ms", "delete", b"delete", "dictionary", b"dictionary", "errors", b"errors", "flat", b"flat", "get", b"get", "operations", b"operations", "refused", b"refused", "ring_epoch", b"ring_epoch", "set", b"set"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "batch_id", b"batch_id", "changes", b"changes", "clock_ms", b"clock_ms", "delete", b"delete", "dictionary", b"dictionary", "errors", b"errors", "flat", b"flat", "get", b"get", "operations", b"operations", "refused", b"refused", "ring_epoch", b"ring_epoch", "set", b"set", "track", b"track"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_batch: _TypeAlias = _typing.Literal["get", "set", "delete", "operations", "flat"]  # noqa: Y015
+    _WhichOneofReturnType_batch: _TypeAlias = _typing.Literal["get", "set", "delete", "operations", "flat", "track"]  # noqa: Y015
     _WhichOneofArgType_batch: _TypeAlias = _typing.Literal["batch", b"batch"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_batch) -> _WhichOneofReturnType_batch | None: ...
 
 Global___ExchangeResponse: _TypeAlias = ExchangeResponse  # noqa: Y015
+
+@_typing.final
+class TrackRequest(_message.Message):
+    """Makes the node track the stream's later reads for a near cache: GetColumns without values_only, and reads of
+    collections with for_copy. It reports the next change of each such key once, in Changes. That includes eviction and
+    invalidations by tag or prefix, but not expiry.
+
+    Each TrackRequest is answered with Changes, which has all that the node has noted so far, and then a TrackResponse.
+    Only the fields of the first count. It is refused with RESOURCE_EXHAUSTED beyond about 30,000 streams.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PREFIXES_FIELD_NUMBER: _builtins.int
+    THIS_NODE_ONLY_FIELD_NUMBER: _builtins.int
+    this_node_only: _builtins.bool
+    """True: the caller reads keys from their primaries, so the node need not follow the other nodes' changes. A key
+    with another primary is reported as changed at once.
+    """
+    @_builtins.property
+    def prefixes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Only keys with these prefixes are tracked, as in WatchRequest."""
+
+    def __init__(
+        self,
+        *,
+        prefixes: _abc.Iterable[_builtins.str] | None = ...,
+        this_node_only: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["prefixes", b"prefixes", "this_node_only", b"this_node_only"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TrackRequest: _TypeAlias = TrackRequest  # noqa: Y015
+
+@_typing.final
+class TrackResponse(_message.Message):
+    """Confirms a TrackRequest."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class StrictNamespacesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.bool
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.bool = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    STRICT_NAMESPACES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def strict_namespaces(self) -> _containers.ScalarMap[_builtins.str, _builtins.bool]:
+        """As in WatchResponse."""
+
+    def __init__(
+        self,
+        *,
+        strict_namespaces: _abc.Mapping[_builtins.str, _builtins.bool] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["strict_namespaces", b"strict_namespaces"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TrackResponse: _TypeAlias = TrackResponse  # noqa: Y015
+
+@_typing.final
+class Changes(_message.Message):
+    """Tells a near cache which copies to drop. It must not keep the results of their reads in flight either.
+    Sent at least every half second, unless the caller is behind in reading.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEYS_FIELD_NUMBER: _builtins.int
+    ALL_FIELD_NUMBER: _builtins.int
+    MOMENT_MS_FIELD_NUMBER: _builtins.int
+    COMPLETE_MS_FIELD_NUMBER: _builtins.int
+    all: _builtins.bool
+    """True: any key may have changed."""
+    moment_ms: _builtins.int
+    """When this was sent, in milliseconds on the node's clock, from an arbitrary start."""
+    complete_ms: _builtins.int
+    """On the same clock, the moment up to which all changes have been reported; 0 if there is none."""
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Keys that may have changed. They are no longer tracked."""
+
+    def __init__(
+        self,
+        *,
+        keys: _abc.Iterable[_builtins.str] | None = ...,
+        all: _builtins.bool = ...,
+        moment_ms: _builtins.int = ...,
+        complete_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all", b"all", "complete_ms", b"complete_ms", "keys", b"keys", "moment_ms", b"moment_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Changes: _TypeAlias = Changes  # noqa: Y015
 
 @_typing.final
 class WatchRequest(_message.Message):
@@ -2705,6 +2841,8 @@ class WatchRequest(_message.Message):
     PREFIXES_FIELD_NUMBER: _builtins.int
     THIS_NODE_ONLY_FIELD_NUMBER: _builtins.int
     CALLER_FIELD_NUMBER: _builtins.int
+    BY_KEY_FIELD_NUMBER: _builtins.int
+    HEARTBEATS_ONLY_FIELD_NUMBER: _builtins.int
     this_node_only: _builtins.bool
     """True: only changes on the called node, for callers that watch each node separately. False: changes on all
     nodes; an unreachable node produces a gap and no heartbeats. After each ring change, every other node in the
@@ -2714,6 +2852,13 @@ class WatchRequest(_message.Message):
     """Only between nodes: the application for which the calling node watches, and which is charged for the stream.
     Ignored from other callers.
     """
+    by_key: _builtins.bool
+    """True: instead of invalidations by tag or prefix, the key of each entry that is invalidated, evicted or dropped,
+    with version 0. An invalidation of all keys, or of over 1,000 watched ones on a node, is sent as the empty prefix.
+    Heartbeats come also between events.
+    """
+    heartbeats_only: _builtins.bool
+    """Only between nodes. True: no prefixes mean no key, so there are only heartbeats and gaps."""
     @_builtins.property
     def prefixes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Key prefixes of 1 to 3,072 bytes, at most 100; none means every key. Invalidations by tag are sent
@@ -2726,10 +2871,12 @@ class WatchRequest(_message.Message):
         prefixes: _abc.Iterable[_builtins.str] | None = ...,
         this_node_only: _builtins.bool = ...,
         caller: _builtins.str = ...,
+        by_key: _builtins.bool = ...,
+        heartbeats_only: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "prefixes", b"prefixes", "this_node_only", b"this_node_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_key", b"by_key", "caller", b"caller", "heartbeats_only", b"heartbeats_only", "prefixes", b"prefixes", "this_node_only", b"this_node_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2846,6 +2993,7 @@ class WatchResponse(_message.Message):
     MOMENT_MS_FIELD_NUMBER: _builtins.int
     STRICT_NAMESPACES_FIELD_NUMBER: _builtins.int
     UNCONFIRMED_MS_FIELD_NUMBER: _builtins.int
+    TERM_FIELD_NUMBER: _builtins.int
     RING_EPOCH_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     """The id of the node where it happened."""
@@ -2861,6 +3009,8 @@ class WatchResponse(_message.Message):
     """For how many milliseconds before moment_ms `node` may have been excluded, and missed writes, without knowing
     it; at most 60,000. A near cache subtracts this from the watermark.
     """
+    term: _builtins.int
+    """The latest term that `node` knows. Keys change their primary only with a higher term."""
     ring_epoch: _builtins.int
     """The ring epoch of `node`; with a gap maybe that of the called node."""
     @_builtins.property
@@ -2892,11 +3042,12 @@ class WatchResponse(_message.Message):
         moment_ms: _builtins.int = ...,
         strict_namespaces: _abc.Mapping[_builtins.str, _builtins.bool] | None = ...,
         unconfirmed_ms: _builtins.int = ...,
+        term: _builtins.int = ...,
         ring_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["event", b"event", "gap", b"gap", "heartbeat", b"heartbeat", "invalidation", b"invalidation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["event", b"event", "gap", b"gap", "heartbeat", b"heartbeat", "invalidation", b"invalidation", "moment_ms", b"moment_ms", "node", b"node", "ring_epoch", b"ring_epoch", "sequence", b"sequence", "strict_namespaces", b"strict_namespaces", "unconfirmed_ms", b"unconfirmed_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["event", b"event", "gap", b"gap", "heartbeat", b"heartbeat", "invalidation", b"invalidation", "moment_ms", b"moment_ms", "node", b"node", "ring_epoch", b"ring_epoch", "sequence", b"sequence", "strict_namespaces", b"strict_namespaces", "term", b"term", "unconfirmed_ms", b"unconfirmed_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_event: _TypeAlias = _typing.Literal["invalidation", "heartbeat", "gap"]  # noqa: Y015
     _WhichOneofArgType_event: _TypeAlias = _typing.Literal["event", b"event"]  # noqa: Y015

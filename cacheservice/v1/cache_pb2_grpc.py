@@ -232,12 +232,13 @@ class CacheServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Watch(self, request, context):
-        """Streams invalidations of keys with the given prefixes, for near caches: every change on a primary or replica,
+        """Streams invalidations of keys with the given prefixes: every change on a primary or replica,
         except expiry and eviction. The first message is a heartbeat, and all later changes are sent. Ends with
         UNAVAILABLE when the node drains; treat the time until the next stream as a gap.
 
         A node accepts 1,000 watchers, fewer with long prefixes. One application in the access file may use three
-        quarters of the capacity that others leave. Further calls fail with RESOURCE_EXHAUSTED.
+        quarters of the capacity that others leave. Further calls fail with RESOURCE_EXHAUSTED. For near caches,
+        TrackRequest costs far less.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

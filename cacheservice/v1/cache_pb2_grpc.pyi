@@ -121,12 +121,13 @@ class CacheServiceStub:
     takes the loader for dead. Idempotent.
     """
     Watch: _grpc.UnaryStreamMultiCallable[_cache_pb2.WatchRequest, _cache_pb2.WatchResponse]
-    """Streams invalidations of keys with the given prefixes, for near caches: every change on a primary or replica,
+    """Streams invalidations of keys with the given prefixes: every change on a primary or replica,
     except expiry and eviction. The first message is a heartbeat, and all later changes are sent. Ends with
     UNAVAILABLE when the node drains; treat the time until the next stream as a gap.
 
     A node accepts 1,000 watchers, fewer with long prefixes. One application in the access file may use three
-    quarters of the capacity that others leave. Further calls fail with RESOURCE_EXHAUSTED.
+    quarters of the capacity that others leave. Further calls fail with RESOURCE_EXHAUSTED. For near caches,
+    TrackRequest costs far less.
     """
     InvalidateTag: _grpc.UnaryUnaryMultiCallable[_cache_pb2.InvalidateTagRequest, _cache_pb2.InvalidateTagResponse]
     """Removes every entry that was written with the tag, on all nodes. Idempotent. UNAVAILABLE if a node neither
@@ -207,12 +208,13 @@ class CacheServiceAsyncStub(CacheServiceStub):
     takes the loader for dead. Idempotent.
     """
     Watch: _aio.UnaryStreamMultiCallable[_cache_pb2.WatchRequest, _cache_pb2.WatchResponse]  # type: ignore[assignment]
-    """Streams invalidations of keys with the given prefixes, for near caches: every change on a primary or replica,
+    """Streams invalidations of keys with the given prefixes: every change on a primary or replica,
     except expiry and eviction. The first message is a heartbeat, and all later changes are sent. Ends with
     UNAVAILABLE when the node drains; treat the time until the next stream as a gap.
 
     A node accepts 1,000 watchers, fewer with long prefixes. One application in the access file may use three
-    quarters of the capacity that others leave. Further calls fail with RESOURCE_EXHAUSTED.
+    quarters of the capacity that others leave. Further calls fail with RESOURCE_EXHAUSTED. For near caches,
+    TrackRequest costs far less.
     """
     InvalidateTag: _aio.UnaryUnaryMultiCallable[_cache_pb2.InvalidateTagRequest, _cache_pb2.InvalidateTagResponse]  # type: ignore[assignment]
     """Removes every entry that was written with the tag, on all nodes. Idempotent. UNAVAILABLE if a node neither
@@ -368,12 +370,13 @@ class CacheServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cache_pb2.WatchRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_cache_pb2.WatchResponse], _abc.AsyncIterator[_cache_pb2.WatchResponse]]:
-        """Streams invalidations of keys with the given prefixes, for near caches: every change on a primary or replica,
+        """Streams invalidations of keys with the given prefixes: every change on a primary or replica,
         except expiry and eviction. The first message is a heartbeat, and all later changes are sent. Ends with
         UNAVAILABLE when the node drains; treat the time until the next stream as a gap.
 
         A node accepts 1,000 watchers, fewer with long prefixes. One application in the access file may use three
-        quarters of the capacity that others leave. Further calls fail with RESOURCE_EXHAUSTED.
+        quarters of the capacity that others leave. Further calls fail with RESOURCE_EXHAUSTED. For near caches,
+        TrackRequest costs far less.
         """
 
     @_abc_1.abstractmethod

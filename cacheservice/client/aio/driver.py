@@ -16,6 +16,7 @@ from cacheservice.client.batching.node_stream import Driver, Link, NodeStream
 from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.client.cluster.nodes import Nodes
 from cacheservice.client.cluster.topology import TopologyWatch
+from cacheservice.client.near_cache.watch import NearWatch
 from cacheservice.errors import Unavailable
 from cacheservice.rpc.channel import ClientCall
 from cacheservice.telemetry.otel import TracedFuture
@@ -62,7 +63,10 @@ class CancellableCalls:
 class AsyncioDriver(Driver):
     """Keeps a connection to every node open. Must be created in a running event loop."""
 
-    def __init__(self, nodes: Nodes, watch: TopologyWatch, cancellable: CancellableCalls) -> None:
+    def __init__(
+        self, nodes: Nodes, watch: TopologyWatch, cancellable: CancellableCalls, near: NearWatch | None = None
+    ) -> None:
+        self._near = near
         self._loop = asyncio.get_running_loop()
         self._nodes = nodes
         self._watch = watch
@@ -79,7 +83,7 @@ class AsyncioDriver(Driver):
         self._loop.call_later(seconds, callback)
 
     def link(self, stream: NodeStream) -> Link:
-        link = AsyncioLink(stream, self._nodes.at(stream.address), self._cancellable)
+        link = AsyncioLink(stream, self._nodes.at(stream.address), self._cancellable, self._near)
         self._tasks.add(link.task)
         link.task.add_done_callback(self._tasks.discard)
         return link
@@ -95,7 +99,10 @@ class AsyncioDriver(Driver):
 class AsyncioLink(Link):
     """A connection that a task reopens whenever it ends."""
 
-    def __init__(self, stream: NodeStream, stubs: NodeStubs, cancellable: CancellableCalls) -> None:
+    def __init__(
+        self, stream: NodeStream, stubs: NodeStubs, cancellable: CancellableCalls, near: NearWatch | None
+    ) -> None:
+        self.near = near
         self.stream = stream
         self._cancellations = 0
         self._cancellable = cancellable

@@ -15,6 +15,7 @@ from cacheservice.client.cluster.channel import (
     reconnect_pauses,
 )
 from cacheservice.client.cluster.nodes import stream_error
+from cacheservice.client.near_cache.watch import NearWatch, Source
 from cacheservice.rpc.channel import CONNECT_SECONDS, CallFailed, ClientCall, ConnectFailed
 
 
@@ -24,6 +25,7 @@ class LinkState(Protocol):
     stream: NodeStream
     call: ClientCall | None
     is_wanted: asyncio.Event
+    near: NearWatch | None
 
 
 async def keep_open(link: LinkState, stubs: NodeStubs) -> None:
@@ -68,11 +70,14 @@ async def _open(stream: NodeStream, stubs: NodeStubs) -> ClientCall:
 async def _use(link: LinkState, call: ClientCall, backoff: Backoff) -> None:
     """Attaches the call to the link, and waits for its end. Raises CallFailed."""
     link.call = call
+    link.stream.tracking = source = None if link.near is None else Source(link.near, call.stream.send)
     link.stream.opened(call.clock)
     try:
         await call.finished()
     finally:
         link.call = None
+        if source is not None:
+            source.ended()
         if link.stream.ended():
             backoff.reset()
         await call.close()

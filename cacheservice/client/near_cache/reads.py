@@ -8,7 +8,6 @@ from typing import Any, Final
 
 from cacheservice.client.batching.batch import Deadlines, LeasedRead, Versioned, VersionedReadBatch
 from cacheservice.client.batching.router import Operations, Router
-from cacheservice.client.cluster.nodes import Nodes
 from cacheservice.client.near_cache.store import NearCache, NearCacheStore, Ticket, cached_prefixes
 from cacheservice.client.near_cache.watch import NearWatch
 from cacheservice.errors import CacheServiceError
@@ -21,10 +20,10 @@ class NearReads:
     Keys that it covers are read from their primary, even if a replica is nearer.
     """
 
-    def __init__(self, option: NearCache, nodes: Nodes, on_ring_mismatch: Callable[[str, int], None]) -> None:
+    def __init__(self, option: NearCache, *, is_direct: bool) -> None:
         self.copies = NearCacheStore(option.max_bytes)
         self._prefixes = cached_prefixes(option)
-        self.watch = NearWatch(nodes, option.prefixes, self.copies, on_ring_mismatch)
+        self.watch = NearWatch(self.copies, option.prefixes, is_direct=is_direct)
 
     def covers(self, key: str) -> bool:
         return key.startswith(self._prefixes)
@@ -88,7 +87,7 @@ class NearReads:
             self._keep(key, read, ticket)
         return found | reads
 
-    def _keep(self, key: str, found: LeasedRead, ticket: Ticket | None) -> None:
+    def _keep(self, key: str, found: LeasedRead, ticket: Ticket) -> None:
         if found.copy is not None and self.covers(key):
             self.copies.offer(key, found.copy, ticket)
 
@@ -135,7 +134,7 @@ async def read_collection(
     ticket = copies.begin()
     response = await send(key, request)
     if not response.size:
-        # Evictions send no event. Older responses would keep `get_or_load` from reloading the collection.
+        # Older responses would keep `get_or_load` from reloading the collection.
         copies.forget(key)
     elif response.HasField("copy_terms"):
         options, data = response.copy_terms, response.SerializeToString()

@@ -1,7 +1,7 @@
-"""Client-side caching: CLIENT TRACKING, on the change feed of all nodes.
+"""Client-side caching: CLIENT TRACKING, on the node's Tracker.
 
 A key is registered before it is read, and `Connection.push` sends an invalidation after the replies in
-progress, so no change can slip in between. The feed does not report expiry, so each read first looks up the
+progress, so no change can slip in between. Expiry is not reported, so each read first looks up the
 key's time to live. In any doubt the client is told to drop its copies.
 """
 
@@ -15,7 +15,6 @@ from itertools import pairwise
 from typing import cast
 
 from cacheservice.errors import CacheServiceError
-from cacheservice.frontends.resp.change_feed import ClusterFeed
 from cacheservice.frontends.resp.connection import Connection, Port
 from cacheservice.frontends.resp.many_keys import QueuedSlices
 from cacheservice.frontends.resp.pubsub import INVALIDATIONS
@@ -26,7 +25,7 @@ from cacheservice.resp.database import name_of, sought_key
 from cacheservice.resp.protocol import OK, Error, Map, Push, Reply, Set
 from cacheservice.resp.table import MAX_ARGUMENTS, SYNTAX, integer, lookup, names_in, shown
 from cacheservice.resp.transaction import EXPIRY_ONLY, build
-from cacheservice.server.gateway import BudgetedTable, Caller, TransactionResult, resolve, text_bytes
+from cacheservice.server.gateway import BudgetedTable, Reader, TransactionResult, resolve, text_bytes
 
 MAX_TRACKED_BYTES = 32 << 20
 """Beyond it, the oldest keys of the application with the most are invalidated."""
@@ -53,28 +52,6 @@ class TrackingTable:
             is_held=True,
         )
         """By client and key, the timer for the key's expiry."""
-        self.groups: dict[Caller, _Group] = {}
-
-
-class _Group:
-    """The tracking clients with the same credentials, which share one feed."""
-
-    def __init__(self, port: Port, caller: Caller) -> None:
-        self.caller = caller
-        self.clients: set[Tracking] = set()
-        self.readers: dict[str, set[Tracking]] = {}
-        self.broadcast: set[Tracking] = set()
-        self.feed = ClusterFeed(port.settings.node_id, self._on_change, self._on_flush)
-        self.task = port.spawn(self.feed.run(port.gateway, caller))
-
-    def _on_change(self, key: str) -> None:
-        for client in {*self.readers.get(key, ()), *[each for each in self.broadcast if each.wants(key)]}:
-            client.invalidate(key)
-
-    def _on_flush(self) -> None:
-        if self.feed.has_started.is_set():
-            for client in self.clients:
-                client.flush()
 
 
 class Tracking:
@@ -89,7 +66,8 @@ class Tracking:
         """Whether CLIENT CACHING precedes the next command or transaction."""
         self._connection = connection
         self._table = cast("TrackingTable", connection.port.tracking_table)
-        self._group: _Group | None = None
+        self._tracker = connection.gateway.tracker
+        self._reader: Reader | None = None
         self._keys: set[str] = set()
 
     @staticmethod
@@ -148,13 +126,14 @@ class Tracking:
         if len(keys) > MAX_BATCH:
             self.flush()
             return execute()
-        connection, group = self._connection, await self.join()
+        if self._connection.tracking is not self or (reader := await self.join()) is not self._reader:
+            return execute()  # The connection has closed meanwhile.
+        self._tracker.track(reader, () if self.mode == b"bcast" else keys)
         for key in keys:
-            if not (group.feed.covers(key) and connection.gateway.may_read(group.caller, key)):
+            if not (reader.feed.covers(key) and key.startswith(reader.prefixes)):
                 self.invalidate(key)
             elif key not in self._keys:
                 self._keys.add(key)
-                group.readers.setdefault(key, set()).add(self)
                 self._set_timer(key, None)
         self._table.timers.trim()
         try:
@@ -177,14 +156,25 @@ class Tracking:
     def _set_timer(self, key: str, timer: asyncio.TimerHandle | None) -> None:
         self._table.timers.put((self, key), timer, key, TRACKED_BYTES + 2 * text_bytes(key))
 
-    async def join(self) -> _Group:
+    async def join(self) -> Reader:
         """Starts the feed at the first need, because rueidis turns tracking on even if it never caches."""
-        if self._group is None:
-            caller, groups = self._connection.caller, self._table.groups
-            self._group = groups[caller] = groups.get(caller) or _Group(self._connection.port, caller)
-            self._group.clients.add(self)
-        await self._group.feed.has_started.wait()
-        return self._group
+        if (reader := self._reader) is None:
+            gateway, caller = self._connection.gateway, self._connection.caller
+            reader = Reader(self._on_changes, partial(gateway.readable, caller), gateway.account(caller))
+            self._tracker.open(reader)
+            self._reader = reader
+        await reader.feed.has_started.wait()
+        if self.mode == b"bcast" and reader is self._reader:
+            self._tracker.broadcast.add(reader)
+        return reader
+
+    def _on_changes(self, keys: list[str], is_all: bool, _: int) -> bool:
+        if is_all:
+            self.flush()
+        for key in keys:
+            if key in self._keys or (self.mode == b"bcast" and self.wants(key)):
+                self.invalidate(key)
+        return True
 
     def invalidate(self, key: str) -> None:
         self._forget(key)
@@ -199,19 +189,14 @@ class Tracking:
         self._connection.tracking = None
         for key in list(self._keys):
             self._forget(key)
-        if (group := self._group) is not None:
-            group.clients.remove(self)
-            group.broadcast.discard(self)
-            if not group.clients:
-                self._table.groups.pop(group.caller).task.cancel()
+        if (reader := self._reader) is not None:
+            self._reader = None
+            self._tracker.close(reader)
 
     def _forget(self, key: str) -> None:
-        if self._group is None or key not in self._keys:
+        if key not in self._keys:
             return
         self._keys.remove(key)
-        self._group.readers[key].remove(self)
-        if not self._group.readers[key]:
-            del self._group.readers[key]
         if (timer := self._table.timers.rows[self, key]) is not None:
             timer.cancel()
         self._table.timers.remove((self, key))
@@ -284,7 +269,7 @@ def _checked_prefixes(prefixes: list[bytes]) -> tuple[bytes, ...]:
     "client|tracking",
     -3,
     "No `NOLOOP`. `REDIRECT` needs a client of the same node and application. "
-    "Eviction invalidates nothing, and expiry only the keys that the connection has read.",
+    "Expiry invalidates only the keys that the connection has read.",
 )
 async def client_tracking(connection: Connection, args: list[bytes]) -> Reply:
     mode, given, redirect = _options(args[3:])
@@ -310,7 +295,7 @@ async def client_tracking(connection: Connection, args: list[bytes]) -> Reply:
         connection.tracking = tracking
         connection.on_close.append(tracking.close)
     if mode == b"bcast":
-        (await tracking.join()).broadcast.add(tracking)
+        await tracking.join()
     return OK
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Protocol
 
 from cacheservice.node.shard.tombstones import RangeTombstone
@@ -18,11 +19,13 @@ class ChangeListener(Protocol):
 
 
 class ChangeFeed:
-    """Passes the changes of one shard to any number of listeners. Expiry and eviction are not reported."""
+    """Passes the changes of one shard to any number of listeners. Expiry is not reported."""
 
     def __init__(self) -> None:
         self.listeners: list[ChangeListener] = []
         """Append a listener to subscribe, and remove it to unsubscribe."""
+        self.on_removal: list[Callable[[str], None]] = []
+        """Likewise, for the key of each entry that is evicted, invalidated or dropped."""
 
     def key_changed(self, key: str, version: int) -> None:
         for listener in self.listeners:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from cacheservice.clock import Clock
 from cacheservice.node.budgets import UNRESTRICTED, Budget, text_bytes
@@ -27,6 +27,8 @@ REFERENCE_BYTES = 8
 """Size of one queue's reference to a message, in bytes."""
 MAX_BACKLOG = 10_000
 """Maximum number of messages that are queued for one watcher."""
+MAX_SWEPT = 1_000
+"""Maximum number of an invalidation's keys that are reported one by one."""
 
 
 class ChangeEvent(NamedTuple):
@@ -56,6 +58,7 @@ class Notification(NamedTuple):
     """The change or the gap to report; None for a heartbeat."""
     unconfirmed_ms: int = 0
     """For how long before `at_ms` the node may have missed writes without knowing it."""
+    term: int = 0
 
 
 class BacklogAccount:
@@ -171,6 +174,9 @@ class Events:
         self._ring_epoch = ring_epoch
         self._watchers: dict[tuple[str, ...], list[Backlog]] = {}
         """Watchers by the key prefixes that they watch."""
+        self._by_key: dict[Backlog, int] = {}
+        """The watchers that get removed keys instead of invalidations, with their number in this sweep."""
+        self._on_removal: Callable[[str], None] = self._removed
         self._budget = shard.budgets.add_held("watchers", MAX_WATCHER_BYTES)
         self._backlogs = shard.budgets.add_held("watch events", MAX_BACKLOG_BYTES)
         self._queued: dict[str, BacklogAccount] = {}
@@ -184,22 +190,28 @@ class Events:
 
     @contextmanager
     def watched(
-        self, prefixes: Iterable[str], backlog: Backlog, account: str = UNRESTRICTED, relays: int = 0
+        self,
+        prefixes: Iterable[str] | None,
+        backlog: Backlog,
+        account: str = UNRESTRICTED,
+        relays: int = 0,
+        by_key: bool = False,
     ) -> Iterator[None]:
-        """Fills the backlog while the context is active; without prefixes, every key is watched.
+        """Fills the backlog while the context is active. No prefixes mean every key, and None no key.
 
         `relays` is the number of other nodes that this one watches for the caller. Raises Overloaded if the
         account has no room for the watcher.
         """
-        given = list(prefixes)
-        watched = tuple(sorted(set(given))) or ("",)
+        given = list(prefixes or ())
+        watched: tuple[str, ...] = tuple(sorted(set(given if given or prefixes is None else [""])))
         # A stream keeps the prefixes as they came, and decoded.
         stream_bytes = STREAM_BYTES + sum([PREFIX_BYTES + 3 * text_bytes(prefix) for prefix in given])
         size = max(WATCHER_BYTES, (1 + relays) * stream_bytes)
         self._budget.take(account, size)
-        if not self._watchers:
-            self._shard.changes.listeners.append(self)
         self._watchers.setdefault(watched, []).append(backlog)
+        if by_key and watched:
+            self._by_key[backlog] = 0
+        self._listen()
         try:
             yield
         finally:
@@ -207,8 +219,12 @@ class Events:
             self._watchers[watched].remove(backlog)
             if not self._watchers[watched]:
                 del self._watchers[watched]
-            if not self._watchers:
-                self._shard.changes.listeners.remove(self)
+            self._by_key.pop(backlog, 0)
+            self._listen()
+
+    def _listen(self) -> None:
+        _include(self._shard.changes.listeners, self, any(self._watchers))
+        _include(self._shard.changes.on_removal, self._on_removal, bool(self._by_key))
 
     def alive(self) -> Notification:
         """Returns a heartbeat, which confirms that all events up to now have been reported."""
@@ -226,9 +242,23 @@ class Events:
         kind, pattern, version = tombstone
         notification = self._notification(ChangeEvent(kind, pattern, version))
         for prefixes, backlogs in self._watchers.items():
-            if kind is RangeKind.TAG or any(_overlap(prefix, pattern) for prefix in prefixes):
-                for backlog in backlogs:
+            is_covered = any(kind is RangeKind.TAG or _overlap(prefix, pattern) for prefix in prefixes)
+            for backlog in backlogs:
+                if backlog in self._by_key:
+                    if not pattern or self._by_key[backlog] > MAX_SWEPT:
+                        backlog.add(self._notification(ChangeEvent(RangeKind.PREFIX, "", version)))
+                    self._by_key[backlog] = 0
+                elif is_covered:
                     backlog.add(notification)
+
+    def _removed(self, key: str) -> None:
+        for prefixes, backlogs in self._watchers.items():
+            if key.startswith(prefixes):
+                for backlog in backlogs:
+                    if backlog in self._by_key:
+                        self._by_key[backlog] += 1 if self._shard.running_sweeps else 0
+                        if self._by_key[backlog] <= MAX_SWEPT:
+                            backlog.add(self._notification(ChangeEvent(None, key, 0)))
 
     def key_changed(self, key: str, version: int) -> None:
         notification = None
@@ -240,8 +270,20 @@ class Events:
 
     def _notification(self, event: ChangeEvent | Lost | None) -> Notification:
         return Notification(
-            self._node_id, self._clock.now_ms(), self._ring_epoch(), event, self._unconfirmed_ms()
+            self._node_id,
+            self._clock.now_ms(),
+            self._ring_epoch(),
+            event,
+            self._unconfirmed_ms(),
+            self._shard.term,
         )
+
+
+def _include(items: list[Any], item: object, is_wanted: bool) -> None:
+    if item in items:
+        items.remove(item)
+    if is_wanted:
+        items.append(item)
 
 
 def _overlap(one: str, other: str) -> bool:

@@ -73,6 +73,7 @@ class _Context:
         self.peer_names = stream.peer_names
         self.send = stream.send
         self.has_room_for = stream.has_room_for
+        self.is_behind: Callable[[], bool] = partial(stream.is_behind, 0)
 
 
 class PipelinedCall:
@@ -162,6 +163,12 @@ class PipelinedCall:
         self._is_open = False
         self._drop_requests()
         self._on_end(self)
+        self._end_pipeline()
+
+    def _end_pipeline(self) -> None:
+        on_end, self._pipeline.on_end = self._pipeline.on_end, None
+        if on_end is not None:
+            on_end()
 
     def writable(self) -> None:
         self._start_requests()
@@ -265,6 +272,7 @@ class PipelinedCall:
             self._is_open = False
             self._is_last = True
             self._drop_requests()
+            self._end_pipeline()
             self._stream.finish(trailers(status))
 
     def _drop_requests(self) -> None:

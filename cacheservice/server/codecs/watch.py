@@ -13,7 +13,7 @@ from cacheservice.v1 import cache_pb2 as pb
 MAX_PREFIXES = 100
 
 
-def prefixes(request: pb.WatchRequest) -> Sequence[str]:
+def prefixes(request: pb.WatchRequest | pb.TrackRequest) -> Sequence[str]:
     """Checks and returns the prefixes to watch."""
     if len(request.prefixes) > MAX_PREFIXES:
         raise InvalidArgument.of("prefixes", f"at most {MAX_PREFIXES}", str(len(request.prefixes)))
@@ -26,6 +26,7 @@ def to_proto(notification: Notification, sequence: int) -> pb.WatchResponse:
         sequence=sequence,
         moment_ms=notification.at_ms,
         unconfirmed_ms=notification.unconfirmed_ms,
+        term=notification.term,
         ring_epoch=notification.ring_epoch,
     )
     match notification.event:

@@ -3963,6 +3963,7 @@ type ExchangeRequest struct {
 	//	*ExchangeRequest_Delete
 	//	*ExchangeRequest_Operations
 	//	*ExchangeRequest_Flat
+	//	*ExchangeRequest_Track
 	Batch isExchangeRequest_Batch `protobuf_oneof:"batch"`
 	// Further batches, executed in order after this one. Each gets its own response. One message with several batches
 	// is cheaper than one message for each.
@@ -4078,6 +4079,15 @@ func (x *ExchangeRequest) GetFlat() *FlatRequest {
 	return nil
 }
 
+func (x *ExchangeRequest) GetTrack() *TrackRequest {
+	if x != nil {
+		if x, ok := x.Batch.(*ExchangeRequest_Track); ok {
+			return x.Track
+		}
+	}
+	return nil
+}
+
 func (x *ExchangeRequest) GetMore() []*ExchangeRequest {
 	if x != nil {
 		return x.More
@@ -4142,6 +4152,11 @@ type ExchangeRequest_Flat struct {
 	Flat *FlatRequest `protobuf:"bytes,15,opt,name=flat,proto3,oneof"`
 }
 
+type ExchangeRequest_Track struct {
+	// Asks for the changes of the keys that this stream reads.
+	Track *TrackRequest `protobuf:"bytes,16,opt,name=track,proto3,oneof"`
+}
+
 func (*ExchangeRequest_Get) isExchangeRequest_Batch() {}
 
 func (*ExchangeRequest_Set) isExchangeRequest_Batch() {}
@@ -4151,6 +4166,8 @@ func (*ExchangeRequest_Delete) isExchangeRequest_Batch() {}
 func (*ExchangeRequest_Operations) isExchangeRequest_Batch() {}
 
 func (*ExchangeRequest_Flat) isExchangeRequest_Batch() {}
+
+func (*ExchangeRequest_Track) isExchangeRequest_Batch() {}
 
 // Entries read, as columns in the order of the keys. Where an error is listed the outcome is UNSPECIFIED.
 type GetResultColumns struct {
@@ -4984,6 +5001,7 @@ type ExchangeResponse struct {
 	//	*ExchangeResponse_Delete
 	//	*ExchangeResponse_Operations
 	//	*ExchangeResponse_Flat
+	//	*ExchangeResponse_Track
 	Batch isExchangeResponse_Batch `protobuf_oneof:"batch"`
 	// The keys that failed; usually empty.
 	Errors []*ExchangeError `protobuf:"bytes,6,rep,name=errors,proto3" json:"errors,omitempty"`
@@ -4991,6 +5009,8 @@ type ExchangeResponse struct {
 	Refused *status.Status `protobuf:"bytes,7,opt,name=refused,proto3" json:"refused,omitempty"`
 	// Present: this message carries only a dictionary, and belongs to no batch.
 	Dictionary *Dictionary `protobuf:"bytes,10,opt,name=dictionary,proto3" json:"dictionary,omitempty"`
+	// Present: this message carries only changes and ring_epoch, and belongs to no batch. See TrackRequest.
+	Changes *Changes `protobuf:"bytes,13,opt,name=changes,proto3" json:"changes,omitempty"`
 	// The node's monotonic clock in milliseconds, from an arbitrary start; see deadline_ms of ExchangeRequest. The
 	// stream's response header `cacheservice-clock-ms` has the first reading.
 	ClockMs       uint64 `protobuf:"varint,12,opt,name=clock_ms,json=clockMs,proto3" json:"clock_ms,omitempty"`
@@ -5094,6 +5114,15 @@ func (x *ExchangeResponse) GetFlat() *FlatResponse {
 	return nil
 }
 
+func (x *ExchangeResponse) GetTrack() *TrackResponse {
+	if x != nil {
+		if x, ok := x.Batch.(*ExchangeResponse_Track); ok {
+			return x.Track
+		}
+	}
+	return nil
+}
+
 func (x *ExchangeResponse) GetErrors() []*ExchangeError {
 	if x != nil {
 		return x.Errors
@@ -5111,6 +5140,13 @@ func (x *ExchangeResponse) GetRefused() *status.Status {
 func (x *ExchangeResponse) GetDictionary() *Dictionary {
 	if x != nil {
 		return x.Dictionary
+	}
+	return nil
+}
+
+func (x *ExchangeResponse) GetChanges() *Changes {
+	if x != nil {
+		return x.Changes
 	}
 	return nil
 }
@@ -5151,6 +5187,11 @@ type ExchangeResponse_Flat struct {
 	Flat *FlatResponse `protobuf:"bytes,15,opt,name=flat,proto3,oneof"`
 }
 
+type ExchangeResponse_Track struct {
+	// The result of a TrackRequest.
+	Track *TrackResponse `protobuf:"bytes,16,opt,name=track,proto3,oneof"`
+}
+
 func (*ExchangeResponse_Get) isExchangeResponse_Batch() {}
 
 func (*ExchangeResponse_Set) isExchangeResponse_Batch() {}
@@ -5160,6 +5201,189 @@ func (*ExchangeResponse_Delete) isExchangeResponse_Batch() {}
 func (*ExchangeResponse_Operations) isExchangeResponse_Batch() {}
 
 func (*ExchangeResponse_Flat) isExchangeResponse_Batch() {}
+
+func (*ExchangeResponse_Track) isExchangeResponse_Batch() {}
+
+// Makes the node track the stream's later reads for a near cache: GetColumns without values_only, and reads of
+// collections with for_copy. It reports the next change of each such key once, in Changes. That includes eviction and
+// invalidations by tag or prefix, but not expiry.
+//
+// Each TrackRequest is answered with Changes, which has all that the node has noted so far, and then a TrackResponse.
+// Only the fields of the first count. It is refused with RESOURCE_EXHAUSTED beyond about 30,000 streams.
+type TrackRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Only keys with these prefixes are tracked, as in WatchRequest.
+	Prefixes []string `protobuf:"bytes,1,rep,name=prefixes,proto3" json:"prefixes,omitempty"`
+	// True: the caller reads keys from their primaries, so the node need not follow the other nodes' changes. A key
+	// with another primary is reported as changed at once.
+	ThisNodeOnly  bool `protobuf:"varint,2,opt,name=this_node_only,json=thisNodeOnly,proto3" json:"this_node_only,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TrackRequest) Reset() {
+	*x = TrackRequest{}
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[50]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TrackRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TrackRequest) ProtoMessage() {}
+
+func (x *TrackRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[50]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TrackRequest.ProtoReflect.Descriptor instead.
+func (*TrackRequest) Descriptor() ([]byte, []int) {
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{50}
+}
+
+func (x *TrackRequest) GetPrefixes() []string {
+	if x != nil {
+		return x.Prefixes
+	}
+	return nil
+}
+
+func (x *TrackRequest) GetThisNodeOnly() bool {
+	if x != nil {
+		return x.ThisNodeOnly
+	}
+	return false
+}
+
+// Confirms a TrackRequest.
+type TrackResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// As in WatchResponse.
+	StrictNamespaces map[string]bool `protobuf:"bytes,1,rep,name=strict_namespaces,json=strictNamespaces,proto3" json:"strict_namespaces,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
+}
+
+func (x *TrackResponse) Reset() {
+	*x = TrackResponse{}
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[51]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TrackResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TrackResponse) ProtoMessage() {}
+
+func (x *TrackResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[51]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TrackResponse.ProtoReflect.Descriptor instead.
+func (*TrackResponse) Descriptor() ([]byte, []int) {
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{51}
+}
+
+func (x *TrackResponse) GetStrictNamespaces() map[string]bool {
+	if x != nil {
+		return x.StrictNamespaces
+	}
+	return nil
+}
+
+// Tells a near cache which copies to drop. It must not keep the results of their reads in flight either.
+// Sent at least every half second, unless the caller is behind in reading.
+type Changes struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Keys that may have changed. They are no longer tracked.
+	Keys []string `protobuf:"bytes,1,rep,name=keys,proto3" json:"keys,omitempty"`
+	// True: any key may have changed.
+	All bool `protobuf:"varint,2,opt,name=all,proto3" json:"all,omitempty"`
+	// When this was sent, in milliseconds on the node's clock, from an arbitrary start.
+	MomentMs uint64 `protobuf:"varint,3,opt,name=moment_ms,json=momentMs,proto3" json:"moment_ms,omitempty"`
+	// On the same clock, the moment up to which all changes have been reported; 0 if there is none.
+	CompleteMs    uint64 `protobuf:"varint,4,opt,name=complete_ms,json=completeMs,proto3" json:"complete_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Changes) Reset() {
+	*x = Changes{}
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[52]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Changes) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Changes) ProtoMessage() {}
+
+func (x *Changes) ProtoReflect() protoreflect.Message {
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[52]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Changes.ProtoReflect.Descriptor instead.
+func (*Changes) Descriptor() ([]byte, []int) {
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{52}
+}
+
+func (x *Changes) GetKeys() []string {
+	if x != nil {
+		return x.Keys
+	}
+	return nil
+}
+
+func (x *Changes) GetAll() bool {
+	if x != nil {
+		return x.All
+	}
+	return false
+}
+
+func (x *Changes) GetMomentMs() uint64 {
+	if x != nil {
+		return x.MomentMs
+	}
+	return 0
+}
+
+func (x *Changes) GetCompleteMs() uint64 {
+	if x != nil {
+		return x.CompleteMs
+	}
+	return 0
+}
 
 // Selects the keys and nodes to watch.
 type WatchRequest struct {
@@ -5173,14 +5397,20 @@ type WatchRequest struct {
 	ThisNodeOnly bool `protobuf:"varint,2,opt,name=this_node_only,json=thisNodeOnly,proto3" json:"this_node_only,omitempty"`
 	// Only between nodes: the application for which the calling node watches, and which is charged for the stream.
 	// Ignored from other callers.
-	Caller        string `protobuf:"bytes,3,opt,name=caller,proto3" json:"caller,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Caller string `protobuf:"bytes,3,opt,name=caller,proto3" json:"caller,omitempty"`
+	// True: instead of invalidations by tag or prefix, the key of each entry that is invalidated, evicted or dropped,
+	// with version 0. An invalidation of all keys, or of over 1,000 watched ones on a node, is sent as the empty prefix.
+	// Heartbeats come also between events.
+	ByKey bool `protobuf:"varint,4,opt,name=by_key,json=byKey,proto3" json:"by_key,omitempty"`
+	// Only between nodes. True: no prefixes mean no key, so there are only heartbeats and gaps.
+	HeartbeatsOnly bool `protobuf:"varint,5,opt,name=heartbeats_only,json=heartbeatsOnly,proto3" json:"heartbeats_only,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[50]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5192,7 +5422,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[50]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5205,7 +5435,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{50}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *WatchRequest) GetPrefixes() []string {
@@ -5229,6 +5459,20 @@ func (x *WatchRequest) GetCaller() string {
 	return ""
 }
 
+func (x *WatchRequest) GetByKey() bool {
+	if x != nil {
+		return x.ByKey
+	}
+	return false
+}
+
+func (x *WatchRequest) GetHeartbeatsOnly() bool {
+	if x != nil {
+		return x.HeartbeatsOnly
+	}
+	return false
+}
+
 // Reports that one or more entries have changed.
 type Invalidation struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -5248,7 +5492,7 @@ type Invalidation struct {
 
 func (x *Invalidation) Reset() {
 	*x = Invalidation{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[51]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5260,7 +5504,7 @@ func (x *Invalidation) String() string {
 func (*Invalidation) ProtoMessage() {}
 
 func (x *Invalidation) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[51]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5273,7 +5517,7 @@ func (x *Invalidation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Invalidation.ProtoReflect.Descriptor instead.
 func (*Invalidation) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{51}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *Invalidation) GetTarget() isInvalidation_Target {
@@ -5352,7 +5596,7 @@ type Heartbeat struct {
 
 func (x *Heartbeat) Reset() {
 	*x = Heartbeat{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[52]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5364,7 +5608,7 @@ func (x *Heartbeat) String() string {
 func (*Heartbeat) ProtoMessage() {}
 
 func (x *Heartbeat) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[52]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5377,7 +5621,7 @@ func (x *Heartbeat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Heartbeat.ProtoReflect.Descriptor instead.
 func (*Heartbeat) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{52}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{55}
 }
 
 // Events were lost: drop everything that is cached from this node.
@@ -5391,7 +5635,7 @@ type Gap struct {
 
 func (x *Gap) Reset() {
 	*x = Gap{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[53]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5403,7 +5647,7 @@ func (x *Gap) String() string {
 func (*Gap) ProtoMessage() {}
 
 func (x *Gap) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[53]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5416,7 +5660,7 @@ func (x *Gap) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Gap.ProtoReflect.Descriptor instead.
 func (*Gap) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{53}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *Gap) GetLost() uint64 {
@@ -5451,6 +5695,8 @@ type WatchResponse struct {
 	// For how many milliseconds before moment_ms `node` may have been excluded, and missed writes, without knowing
 	// it; at most 60,000. A near cache subtracts this from the watermark.
 	UnconfirmedMs uint32 `protobuf:"varint,8,opt,name=unconfirmed_ms,json=unconfirmedMs,proto3" json:"unconfirmed_ms,omitempty"`
+	// The latest term that `node` knows. Keys change their primary only with a higher term.
+	Term uint64 `protobuf:"varint,9,opt,name=term,proto3" json:"term,omitempty"`
 	// The ring epoch of `node`; with a gap maybe that of the called node.
 	RingEpoch     uint64 `protobuf:"fixed64,15,opt,name=ring_epoch,json=ringEpoch,proto3" json:"ring_epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -5459,7 +5705,7 @@ type WatchResponse struct {
 
 func (x *WatchResponse) Reset() {
 	*x = WatchResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[54]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5471,7 +5717,7 @@ func (x *WatchResponse) String() string {
 func (*WatchResponse) ProtoMessage() {}
 
 func (x *WatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[54]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5484,7 +5730,7 @@ func (x *WatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchResponse.ProtoReflect.Descriptor instead.
 func (*WatchResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{54}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *WatchResponse) GetNode() string {
@@ -5556,6 +5802,13 @@ func (x *WatchResponse) GetUnconfirmedMs() uint32 {
 	return 0
 }
 
+func (x *WatchResponse) GetTerm() uint64 {
+	if x != nil {
+		return x.Term
+	}
+	return 0
+}
+
 func (x *WatchResponse) GetRingEpoch() uint64 {
 	if x != nil {
 		return x.RingEpoch
@@ -5609,7 +5862,7 @@ type InvalidateTagRequest struct {
 
 func (x *InvalidateTagRequest) Reset() {
 	*x = InvalidateTagRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[55]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5621,7 +5874,7 @@ func (x *InvalidateTagRequest) String() string {
 func (*InvalidateTagRequest) ProtoMessage() {}
 
 func (x *InvalidateTagRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[55]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5634,7 +5887,7 @@ func (x *InvalidateTagRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InvalidateTagRequest.ProtoReflect.Descriptor instead.
 func (*InvalidateTagRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{55}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *InvalidateTagRequest) GetTag() string {
@@ -5673,7 +5926,7 @@ type InvalidateTagResponse struct {
 
 func (x *InvalidateTagResponse) Reset() {
 	*x = InvalidateTagResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[56]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5685,7 +5938,7 @@ func (x *InvalidateTagResponse) String() string {
 func (*InvalidateTagResponse) ProtoMessage() {}
 
 func (x *InvalidateTagResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[56]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5698,7 +5951,7 @@ func (x *InvalidateTagResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InvalidateTagResponse.ProtoReflect.Descriptor instead.
 func (*InvalidateTagResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{56}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *InvalidateTagResponse) GetRemoved() uint64 {
@@ -5735,7 +5988,7 @@ type InvalidatePrefixRequest struct {
 
 func (x *InvalidatePrefixRequest) Reset() {
 	*x = InvalidatePrefixRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[57]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5747,7 +6000,7 @@ func (x *InvalidatePrefixRequest) String() string {
 func (*InvalidatePrefixRequest) ProtoMessage() {}
 
 func (x *InvalidatePrefixRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[57]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5760,7 +6013,7 @@ func (x *InvalidatePrefixRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InvalidatePrefixRequest.ProtoReflect.Descriptor instead.
 func (*InvalidatePrefixRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{57}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *InvalidatePrefixRequest) GetPrefix() string {
@@ -5792,7 +6045,7 @@ type InvalidatePrefixResponse struct {
 
 func (x *InvalidatePrefixResponse) Reset() {
 	*x = InvalidatePrefixResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[58]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5804,7 +6057,7 @@ func (x *InvalidatePrefixResponse) String() string {
 func (*InvalidatePrefixResponse) ProtoMessage() {}
 
 func (x *InvalidatePrefixResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[58]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5817,7 +6070,7 @@ func (x *InvalidatePrefixResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InvalidatePrefixResponse.ProtoReflect.Descriptor instead.
 func (*InvalidatePrefixResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{58}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *InvalidatePrefixResponse) GetRemoved() uint64 {
@@ -5858,7 +6111,7 @@ type ScanRequest struct {
 
 func (x *ScanRequest) Reset() {
 	*x = ScanRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[59]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5870,7 +6123,7 @@ func (x *ScanRequest) String() string {
 func (*ScanRequest) ProtoMessage() {}
 
 func (x *ScanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[59]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5883,7 +6136,7 @@ func (x *ScanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScanRequest.ProtoReflect.Descriptor instead.
 func (*ScanRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{59}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *ScanRequest) GetPrefix() string {
@@ -5963,7 +6216,7 @@ type EntryInfo struct {
 
 func (x *EntryInfo) Reset() {
 	*x = EntryInfo{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[60]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5975,7 +6228,7 @@ func (x *EntryInfo) String() string {
 func (*EntryInfo) ProtoMessage() {}
 
 func (x *EntryInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[60]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5988,7 +6241,7 @@ func (x *EntryInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EntryInfo.ProtoReflect.Descriptor instead.
 func (*EntryInfo) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{60}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *EntryInfo) GetKey() string {
@@ -6135,7 +6388,7 @@ type ScanResponse struct {
 
 func (x *ScanResponse) Reset() {
 	*x = ScanResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[61]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6147,7 +6400,7 @@ func (x *ScanResponse) String() string {
 func (*ScanResponse) ProtoMessage() {}
 
 func (x *ScanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[61]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6160,7 +6413,7 @@ func (x *ScanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScanResponse.ProtoReflect.Descriptor instead.
 func (*ScanResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{61}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *ScanResponse) GetEntries() []*EntryInfo {
@@ -6208,7 +6461,7 @@ type Piece struct {
 
 func (x *Piece) Reset() {
 	*x = Piece{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[62]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6220,7 +6473,7 @@ func (x *Piece) String() string {
 func (*Piece) ProtoMessage() {}
 
 func (x *Piece) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[62]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6233,7 +6486,7 @@ func (x *Piece) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Piece.ProtoReflect.Descriptor instead.
 func (*Piece) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{62}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *Piece) GetFirstElement() uint64 {
@@ -6280,7 +6533,7 @@ type ExportRequest struct {
 
 func (x *ExportRequest) Reset() {
 	*x = ExportRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[63]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6292,7 +6545,7 @@ func (x *ExportRequest) String() string {
 func (*ExportRequest) ProtoMessage() {}
 
 func (x *ExportRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[63]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6305,7 +6558,7 @@ func (x *ExportRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportRequest.ProtoReflect.Descriptor instead.
 func (*ExportRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{63}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *ExportRequest) GetPrefix() string {
@@ -6376,7 +6629,7 @@ type ExportColumn struct {
 
 func (x *ExportColumn) Reset() {
 	*x = ExportColumn{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[64]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6388,7 +6641,7 @@ func (x *ExportColumn) String() string {
 func (*ExportColumn) ProtoMessage() {}
 
 func (x *ExportColumn) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[64]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6401,7 +6654,7 @@ func (x *ExportColumn) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportColumn.ProtoReflect.Descriptor instead.
 func (*ExportColumn) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{64}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *ExportColumn) GetName() string {
@@ -6455,7 +6708,7 @@ type ExportResponse struct {
 
 func (x *ExportResponse) Reset() {
 	*x = ExportResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[65]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6467,7 +6720,7 @@ func (x *ExportResponse) String() string {
 func (*ExportResponse) ProtoMessage() {}
 
 func (x *ExportResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[65]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6480,7 +6733,7 @@ func (x *ExportResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportResponse.ProtoReflect.Descriptor instead.
 func (*ExportResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{65}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *ExportResponse) GetRows() uint32 {
@@ -6545,7 +6798,7 @@ type ExplainRequest struct {
 
 func (x *ExplainRequest) Reset() {
 	*x = ExplainRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[66]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6557,7 +6810,7 @@ func (x *ExplainRequest) String() string {
 func (*ExplainRequest) ProtoMessage() {}
 
 func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[66]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6570,7 +6823,7 @@ func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainRequest.ProtoReflect.Descriptor instead.
 func (*ExplainRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{66}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *ExplainRequest) GetKey() string {
@@ -6613,7 +6866,7 @@ type ExplainResponse struct {
 
 func (x *ExplainResponse) Reset() {
 	*x = ExplainResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[67]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6625,7 +6878,7 @@ func (x *ExplainResponse) String() string {
 func (*ExplainResponse) ProtoMessage() {}
 
 func (x *ExplainResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[67]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6638,7 +6891,7 @@ func (x *ExplainResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainResponse.ProtoReflect.Descriptor instead.
 func (*ExplainResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{67}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *ExplainResponse) GetNodeId() string {
@@ -6718,7 +6971,7 @@ type ExplainedEntry struct {
 
 func (x *ExplainedEntry) Reset() {
 	*x = ExplainedEntry{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[68]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6730,7 +6983,7 @@ func (x *ExplainedEntry) String() string {
 func (*ExplainedEntry) ProtoMessage() {}
 
 func (x *ExplainedEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[68]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6743,7 +6996,7 @@ func (x *ExplainedEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainedEntry.ProtoReflect.Descriptor instead.
 func (*ExplainedEntry) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{68}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *ExplainedEntry) GetKind() string {
@@ -6809,7 +7062,7 @@ type ExplainedLoads struct {
 
 func (x *ExplainedLoads) Reset() {
 	*x = ExplainedLoads{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[69]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6821,7 +7074,7 @@ func (x *ExplainedLoads) String() string {
 func (*ExplainedLoads) ProtoMessage() {}
 
 func (x *ExplainedLoads) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[69]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6834,7 +7087,7 @@ func (x *ExplainedLoads) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainedLoads.ProtoReflect.Descriptor instead.
 func (*ExplainedLoads) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{69}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *ExplainedLoads) GetRunningSeconds() []float64 {
@@ -6896,7 +7149,7 @@ type ExplainedMiss struct {
 
 func (x *ExplainedMiss) Reset() {
 	*x = ExplainedMiss{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[70]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6908,7 +7161,7 @@ func (x *ExplainedMiss) String() string {
 func (*ExplainedMiss) ProtoMessage() {}
 
 func (x *ExplainedMiss) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[70]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6921,7 +7174,7 @@ func (x *ExplainedMiss) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainedMiss.ProtoReflect.Descriptor instead.
 func (*ExplainedMiss) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{70}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *ExplainedMiss) GetCause() string {
@@ -7248,7 +7501,7 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\x06_firstB\t\n" +
 	"\a_secondB\b\n" +
 	"\x06_thirdB\b\n" +
-	"\x06_value\"\xd2\x04\n" +
+	"\x06_value\"\x89\x05\n" +
 	"\x0fExchangeRequest\x12\x19\n" +
 	"\bbatch_id\x18\x01 \x01(\x04R\abatchId\x12\x1d\n" +
 	"\n" +
@@ -7259,7 +7512,8 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\n" +
 	"operations\x18\t \x01(\v2\x1e.cacheservice.v1.KeyOperationsH\x00R\n" +
 	"operations\x122\n" +
-	"\x04flat\x18\x0f \x01(\v2\x1c.cacheservice.v1.FlatRequestH\x00R\x04flat\x124\n" +
+	"\x04flat\x18\x0f \x01(\v2\x1c.cacheservice.v1.FlatRequestH\x00R\x04flat\x125\n" +
+	"\x05track\x18\x10 \x01(\v2\x1d.cacheservice.v1.TrackRequestH\x00R\x05track\x124\n" +
 	"\x04more\x18\x06 \x03(\v2 .cacheservice.v1.ExchangeRequestR\x04more\x12\"\n" +
 	"\ftraceparents\x18\b \x03(\tR\ftraceparents\x12\x1f\n" +
 	"\vdeadline_ms\x18\f \x01(\x04R\n" +
@@ -7328,7 +7582,7 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\aresults\x18\x01 \x03(\v2\x1a.cacheservice.v1.KeyResultR\aresults\"Q\n" +
 	"\rExchangeError\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\rR\x05index\x12*\n" +
-	"\x06status\x18\x02 \x01(\v2\x12.google.rpc.StatusR\x06status\"\xd9\x04\n" +
+	"\x06status\x18\x02 \x01(\v2\x12.google.rpc.StatusR\x06status\"\xc5\x05\n" +
 	"\x10ExchangeResponse\x12\x19\n" +
 	"\bbatch_id\x18\x01 \x01(\x04R\abatchId\x12\x1d\n" +
 	"\n" +
@@ -7340,18 +7594,36 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"operations\x18\t \x01(\v2\x1b.cacheservice.v1.KeyResultsH\x00R\n" +
 	"operations\x123\n" +
 	"\x04flat\x18\x0f \x01(\v2\x1d.cacheservice.v1.FlatResponseH\x00R\x04flat\x126\n" +
+	"\x05track\x18\x10 \x01(\v2\x1e.cacheservice.v1.TrackResponseH\x00R\x05track\x126\n" +
 	"\x06errors\x18\x06 \x03(\v2\x1e.cacheservice.v1.ExchangeErrorR\x06errors\x12,\n" +
 	"\arefused\x18\a \x01(\v2\x12.google.rpc.StatusR\arefused\x12;\n" +
 	"\n" +
 	"dictionary\x18\n" +
 	" \x01(\v2\x1b.cacheservice.v1.DictionaryR\n" +
-	"dictionary\x12\x19\n" +
+	"dictionary\x122\n" +
+	"\achanges\x18\r \x01(\v2\x18.cacheservice.v1.ChangesR\achanges\x12\x19\n" +
 	"\bclock_ms\x18\f \x01(\x04R\aclockMsB\a\n" +
-	"\x05batchJ\x04\b\b\x10\tJ\x04\b\v\x10\fR\x04moreR\x10write_dictionary\"h\n" +
+	"\x05batchJ\x04\b\b\x10\tJ\x04\b\v\x10\fR\x04moreR\x10write_dictionary\"P\n" +
+	"\fTrackRequest\x12\x1a\n" +
+	"\bprefixes\x18\x01 \x03(\tR\bprefixes\x12$\n" +
+	"\x0ethis_node_only\x18\x02 \x01(\bR\fthisNodeOnly\"\xb7\x01\n" +
+	"\rTrackResponse\x12a\n" +
+	"\x11strict_namespaces\x18\x01 \x03(\v24.cacheservice.v1.TrackResponse.StrictNamespacesEntryR\x10strictNamespaces\x1aC\n" +
+	"\x15StrictNamespacesEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\bR\x05value:\x028\x01\"m\n" +
+	"\aChanges\x12\x12\n" +
+	"\x04keys\x18\x01 \x03(\tR\x04keys\x12\x10\n" +
+	"\x03all\x18\x02 \x01(\bR\x03all\x12\x1b\n" +
+	"\tmoment_ms\x18\x03 \x01(\x04R\bmomentMs\x12\x1f\n" +
+	"\vcomplete_ms\x18\x04 \x01(\x04R\n" +
+	"completeMs\"\xa8\x01\n" +
 	"\fWatchRequest\x12\x1a\n" +
 	"\bprefixes\x18\x01 \x03(\tR\bprefixes\x12$\n" +
 	"\x0ethis_node_only\x18\x02 \x01(\bR\fthisNodeOnly\x12\x16\n" +
-	"\x06caller\x18\x03 \x01(\tR\x06caller\"t\n" +
+	"\x06caller\x18\x03 \x01(\tR\x06caller\x12\x15\n" +
+	"\x06by_key\x18\x04 \x01(\bR\x05byKey\x12'\n" +
+	"\x0fheartbeats_only\x18\x05 \x01(\bR\x0eheartbeatsOnly\"t\n" +
 	"\fInvalidation\x12\x12\n" +
 	"\x03key\x18\x01 \x01(\tH\x00R\x03key\x12\x18\n" +
 	"\x06prefix\x18\x02 \x01(\tH\x00R\x06prefix\x12\x12\n" +
@@ -7360,7 +7632,7 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\x06target\"\v\n" +
 	"\tHeartbeat\"\x19\n" +
 	"\x03Gap\x12\x12\n" +
-	"\x04lost\x18\x01 \x01(\x04R\x04lost\"\xfe\x03\n" +
+	"\x04lost\x18\x01 \x01(\x04R\x04lost\"\x92\x04\n" +
 	"\rWatchResponse\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12C\n" +
@@ -7369,7 +7641,8 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\x03gap\x18\x05 \x01(\v2\x14.cacheservice.v1.GapH\x00R\x03gap\x12\x1b\n" +
 	"\tmoment_ms\x18\x06 \x01(\x04R\bmomentMs\x12a\n" +
 	"\x11strict_namespaces\x18\a \x03(\v24.cacheservice.v1.WatchResponse.StrictNamespacesEntryR\x10strictNamespaces\x12%\n" +
-	"\x0eunconfirmed_ms\x18\b \x01(\rR\runconfirmedMs\x12\x1d\n" +
+	"\x0eunconfirmed_ms\x18\b \x01(\rR\runconfirmedMs\x12\x12\n" +
+	"\x04term\x18\t \x01(\x04R\x04term\x12\x1d\n" +
 	"\n" +
 	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\x1aC\n" +
 	"\x15StrictNamespacesEntry\x12\x10\n" +
@@ -7604,7 +7877,7 @@ func file_cacheservice_v1_cache_proto_rawDescGZIP() []byte {
 }
 
 var file_cacheservice_v1_cache_proto_enumTypes = make([]protoimpl.EnumInfo, 10)
-var file_cacheservice_v1_cache_proto_msgTypes = make([]protoimpl.MessageInfo, 73)
+var file_cacheservice_v1_cache_proto_msgTypes = make([]protoimpl.MessageInfo, 77)
 var file_cacheservice_v1_cache_proto_goTypes = []any{
 	(AwaitedLoad)(0),                 // 0: cacheservice.v1.AwaitedLoad
 	(ReadPreference)(0),              // 1: cacheservice.v1.ReadPreference
@@ -7666,33 +7939,37 @@ var file_cacheservice_v1_cache_proto_goTypes = []any{
 	(*KeyResults)(nil),               // 57: cacheservice.v1.KeyResults
 	(*ExchangeError)(nil),            // 58: cacheservice.v1.ExchangeError
 	(*ExchangeResponse)(nil),         // 59: cacheservice.v1.ExchangeResponse
-	(*WatchRequest)(nil),             // 60: cacheservice.v1.WatchRequest
-	(*Invalidation)(nil),             // 61: cacheservice.v1.Invalidation
-	(*Heartbeat)(nil),                // 62: cacheservice.v1.Heartbeat
-	(*Gap)(nil),                      // 63: cacheservice.v1.Gap
-	(*WatchResponse)(nil),            // 64: cacheservice.v1.WatchResponse
-	(*InvalidateTagRequest)(nil),     // 65: cacheservice.v1.InvalidateTagRequest
-	(*InvalidateTagResponse)(nil),    // 66: cacheservice.v1.InvalidateTagResponse
-	(*InvalidatePrefixRequest)(nil),  // 67: cacheservice.v1.InvalidatePrefixRequest
-	(*InvalidatePrefixResponse)(nil), // 68: cacheservice.v1.InvalidatePrefixResponse
-	(*ScanRequest)(nil),              // 69: cacheservice.v1.ScanRequest
-	(*EntryInfo)(nil),                // 70: cacheservice.v1.EntryInfo
-	(*ScanResponse)(nil),             // 71: cacheservice.v1.ScanResponse
-	(*Piece)(nil),                    // 72: cacheservice.v1.Piece
-	(*ExportRequest)(nil),            // 73: cacheservice.v1.ExportRequest
-	(*ExportColumn)(nil),             // 74: cacheservice.v1.ExportColumn
-	(*ExportResponse)(nil),           // 75: cacheservice.v1.ExportResponse
-	(*ExplainRequest)(nil),           // 76: cacheservice.v1.ExplainRequest
-	(*ExplainResponse)(nil),          // 77: cacheservice.v1.ExplainResponse
-	(*ExplainedEntry)(nil),           // 78: cacheservice.v1.ExplainedEntry
-	(*ExplainedLoads)(nil),           // 79: cacheservice.v1.ExplainedLoads
-	(*ExplainedMiss)(nil),            // 80: cacheservice.v1.ExplainedMiss
-	nil,                              // 81: cacheservice.v1.WatchResponse.StrictNamespacesEntry
-	nil,                              // 82: cacheservice.v1.ExplainResponse.RulesEntry
-	(*Attempt)(nil),                  // 83: cacheservice.v1.Attempt
-	(*status.Status)(nil),            // 84: google.rpc.Status
-	(*CollectionOperation)(nil),      // 85: cacheservice.v1.CollectionOperation
-	(*CollectionResult)(nil),         // 86: cacheservice.v1.CollectionResult
+	(*TrackRequest)(nil),             // 60: cacheservice.v1.TrackRequest
+	(*TrackResponse)(nil),            // 61: cacheservice.v1.TrackResponse
+	(*Changes)(nil),                  // 62: cacheservice.v1.Changes
+	(*WatchRequest)(nil),             // 63: cacheservice.v1.WatchRequest
+	(*Invalidation)(nil),             // 64: cacheservice.v1.Invalidation
+	(*Heartbeat)(nil),                // 65: cacheservice.v1.Heartbeat
+	(*Gap)(nil),                      // 66: cacheservice.v1.Gap
+	(*WatchResponse)(nil),            // 67: cacheservice.v1.WatchResponse
+	(*InvalidateTagRequest)(nil),     // 68: cacheservice.v1.InvalidateTagRequest
+	(*InvalidateTagResponse)(nil),    // 69: cacheservice.v1.InvalidateTagResponse
+	(*InvalidatePrefixRequest)(nil),  // 70: cacheservice.v1.InvalidatePrefixRequest
+	(*InvalidatePrefixResponse)(nil), // 71: cacheservice.v1.InvalidatePrefixResponse
+	(*ScanRequest)(nil),              // 72: cacheservice.v1.ScanRequest
+	(*EntryInfo)(nil),                // 73: cacheservice.v1.EntryInfo
+	(*ScanResponse)(nil),             // 74: cacheservice.v1.ScanResponse
+	(*Piece)(nil),                    // 75: cacheservice.v1.Piece
+	(*ExportRequest)(nil),            // 76: cacheservice.v1.ExportRequest
+	(*ExportColumn)(nil),             // 77: cacheservice.v1.ExportColumn
+	(*ExportResponse)(nil),           // 78: cacheservice.v1.ExportResponse
+	(*ExplainRequest)(nil),           // 79: cacheservice.v1.ExplainRequest
+	(*ExplainResponse)(nil),          // 80: cacheservice.v1.ExplainResponse
+	(*ExplainedEntry)(nil),           // 81: cacheservice.v1.ExplainedEntry
+	(*ExplainedLoads)(nil),           // 82: cacheservice.v1.ExplainedLoads
+	(*ExplainedMiss)(nil),            // 83: cacheservice.v1.ExplainedMiss
+	nil,                              // 84: cacheservice.v1.TrackResponse.StrictNamespacesEntry
+	nil,                              // 85: cacheservice.v1.WatchResponse.StrictNamespacesEntry
+	nil,                              // 86: cacheservice.v1.ExplainResponse.RulesEntry
+	(*Attempt)(nil),                  // 87: cacheservice.v1.Attempt
+	(*status.Status)(nil),            // 88: google.rpc.Status
+	(*CollectionOperation)(nil),      // 89: cacheservice.v1.CollectionOperation
+	(*CollectionResult)(nil),         // 90: cacheservice.v1.CollectionResult
 }
 var file_cacheservice_v1_cache_proto_depIdxs = []int32{
 	10,  // 0: cacheservice.v1.GetRequest.lease:type_name -> cacheservice.v1.LeaseOptions
@@ -7701,7 +7978,7 @@ var file_cacheservice_v1_cache_proto_depIdxs = []int32{
 	0,   // 3: cacheservice.v1.GetResponse.awaited_load:type_name -> cacheservice.v1.AwaitedLoad
 	11,  // 4: cacheservice.v1.GetResponse.load_failure:type_name -> cacheservice.v1.LoadFailure
 	15,  // 5: cacheservice.v1.SetRequest.upload:type_name -> cacheservice.v1.Upload
-	83,  // 6: cacheservice.v1.SetRequest.attempt:type_name -> cacheservice.v1.Attempt
+	87,  // 6: cacheservice.v1.SetRequest.attempt:type_name -> cacheservice.v1.Attempt
 	3,   // 7: cacheservice.v1.SetResponse.outcome:type_name -> cacheservice.v1.SetOutcome
 	4,   // 8: cacheservice.v1.SetResponse.reason:type_name -> cacheservice.v1.NotStoredReason
 	18,  // 9: cacheservice.v1.ReleaseLeaseRequest.verification:type_name -> cacheservice.v1.Verification
@@ -7709,23 +7986,23 @@ var file_cacheservice_v1_cache_proto_depIdxs = []int32{
 	13,  // 11: cacheservice.v1.ReleaseLeaseResponse.fallback:type_name -> cacheservice.v1.GetResponse
 	20,  // 12: cacheservice.v1.RenewLeasesRequest.leases:type_name -> cacheservice.v1.HeldLease
 	6,   // 13: cacheservice.v1.DeleteRequest.cause:type_name -> cacheservice.v1.DeleteCause
-	83,  // 14: cacheservice.v1.DeleteRequest.attempt:type_name -> cacheservice.v1.Attempt
+	87,  // 14: cacheservice.v1.DeleteRequest.attempt:type_name -> cacheservice.v1.Attempt
 	7,   // 15: cacheservice.v1.DeleteResponse.outcome:type_name -> cacheservice.v1.DeleteOutcome
-	83,  // 16: cacheservice.v1.TouchRequest.attempt:type_name -> cacheservice.v1.Attempt
+	87,  // 16: cacheservice.v1.TouchRequest.attempt:type_name -> cacheservice.v1.Attempt
 	8,   // 17: cacheservice.v1.TouchResponse.outcome:type_name -> cacheservice.v1.TouchOutcome
-	83,  // 18: cacheservice.v1.IncrementRequest.attempt:type_name -> cacheservice.v1.Attempt
-	83,  // 19: cacheservice.v1.RateLimitRequest.attempt:type_name -> cacheservice.v1.Attempt
+	87,  // 18: cacheservice.v1.IncrementRequest.attempt:type_name -> cacheservice.v1.Attempt
+	87,  // 19: cacheservice.v1.RateLimitRequest.attempt:type_name -> cacheservice.v1.Attempt
 	1,   // 20: cacheservice.v1.BatchGetRequest.read_preference:type_name -> cacheservice.v1.ReadPreference
 	10,  // 21: cacheservice.v1.BatchGetRequest.lease:type_name -> cacheservice.v1.LeaseOptions
 	13,  // 22: cacheservice.v1.GetResult.response:type_name -> cacheservice.v1.GetResponse
-	84,  // 23: cacheservice.v1.GetResult.error:type_name -> google.rpc.Status
+	88,  // 23: cacheservice.v1.GetResult.error:type_name -> google.rpc.Status
 	32,  // 24: cacheservice.v1.BatchGetResponse.results:type_name -> cacheservice.v1.GetResult
 	14,  // 25: cacheservice.v1.BatchSetRequest.requests:type_name -> cacheservice.v1.SetRequest
 	16,  // 26: cacheservice.v1.SetResult.response:type_name -> cacheservice.v1.SetResponse
-	84,  // 27: cacheservice.v1.SetResult.error:type_name -> google.rpc.Status
+	88,  // 27: cacheservice.v1.SetResult.error:type_name -> google.rpc.Status
 	35,  // 28: cacheservice.v1.BatchSetResponse.results:type_name -> cacheservice.v1.SetResult
 	24,  // 29: cacheservice.v1.DeleteResult.response:type_name -> cacheservice.v1.DeleteResponse
-	84,  // 30: cacheservice.v1.DeleteResult.error:type_name -> google.rpc.Status
+	88,  // 30: cacheservice.v1.DeleteResult.error:type_name -> google.rpc.Status
 	38,  // 31: cacheservice.v1.BatchDeleteResponse.results:type_name -> cacheservice.v1.DeleteResult
 	1,   // 32: cacheservice.v1.GetColumns.read_preference:type_name -> cacheservice.v1.ReadPreference
 	10,  // 33: cacheservice.v1.GetColumns.lease:type_name -> cacheservice.v1.LeaseOptions
@@ -7737,7 +8014,7 @@ var file_cacheservice_v1_cache_proto_depIdxs = []int32{
 	27,  // 39: cacheservice.v1.KeyOperation.increment:type_name -> cacheservice.v1.IncrementRequest
 	17,  // 40: cacheservice.v1.KeyOperation.release:type_name -> cacheservice.v1.ReleaseLeaseRequest
 	20,  // 41: cacheservice.v1.KeyOperation.renew:type_name -> cacheservice.v1.HeldLease
-	85,  // 42: cacheservice.v1.KeyOperation.collection:type_name -> cacheservice.v1.CollectionOperation
+	89,  // 42: cacheservice.v1.KeyOperation.collection:type_name -> cacheservice.v1.CollectionOperation
 	29,  // 43: cacheservice.v1.KeyOperation.rate_limit:type_name -> cacheservice.v1.RateLimitRequest
 	44,  // 44: cacheservice.v1.KeyOperations.operations:type_name -> cacheservice.v1.KeyOperation
 	9,   // 45: cacheservice.v1.FlatRequest.kind:type_name -> cacheservice.v1.FlatKind
@@ -7746,85 +8023,89 @@ var file_cacheservice_v1_cache_proto_depIdxs = []int32{
 	43,  // 48: cacheservice.v1.ExchangeRequest.delete:type_name -> cacheservice.v1.DeleteColumns
 	45,  // 49: cacheservice.v1.ExchangeRequest.operations:type_name -> cacheservice.v1.KeyOperations
 	46,  // 50: cacheservice.v1.ExchangeRequest.flat:type_name -> cacheservice.v1.FlatRequest
-	48,  // 51: cacheservice.v1.ExchangeRequest.more:type_name -> cacheservice.v1.ExchangeRequest
-	83,  // 52: cacheservice.v1.ExchangeRequest.attempt:type_name -> cacheservice.v1.Attempt
-	2,   // 53: cacheservice.v1.GetResultColumns.outcomes:type_name -> cacheservice.v1.GetOutcome
-	51,  // 54: cacheservice.v1.GetResultColumns.leases:type_name -> cacheservice.v1.LeaseAt
-	53,  // 55: cacheservice.v1.GetResultColumns.load_failures:type_name -> cacheservice.v1.LoadFailureAt
-	52,  // 56: cacheservice.v1.GetResultColumns.tickets:type_name -> cacheservice.v1.TicketAt
-	11,  // 57: cacheservice.v1.LoadFailureAt.failure:type_name -> cacheservice.v1.LoadFailure
-	7,   // 58: cacheservice.v1.DeleteResultColumns.outcomes:type_name -> cacheservice.v1.DeleteOutcome
-	13,  // 59: cacheservice.v1.KeyResult.get:type_name -> cacheservice.v1.GetResponse
-	16,  // 60: cacheservice.v1.KeyResult.set:type_name -> cacheservice.v1.SetResponse
-	24,  // 61: cacheservice.v1.KeyResult.delete:type_name -> cacheservice.v1.DeleteResponse
-	26,  // 62: cacheservice.v1.KeyResult.touch:type_name -> cacheservice.v1.TouchResponse
-	28,  // 63: cacheservice.v1.KeyResult.increment:type_name -> cacheservice.v1.IncrementResponse
-	19,  // 64: cacheservice.v1.KeyResult.release:type_name -> cacheservice.v1.ReleaseLeaseResponse
-	86,  // 65: cacheservice.v1.KeyResult.collection:type_name -> cacheservice.v1.CollectionResult
-	30,  // 66: cacheservice.v1.KeyResult.rate_limit:type_name -> cacheservice.v1.RateLimitResponse
-	56,  // 67: cacheservice.v1.KeyResults.results:type_name -> cacheservice.v1.KeyResult
-	84,  // 68: cacheservice.v1.ExchangeError.status:type_name -> google.rpc.Status
-	49,  // 69: cacheservice.v1.ExchangeResponse.get:type_name -> cacheservice.v1.GetResultColumns
-	54,  // 70: cacheservice.v1.ExchangeResponse.set:type_name -> cacheservice.v1.SetResultColumns
-	55,  // 71: cacheservice.v1.ExchangeResponse.delete:type_name -> cacheservice.v1.DeleteResultColumns
-	57,  // 72: cacheservice.v1.ExchangeResponse.operations:type_name -> cacheservice.v1.KeyResults
-	47,  // 73: cacheservice.v1.ExchangeResponse.flat:type_name -> cacheservice.v1.FlatResponse
-	58,  // 74: cacheservice.v1.ExchangeResponse.errors:type_name -> cacheservice.v1.ExchangeError
-	84,  // 75: cacheservice.v1.ExchangeResponse.refused:type_name -> google.rpc.Status
-	50,  // 76: cacheservice.v1.ExchangeResponse.dictionary:type_name -> cacheservice.v1.Dictionary
-	61,  // 77: cacheservice.v1.WatchResponse.invalidation:type_name -> cacheservice.v1.Invalidation
-	62,  // 78: cacheservice.v1.WatchResponse.heartbeat:type_name -> cacheservice.v1.Heartbeat
-	63,  // 79: cacheservice.v1.WatchResponse.gap:type_name -> cacheservice.v1.Gap
-	81,  // 80: cacheservice.v1.WatchResponse.strict_namespaces:type_name -> cacheservice.v1.WatchResponse.StrictNamespacesEntry
-	72,  // 81: cacheservice.v1.EntryInfo.piece:type_name -> cacheservice.v1.Piece
-	70,  // 82: cacheservice.v1.ScanResponse.entries:type_name -> cacheservice.v1.EntryInfo
-	74,  // 83: cacheservice.v1.ExportResponse.columns:type_name -> cacheservice.v1.ExportColumn
-	72,  // 84: cacheservice.v1.ExportResponse.piece:type_name -> cacheservice.v1.Piece
-	82,  // 85: cacheservice.v1.ExplainResponse.rules:type_name -> cacheservice.v1.ExplainResponse.RulesEntry
-	78,  // 86: cacheservice.v1.ExplainResponse.entry:type_name -> cacheservice.v1.ExplainedEntry
-	80,  // 87: cacheservice.v1.ExplainResponse.miss:type_name -> cacheservice.v1.ExplainedMiss
-	79,  // 88: cacheservice.v1.ExplainResponse.loads:type_name -> cacheservice.v1.ExplainedLoads
-	12,  // 89: cacheservice.v1.CacheService.Get:input_type -> cacheservice.v1.GetRequest
-	14,  // 90: cacheservice.v1.CacheService.Set:input_type -> cacheservice.v1.SetRequest
-	23,  // 91: cacheservice.v1.CacheService.Delete:input_type -> cacheservice.v1.DeleteRequest
-	25,  // 92: cacheservice.v1.CacheService.Touch:input_type -> cacheservice.v1.TouchRequest
-	27,  // 93: cacheservice.v1.CacheService.Increment:input_type -> cacheservice.v1.IncrementRequest
-	29,  // 94: cacheservice.v1.CacheService.RateLimit:input_type -> cacheservice.v1.RateLimitRequest
-	31,  // 95: cacheservice.v1.CacheService.BatchGet:input_type -> cacheservice.v1.BatchGetRequest
-	34,  // 96: cacheservice.v1.CacheService.BatchSet:input_type -> cacheservice.v1.BatchSetRequest
-	37,  // 97: cacheservice.v1.CacheService.BatchDelete:input_type -> cacheservice.v1.BatchDeleteRequest
-	48,  // 98: cacheservice.v1.CacheService.Exchange:input_type -> cacheservice.v1.ExchangeRequest
-	17,  // 99: cacheservice.v1.CacheService.ReleaseLease:input_type -> cacheservice.v1.ReleaseLeaseRequest
-	21,  // 100: cacheservice.v1.CacheService.RenewLeases:input_type -> cacheservice.v1.RenewLeasesRequest
-	60,  // 101: cacheservice.v1.CacheService.Watch:input_type -> cacheservice.v1.WatchRequest
-	65,  // 102: cacheservice.v1.CacheService.InvalidateTag:input_type -> cacheservice.v1.InvalidateTagRequest
-	67,  // 103: cacheservice.v1.CacheService.InvalidatePrefix:input_type -> cacheservice.v1.InvalidatePrefixRequest
-	69,  // 104: cacheservice.v1.CacheService.Scan:input_type -> cacheservice.v1.ScanRequest
-	73,  // 105: cacheservice.v1.CacheService.Export:input_type -> cacheservice.v1.ExportRequest
-	76,  // 106: cacheservice.v1.CacheService.Explain:input_type -> cacheservice.v1.ExplainRequest
-	13,  // 107: cacheservice.v1.CacheService.Get:output_type -> cacheservice.v1.GetResponse
-	16,  // 108: cacheservice.v1.CacheService.Set:output_type -> cacheservice.v1.SetResponse
-	24,  // 109: cacheservice.v1.CacheService.Delete:output_type -> cacheservice.v1.DeleteResponse
-	26,  // 110: cacheservice.v1.CacheService.Touch:output_type -> cacheservice.v1.TouchResponse
-	28,  // 111: cacheservice.v1.CacheService.Increment:output_type -> cacheservice.v1.IncrementResponse
-	30,  // 112: cacheservice.v1.CacheService.RateLimit:output_type -> cacheservice.v1.RateLimitResponse
-	33,  // 113: cacheservice.v1.CacheService.BatchGet:output_type -> cacheservice.v1.BatchGetResponse
-	36,  // 114: cacheservice.v1.CacheService.BatchSet:output_type -> cacheservice.v1.BatchSetResponse
-	39,  // 115: cacheservice.v1.CacheService.BatchDelete:output_type -> cacheservice.v1.BatchDeleteResponse
-	59,  // 116: cacheservice.v1.CacheService.Exchange:output_type -> cacheservice.v1.ExchangeResponse
-	19,  // 117: cacheservice.v1.CacheService.ReleaseLease:output_type -> cacheservice.v1.ReleaseLeaseResponse
-	22,  // 118: cacheservice.v1.CacheService.RenewLeases:output_type -> cacheservice.v1.RenewLeasesResponse
-	64,  // 119: cacheservice.v1.CacheService.Watch:output_type -> cacheservice.v1.WatchResponse
-	66,  // 120: cacheservice.v1.CacheService.InvalidateTag:output_type -> cacheservice.v1.InvalidateTagResponse
-	68,  // 121: cacheservice.v1.CacheService.InvalidatePrefix:output_type -> cacheservice.v1.InvalidatePrefixResponse
-	71,  // 122: cacheservice.v1.CacheService.Scan:output_type -> cacheservice.v1.ScanResponse
-	75,  // 123: cacheservice.v1.CacheService.Export:output_type -> cacheservice.v1.ExportResponse
-	77,  // 124: cacheservice.v1.CacheService.Explain:output_type -> cacheservice.v1.ExplainResponse
-	107, // [107:125] is the sub-list for method output_type
-	89,  // [89:107] is the sub-list for method input_type
-	89,  // [89:89] is the sub-list for extension type_name
-	89,  // [89:89] is the sub-list for extension extendee
-	0,   // [0:89] is the sub-list for field type_name
+	60,  // 51: cacheservice.v1.ExchangeRequest.track:type_name -> cacheservice.v1.TrackRequest
+	48,  // 52: cacheservice.v1.ExchangeRequest.more:type_name -> cacheservice.v1.ExchangeRequest
+	87,  // 53: cacheservice.v1.ExchangeRequest.attempt:type_name -> cacheservice.v1.Attempt
+	2,   // 54: cacheservice.v1.GetResultColumns.outcomes:type_name -> cacheservice.v1.GetOutcome
+	51,  // 55: cacheservice.v1.GetResultColumns.leases:type_name -> cacheservice.v1.LeaseAt
+	53,  // 56: cacheservice.v1.GetResultColumns.load_failures:type_name -> cacheservice.v1.LoadFailureAt
+	52,  // 57: cacheservice.v1.GetResultColumns.tickets:type_name -> cacheservice.v1.TicketAt
+	11,  // 58: cacheservice.v1.LoadFailureAt.failure:type_name -> cacheservice.v1.LoadFailure
+	7,   // 59: cacheservice.v1.DeleteResultColumns.outcomes:type_name -> cacheservice.v1.DeleteOutcome
+	13,  // 60: cacheservice.v1.KeyResult.get:type_name -> cacheservice.v1.GetResponse
+	16,  // 61: cacheservice.v1.KeyResult.set:type_name -> cacheservice.v1.SetResponse
+	24,  // 62: cacheservice.v1.KeyResult.delete:type_name -> cacheservice.v1.DeleteResponse
+	26,  // 63: cacheservice.v1.KeyResult.touch:type_name -> cacheservice.v1.TouchResponse
+	28,  // 64: cacheservice.v1.KeyResult.increment:type_name -> cacheservice.v1.IncrementResponse
+	19,  // 65: cacheservice.v1.KeyResult.release:type_name -> cacheservice.v1.ReleaseLeaseResponse
+	90,  // 66: cacheservice.v1.KeyResult.collection:type_name -> cacheservice.v1.CollectionResult
+	30,  // 67: cacheservice.v1.KeyResult.rate_limit:type_name -> cacheservice.v1.RateLimitResponse
+	56,  // 68: cacheservice.v1.KeyResults.results:type_name -> cacheservice.v1.KeyResult
+	88,  // 69: cacheservice.v1.ExchangeError.status:type_name -> google.rpc.Status
+	49,  // 70: cacheservice.v1.ExchangeResponse.get:type_name -> cacheservice.v1.GetResultColumns
+	54,  // 71: cacheservice.v1.ExchangeResponse.set:type_name -> cacheservice.v1.SetResultColumns
+	55,  // 72: cacheservice.v1.ExchangeResponse.delete:type_name -> cacheservice.v1.DeleteResultColumns
+	57,  // 73: cacheservice.v1.ExchangeResponse.operations:type_name -> cacheservice.v1.KeyResults
+	47,  // 74: cacheservice.v1.ExchangeResponse.flat:type_name -> cacheservice.v1.FlatResponse
+	61,  // 75: cacheservice.v1.ExchangeResponse.track:type_name -> cacheservice.v1.TrackResponse
+	58,  // 76: cacheservice.v1.ExchangeResponse.errors:type_name -> cacheservice.v1.ExchangeError
+	88,  // 77: cacheservice.v1.ExchangeResponse.refused:type_name -> google.rpc.Status
+	50,  // 78: cacheservice.v1.ExchangeResponse.dictionary:type_name -> cacheservice.v1.Dictionary
+	62,  // 79: cacheservice.v1.ExchangeResponse.changes:type_name -> cacheservice.v1.Changes
+	84,  // 80: cacheservice.v1.TrackResponse.strict_namespaces:type_name -> cacheservice.v1.TrackResponse.StrictNamespacesEntry
+	64,  // 81: cacheservice.v1.WatchResponse.invalidation:type_name -> cacheservice.v1.Invalidation
+	65,  // 82: cacheservice.v1.WatchResponse.heartbeat:type_name -> cacheservice.v1.Heartbeat
+	66,  // 83: cacheservice.v1.WatchResponse.gap:type_name -> cacheservice.v1.Gap
+	85,  // 84: cacheservice.v1.WatchResponse.strict_namespaces:type_name -> cacheservice.v1.WatchResponse.StrictNamespacesEntry
+	75,  // 85: cacheservice.v1.EntryInfo.piece:type_name -> cacheservice.v1.Piece
+	73,  // 86: cacheservice.v1.ScanResponse.entries:type_name -> cacheservice.v1.EntryInfo
+	77,  // 87: cacheservice.v1.ExportResponse.columns:type_name -> cacheservice.v1.ExportColumn
+	75,  // 88: cacheservice.v1.ExportResponse.piece:type_name -> cacheservice.v1.Piece
+	86,  // 89: cacheservice.v1.ExplainResponse.rules:type_name -> cacheservice.v1.ExplainResponse.RulesEntry
+	81,  // 90: cacheservice.v1.ExplainResponse.entry:type_name -> cacheservice.v1.ExplainedEntry
+	83,  // 91: cacheservice.v1.ExplainResponse.miss:type_name -> cacheservice.v1.ExplainedMiss
+	82,  // 92: cacheservice.v1.ExplainResponse.loads:type_name -> cacheservice.v1.ExplainedLoads
+	12,  // 93: cacheservice.v1.CacheService.Get:input_type -> cacheservice.v1.GetRequest
+	14,  // 94: cacheservice.v1.CacheService.Set:input_type -> cacheservice.v1.SetRequest
+	23,  // 95: cacheservice.v1.CacheService.Delete:input_type -> cacheservice.v1.DeleteRequest
+	25,  // 96: cacheservice.v1.CacheService.Touch:input_type -> cacheservice.v1.TouchRequest
+	27,  // 97: cacheservice.v1.CacheService.Increment:input_type -> cacheservice.v1.IncrementRequest
+	29,  // 98: cacheservice.v1.CacheService.RateLimit:input_type -> cacheservice.v1.RateLimitRequest
+	31,  // 99: cacheservice.v1.CacheService.BatchGet:input_type -> cacheservice.v1.BatchGetRequest
+	34,  // 100: cacheservice.v1.CacheService.BatchSet:input_type -> cacheservice.v1.BatchSetRequest
+	37,  // 101: cacheservice.v1.CacheService.BatchDelete:input_type -> cacheservice.v1.BatchDeleteRequest
+	48,  // 102: cacheservice.v1.CacheService.Exchange:input_type -> cacheservice.v1.ExchangeRequest
+	17,  // 103: cacheservice.v1.CacheService.ReleaseLease:input_type -> cacheservice.v1.ReleaseLeaseRequest
+	21,  // 104: cacheservice.v1.CacheService.RenewLeases:input_type -> cacheservice.v1.RenewLeasesRequest
+	63,  // 105: cacheservice.v1.CacheService.Watch:input_type -> cacheservice.v1.WatchRequest
+	68,  // 106: cacheservice.v1.CacheService.InvalidateTag:input_type -> cacheservice.v1.InvalidateTagRequest
+	70,  // 107: cacheservice.v1.CacheService.InvalidatePrefix:input_type -> cacheservice.v1.InvalidatePrefixRequest
+	72,  // 108: cacheservice.v1.CacheService.Scan:input_type -> cacheservice.v1.ScanRequest
+	76,  // 109: cacheservice.v1.CacheService.Export:input_type -> cacheservice.v1.ExportRequest
+	79,  // 110: cacheservice.v1.CacheService.Explain:input_type -> cacheservice.v1.ExplainRequest
+	13,  // 111: cacheservice.v1.CacheService.Get:output_type -> cacheservice.v1.GetResponse
+	16,  // 112: cacheservice.v1.CacheService.Set:output_type -> cacheservice.v1.SetResponse
+	24,  // 113: cacheservice.v1.CacheService.Delete:output_type -> cacheservice.v1.DeleteResponse
+	26,  // 114: cacheservice.v1.CacheService.Touch:output_type -> cacheservice.v1.TouchResponse
+	28,  // 115: cacheservice.v1.CacheService.Increment:output_type -> cacheservice.v1.IncrementResponse
+	30,  // 116: cacheservice.v1.CacheService.RateLimit:output_type -> cacheservice.v1.RateLimitResponse
+	33,  // 117: cacheservice.v1.CacheService.BatchGet:output_type -> cacheservice.v1.BatchGetResponse
+	36,  // 118: cacheservice.v1.CacheService.BatchSet:output_type -> cacheservice.v1.BatchSetResponse
+	39,  // 119: cacheservice.v1.CacheService.BatchDelete:output_type -> cacheservice.v1.BatchDeleteResponse
+	59,  // 120: cacheservice.v1.CacheService.Exchange:output_type -> cacheservice.v1.ExchangeResponse
+	19,  // 121: cacheservice.v1.CacheService.ReleaseLease:output_type -> cacheservice.v1.ReleaseLeaseResponse
+	22,  // 122: cacheservice.v1.CacheService.RenewLeases:output_type -> cacheservice.v1.RenewLeasesResponse
+	67,  // 123: cacheservice.v1.CacheService.Watch:output_type -> cacheservice.v1.WatchResponse
+	69,  // 124: cacheservice.v1.CacheService.InvalidateTag:output_type -> cacheservice.v1.InvalidateTagResponse
+	71,  // 125: cacheservice.v1.CacheService.InvalidatePrefix:output_type -> cacheservice.v1.InvalidatePrefixResponse
+	74,  // 126: cacheservice.v1.CacheService.Scan:output_type -> cacheservice.v1.ScanResponse
+	78,  // 127: cacheservice.v1.CacheService.Export:output_type -> cacheservice.v1.ExportResponse
+	80,  // 128: cacheservice.v1.CacheService.Explain:output_type -> cacheservice.v1.ExplainResponse
+	111, // [111:129] is the sub-list for method output_type
+	93,  // [93:111] is the sub-list for method input_type
+	93,  // [93:93] is the sub-list for extension type_name
+	93,  // [93:93] is the sub-list for extension extendee
+	0,   // [0:93] is the sub-list for field type_name
 }
 
 func init() { file_cacheservice_v1_cache_proto_init() }
@@ -7874,6 +8155,7 @@ func file_cacheservice_v1_cache_proto_init() {
 		(*ExchangeRequest_Delete)(nil),
 		(*ExchangeRequest_Operations)(nil),
 		(*ExchangeRequest_Flat)(nil),
+		(*ExchangeRequest_Track)(nil),
 	}
 	file_cacheservice_v1_cache_proto_msgTypes[46].OneofWrappers = []any{
 		(*KeyResult_Get)(nil),
@@ -7892,28 +8174,29 @@ func file_cacheservice_v1_cache_proto_init() {
 		(*ExchangeResponse_Delete)(nil),
 		(*ExchangeResponse_Operations)(nil),
 		(*ExchangeResponse_Flat)(nil),
+		(*ExchangeResponse_Track)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[51].OneofWrappers = []any{
+	file_cacheservice_v1_cache_proto_msgTypes[54].OneofWrappers = []any{
 		(*Invalidation_Key)(nil),
 		(*Invalidation_Prefix)(nil),
 		(*Invalidation_Tag)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[54].OneofWrappers = []any{
+	file_cacheservice_v1_cache_proto_msgTypes[57].OneofWrappers = []any{
 		(*WatchResponse_Invalidation)(nil),
 		(*WatchResponse_Heartbeat)(nil),
 		(*WatchResponse_Gap)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[60].OneofWrappers = []any{}
-	file_cacheservice_v1_cache_proto_msgTypes[68].OneofWrappers = []any{}
-	file_cacheservice_v1_cache_proto_msgTypes[69].OneofWrappers = []any{}
-	file_cacheservice_v1_cache_proto_msgTypes[70].OneofWrappers = []any{}
+	file_cacheservice_v1_cache_proto_msgTypes[63].OneofWrappers = []any{}
+	file_cacheservice_v1_cache_proto_msgTypes[71].OneofWrappers = []any{}
+	file_cacheservice_v1_cache_proto_msgTypes[72].OneofWrappers = []any{}
+	file_cacheservice_v1_cache_proto_msgTypes[73].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cacheservice_v1_cache_proto_rawDesc), len(file_cacheservice_v1_cache_proto_rawDesc)),
 			NumEnums:      10,
-			NumMessages:   73,
+			NumMessages:   77,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

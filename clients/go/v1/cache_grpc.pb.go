@@ -127,12 +127,13 @@ type CacheServiceClient interface {
 	// Extends up to 10,000 leases by their lease_ms from now. Call it every lease_ms / 3 during a load, or the node
 	// takes the loader for dead. Idempotent.
 	RenewLeases(ctx context.Context, in *RenewLeasesRequest, opts ...grpc.CallOption) (*RenewLeasesResponse, error)
-	// Streams invalidations of keys with the given prefixes, for near caches: every change on a primary or replica,
+	// Streams invalidations of keys with the given prefixes: every change on a primary or replica,
 	// except expiry and eviction. The first message is a heartbeat, and all later changes are sent. Ends with
 	// UNAVAILABLE when the node drains; treat the time until the next stream as a gap.
 	//
 	// A node accepts 1,000 watchers, fewer with long prefixes. One application in the access file may use three
-	// quarters of the capacity that others leave. Further calls fail with RESOURCE_EXHAUSTED.
+	// quarters of the capacity that others leave. Further calls fail with RESOURCE_EXHAUSTED. For near caches,
+	// TrackRequest costs far less.
 	Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchResponse], error)
 	// Removes every entry that was written with the tag, on all nodes. Idempotent. UNAVAILABLE if a node neither
 	// confirms nor is excluded in time, or while journaled or strict keys are unavailable: repeat the call.
@@ -404,12 +405,13 @@ type CacheServiceServer interface {
 	// Extends up to 10,000 leases by their lease_ms from now. Call it every lease_ms / 3 during a load, or the node
 	// takes the loader for dead. Idempotent.
 	RenewLeases(context.Context, *RenewLeasesRequest) (*RenewLeasesResponse, error)
-	// Streams invalidations of keys with the given prefixes, for near caches: every change on a primary or replica,
+	// Streams invalidations of keys with the given prefixes: every change on a primary or replica,
 	// except expiry and eviction. The first message is a heartbeat, and all later changes are sent. Ends with
 	// UNAVAILABLE when the node drains; treat the time until the next stream as a gap.
 	//
 	// A node accepts 1,000 watchers, fewer with long prefixes. One application in the access file may use three
-	// quarters of the capacity that others leave. Further calls fail with RESOURCE_EXHAUSTED.
+	// quarters of the capacity that others leave. Further calls fail with RESOURCE_EXHAUSTED. For near caches,
+	// TrackRequest costs far less.
 	Watch(*WatchRequest, grpc.ServerStreamingServer[WatchResponse]) error
 	// Removes every entry that was written with the tag, on all nodes. Idempotent. UNAVAILABLE if a node neither
 	// confirms nor is excluded in time, or while journaled or strict keys are unavailable: repeat the call.

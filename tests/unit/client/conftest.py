@@ -36,6 +36,7 @@ def _no_stalls(steady_time: SteadyTime, monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setattr("cacheservice.clock.monotonic_ns", lambda: int(steady_time.now() * 1e9))
     monkeypatch.setattr("cacheservice.rpc.deadlines.monotonic", steady_time.now)
     monkeypatch.setattr("cacheservice.client.near_cache.watch.LIVE_SECONDS", 3_600)
+    monkeypatch.setattr("cacheservice.server.tracking.feed.SILENCE_MS", 3_600_000)
 
 
 @pytest.fixture(scope="session")

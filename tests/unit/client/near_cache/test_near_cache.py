@@ -54,9 +54,6 @@ class Cluster:
         """A client with a near cache that hears all nodes."""
         near_cache = NearCache(prefixes=("near:",))
         cache = await self.client(routing=routing, near_cache=near_cache, **options)
-        await cache.get("near:")
-        # One that relays the others is heard before them.
-        await until(lambda: heard_by(cache) >= len(self.servers))
         await hears(cache)
         return cache
 
@@ -73,12 +70,6 @@ def copies_of(cache: Client) -> Any:
     return cache._near.copies
 
 
-def heard_by(cache: Client) -> int:
-    """How many nodes the client hears."""
-    assert cache._near is not None
-    return sum(until > 0 for until, _ in cache._near.watch._sources._confirmed.values())
-
-
 async def until(condition: Callable[[], bool]) -> None:
     async with asyncio.timeout(DEADLINE_SECONDS):
         while not condition():
@@ -86,7 +77,9 @@ async def until(condition: Callable[[], bool]) -> None:
 
 
 async def hears(cache: Client) -> None:
-    await until(lambda: copies_of(cache).begin() is not None)
+    async with asyncio.timeout(DEADLINE_SECONDS):
+        while not (copies_of(cache).live_until and copies_of(cache).ring_epoch):
+            await cache.get_many([f"near:none{number}" for number in range(30)])
 
 
 async def kept(cache: Client, key: str) -> bytes | None:
@@ -274,7 +267,7 @@ async def test_everything_is_dropped_when_a_stream_ends_and_kept_again_when_all_
     watches.close()
     await until(lambda: not len(copies_of(cache)))
     assert await cache.get_many(keys) == dict.fromkeys(keys, b"v")
-    assert not len(copies_of(cache))
+    await until(lambda: not copies_of(cache).live_until)
     watches._closed = False
     await hears(cache)
     assert await kept(cache, keys[0]) == b"v"
@@ -316,29 +309,106 @@ async def test_a_node_that_joins_or_leaves_is_heard_before_copies_are_kept_again
     await changes_are_heard()
 
 
-async def test_a_gap_drops_everything(cluster: Cluster) -> None:
+async def holding(cache: Client, *keys: str) -> None:
+    async with asyncio.timeout(DEADLINE_SECONDS):
+        while not all(map(copies_of(cache).get, keys)):
+            await cache.get_many(keys)
+
+
+@pytest.mark.parametrize("change", ["set", "invalidate tag", "invalidate prefix"])
+async def test_a_client_hears_only_of_its_copies(cluster: Cluster, routing: Routing, change: str) -> None:
+    await cluster.start("n1", "n2")
+    other = await cluster.client()
+    await other.set("near:1", b"1", tags=["t"])
+    await other.set("stays", b"2", tags=["u"])
+    cache = await cluster.client(routing=routing, near_cache=NearCache())
+    await holding(cache, "near:1", "stays")
+    await other.set("{near:1}unread", b"3", tags=["t"])
+    await CHANGES[change](other)
+    await dropped(cache, "near:1")
+    assert copies_of(cache).get("stays") == b"2"
+    assert "{near:1}unread" not in copies_of(cache)._recent_changes
+
+
+async def test_its_own_invalidation_leaves_a_client_its_other_copies(cluster: Cluster) -> None:
     await cluster.start("n1")
     cache = await cluster.near()
-    await cache.set("near:1", b"1")
-    await kept(cache, "near:1")
-    events = cluster.servers["n1"]._node.events
-    [[backlog]] = events._watchers.values()
-    backlog._size = 1
-    for _ in range(2):
-        events.key_changed("near:other", 1)
-    await until(lambda: not len(copies_of(cache)))
+    await cache.set("near:1", b"1", tags=["t"])
+    await cache.set("near:2", b"2")
+    await holding(cache, "near:1", "near:2")
+    await cache.invalidate_tag("t")
+    await until(lambda: copies_of(cache).get("near:2") == b"2")
+    assert len(copies_of(cache)) == 1
+
+
+@pytest.mark.parametrize("how", ["eviction", "large invalidation"])
+async def test_a_copy_goes_with_its_entry_on_any_node(
+    cluster: Cluster, routing: Routing, monkeypatch: pytest.MonkeyPatch, how: str
+) -> None:
+    """An invalidation would not find an evicted entry."""
+    monkeypatch.setattr("cacheservice.node.shard.events.MAX_SWEPT", 0)
+    async with LocalCluster(2, replication_factor=1) as nodes, Client(nodes.addresses, timeout=60) as other:
+        cluster.servers = nodes.servers
+        values = {f"near:{number}": b"v" for number in range(20)}
+        await other.set_many(values)
+        cache = await cluster.near(routing)
+        await holding(cache, *values)
+        for server in nodes.servers.values() if how == "eviction" else ():
+            part = server._node.shard.part("near:")
+            part._make_room(part.limit, part._segments[0], 100)
+        await other.invalidate_prefix("near:")
+        await until(lambda: not len(copies_of(cache)))
+
+
+@pytest.mark.parametrize("resource", ["readers of keys", "tracking clients"])
+async def test_a_node_without_room_has_copies_dropped(cluster: Cluster, resource: str) -> None:
+    await cluster.start("n1")
+    cache, other = await cluster.near(), await cluster.client()
+    await other.set_many({"near:1": b"1", "near:2": b"2"})
+    await holding(cache, "near:1", "near:2")
+    budget = cluster.servers["n1"]._gateway.budgets.by_resource[resource]
+    budget.limit = 0
+    await other.delete("near:2")
+    await cache.get("near:3")
+    await dropped(cache, "near:1")
+    await cache.close()
+    await until(lambda: not budget.total)
+
+
+async def test_a_refused_client_asks_again(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("cacheservice.client.near_cache.watch.RETRY_SECONDS", 0.01)
+    await cluster.start("n1")
+    budget = cluster.servers["n1"]._gateway.budgets.by_resource["tracking clients"]
+    limit, budget.limit = budget.limit, 0
+    cache, other = await cluster.client(near_cache=NearCache()), await cluster.client()
+    for value in (b"1", b"2"):
+        await other.set("k", value)
+        assert await cache.get("k") == value
+    await other.set("k", b"3")
+    budget.limit = limit
     await hears(cache)
-    assert await kept(cache, "near:1") == b"1"
+    assert await kept(cache, "k") == b"3"
 
 
-async def test_without_watch_nothing_is_kept(cluster: Cluster, routing: Routing) -> None:
+@pytest.mark.usefixtures("transport")
+async def test_clients_share_one_watch(cluster: Cluster, routing: Routing) -> None:
+    await cluster.start("n1")
+    caches = [await cluster.near(routing) for _ in range(3)]
+    watchers = cluster.servers["n1"]._node.events._watchers
+    assert sum(map(len, watchers.values())) == 1
+    for cache in caches:
+        await cache.close()
+    await until(lambda: not watchers)
+
+
+async def test_without_watch_nothing_is_served(cluster: Cluster, routing: Routing) -> None:
     await cluster.start("n1")
     cluster.servers["n1"]._watches.close()
     cache = await cluster.client(routing=routing, near_cache=NearCache())
     await cache.set("a", b"v")
     for _ in range(3):
         assert await cache.get("a") == b"v"
-    assert not len(copies_of(cache))
+    assert copies_of(cache).get("a") is None
 
 
 @pytest.fixture
@@ -439,7 +509,6 @@ async def test_strict_keys_are_never_kept(routing: Routing) -> None:
     ):
         await cache.set_many({"lock:a": b"1", "other": b"2"})
         await cache.hash("lock:h").set({"field": b"3"})
-        await until(lambda: heard_by(cache) == 3)
         assert await kept(cache, "other") == b"2"
         assert await cache.get("lock:a") == b"1"
         assert await cache.hash("lock:h").get("field") == b"3"

@@ -110,7 +110,7 @@ async def test_a_client_reads_its_own_writes_and_loads_without_events(
         return [b"x", b"y", b"z"]
 
     cache = await cluster.near()
-    monkeypatch.setattr(copies_of(cache), "changed", lambda *_: None)
+    monkeypatch.setattr("cacheservice.server.tracking.tracker.Tracker._queue", lambda *_: None)
     recent = cache.list(KEY)
     for size in (1, 2):
         await recent.push(b"a")

@@ -3,24 +3,33 @@
 from __future__ import annotations
 
 from collections import defaultdict, deque
+from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
+from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from cacheservice.client import NearCache
 from cacheservice.client.batching.batch import Versioned
 from cacheservice.client.near_cache import store as module
 from cacheservice.client.near_cache.store import COPY_BYTES, NearCacheStore, Ticket
-from cacheservice.client.near_cache.watch import LIVE_SECONDS, Sources
+from cacheservice.client.near_cache.watch import LIVE_SECONDS, NearWatch, Source
+from cacheservice.v1 import cache_pb2 as pb
 from tests.effort import examples
 
 KEYS = ("a", "b")
 NODES = ("n1", "n2")
 FOR_EVER = 1e12
+TRACKED = pb.ExchangeResponse(track=pb.TrackResponse())
+
+
+@pytest.fixture(autouse=True)
+def _no_stalls() -> None:
+    """Leaves LIVE_SECONDS as it is, since these tests have their own time."""
 
 
 class Time:
@@ -65,7 +74,7 @@ def test_responses_of_different_versions_are_never_kept_together() -> None:
 def test_a_response_that_a_change_overtook_is_not_kept() -> None:
     copies, _ = live()
     ticket = copies.begin()
-    copies.changed("k", 2)
+    copies.changed(["k"])
     copies.offer_response("k", b"a", found(1), ticket)
     assert copies.get_response("k", b"a") is None
 
@@ -120,50 +129,37 @@ def test_an_empty_value_is_kept() -> None:
     assert copies.get("k") == b""
 
 
-def test_while_the_nodes_are_not_heard_nothing_is_served_or_kept() -> None:
+def test_while_the_nodes_are_not_heard_nothing_is_served() -> None:
     copies, time = live()
     keep(copies, "k")
     copies.live_until = time.now
     assert copies.get("k") is None
-    assert copies.begin() is None
-    keep(copies, "other")
     copies.live_until = FOR_EVER
     assert copies.get("k") == b"v"
-    assert copies.get("other") is None
 
 
 def test_the_higher_version_stays() -> None:
     copies, _ = live()
     keep(copies, "k", found(5, b"new"), found(4, b"old"))
     assert copies.get("k") == b"new"
-    copies.changed("k", 5)
-    assert copies.get("k") == b"new"
-    copies.changed("k", 6)
-    assert copies.get("k") is None
 
 
 def test_a_read_that_was_in_flight_while_its_key_changed_is_not_kept() -> None:
     copies, _ = live()
     ticket = copies.begin()
-    copies.changed("k", 6)
+    copies.changed(["k"])
     copies.offer("k", found(5), ticket)
     assert copies.get("k") is None
-    copies.offer("k", found(6), ticket)
+    copies.offer("k", found(6), copies.begin())
     assert copies.get("k") == b"v"
 
 
 def test_a_read_that_too_many_changes_passed_by_is_not_kept(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "MAX_REMEMBERED", 10)
     copies, _ = live()
-    tickets = [copies.begin()]
-    copies.changed("k", 6)
-    for number in range(9):
-        tickets.append(copies.begin())
-        copies.changed(f"other{number}", 1)
-    copies.offer("k", found(5), tickets[1])
-    assert copies.get("k") is None
-    copies.changed("one more", 1)
-    copies.offer("k", found(5), tickets[1])
+    ticket = copies.begin()
+    copies.changed(["k", *"0123456789"])
+    copies.offer("k", found(), ticket)
     assert copies.get("k") is None
     assert len(copies._recent_changes) == 10
 
@@ -180,17 +176,6 @@ def test_own_writes_drop_what_was_read_before_they_completed() -> None:
     assert copies.get("k") is None
     keep(copies, "k", found(2))
     assert copies.get("k") == b"v"
-
-
-def test_own_invalidations_drop_everything() -> None:
-    copies, _ = live()
-    keep(copies, "k")
-    ticket = copies.begin()
-    with copies.invalidating():
-        assert len(copies) == 0
-        keep(copies, "k")
-    copies.offer("other", found(), ticket)
-    assert len(copies) == 0
 
 
 def test_bytes_are_bounded_and_the_least_recently_used_go() -> None:
@@ -226,7 +211,7 @@ def test_another_thread_gets_no_copy_that_was_dropped_before_the_nodes_were_hear
     def now() -> float:
         """Does what the event loop may do in the middle of `peek`."""
         if len(copies):
-            copies.changed("k", 2)
+            copies.changed(["k"])
             copies.live_until = FOR_EVER
         return 1_000.0
 
@@ -259,143 +244,118 @@ def test_a_read_that_was_in_flight_when_everything_was_dropped_is_not_kept() -> 
     assert copies.get("k") is None
 
 
-def test_copies_live_while_all_nodes_are_heard_and_agree() -> None:
-    copies, _ = live()
-    sources = Sources(copies)
-    sources.expect(NODES, 7)
-    sources.confirm("n1", 1_010.0, 7)
-    assert copies.live_until == 0.0
-    sources.confirm("n2", 1_005.0, 7)
-    assert copies.live_until == 1_005.0
-    keep(copies, "k", found(ring_epoch=7))
-    sources.confirm("n2", 1_011.0, 7)
-    assert copies.live_until == 1_010.0
-    sources.expect(NODES, 7)
+def heard(source: Source, now: float, epoch: int = 1, **changes: Any) -> None:
+    at = int(now * 1_000)
+    source.receive(
+        pb.ExchangeResponse(changes=pb.Changes(moment_ms=at, complete_ms=at, **changes), ring_epoch=epoch)
+    )
+
+
+def test_copies_live_while_the_streams_that_were_used_are_heard_and_agree() -> None:
+    copies, time = live()
+    watch = NearWatch(copies, (), is_direct=True, now=time)
+    first, second, unused = (Source(watch, lambda _: None) for _ in range(3))
+    heard(first, time.now)
+    first.receive(TRACKED)
+    first.responded()
+    keep(copies, "k")
+    unused.ended()
     assert copies.get("k") == b"v"
-    sources.confirm("n1", 1_012.0, 8)
-    assert (copies.live_until, len(copies)) == (0.0, 0)
-    sources.expect(NODES, 8)
-    assert copies.live_until == 0.0
-    sources.confirm("n2", 1_013.0, 8)
-    assert copies.live_until == 1_012.0
-    keep(copies, "k", found(ring_epoch=8))
-    sources.lost("n2")
-    assert (copies.live_until, len(copies)) == (0.0, 0)
-    sources.expect(["n1"], 9)
-    sources.confirm("n1", 1_014.0, 9)
-    assert copies.live_until == 1_014.0
-    sources.lost("n3")
-    assert copies.live_until == 0.0
+    second.responded()
+    assert (copies.get("k"), len(copies)) == (None, 1)
+    heard(second, time.now, epoch=2)
+    assert len(copies) == 0
 
 
 @dataclass
-class Node:
-    """What one node has said that has not arrived, while its stream is open."""
+class Stream:
+    """The keys that a node tracks for the client, and its messages that have not arrived."""
 
-    is_open: bool = False
-    epoch: int = 1
-    said: deque[tuple[float, int, tuple[str, int] | None]] = field(default_factory=deque)
+    is_open: bool = True
+    tracked: set[str] = field(default_factory=set)
+    said: deque[Callable[[Source], None]] = field(default_factory=deque)
 
-    def say(self, now: float, change: tuple[str, int] | None = None) -> None:
+    def say(self, *messages: Callable[[Source], None]) -> None:
         if self.is_open:
-            self.said.append((now, self.epoch, change))
+            self.said.extend(messages)
 
 
 class NearCacheBesideACluster(RuleBasedStateMachine):
     """A value that was overwritten more than LIVE_SECONDS ago is never served, whatever the streams do, nor
-    is one older than what this client has written itself."""
+    is one older than what this client has written or invalidated itself."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.time = Time()
-        self.copies = NearCacheStore(1 << 20, self.time)
-        self.sources = Sources(self.copies)
-        self.nodes = {name: Node() for name in NODES}
-        self.epoch = 1
-        self.sources.expect(NODES, self.epoch)
-        self.version = 1
+        self.copies, self.time = live()
+        self.watch = NearWatch(self.copies, (), is_direct=True, now=self.time)
+        self.streams: dict[str, Stream] = {}
+        self.sources: dict[str, Source] = {}
         self.current = dict.fromkeys(KEYS, 1)
         self.written: dict[str, list[tuple[float, int]]] = defaultdict(list)
         self.own = dict.fromkeys(KEYS, 0)
-        self.reads: list[tuple[str, Versioned, Ticket | None]] = []
+        self.answers: list[tuple[str, Versioned, Ticket]] = []
+        for name in NODES:
+            self.reconnect(name)
 
-        self.recover()
+    @rule(name=st.sampled_from(NODES))
+    def reconnect(self, name: str) -> None:
+        if name in self.sources:
+            self.sources[name].ended()
+        stream = self.streams[name] = Stream()
+        self.sources[name] = Source(
+            self.watch,
+            lambda _: stream.say(partial(heard, now=self.time.now), lambda source: source.receive(TRACKED)),
+        )
 
-    @rule(seconds=st.sampled_from([0.01, 1.0, 2.5]))
-    def wait(self, seconds: float) -> None:
+    @rule(name=st.sampled_from(NODES))
+    def die_unnoticed(self, name: str) -> None:
+        self.streams[name].is_open = False
+
+    @rule(seconds=st.sampled_from([0.125, 1.0, 2.5]), hears=st.booleans())
+    def wait(self, seconds: float, hears: bool) -> None:
         self.time.now += seconds
+        for name, stream in self.streams.items():
+            stream.say(partial(heard, now=self.time.now))
+            self.hear(name, 100 * hears)
 
-    @rule(key=st.sampled_from(KEYS), here=st.booleans())
-    def write(self, key: str, here: bool) -> None:
-        with self.copies.writing([key] if here else []):
-            self.version += 1
-            self.current[key] = self.version
-            self.written[key].append((self.time.now, self.version))
-            for node in self.nodes.values():
-                node.say(self.time.now, (key, self.version))
-        if here:
-            self.own[key] = self.version
+    @rule(key=st.sampled_from(KEYS), by=st.sampled_from(["another", "own write", "own invalidation"]))
+    def change(self, key: str, by: str) -> None:
+        with self.copies.writing([key] if by == "own write" else []):
+            self.current[key] += 1
+            self.written[key].append((self.time.now, self.current[key]))
+            for stream in self.streams.values():
+                if key in stream.tracked:
+                    stream.tracked.remove(key)
+                    stream.say(partial(heard, now=self.time.now, keys=[key]))
+        if by == "own invalidation":
+            self.watch.invalidated(is_everywhere=True)
+        if by != "another":
+            self.own[key] = self.current[key]
 
     @rule(name=st.sampled_from(NODES), count=st.integers(1, 5))
     def hear(self, name: str, count: int) -> None:
-        """Some of what the node has said, and that nothing happened since if that is all."""
-        node = self.nodes[name]
-        if count > len(node.said):
-            node.say(self.time.now)
-        for _ in range(min(count, len(node.said))):
-            moment, epoch, change = node.said.popleft()
-            if change is not None:
-                self.copies.changed(*change)
-            self.sources.confirm(name, moment + LIVE_SECONDS, epoch)
+        said = self.streams[name].said
+        for _ in range(min(count, len(said))):
+            said.popleft()(self.sources[name])
+
+    @rule(name=st.sampled_from(NODES), key=st.sampled_from(KEYS), is_quick=st.booleans())
+    def read(self, name: str, key: str, is_quick: bool) -> None:
+        answer = key, found(self.current[key], b"%d" % self.current[key]), self.copies.begin()
+
+        def respond(source: Source) -> None:
+            source.responded()
+            self.answers.append(answer)
+
+        self.streams[name].tracked.add(key)
+        self.streams[name].say(respond)
+        if is_quick:
+            self.hear(name, 100)
+            self.take_answers()
 
     @rule()
-    def wait_and_hear_all(self) -> None:
-        self.time.now += 2.5
-        for name, node in self.nodes.items():
-            self.hear(name, len(node.said) + 1)
-
-    @rule()
-    def recover(self) -> None:
-        self.epoch = max(node.epoch for node in self.nodes.values())
-        self.sources.expect(NODES, self.epoch)
-        for name, node in self.nodes.items():
-            if not node.is_open:
-                self._break(name)
-            node.is_open = True
-            node.epoch = self.epoch
-            self.hear(name, len(node.said) + 1)
-
-    @rule(name=st.sampled_from(NODES), how=st.sampled_from(["breaks", "dies unnoticed", "has another ring"]))
-    def disturb(self, name: str, how: str) -> None:
-        match how:
-            case "breaks":
-                self._break(name)
-            case "dies unnoticed":
-                self.nodes[name].is_open = False
-            case "has another ring":
-                self.nodes[name].epoch = self.epoch + 1
-
-    def _break(self, name: str) -> None:
-        self.nodes[name].is_open = False
-        self.nodes[name].said.clear()
-        self.sources.lost(name)
-
-    @rule(key=st.sampled_from(KEYS))
-    def read(self, key: str) -> None:
-        self.ask(key)
-        self.take_answer(-1)
-
-    @rule(key=st.sampled_from(KEYS))
-    def ask(self, key: str) -> None:
-        """A read that is done at once, and whose answer arrives at some time."""
-        version = self.current[key]
-        read = Versioned(str(version).encode(), version, 0, self.epoch, True)
-        self.reads.append((key, read, self.copies.begin()))
-
-    @precondition(lambda self: self.reads)
-    @rule(row=st.integers(0, 3))
-    def take_answer(self, row: int) -> None:
-        self.copies.offer(*self.reads.pop(row % len(self.reads)))
+    def take_answers(self) -> None:
+        while self.answers:
+            self.copies.offer(*self.answers.pop())
 
     @invariant()
     def is_not_too_old(self) -> None:

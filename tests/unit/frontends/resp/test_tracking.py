@@ -5,8 +5,9 @@ from typing import Any
 
 import pytest
 
-from cacheservice.frontends.resp import change_feed, tracking
-from cacheservice.v1.cache_pb2 import WatchResponse
+from cacheservice.frontends.resp import tracking
+from cacheservice.server.tracking import feed as change_feed
+from cacheservice.v1.cache_pb2 import WatchRequest, WatchResponse
 from tests.unit.frontends.resp.clients import RedisClient, RedisCluster, redis_cluster
 
 FLUSH = [b"invalidate", None]
@@ -77,7 +78,19 @@ async def test_a_broadcast_can_be_redirected_to_a_resp2_subscriber(
     )
     assert await listener.receive() == [b"message", b"__redis__:invalidate", [b"a:1"]]
     await redis("FLUSHALL")
-    assert await listener.receive() == [b"message", b"__redis__:invalidate", None]
+    while await listener.receive() != [b"message", b"__redis__:invalidate", None]:
+        pass
+
+
+async def test_an_invalidation_reports_only_the_keys_that_it_removes(
+    cluster: RedisCluster, redis: RedisClient
+) -> None:
+    await redis.pipeline("SET a v", "SELECT 1", "SET b v")
+    reader = await tracked(cluster)
+    await reader.pipeline("GET a", "SELECT 1", "GET b")
+    await redis("FLUSHDB")
+    assert await reader.receive() == invalidation("b")
+    assert await reader("PING") == b"PONG"
 
 
 @pytest.mark.parametrize("expire", ["PEXPIRE h 50", "HPEXPIRE h 50 FIELDS 1 f"])
@@ -102,14 +115,21 @@ async def test_keys_that_cannot_be_tracked_are_invalidated(monkeypatch: pytest.M
     [
         {"node": "n2", "gap": {}},
         {"node": "n2", "ring_epoch": 2},
+        {"node": "n2", "term": 1},
         {"unconfirmed_ms": 60_000},
         {"moment_ms": 60_000},
     ],
-    ids=["gap", "another ring", "cut off", "silent"],
+    ids=["gap", "another ring", "a later term", "cut off", "silent"],
 )
 async def test_the_feed_flushes_when_a_doubt_begins_and_ends(doubt: dict[str, Any]) -> None:
     flushes: list[bool] = []
-    feed = change_feed.ClusterFeed("n1", pytest.fail, lambda: flushes.append(feed.covers("k")))
+    feed = change_feed.ClusterFeed(
+        "n1",
+        WatchRequest(heartbeats_only=True),
+        print,
+        lambda: flushes.append(feed.covers("k")),
+        lambda: None,
+    )
     later = [
         {"node": node, "moment_ms": 60_000, "strict_namespaces": {"lock": True}} for node in ("n1", "n2")
     ]

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from grpc import StatusCode
 
-from cacheservice.client import Client
+from cacheservice.client import Client, NearCache
 from cacheservice.client.values.results import Lookup
 from cacheservice.errors import Overloaded, PermissionDenied, ResourceExhausted, Unauthenticated
 from cacheservice.limits import MAX_BATCH
@@ -161,6 +161,34 @@ async def test_an_application_watches_what_it_may_read(start: Start, identity: C
                 break
         watch.cancel()
         assert keys[-1] == "product:1"
+
+
+async def test_a_near_cache_loses_its_copies_with_the_right_to_read_them(
+    start: Start, identity: Callable[[str], Tls], rules: Path
+) -> None:
+    address = address_of(await start())
+    async with Client(address, tls=identity("shop.test"), timeout=20, near_cache=NearCache()) as shop:
+        near: Any = shop._near
+        await shop.set("cart:1", b"1")
+        while near.copies.get("cart:1") is None:
+            await shop.get("cart:1")
+        write(rules, RULES.replace(', "cart:"]', "]"))
+        await until(lambda: not len(near.copies))
+
+
+async def test_a_near_cache_hears_nothing_of_a_key_that_it_may_not_read(
+    start: Start, identity: Callable[[str], Tls]
+) -> None:
+    address = address_of(await start())
+    async with (
+        Client(address, tls=identity("anna.test"), timeout=20) as anna,
+        Client(address, tls=identity("shop.test"), timeout=20, near_cache=NearCache()) as shop,
+    ):
+        near: Any = shop._near
+        while "cart:1" not in near.copies._recent_changes:
+            await shop.get_many(["user:1", "cart:1"], return_errors=True)
+            await anna.set_many({"user:1": b"", "cart:1": b""})
+        assert "user:1" not in near.copies._recent_changes
 
 
 async def test_one_application_leaves_places_for_other_watchers(

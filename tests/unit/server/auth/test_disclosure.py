@@ -95,6 +95,7 @@ CALLS = [
     Probe(EXCHANGE, {"get": {"keys": [KEY]}}, READ),
     Probe(EXCHANGE, {"get": {"keys": [KEY], "lease": {}}}, BOTH),
     Probe(EXCHANGE, {"set": {"keys": [KEY], "values": [b""]}}, WRITE),
+    Probe(EXCHANGE, {"track": {}}, NONE),
     Probe(EXCHANGE, {"delete": {"keys": [KEY]}}, WRITE),
     Probe(EXCHANGE, {"operations": {"operations": [{"renew": LEASE}]}}, BOTH),
     flat_probe(flat.GET, READ),
@@ -178,7 +179,7 @@ def secrets(word: str, number: int) -> list[ops.Operation]:
 WORLDS = (secrets("yes", 1), secrets("not", 2))
 AFTERWARDS = Probe("CacheService/Set", {**K, "if_absent": True}, WRITE)
 """Tells whether the key has an entry, and its version: an operation could leak through either."""
-TIMES = ("age_seconds", "age_ms", "idle_seconds", "moment_ms", "clock_ms")
+TIMES = ("age_seconds", "age_ms", "idle_seconds", "moment_ms", "complete_ms", "clock_ms")
 
 
 class Callers:

@@ -409,6 +409,7 @@ export interface ExchangeRequest {
   delete?: DeleteColumns | undefined;
   operations?: KeyOperations | undefined;
   flat?: FlatRequest | undefined;
+  track?: TrackRequest | undefined;
   more: ExchangeRequest[];
   traceparents: string[];
   deadlineMs: bigint;
@@ -493,16 +494,41 @@ export interface ExchangeResponse {
   delete?: DeleteResultColumns | undefined;
   operations?: KeyResults | undefined;
   flat?: FlatResponse | undefined;
+  track?: TrackResponse | undefined;
   errors: ExchangeError[];
   refused: Status | undefined;
   dictionary: Dictionary | undefined;
+  changes: Changes | undefined;
   clockMs: bigint;
+}
+
+export interface TrackRequest {
+  prefixes: string[];
+  thisNodeOnly: boolean;
+}
+
+export interface TrackResponse {
+  strictNamespaces: { [key: string]: boolean };
+}
+
+export interface TrackResponse_StrictNamespacesEntry {
+  key: string;
+  value: boolean;
+}
+
+export interface Changes {
+  keys: string[];
+  all: boolean;
+  momentMs: bigint;
+  completeMs: bigint;
 }
 
 export interface WatchRequest {
   prefixes: string[];
   thisNodeOnly: boolean;
   caller: string;
+  byKey: boolean;
+  heartbeatsOnly: boolean;
 }
 
 export interface Invalidation {
@@ -528,6 +554,7 @@ export interface WatchResponse {
   momentMs: bigint;
   strictNamespaces: { [key: string]: boolean };
   unconfirmedMs: number;
+  term: bigint;
   ringEpoch: bigint;
 }
 
@@ -4740,6 +4767,7 @@ function createBaseExchangeRequest(): ExchangeRequest {
     delete: undefined,
     operations: undefined,
     flat: undefined,
+    track: undefined,
     more: [],
     traceparents: [],
     deadlineMs: 0n,
@@ -4773,6 +4801,9 @@ export const ExchangeRequest: MessageFns<ExchangeRequest> = {
     }
     if (message.flat !== undefined) {
       FlatRequest.encode(message.flat, writer.uint32(122).fork()).join();
+    }
+    if (message.track !== undefined) {
+      TrackRequest.encode(message.track, writer.uint32(130).fork()).join();
     }
     for (const v of message.more) {
       ExchangeRequest.encode(v!, writer.uint32(50).fork()).join();
@@ -4868,6 +4899,14 @@ export const ExchangeRequest: MessageFns<ExchangeRequest> = {
             message.flat = FlatRequest.decode(reader, reader.uint32());
             continue;
           }
+          case 16: {
+            if (tag !== 130) {
+              break;
+            }
+
+            message.track = TrackRequest.decode(reader, reader.uint32());
+            continue;
+          }
           case 6: {
             if (tag !== 50) {
               break;
@@ -4947,6 +4986,9 @@ export const ExchangeRequest: MessageFns<ExchangeRequest> = {
       : undefined;
     message.flat = (object.flat !== undefined && object.flat !== null)
       ? FlatRequest.fromPartial(object.flat)
+      : undefined;
+    message.track = (object.track !== undefined && object.track !== null)
+      ? TrackRequest.fromPartial(object.track)
       : undefined;
     message.more = object.more?.map((e) => ExchangeRequest.fromPartial(e)) || [];
     message.traceparents = object.traceparents?.map((e) => e) || [];
@@ -6053,9 +6095,11 @@ function createBaseExchangeResponse(): ExchangeResponse {
     delete: undefined,
     operations: undefined,
     flat: undefined,
+    track: undefined,
     errors: [],
     refused: undefined,
     dictionary: undefined,
+    changes: undefined,
     clockMs: 0n,
   };
 }
@@ -6089,6 +6133,9 @@ export const ExchangeResponse: MessageFns<ExchangeResponse> = {
     if (message.flat !== undefined) {
       FlatResponse.encode(message.flat, writer.uint32(122).fork()).join();
     }
+    if (message.track !== undefined) {
+      TrackResponse.encode(message.track, writer.uint32(130).fork()).join();
+    }
     for (const v of message.errors) {
       ExchangeError.encode(v!, writer.uint32(50).fork()).join();
     }
@@ -6097,6 +6144,9 @@ export const ExchangeResponse: MessageFns<ExchangeResponse> = {
     }
     if (message.dictionary !== undefined) {
       Dictionary.encode(message.dictionary, writer.uint32(82).fork()).join();
+    }
+    if (message.changes !== undefined) {
+      Changes.encode(message.changes, writer.uint32(106).fork()).join();
     }
     if (message.clockMs !== 0n) {
       if (BigInt.asUintN(64, message.clockMs) !== message.clockMs) {
@@ -6176,6 +6226,14 @@ export const ExchangeResponse: MessageFns<ExchangeResponse> = {
             message.flat = FlatResponse.decode(reader, reader.uint32());
             continue;
           }
+          case 16: {
+            if (tag !== 130) {
+              break;
+            }
+
+            message.track = TrackResponse.decode(reader, reader.uint32());
+            continue;
+          }
           case 6: {
             if (tag !== 50) {
               break;
@@ -6198,6 +6256,14 @@ export const ExchangeResponse: MessageFns<ExchangeResponse> = {
             }
 
             message.dictionary = Dictionary.decode(reader, reader.uint32());
+            continue;
+          }
+          case 13: {
+            if (tag !== 106) {
+              break;
+            }
+
+            message.changes = Changes.decode(reader, reader.uint32());
             continue;
           }
           case 12: {
@@ -6242,6 +6308,9 @@ export const ExchangeResponse: MessageFns<ExchangeResponse> = {
     message.flat = (object.flat !== undefined && object.flat !== null)
       ? FlatResponse.fromPartial(object.flat)
       : undefined;
+    message.track = (object.track !== undefined && object.track !== null)
+      ? TrackResponse.fromPartial(object.track)
+      : undefined;
     message.errors = object.errors?.map((e) => ExchangeError.fromPartial(e)) || [];
     message.refused = (object.refused !== undefined && object.refused !== null)
       ? Status.fromPartial(object.refused)
@@ -6249,13 +6318,315 @@ export const ExchangeResponse: MessageFns<ExchangeResponse> = {
     message.dictionary = (object.dictionary !== undefined && object.dictionary !== null)
       ? Dictionary.fromPartial(object.dictionary)
       : undefined;
+    message.changes = (object.changes !== undefined && object.changes !== null)
+      ? Changes.fromPartial(object.changes)
+      : undefined;
     message.clockMs = (object.clockMs !== undefined && object.clockMs !== null) ? BigInt(object.clockMs) : 0n;
     return message;
   },
 };
 
+function createBaseTrackRequest(): TrackRequest {
+  return { prefixes: [], thisNodeOnly: false };
+}
+
+export const TrackRequest: MessageFns<TrackRequest> = {
+  encode(message: TrackRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    for (const v of message.prefixes) {
+      writer.uint32(10).string(v!);
+    }
+    if (message.thisNodeOnly !== false) {
+      writer.uint32(16).bool(message.thisNodeOnly);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): TrackRequest {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseTrackRequest();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.prefixes.push(reader.string());
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.thisNodeOnly = reader.bool();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<TrackRequest>): TrackRequest {
+    return TrackRequest.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<TrackRequest>): TrackRequest {
+    const message = createBaseTrackRequest();
+    message.prefixes = object.prefixes?.map((e) => e) || [];
+    message.thisNodeOnly = object.thisNodeOnly ?? false;
+    return message;
+  },
+};
+
+function createBaseTrackResponse(): TrackResponse {
+  return { strictNamespaces: {} };
+}
+
+export const TrackResponse: MessageFns<TrackResponse> = {
+  encode(message: TrackResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    globalThis.Object.entries(message.strictNamespaces).forEach(([key, value]: [string, boolean]) => {
+      TrackResponse_StrictNamespacesEntry.encode({ key: key as any, value }, writer.uint32(10).fork()).join();
+    });
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): TrackResponse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseTrackResponse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            const entry1 = TrackResponse_StrictNamespacesEntry.decode(reader, reader.uint32());
+            if (entry1.value !== undefined) {
+              message.strictNamespaces[entry1.key] = entry1.value;
+            }
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<TrackResponse>): TrackResponse {
+    return TrackResponse.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<TrackResponse>): TrackResponse {
+    const message = createBaseTrackResponse();
+    message.strictNamespaces = (globalThis.Object.entries(object.strictNamespaces ?? {}) as [string, boolean][]).reduce(
+      (acc: { [key: string]: boolean }, [key, value]: [string, boolean]) => {
+        if (value !== undefined) {
+          acc[key] = globalThis.Boolean(value);
+        }
+        return acc;
+      },
+      {},
+    );
+    return message;
+  },
+};
+
+function createBaseTrackResponse_StrictNamespacesEntry(): TrackResponse_StrictNamespacesEntry {
+  return { key: "", value: false };
+}
+
+export const TrackResponse_StrictNamespacesEntry: MessageFns<TrackResponse_StrictNamespacesEntry> = {
+  encode(message: TrackResponse_StrictNamespacesEntry, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.key !== "") {
+      writer.uint32(10).string(message.key);
+    }
+    if (message.value !== false) {
+      writer.uint32(16).bool(message.value);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): TrackResponse_StrictNamespacesEntry {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseTrackResponse_StrictNamespacesEntry();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.key = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.value = reader.bool();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<TrackResponse_StrictNamespacesEntry>): TrackResponse_StrictNamespacesEntry {
+    return TrackResponse_StrictNamespacesEntry.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<TrackResponse_StrictNamespacesEntry>): TrackResponse_StrictNamespacesEntry {
+    const message = createBaseTrackResponse_StrictNamespacesEntry();
+    message.key = object.key ?? "";
+    message.value = object.value ?? false;
+    return message;
+  },
+};
+
+function createBaseChanges(): Changes {
+  return { keys: [], all: false, momentMs: 0n, completeMs: 0n };
+}
+
+export const Changes: MessageFns<Changes> = {
+  encode(message: Changes, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    for (const v of message.keys) {
+      writer.uint32(10).string(v!);
+    }
+    if (message.all !== false) {
+      writer.uint32(16).bool(message.all);
+    }
+    if (message.momentMs !== 0n) {
+      if (BigInt.asUintN(64, message.momentMs) !== message.momentMs) {
+        throw new globalThis.Error("value provided for field message.momentMs of type uint64 too large");
+      }
+      writer.uint32(24).uint64(message.momentMs);
+    }
+    if (message.completeMs !== 0n) {
+      if (BigInt.asUintN(64, message.completeMs) !== message.completeMs) {
+        throw new globalThis.Error("value provided for field message.completeMs of type uint64 too large");
+      }
+      writer.uint32(32).uint64(message.completeMs);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): Changes {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseChanges();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.keys.push(reader.string());
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.all = reader.bool();
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.momentMs = reader.uint64() as bigint;
+            continue;
+          }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.completeMs = reader.uint64() as bigint;
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<Changes>): Changes {
+    return Changes.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<Changes>): Changes {
+    const message = createBaseChanges();
+    message.keys = object.keys?.map((e) => e) || [];
+    message.all = object.all ?? false;
+    message.momentMs = (object.momentMs !== undefined && object.momentMs !== null) ? BigInt(object.momentMs) : 0n;
+    message.completeMs = (object.completeMs !== undefined && object.completeMs !== null)
+      ? BigInt(object.completeMs)
+      : 0n;
+    return message;
+  },
+};
+
 function createBaseWatchRequest(): WatchRequest {
-  return { prefixes: [], thisNodeOnly: false, caller: "" };
+  return { prefixes: [], thisNodeOnly: false, caller: "", byKey: false, heartbeatsOnly: false };
 }
 
 export const WatchRequest: MessageFns<WatchRequest> = {
@@ -6268,6 +6639,12 @@ export const WatchRequest: MessageFns<WatchRequest> = {
     }
     if (message.caller !== "") {
       writer.uint32(26).string(message.caller);
+    }
+    if (message.byKey !== false) {
+      writer.uint32(32).bool(message.byKey);
+    }
+    if (message.heartbeatsOnly !== false) {
+      writer.uint32(40).bool(message.heartbeatsOnly);
     }
     return writer;
   },
@@ -6309,6 +6686,22 @@ export const WatchRequest: MessageFns<WatchRequest> = {
             message.caller = reader.string();
             continue;
           }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.byKey = reader.bool();
+            continue;
+          }
+          case 5: {
+            if (tag !== 40) {
+              break;
+            }
+
+            message.heartbeatsOnly = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -6329,6 +6722,8 @@ export const WatchRequest: MessageFns<WatchRequest> = {
     message.prefixes = object.prefixes?.map((e) => e) || [];
     message.thisNodeOnly = object.thisNodeOnly ?? false;
     message.caller = object.caller ?? "";
+    message.byKey = object.byKey ?? false;
+    message.heartbeatsOnly = object.heartbeatsOnly ?? false;
     return message;
   },
 };
@@ -6538,6 +6933,7 @@ function createBaseWatchResponse(): WatchResponse {
     momentMs: 0n,
     strictNamespaces: {},
     unconfirmedMs: 0,
+    term: 0n,
     ringEpoch: 0n,
   };
 }
@@ -6573,6 +6969,12 @@ export const WatchResponse: MessageFns<WatchResponse> = {
     });
     if (message.unconfirmedMs !== 0) {
       writer.uint32(64).uint32(message.unconfirmedMs);
+    }
+    if (message.term !== 0n) {
+      if (BigInt.asUintN(64, message.term) !== message.term) {
+        throw new globalThis.Error("value provided for field message.term of type uint64 too large");
+      }
+      writer.uint32(72).uint64(message.term);
     }
     if (message.ringEpoch !== 0n) {
       if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
@@ -6663,6 +7065,14 @@ export const WatchResponse: MessageFns<WatchResponse> = {
             message.unconfirmedMs = reader.uint32();
             continue;
           }
+          case 9: {
+            if (tag !== 72) {
+              break;
+            }
+
+            message.term = reader.uint64() as bigint;
+            continue;
+          }
           case 15: {
             if (tag !== 121) {
               break;
@@ -6708,6 +7118,7 @@ export const WatchResponse: MessageFns<WatchResponse> = {
       {},
     );
     message.unconfirmedMs = object.unconfirmedMs ?? 0;
+    message.term = (object.term !== undefined && object.term !== null) ? BigInt(object.term) : 0n;
     message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
     return message;
   },

@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 from cacheservice.errors import CacheServiceError
 from cacheservice.keys import namespace_of
-from cacheservice.server.gateway import Caller, Gateway
+from cacheservice.server.watch import Watches
 from cacheservice.v1.cache_pb2 import WatchRequest, WatchResponse
 
 _log = logging.getLogger(__name__)
@@ -22,37 +22,50 @@ MAX_RECENT = 512
 
 
 class ClusterFeed:
-    """Calls `on_change` with each changed key that a caller may read.
+    """Calls `on_change` with each changed key that the request selects, and the node that reports it.
 
-    Calls `on_flush` if any key may have changed: after a gap, a new ring, or an invalidation by tag or
-    prefix, and repeatedly while a node is silent or has another ring.
+    Calls `on_flush` if any key may have changed: after a gap, a new ring, or an invalidation of very many
+    keys, and repeatedly while a node is silent or has another ring. Calls `on_heartbeat` twice a second.
+
+    With `heartbeats_only`, it vouches only for the keys of which this node is the primary, and so for a term.
     """
 
-    def __init__(self, node_id: str, on_change: Callable[[str], None], on_flush: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        node_id: str,
+        request: WatchRequest,
+        on_change: Callable[[str, str], None],
+        on_flush: Callable[[], None],
+        on_heartbeat: Callable[[], None],
+    ) -> None:
+        self.complete_ms = 0
+        """The moment up to which all changes have been reported; 0 while the feed is incomplete."""
         self.has_started = asyncio.Event()
         """Set once the feed is complete for the first time, or has had the time to be."""
         self._node_id = node_id
         self._on_change = on_change
         self._on_flush = on_flush
-        self._confirmed: dict[str, tuple[int, int]] = {}
-        """By node, the time until which its events count as complete, and its ring epoch."""
+        self._on_heartbeat = on_heartbeat
+        self._request = request
+        self._confirmed: dict[str, tuple[int, int, int]] = {}
+        """By node, the time until which its events count as complete, its ring epoch and its term."""
         self._strict: dict[str, bool] = {}
         self._recent: OrderedDict[tuple[str, int], None] = OrderedDict()
-        self._ring_epoch = self._now_ms = self._flushed_at_ms = 0
-        self._is_complete = self._must_flush = self._is_check_due = False
+        self._ring_epoch = self._term = self._now_ms = self._flushed_at_ms = 0
+        self._is_complete = self._has_heartbeat = self._must_flush = self._is_check_due = False
 
     def covers(self, key: str) -> bool:
         """Whether a client may keep a copy of the key. As in our own near cache, never of a strict one."""
         return self._is_complete and not self._strict.get(namespace_of(key), self._strict.get(""))
 
-    async def run(self, gateway: Gateway, caller: Caller) -> None:
+    async def run(self, watches: Watches, account: str) -> None:
         """Watches until cancelled."""
-        asyncio.get_running_loop().call_later(gateway.default_timeout_ms / 1_000, self.has_started.set)
+        asyncio.get_running_loop().call_later(SILENCE_MS / 1_000, self.has_started.set)
         while True:
             try:
-                await gateway.watch(caller, WatchRequest(), self.receive)
+                await watches.serve(self._request, self.receive, account)
             except CacheServiceError as error:
-                _log.debug("the change feed of %s has ended: %s", caller.name, error)
+                _log.debug("a change feed has ended: %s", error)
             finally:
                 self._confirmed.clear()
                 self._must_flush = True
@@ -61,38 +74,47 @@ class ClusterFeed:
 
     async def receive(self, message: WatchResponse) -> None:
         self._strict.update(message.strict_namespaces)
+        term = message.term if self._request.heartbeats_only else 0
+        until = message.moment_ms + SILENCE_MS
+        if message.node == self._node_id or not term:
+            until -= message.unconfirmed_ms
         if message.node == self._node_id:
-            self._now_ms = message.moment_ms
+            self._must_flush |= term != self._term
+            self._has_heartbeat |= message.HasField("heartbeat")
+            self._now_ms, self._term = message.moment_ms, term
             if message.ring_epoch != self._ring_epoch:  # A message for each other node follows.
                 self._ring_epoch, self._confirmed, self._must_flush = message.ring_epoch, {}, True
-        until = 0 if message.HasField("gap") else message.moment_ms - message.unconfirmed_ms + SILENCE_MS
-        self._confirmed[message.node] = until, message.ring_epoch
+        self._confirmed[message.node] = 0 if message.HasField("gap") else until, message.ring_epoch, term
         if message.invalidation.HasField("key"):
-            self._changed(message.invalidation.key, message.invalidation.version)
+            self._changed(message.invalidation.key, message.invalidation.version, message.node)
         elif not message.HasField("heartbeat"):
             self._must_flush = True
         if not self._is_check_due:
             self._is_check_due = True
             asyncio.get_running_loop().call_soon(self._check)
 
-    def _changed(self, key: str, version: int) -> None:
-        if (key, version) not in self._recent:
+    def _changed(self, key: str, version: int, node_id: str) -> None:
+        if not version or (key, version) not in self._recent:
             self._recent[key, version] = None
             if len(self._recent) > MAX_RECENT:
                 self._recent.popitem(last=False)
-            self._on_change(key)
+            self._on_change(key, node_id)
 
     def _check(self) -> None:
         """Judges the messages that have arrived in one turn of the event loop together."""
         was_complete = self._is_complete
         self._is_complete = bool(self._confirmed) and all(
-            until > self._now_ms and epoch == self._ring_epoch for until, epoch in self._confirmed.values()
+            until > self._now_ms and epoch == self._ring_epoch and term <= self._term
+            for until, epoch, term in self._confirmed.values()
         )
+        self.complete_ms = max(0, min(self._confirmed.values())[0] - SILENCE_MS) if self._is_complete else 0
         is_due = not self._is_complete and self._now_ms >= self._flushed_at_ms + RETRY_MS
         if self._must_flush or is_due or was_complete != self._is_complete:
             self._flushed_at_ms = self._now_ms
             self._recent.clear()
             self._on_flush()
-        self._must_flush = self._is_check_due = False
+        elif self._has_heartbeat:
+            self._on_heartbeat()
+        self._has_heartbeat = self._must_flush = self._is_check_due = False
         if self._is_complete:
             self.has_started.set()

@@ -1,0 +1,52 @@
+"""Reports on an Exchange stream when keys change that its caller has read for a near cache."""
+
+from __future__ import annotations
+
+from functools import lru_cache, partial
+
+from cacheservice.rpc.server import PipelineContext
+from cacheservice.server.codecs.watch import prefixes
+from cacheservice.server.gateway import Caller, Gateway, Reader
+from cacheservice.v1 import cache_pb2 as pb
+
+
+class StreamTracking:
+    """The state of a stream from its first TrackRequest on. Raises InvalidArgument and Overloaded."""
+
+    def __init__(
+        self, gateway: Gateway, caller: Caller, context: PipelineContext, request: pb.TrackRequest
+    ) -> None:
+        self._gateway = gateway
+        self._tracker = tracker = gateway.tracker
+        self._context = context
+        self._reader = reader = Reader(
+            self._push,
+            partial(gateway.readable, caller),
+            gateway.account(caller),
+            prefixes(request),
+            is_local=request.this_node_only,
+        )
+        tracker.open(reader)
+        self.track = partial(tracker.track, reader)
+        self.close = partial(tracker.close, reader)
+
+    def response(self) -> pb.ExchangeResponse:
+        """Returns the response to a TrackRequest, and sends the changes that wait ahead of it."""
+        self._tracker.report(self._reader, self._send)
+        return pb.ExchangeResponse(
+            track=pb.TrackResponse(strict_namespaces=self._tracker.strict_namespaces())
+        )
+
+    def _push(self, keys: list[str], is_all: bool, complete_ms: int) -> bool:
+        return not self._context.is_behind() and self._send(keys, is_all, complete_ms)
+
+    def _send(self, keys: list[str], is_all: bool, complete_ms: int) -> bool:
+        now, epoch = self._tracker.now_ms(), self._gateway.ring_epoch()
+        self._context.send(_message(tuple(keys), is_all, complete_ms, now, epoch))
+        return True
+
+
+@lru_cache(1)  # Many streams in a row get the same one.
+def _message(keys: tuple[str, ...], is_all: bool, complete_ms: int, now_ms: int, ring_epoch: int) -> bytes:
+    changes = pb.Changes(keys=keys, all=is_all, complete_ms=complete_ms, moment_ms=now_ms)
+    return pb.ExchangeResponse(changes=changes, ring_epoch=ring_epoch).SerializeToString()

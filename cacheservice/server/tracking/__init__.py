@@ -1,0 +1,1 @@
+"""Tells clients when keys that they have read change: for near caches, and for CLIENT TRACKING."""
