@@ -181,7 +181,8 @@ func (c *cluster) findMajority() *pb.Topology {
 
 // adopt switches to a topology. With nil, it connects to the seeds.
 func (c *cluster) adopt(topology *pb.Topology) error {
-	old, next := c.view.Load(), &view{id: topology.GetClusterId(), ring: ring.New(topology), epoch: topology.GetRingEpoch()}
+	old := c.view.Load()
+	next := &view{id: topology.GetClusterId(), ring: old.ring.Update(topology), epoch: topology.GetRingEpoch()}
 	if topology != nil && len(next.ring.Members) == 0 {
 		return errNotReady
 	}

@@ -35,6 +35,9 @@ func TestRingVectors(t *testing.T) {
 		var topology pb.Topology
 		f.is(protojson.Unmarshal(v.Topology, &topology), nil)
 		r := ring.New(&topology)
+		if allocations := testing.AllocsPerRun(1, func() { r = r.Update(&topology) }); allocations > 2 {
+			t.Errorf("the same ring was built again, with %v allocations", allocations)
+		}
 		for key, owners := range v.Owners {
 			f.equal(r.Members[r.Find(key, func(int) bool { return true })].NodeId, owners[0])
 		}

@@ -61,7 +61,7 @@ class CancellableCalls:
 
 
 class AsyncioDriver(Driver):
-    """Keeps a connection to every node open. Must be created in a running event loop."""
+    """Keeps a connection to each node that it has needed. Must be created in a running event loop."""
 
     def __init__(
         self, nodes: Nodes, watch: TopologyWatch, cancellable: CancellableCalls, near: NearWatch | None = None
@@ -108,7 +108,7 @@ class AsyncioLink(Link):
         self._cancellable = cancellable
         self.call: ClientCall | None = None
         self.is_wanted = asyncio.Event()
-        """Set to cut the reconnect backoff short."""
+        """Set to connect for the first time, or to cut the reconnect backoff short."""
         self._loop = asyncio.get_running_loop()
         self._close_reason = "the client was closed"
         self.task = asyncio.create_task(keep_open(self, stubs), name=UPKEEP)

@@ -29,7 +29,8 @@ class LinkState(Protocol):
 
 
 async def keep_open(link: LinkState, stubs: NodeStubs) -> None:
-    """Opens one Exchange call after another, until it is cancelled."""
+    """Opens one Exchange call after another, from the first need until it is cancelled."""
+    await link.is_wanted.wait()
     stream, backoff = link.stream, Backoff(FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS)
     while True:
         failure = None

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
+
 from cacheservice.ring import Ring, RingMember
 from cacheservice.v1.cluster_pb2 import (
     MEMBER_PHASE_SERVING,
@@ -25,17 +27,20 @@ def is_in_ring(member: Member) -> bool:
 
 def ring_of(topology: Topology) -> Ring:
     """The ring of the members that own keys."""
-    return Ring(
-        (
-            RingMember(
-                m.node_id, m.zone, m.weight, m.host, m.virtual_nodes, m.replication_factor, tuple(m.colocated)
-            )
-            for m in topology.members
-            if is_in_ring(m)
-        ),
-        topology.virtual_nodes,
-        topology.replication_factor,
+    members = frozenset(
+        RingMember(
+            m.node_id, m.zone, m.weight, m.host, m.virtual_nodes, m.replication_factor, tuple(m.colocated)
+        )
+        for m in topology.members
+        if is_in_ring(m)
     )
+    return _shared_ring(members, topology.virtual_nodes, topology.replication_factor)
+
+
+@lru_cache(maxsize=4)
+def _shared_ring(members: frozenset[RingMember], virtual_nodes: int, replication_factor: int) -> Ring:
+    """Building a ring takes milliseconds. Most topologies, and the clients of a process, have the same."""
+    return Ring(members, virtual_nodes, replication_factor)
 
 
 class Placement:

@@ -38,7 +38,7 @@ export interface ClusterSettings {
 /** The constructor of a generated client, such as CollectionServiceClient. */
 export type Service<S> = new (address: string, credentials: grpc.ChannelCredentials, options: grpc.ClientOptions) => S;
 
-/** Keeps a connection to each target and each member of the ring. */
+/** Keeps a connection to each target, and to each member of the ring that it has needed. */
 export class Cluster {
   readonly #connections = new Map<string, Connection>();
   /** Connections to former members. They get no new calls, and are closed when idle. */
@@ -59,6 +59,7 @@ export class Cluster {
     private readonly listener: Listener,
   ) {
     for (const target of settings.targets) this.#connect(target);
+    this.#startAll();
     void prepareHash().then((canHash) => {
       this.#canHash = canHash;
       if (canHash && this.#topology) this.#ring = new Ring(this.#topology);
@@ -81,12 +82,15 @@ export class Cluster {
   choose(key: string, tried: Set<string> | undefined, now: number): Connection | undefined {
     const primary = this.#connections.get(this.#ring?.primary(key)?.address ?? "");
     if (primary?.isHealthy(now) && !tried?.has(primary.address)) return primary;
+    primary?.start();
     const open = this.connections.filter((each) => each.isOpen);
     const responsive = open.filter((each) => each.isResponsive);
     const untried = (responsive.length ? responsive : open).filter((each) => !tried?.has(each.address));
     const healthy = untried.filter((each) => each.isHealthy(now));
     // A target that has left the ring may be serving behind a partition.
     const members = healthy.filter((each) => this.#members.has(each.address));
+    const isPrimaryOpening = primary && !primary.isOpen && !primary.error;
+    if (!(isPrimaryOpening ? healthy : members).length) this.#startAll();
     const best = members.length ? members : healthy.length ? healthy : untried;
     return best[Math.floor(Math.random() * best.length)];
   }
@@ -118,7 +122,10 @@ export class Cluster {
 
   /** Whether the node may introduce a new cluster id. Elsewhere, another cluster has reused a member's address. */
   mayReplaceCluster(connection: Connection): boolean {
-    return this.settings.targets.includes(connection.address) && this.connections.every((each) => !each.isOpen);
+    if (!this.settings.targets.includes(connection.address) || this.connections.some((each) => each.isOpen))
+      return false;
+    this.#startAll();
+    return this.connections.every((each) => each.error);
   }
 
   expire(now: number): void {
@@ -206,6 +213,10 @@ export class Cluster {
       this.#departed.delete(connection);
       connection.close();
     }
+  }
+
+  #startAll(): void {
+    for (const connection of this.#connections.values()) connection.start();
   }
 
   #connect(address: string): void {

@@ -67,8 +67,11 @@ export class Connection {
     readonly address: string,
     readonly stub: pb.CacheServiceClient,
     private readonly listener: Listener,
-  ) {
-    this.#open();
+  ) {}
+
+  /** Opens the stream, unless that was done before. */
+  start(): void {
+    if (!this.#stream && !this.#reopening) this.#open();
   }
 
   get isOpen(): boolean {

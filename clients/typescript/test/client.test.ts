@@ -36,6 +36,14 @@ function connect(options: ClientOptions = {}, target = TARGET): Client {
   return client;
 }
 
+test("only the nodes that calls need are connected", async () => {
+  const opened = vi.spyOn(CacheServiceClient.prototype, "makeBidiStreamRequest");
+  onTestFinished(() => opened.mockRestore());
+  const cache = connect({}, TARGET.split(",")[0]);
+  for (let i = 0; i < 50; i++) await cache.get(key);
+  expect(opened.mock.calls.length).toBeLessThanOrEqual(2);
+});
+
 test("a bad argument rejects its own call, and names the field", async () => {
   const cache = connect({ maxValueBytes: 10 });
   const calls = {

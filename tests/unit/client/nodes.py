@@ -92,6 +92,8 @@ async def connected(cache: Client) -> Client:
     """Waits until there is a stream to each target, so that connecting is no part of a short timeout."""
     router = cache._router()
     router.stream("any")
+    for stream in router._streams.values():
+        stream.wake()
     await until(lambda: all(stream.is_open for stream in router._streams.values()))
     return cache
 

@@ -15,6 +15,7 @@ import (
 // Ring is immutable. Its zero value has no members.
 type Ring struct {
 	Members []*pb.Member // The members that own keys.
+	epoch   uint64
 	tokens  []uint64
 	owners  []int // For each token, an index into Members.
 	// The namespaces whose keys all have the position of the name.
@@ -23,7 +24,7 @@ type Ring struct {
 
 // New computes the ring of a topology.
 func New(topology *pb.Topology) Ring {
-	var r Ring
+	r := Ring{epoch: topology.GetRingEpoch()}
 	owners := map[uint64]int{}
 	for _, member := range topology.GetMembers() {
 		if ownsKeys(member) {
@@ -41,6 +42,17 @@ func New(topology *pb.Topology) Ring {
 	for _, token := range r.tokens {
 		r.owners = append(r.owners, owners[token])
 	}
+	return r
+}
+
+// Update returns the ring of a topology. It shares the tokens if only addresses or states have changed.
+func (r Ring) Update(topology *pb.Topology) Ring {
+	members := slices.DeleteFunc(slices.Clone(topology.GetMembers()), func(m *pb.Member) bool { return !ownsKeys(m) })
+	sameID := func(a, b *pb.Member) bool { return a.NodeId == b.NodeId }
+	if topology.GetRingEpoch() != r.epoch || !slices.EqualFunc(members, r.Members, sameID) {
+		return New(topology)
+	}
+	r.Members = members
 	return r
 }
 

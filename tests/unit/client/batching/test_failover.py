@@ -455,6 +455,7 @@ async def test_what_waits_for_a_silent_node_goes_to_the_first_that_is_back(
     router = cache._router()
     router.stream("n")
     for stream in router._streams.values():
+        stream.wake()
         stream.failed(Unavailable("the connection was lost"))
     async with asyncio.timeout(30):
         assert await cache.incr("n") == 1

@@ -51,6 +51,7 @@ async def node() -> AsyncIterator[BusyNode]:
 async def test_the_stream_of_a_client(node: BusyNode) -> None:
     async with Client(node.address, routing="proxy", timeout=3_600) as cache:
         stream = cache._router().stream("key")
+        stream.wake()
         await until(lambda: node.writers)
         for _ in range(10):
             await let_pass(1)

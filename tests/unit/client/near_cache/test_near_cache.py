@@ -43,6 +43,8 @@ class Cluster:
             self.servers[name] = await started(self._stack, node_id=name, seeds=seeds, zone=name)
         for server in reversed(self.servers.values()):
             await server.until_ready()
+        nodes = [server._node.ownership for server in self.servers.values()]
+        await until(lambda: all(each.is_stable and each.term == nodes[0].term for each in nodes))
 
     def address(self, name: str) -> str:
         return f"127.0.0.1:{self.servers[name].port}"
@@ -113,8 +115,7 @@ async def test_what_was_read_is_not_asked_for_again(cluster: Cluster, routing: R
     values = {f"near:{number}": str(number).encode() for number in range(100)} | {"near:empty": b""}
     await other.set_many({**values, "far": b"v"})
     cache = await cluster.near(routing)
-    for key, value in values.items():
-        assert await kept(cache, key) == value
+    await holding(cache, *values)
     before = await cluster.asked(cache)
     assert [await cache.get(key) for key in values] == list(values.values())
     assert await cache.get_many(values) == values
@@ -311,7 +312,7 @@ async def test_a_node_that_joins_or_leaves_is_heard_before_copies_are_kept_again
 
 async def holding(cache: Client, *keys: str) -> None:
     async with asyncio.timeout(DEADLINE_SECONDS):
-        while not all(map(copies_of(cache).get, keys)):
+        while None in map(copies_of(cache).get, keys):
             await cache.get_many(keys)
 
 
