@@ -13,7 +13,7 @@ from cacheservice.testing import ProcessCluster
 from tests.e2e.processes import PATIENT, settled
 from tests.e2e.test_elasticity import Load, drain
 
-BASELINE = "48f680cc7cc763013be0a41daee9f5005da8232a"
+BASELINE = "3c9a47d1dc8dbe129ef4eed583bfeb9577c3bd1b"
 """The commit to upgrade from.
 
 Until 0.1.0 is tagged, a change of the peer protocol or of the files keeps no fallback: commit the change, and
