@@ -2858,7 +2858,7 @@ class WatchRequest(_message.Message):
     Heartbeats come also between events.
     """
     heartbeats_only: _builtins.bool
-    """Only between nodes. True: no prefixes mean no key, so there are only heartbeats and gaps."""
+    """Meant for nodes. True: no prefixes mean no key, so there are only heartbeats and gaps."""
     @_builtins.property
     def prefixes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Key prefixes of 1 to 3,072 bytes, at most 100; none means every key. Invalidations by tag are sent
@@ -2899,7 +2899,7 @@ class Invalidation(_message.Message):
     tag: _builtins.str
     """Every entry with this tag. Empty if the caller may not know its name; then it can be any entry."""
     version: _builtins.int
-    """The version of the write or removal; near caches drop older entries."""
+    """The version of the write or removal; 0 for an entry that by_key reports as removed."""
     def __init__(
         self,
         *,
@@ -3007,7 +3007,7 @@ class WatchResponse(_message.Message):
     """
     unconfirmed_ms: _builtins.int
     """For how many milliseconds before moment_ms `node` may have been excluded, and missed writes, without knowing
-    it; at most 60,000. A near cache subtracts this from the watermark.
+    it; at most 60,000. A watcher subtracts this from the watermark.
     """
     term: _builtins.int
     """The latest term that `node` knows. Keys change their primary only with a higher term."""

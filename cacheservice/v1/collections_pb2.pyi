@@ -15,7 +15,7 @@ The conventions of cache.proto hold here, too. In addition:
     metadata `found` names it: value, sorted_set, hash, list or set. So does Get on a collection, which
     also reports its `version` and `age_ms`.
   - Watch reports each change by its key. It also reports a write that finds no collection to change, because
-    near caches may have copies of one that was evicted.
+    watchers may have copies of one that was evicted.
   - A write that finds no collection to change voids the key's lease, as Delete does. If its outcome is CONFLICT,
     it also removes an entry that says that the key is absent.
   - With an access file, every write but ListPush needs the right to read the key as well as to write it: its
@@ -236,7 +236,7 @@ Global___CollectionState: _TypeAlias = CollectionState  # noqa: Y015
 
 @_typing.final
 class CopyTerms(_message.Message):
-    """Allows a near cache to keep a read's response until Watch reports a higher version of the key. It does not cover
+    """Allows a near cache to keep a read's response until Changes reports the key. It does not cover
     values fetched with values_under. Only the key's primary sends it, and only for an existing collection.
     """
 

@@ -15,7 +15,7 @@ from cacheservice.client.cluster.channel import (
     reconnect_pauses,
 )
 from cacheservice.client.cluster.nodes import stream_error
-from cacheservice.client.near_cache.watch import NearWatch, Source
+from cacheservice.client.near_cache.watch import NearWatch, TrackedStream
 from cacheservice.rpc.channel import CONNECT_SECONDS, CallFailed, ClientCall, ConnectFailed
 
 
@@ -71,7 +71,7 @@ async def _open(stream: NodeStream, stubs: NodeStubs) -> ClientCall:
 async def _use(link: LinkState, call: ClientCall, backoff: Backoff) -> None:
     """Attaches the call to the link, and waits for its end. Raises CallFailed."""
     link.call = call
-    link.stream.tracking = source = None if link.near is None else Source(link.near, call.stream.send)
+    link.stream.tracking = source = None if link.near is None else TrackedStream(link.near, call.stream.send)
     link.stream.opened(call.clock)
     try:
         await call.finished()

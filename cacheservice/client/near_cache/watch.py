@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections.abc import Callable, Sequence
 
 from cacheservice.client.near_cache.store import NearCacheStore
 from cacheservice.util.remote_clock import RemoteClock
 from cacheservice.v1 import cache_pb2 as pb
+
+_log = logging.getLogger(__name__)
 
 LIVE_SECONDS = 2.0
 """Seconds for which copies are served after the moment up to which all changes are known."""
@@ -30,7 +33,7 @@ class NearWatch:
         self.copies, self.is_direct, self.now = copies, is_direct, now
         track = pb.TrackRequest(prefixes=prefixes, this_node_only=is_direct)
         self.request = pb.ExchangeRequest(track=track).SerializeToString()
-        self.used: set[Source] = set()
+        self.used: set[TrackedStream] = set()
         """The streams that have responded since the near cache was last emptied."""
 
     def follow(self, ring_epoch: int) -> None:
@@ -58,8 +61,8 @@ class NearWatch:
         self.copies.live_until = min((0.0 if each.asked else each.until for each in self.used), default=0.0)
 
 
-class Source:
-    """One Exchange stream, from before its first read."""
+class TrackedStream:
+    """Asks one Exchange stream to track its reads, and applies the changes that it reports."""
 
     def __init__(self, watch: NearWatch, send: Callable[[bytes], None]) -> None:
         self.until = 0.0
@@ -70,6 +73,7 @@ class Source:
         self._send = send
         self._clock: RemoteClock | None = None
         self._asked_at = 0.0
+        self._was_refused = False
         self._retry: asyncio.TimerHandle | None = None
         self.ask()
 
@@ -92,6 +96,11 @@ class Source:
             self.asked -= 1
             watch.copies.exclude(dict(message.track.strict_namespaces))
         elif self._retry is None:  # The request was refused, and counts as unanswered until it is repeated.
+            if not self._was_refused:
+                self._was_refused = True
+                _log.warning(
+                    "the near cache is off while a node refuses to track: %s", message.refused.message
+                )
             self._retry = asyncio.get_running_loop().call_later(RETRY_SECONDS, self._ask_again)
         else:
             self.asked -= 1

@@ -24,7 +24,7 @@ class StreamTracking:
             partial(gateway.readable, caller),
             gateway.account(caller),
             prefixes(request),
-            is_local=request.this_node_only,
+            is_direct=request.this_node_only,
         )
         tracker.open(reader)
         self.track = partial(tracker.track, reader)

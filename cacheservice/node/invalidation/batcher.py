@@ -17,6 +17,9 @@ from cacheservice.errors import INVALIDATION_KEY, REFUSED, CacheServiceError
 from cacheservice.node.invalidation.sender import TOMBSTONES_PER_REQUEST
 from cacheservice.node.shard.tombstones import InvalidationResult, RangeKind
 
+MAX_WAIT_SHARE = 1 / 8
+"""Share of its timeout for which a batch waits for the one ahead."""
+
 
 class BatchResult(NamedTuple):
     """Like `InvalidationResult`, with the removed entries by tag or prefix."""
@@ -123,7 +126,7 @@ class InvalidationBatcher:
     async def _run(self, batch: _Batch, ahead: _Batch | None) -> BatchResult:
         if ahead is not None:
             with suppress(TimeoutError):  # The batch ahead may have far more time to wait for a stalled node.
-                async with asyncio.timeout(batch.first.timeout_ms / 8_000):
+                async with asyncio.timeout(batch.first.timeout_ms / 1_000 * MAX_WAIT_SHARE):
                     await ahead.announced.wait()
         batch.room, batch.is_shared = -1, len(batch.callers) > 1
         patterns = dict.fromkeys(pattern for each in batch.callers for pattern in each.patterns)

@@ -567,7 +567,7 @@ class Invalidations:
 
     @property
     def is_syncing(self) -> bool:
-        """Whether this node's disk still lacks range tombstones that it confirmed while excluded."""
+        """Whether the disk still lacks range tombstones that it received while excluded or starting."""
         return self._unawaited_sync is not None and not self._unawaited_sync.done()
 
     def _remove(self, tombstones: list[RangeTombstone]) -> asyncio.Future[Counter[str]]:

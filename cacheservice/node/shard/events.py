@@ -197,7 +197,7 @@ class Events:
         relays: int = 0,
         by_key: bool = False,
     ) -> Iterator[None]:
-        """Fills the backlog while the context is active. No prefixes mean every key, and None no key.
+        """Fills the backlog while the context is active. Empty `prefixes` select every key; None, none.
 
         `relays` is the number of other nodes that this one watches for the caller. Raises Overloaded if the
         account has no room for the watcher.

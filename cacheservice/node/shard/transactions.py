@@ -175,7 +175,7 @@ def _commit(
         shard.unconfirmed.add(version, list(operation.writes))
     changes = _store(shard, operation, keyspace, entries, version)
     for key in missed:
-        if key not in staged:  # A near cache may still have a copy.
+        if key not in staged:  # A watcher may still have a copy.
             shard.changes.key_changed(key, version)
     if len(staged) > 1:
         shard.disk.keep_together(list(staged))

@@ -27,7 +27,8 @@ class ClusterFeed:
     Calls `on_flush` if any key may have changed: after a gap, a new ring, or an invalidation of very many
     keys, and repeatedly while a node is silent or has another ring. Calls `on_heartbeat` twice a second.
 
-    With `heartbeats_only`, it vouches only for the keys of which this node is the primary, and so for a term.
+    With `heartbeats_only`, it vouches only for the keys of which this node is the primary.
+    Those change with the term, so a new term calls `on_flush`.
     """
 
     def __init__(

@@ -13,6 +13,7 @@ from cacheservice.node.budgets import UNRESTRICTED, BudgetedTable, text_bytes
 from cacheservice.node.node import Node
 from cacheservice.node.shard.events import PREFIX_BYTES, REFERENCE_BYTES
 from cacheservice.node.shard.tombstones import RangeTombstone
+from cacheservice.server.codecs.watch import MAX_PREFIXES
 from cacheservice.server.tracking.feed import ClusterFeed
 from cacheservice.server.watch import Watches
 from cacheservice.v1.cache_pb2 import WatchRequest
@@ -34,7 +35,7 @@ Send = Callable[[list[str], bool, int], bool]
 class Reader:
     """A connection whose client keeps copies of the keys under `wanted` that its rights make `readable`.
 
-    It may read any key through this node or, if it `is_local`, those of which this node is the primary.
+    It may read any key through this node or, if it `is_direct`, those of which this node is the primary.
     """
 
     feed: ClusterFeed
@@ -46,9 +47,9 @@ class Reader:
         account: str,
         wanted: Sequence[str] = (),
         *,
-        is_local: bool = False,
+        is_direct: bool = False,
     ) -> None:
-        self.send, self.readable, self.account, self.is_local = send, readable, account, is_local
+        self.send, self.readable, self.account, self.is_direct = send, readable, account, is_direct
         self.wanted = tuple(wanted) or ("",)
         self.size = READER_BYTES + sum(PREFIX_BYTES + text_bytes(prefix) for prefix in wanted)
         self.id = ""
@@ -62,8 +63,8 @@ class Reader:
 
     @property
     def scope(self) -> tuple[str, tuple[str, ...]]:
-        """The account and prefixes of its feed. Local readers need only the other nodes' heartbeats."""
-        return (UNRESTRICTED, ()) if self.is_local else (self.account, self.prefixes)
+        """The account and prefixes of its feed. Direct readers need only the other nodes' heartbeats."""
+        return (UNRESTRICTED, ()) if self.is_direct else (self.account, self.prefixes)
 
 
 class Tracker:
@@ -118,7 +119,7 @@ class Tracker:
         for key in keys:
             if not key.startswith(reader.prefixes):
                 continue
-            if reader.is_local and not self._node.ownership.is_primary(key):
+            if reader.is_direct and not self._node.ownership.is_primary(key):
                 self._queue(reader, key)
             elif reader.id not in (ids := self._table.rows.get(key, "")):
                 self._table.put(key, ids + reader.id, key, ROW_BYTES + text_bytes(key) + 2 * len(ids))
@@ -142,7 +143,7 @@ class Tracker:
 
     def invalidated(self, tombstone: RangeTombstone) -> None:
         if not tombstone.pattern:  # Any other has been reported key by key.
-            self._flush([reader for reader in self._readers.values() if reader.is_local])
+            self._flush([reader for reader in self._readers.values() if reader.is_direct])
 
     def _join(self, reader: Reader) -> None:
         rights = reader.rights = reader.readable()
@@ -154,7 +155,9 @@ class Tracker:
             feed = ClusterFeed(
                 self._node.node_id,
                 WatchRequest(
-                    prefixes=() if "" in prefixes else prefixes, by_key=True, heartbeats_only=not prefixes
+                    prefixes=() if "" in prefixes or len(prefixes) > MAX_PREFIXES else prefixes,
+                    by_key=True,
+                    heartbeats_only=not prefixes,
                 ),
                 partial(self._on_change, readers),
                 partial(self._flush, readers),
@@ -214,7 +217,7 @@ class Tracker:
             asyncio.get_running_loop().call_soon(self._step)
 
     def _step(self) -> None:
-        """No job of the scheduler: with a job's share of the time, heartbeats would be late under load."""
+        """Reports to PER_TURN readers. It bypasses the scheduler, which would delay heartbeats under load."""
         self._is_scheduled = False
         if not self._readers:
             for key in list(islice(self._table.rows, PER_TURN)):

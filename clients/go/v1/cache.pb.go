@@ -5402,7 +5402,7 @@ type WatchRequest struct {
 	// with version 0. An invalidation of all keys, or of over 1,000 watched ones on a node, is sent as the empty prefix.
 	// Heartbeats come also between events.
 	ByKey bool `protobuf:"varint,4,opt,name=by_key,json=byKey,proto3" json:"by_key,omitempty"`
-	// Only between nodes. True: no prefixes mean no key, so there are only heartbeats and gaps.
+	// Meant for nodes. True: no prefixes mean no key, so there are only heartbeats and gaps.
 	HeartbeatsOnly bool `protobuf:"varint,5,opt,name=heartbeats_only,json=heartbeatsOnly,proto3" json:"heartbeats_only,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -5484,7 +5484,7 @@ type Invalidation struct {
 	//	*Invalidation_Prefix
 	//	*Invalidation_Tag
 	Target isInvalidation_Target `protobuf_oneof:"target"`
-	// The version of the write or removal; near caches drop older entries.
+	// The version of the write or removal; 0 for an entry that by_key reports as removed.
 	Version       uint64 `protobuf:"varint,4,opt,name=version,proto3" json:"version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -5693,7 +5693,7 @@ type WatchResponse struct {
 	// copies of strict keys. Only in the first message of a stream, and empty if no namespace is strict.
 	StrictNamespaces map[string]bool `protobuf:"bytes,7,rep,name=strict_namespaces,json=strictNamespaces,proto3" json:"strict_namespaces,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	// For how many milliseconds before moment_ms `node` may have been excluded, and missed writes, without knowing
-	// it; at most 60,000. A near cache subtracts this from the watermark.
+	// it; at most 60,000. A watcher subtracts this from the watermark.
 	UnconfirmedMs uint32 `protobuf:"varint,8,opt,name=unconfirmed_ms,json=unconfirmedMs,proto3" json:"unconfirmed_ms,omitempty"`
 	// The latest term that `node` knows. Keys change their primary only with a higher term.
 	Term uint64 `protobuf:"varint,9,opt,name=term,proto3" json:"term,omitempty"`

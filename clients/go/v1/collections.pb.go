@@ -12,7 +12,7 @@
 //     metadata `found` names it: value, sorted_set, hash, list or set. So does Get on a collection, which
 //     also reports its `version` and `age_ms`.
 //   - Watch reports each change by its key. It also reports a write that finds no collection to change, because
-//     near caches may have copies of one that was evicted.
+//     watchers may have copies of one that was evicted.
 //   - A write that finds no collection to change voids the key's lease, as Delete does. If its outcome is CONFLICT,
 //     it also removes an entry that says that the key is absent.
 //   - With an access file, every write but ListPush needs the right to read the key as well as to write it: its
@@ -412,7 +412,7 @@ func (x *CollectionState) GetReplicas() uint32 {
 	return 0
 }
 
-// Allows a near cache to keep a read's response until Watch reports a higher version of the key. It does not cover
+// Allows a near cache to keep a read's response until Changes reports the key. It does not cover
 // values fetched with values_under. Only the key's primary sends it, and only for an existing collection.
 type CopyTerms struct {
 	state protoimpl.MessageState `protogen:"open.v1"`

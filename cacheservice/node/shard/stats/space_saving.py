@@ -30,18 +30,18 @@ class SpaceSaving:
     def __len__(self) -> int:
         return len(self._counts)
 
-    def add(self, key: str, weight: float = 1.0) -> float:
-        """Counts one occurrence, and returns the upper bound of the key's weight. Weights are positive."""
+    def add(self, key: str, weight: float = 1.0) -> None:
+        """Counts one occurrence. Weights are positive."""
         self.total += weight
         counts = self._counts
         count = counts.get(key)
         if count is not None:
             counts[key] = count + weight
-            return count + weight
+            return
         if len(counts) < self._capacity:
             counts[key], self._errors[key] = weight, 0.0
             heappush(self._lightest, (weight, key))
-            return weight
+            return
         lightest = self._lightest
         error, victim = lightest[0]
         while (count := counts[victim]) != error:
@@ -50,7 +50,6 @@ class SpaceSaving:
         del counts[victim], self._errors[victim]
         counts[key], self._errors[key] = error + weight, error
         heapreplace(lightest, (error + weight, key))
-        return error + weight
 
     def certain(self) -> Iterator[tuple[str, float]]:
         """Yields each counted key with the lower bound of its weight."""

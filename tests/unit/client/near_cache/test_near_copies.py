@@ -17,7 +17,7 @@ from cacheservice.client import NearCache
 from cacheservice.client.batching.batch import Versioned
 from cacheservice.client.near_cache import store as module
 from cacheservice.client.near_cache.store import COPY_BYTES, NearCacheStore, Ticket
-from cacheservice.client.near_cache.watch import LIVE_SECONDS, NearWatch, Source
+from cacheservice.client.near_cache.watch import LIVE_SECONDS, NearWatch, TrackedStream
 from cacheservice.v1 import cache_pb2 as pb
 from tests.effort import examples
 
@@ -244,7 +244,7 @@ def test_a_read_that_was_in_flight_when_everything_was_dropped_is_not_kept() -> 
     assert copies.get("k") is None
 
 
-def heard(source: Source, now: float, epoch: int = 1, **changes: Any) -> None:
+def heard(source: TrackedStream, now: float, epoch: int = 1, **changes: Any) -> None:
     at = int(now * 1_000)
     source.receive(
         pb.ExchangeResponse(changes=pb.Changes(moment_ms=at, complete_ms=at, **changes), ring_epoch=epoch)
@@ -254,7 +254,7 @@ def heard(source: Source, now: float, epoch: int = 1, **changes: Any) -> None:
 def test_copies_live_while_the_streams_that_were_used_are_heard_and_agree() -> None:
     copies, time = live()
     watch = NearWatch(copies, (), is_direct=True, now=time)
-    first, second, unused = (Source(watch, lambda _: None) for _ in range(3))
+    first, second, unused = (TrackedStream(watch, lambda _: None) for _ in range(3))
     heard(first, time.now)
     first.receive(TRACKED)
     first.responded()
@@ -273,9 +273,9 @@ class Stream:
 
     is_open: bool = True
     tracked: set[str] = field(default_factory=set)
-    said: deque[Callable[[Source], None]] = field(default_factory=deque)
+    said: deque[Callable[[TrackedStream], None]] = field(default_factory=deque)
 
-    def say(self, *messages: Callable[[Source], None]) -> None:
+    def say(self, *messages: Callable[[TrackedStream], None]) -> None:
         if self.is_open:
             self.said.extend(messages)
 
@@ -289,7 +289,7 @@ class NearCacheBesideACluster(RuleBasedStateMachine):
         self.copies, self.time = live()
         self.watch = NearWatch(self.copies, (), is_direct=True, now=self.time)
         self.streams: dict[str, Stream] = {}
-        self.sources: dict[str, Source] = {}
+        self.sources: dict[str, TrackedStream] = {}
         self.current = dict.fromkeys(KEYS, 1)
         self.written: dict[str, list[tuple[float, int]]] = defaultdict(list)
         self.own = dict.fromkeys(KEYS, 0)
@@ -302,7 +302,7 @@ class NearCacheBesideACluster(RuleBasedStateMachine):
         if name in self.sources:
             self.sources[name].ended()
         stream = self.streams[name] = Stream()
-        self.sources[name] = Source(
+        self.sources[name] = TrackedStream(
             self.watch,
             lambda _: stream.say(partial(heard, now=self.time.now), lambda source: source.receive(TRACKED)),
         )
@@ -342,7 +342,7 @@ class NearCacheBesideACluster(RuleBasedStateMachine):
     def read(self, name: str, key: str, is_quick: bool) -> None:
         answer = key, found(self.current[key], b"%d" % self.current[key]), self.copies.begin()
 
-        def respond(source: Source) -> None:
+        def respond(source: TrackedStream) -> None:
             source.responded()
             self.answers.append(answer)
 
