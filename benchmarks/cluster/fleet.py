@@ -44,6 +44,8 @@ RATE = 1_000
 SECONDS = 3
 ROUNDS = 3
 INVALIDATORS = 50
+CALLS_EACH = 20
+"""Invalidations that each of these clients may have in flight, so that slow ones do not lower the rate."""
 
 
 def sleep_until(moment: float) -> None:
@@ -152,7 +154,7 @@ async def tags(ours: Ours, _: argparse.Namespace) -> None:
         for cache in caches:
             await cache.invalidate_tag("user:first")
         before, began = sum(ours.cpu_seconds()), time.monotonic()
-        count = sum(await asyncio.gather(*map(invalidate, caches)))
+        count = sum(await asyncio.gather(*map(invalidate, caches * CALLS_EACH)))
         took = time.monotonic() - began
         spent = (sum(ours.cpu_seconds()) - before - ours.idle_cores * took) / len(ours.pids)
     print(
