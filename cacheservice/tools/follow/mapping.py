@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -56,11 +57,29 @@ class Template:
     def _layout(self) -> KeyLayout:
         return KeyLayout.of(self.literals)
 
+    @cached_property
+    def _plain_value(self) -> re.Pattern[str] | None:
+        """Matches values that have one spelling, which nobody escapes. None if the template has none."""
+        text = "".join(self.literals)
+        if any(field.format for field in self.fields) or self._layout.literals != self.literals:
+            return None
+        pattern = f"(?!None$|.{{32}}$)[0-9A-Za-z{self._layout.escaped.sub('', '_-')}]+"
+        return re.compile(pattern) if text.isascii() and text.isprintable() else None
+
     def render(self, row: Mapping[str, str | None], null: str | None) -> set[str]:
         """Returns the key or tag as it is, and as `cached`, the adapters and the Redis protocol spell it.
 
         For most rows these are the same. Raises KeyError for a missing column.
         """
+        if plain := self._plain_value:
+            name = self.literals[0]
+            for index, field in enumerate(self.fields, 1):
+                if not ((value := row[field.column]) and plain.fullmatch(value)):
+                    break
+                name += value + self.literals[index]
+            else:
+                if len(name) <= MAX_TAG_BYTES:
+                    return {name}
         spellings = product(*[field.render(row[field.column], null) for field in self.fields])
         return {name for texts in spellings for name in self._names(row, texts)}
 

@@ -43,13 +43,15 @@ class Transaction:
         """Tables of which all entries are invalidated at once, each with the reason."""
         self.gradual_flushes: dict[Table, str] = {}
         """Likewise for tables of which no row is known to have changed."""
+        self._size = _TRANSACTION_BYTES
 
     @property
     def size(self) -> int:
-        return _TRANSACTION_BYTES + sum(names.size for names in self.names.values())
+        return self._size
 
     def add(self, table: Table, rows: list[Row]) -> None:
         names = self.names[table]
+        self._size -= names.size
         for template in table.templates:
             try:
                 for row in rows:
@@ -57,9 +59,16 @@ class Transaction:
                         names.add(name, is_tag=template.is_tag)
             except KeyError:
                 names.prefixes.update(table.prefixes_of(template))
+        self._size += names.size
         if self.size > MAX_BYTES:
             self.flush(max(self.names, key=lambda each: self.names[each].size), "large_transaction")
 
     def flush(self, table: Table, reason: str) -> None:
         self.flushes[table] = reason
-        self.names.pop(table, None)
+        if table in self.names:
+            self._size -= self.names.pop(table).size
+
+    def take_over(self, other: Transaction) -> None:
+        """Replaces what this one invalidates."""
+        self.names, self.flushes, self.gradual_flushes = other.names, other.flushes, other.gradual_flushes
+        self._size = other._size

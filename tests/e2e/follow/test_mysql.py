@@ -114,6 +114,14 @@ def test_values_are_spelled_as_those_of_postgresql(
         ("boolean", "true", ":True/False", "True"),
         ("bit(1)", "0", ":1/0", "0"),
         ("decimal(20, 2)", "-1.5", ":text", "-1.50"),
+        ("decimal(30, 12)", "-100000000002.000000000304", ":text", "-100000000002.000000000304"),
+        ("decimal(3, 3)", "0.012", ":text", "0.012"),
+        ("decimal(9)", "100", ":text", "100"),
+        ("mediumint", "-8388608", "", "-8388608"),
+        ("int", "NULL", "", "None"),
+        ("char(100)", "'wide'", "", "wide"),
+        ("mediumtext", "'text'", "", "text"),
+        ("date", "'0999-12-31'", "", "0999-12-31"),
         ("datetime(3)", "'2026-01-02 23:00:00.5'", ":date", "2026-01-02"),
         ("timestamp", "'2026-01-03 01:00:00'", ":date", "2026-01-02"),
         *([("uuid", f"'{each}'", "", each) for each in (one, four)] if database.is_mariadb else []),
@@ -127,6 +135,10 @@ def test_values_are_spelled_as_those_of_postgresql(
     }
     others |= {
         "blob": "x'ff'",
+        "bit(9)": "257",
+        "double": "1",
+        "geometry": "POINT(1, 2)",
+        "varchar(300)": "REPEAT('x', 300)",
         **({"vector(2)": "TO_VECTOR('[1, 2]')"} if database.kind == "mysql-9" else {}),
     }
     types, values = (
@@ -143,6 +155,17 @@ def test_values_are_spelled_as_those_of_postgresql(
     inexact = follow("tables.t.keys = ['a:{c4:text}', 'b:{c1:text}', 'c:{c2:text}', 'd:{c3:text}']")
     assert removed(cache, inexact, database, "DELETE FROM t", "a:? b:? c:? d:?") == "a:? b:? c:? d:?"
     assert inexact.metric("problems") == 4
+
+
+def test_fractions_of_seconds(database: Mysql, cache: SyncClient, follow: Follow) -> None:
+    database.sql("CREATE TABLE t (a datetime, b datetime(3), c timestamp(6))")
+    follower = follow("tables.t.keys = ['t:{a:text}/{b:text}/{c:text}']")
+    times = [f"2026-12-31 23:59:50{fraction}" for fraction in ("", ".05", ".000001")]
+    entries = {f"t:{'/'.join(times)}+00": b"", "t:other": b""}
+    cache.set_many(entries)
+    database.sql("SET time_zone = '+00:00'; INSERT INTO t VALUES (%s, %s, %s)", *times)
+    follower.catch_up()
+    assert cache.get_many(entries) == {"t:other": b""}
 
 
 def test_without_row_metadata_changes_flush(database: Mysql, cache: SyncClient, follow: Follow) -> None:
@@ -164,6 +187,8 @@ def test_the_settings_of_a_writer_hide_nothing(database: Mysql, cache: SyncClien
             f"SET binlog_transaction_compression = ON; {long}": "user:1",
             "SET binlog_row_value_options = PARTIAL_JSON;"
             "UPDATE users SET doc = JSON_SET(doc, '$.a', 3)": "user:1",
+            "SET binlog_row_value_options = PARTIAL_JSON, binlog_row_image = MINIMAL;"
+            "UPDATE users SET doc = JSON_SET(doc, '$.a', 4)": "user:1",
             "SET gtid_next = 'AUTOMATIC:tagged'; UPDATE users SET n = 1": "user:1",
         }
     expectations["SET GLOBAL binlog_checksum = NONE; INSERT INTO users (id) VALUES (2)"] = "user:2"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import Callable, Iterable, Iterator
-from functools import lru_cache
+from functools import lru_cache, partial
 from struct import unpack_from
 from typing import Final
 
@@ -13,7 +13,7 @@ from cacheservice.tools.follow.mapping import Table
 from cacheservice.tools.follow.mysql import events, statements
 from cacheservice.tools.follow.mysql.catalog import Catalog, name_of
 from cacheservice.tools.follow.mysql.database import position_of
-from cacheservice.tools.follow.mysql.rows import Image, Layout, to_row
+from cacheservice.tools.follow.mysql.rows import Image, Layout
 from cacheservice.tools.follow.mysql.statements import Effect, Name
 from cacheservice.tools.follow.source import CannotFollow
 from cacheservice.tools.follow.transactions import MAX_BYTES, Transaction
@@ -54,7 +54,7 @@ class Backlog:
         self._prepared: dict[events.Xid, Commit] = {}
         self._table_maps: dict[bytes, tuple[Name, bytes]] = {}
         self._packed: Iterator[bytes] = iter(())
-        self._layout = lru_cache(1_024)(lambda table_map: Layout(table_map, is_mariadb=is_mariadb))
+        self._layout = lru_cache(1_024)(partial(Layout, is_mariadb=is_mariadb))
         self._logged: set[str] = set()
         self._size = 0
 
@@ -150,18 +150,23 @@ class Backlog:
         tables = [table for table in catalog.tables.get(name, ()) if table not in transaction.flushes]
         if not tables and not watched:
             return
+        mapped = frozenset(column.lower() for table in tables for column in catalog.columns[table])
         try:
-            changes = self._layout(table_map).images(event)
+            layout = self._layout(table_map, mapped | watched)
+            changes = layout.images(event)
         except Exception as error:  # The library raises all kinds.
             self._give_up(transaction, tables, f"rows of {'.'.join(name)} ({type(error).__name__})")
-            changes, tables = [[{}]], []
+            changes, tables = [], []
         for table in tables:
-            transaction.add(
-                table, [to_row(image, catalog.columns[table]) for each in changes for image in each]
+            rows = [layout.to_row(image, catalog.columns[table]) for each in changes for image in each]
+            transaction.add(table, rows or [{}])
+        if not changes:
+            changed = frozenset(watched)
+        else:
+            changed = frozenset(
+                each for images in changes if images[1:] for each in _changed(images, watched)
             )
-        if watched and (
-            changed := frozenset(each for images in changes for each in _changed(images, watched))
-        ):
+        if changed:
             _flush(transaction, catalog.cascade(name, changed), "cascade")
 
     def _query(self, transaction: Commit, schema: str, statement: str) -> None:
@@ -175,7 +180,7 @@ class Backlog:
             xid = bytes.fromhex(match[2]), bytes.fromhex(match[3])
             prepared = self._prepared.pop(xid, None)
             if match[1] == "commit" and prepared:
-                transaction.names, transaction.flushes = prepared.names, prepared.flushes
+                transaction.take_over(prepared)
             elif match[1] == "commit":
                 self._give_up(transaction, self.catalog.columns, "the commit of an earlier XA transaction")
             transaction.xid, transaction.is_standalone = xid, True
@@ -232,7 +237,5 @@ def _flush(transaction: Commit, tables: Iterable[Table], reason: str) -> None:
 
 def _changed(images: list[Image], columns: set[str]) -> set[str]:
     """Returns those of the columns, in lower case, that an update may have changed."""
-    old, new = images[0], images[-1]
-    if not old:
-        return columns
+    old, new = images
     return columns & {name.lower() for name, value in new.items() if name not in old or old[name] != value}

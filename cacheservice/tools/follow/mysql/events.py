@@ -24,7 +24,8 @@ DELETES: Final = {25, 32, 168}
 ROWS: Final = INSERTS | UPDATES | DELETES
 HARMLESS: Final = {3, 5, 13, 14, 28, 29, 35, 36, 37, 160, 161, 163, 164}
 """Stop, the context of statements, comments, lists of GTIDs, views of a group, checkpoints and encryption."""
-_COMPRESSED_ROWS: Final = {166: 23, 167: 24, 168: 25}
+_COMPRESSED_ROWS: Final = {166, 167, 168}
+_ROWS_WITH_EXTRA_DATA: Final = {30, 31, 32, PARTIAL_UPDATE}
 _VECTOR, _BLOB = b"\xf2", b"\xfc"
 _LAST_KNOWN_METADATA: Final = 12
 _ZSTD: Final = 0
@@ -89,14 +90,16 @@ def parse_xa_prepare(event: bytes) -> tuple[bool, Xid]:
     return is_commit, (data[:global_bytes], data[global_bytes:])
 
 
-def plain_rows(event: bytes) -> bytes:
-    """Undoes MariaDB's log_bin_compress."""
-    if event[4] not in _COMPRESSED_ROWS:
-        return event
+def parse_rows(event: bytes) -> tuple[list[int], bytes]:
+    """Returns the bitmap of the logged columns, of which an update has two, and the rows."""
     body = BytesIO(event)
     body.seek(HEADER_BYTES + 8)
-    body.read((_packed(body) + 7) // 8 * (2 if event[4] in UPDATES else 1))
-    return event[:4] + bytes([_COMPRESSED_ROWS[event[4]]]) + event[5 : body.tell()] + _inflate(body.read())
+    if event[4] in _ROWS_WITH_EXTRA_DATA:
+        body.read(int.from_bytes(body.read(2), "little") - 2)
+    count = _packed(body)
+    bitmaps = [body.read((count + 7) // 8) for _ in range(2 if event[4] in UPDATES else 1)]
+    rows = _inflate(body.read()) if event[4] in _COMPRESSED_ROWS else body.read()
+    return [int.from_bytes(each, "little") % 2**count for each in bitmaps], rows
 
 
 def unpack_payload(event: bytes) -> Iterator[bytes]:

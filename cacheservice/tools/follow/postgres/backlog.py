@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping
+from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from cacheservice.tools.follow.mapping import Table
@@ -59,7 +59,7 @@ class Backlog:
     def __init__(self, start: int) -> None:
         self.tables: Mapping[int, list[Table]] = {}
         """Mappings by the OID of a table, or of one of its partitions or children."""
-        self.columns: dict[Table, Container[str]] = {}
+        self.columns: dict[Table, set[str]] = {}
         """The mapped columns whose values can be spelled."""
         self.committed: list[Commit] = []
         self._open: Commit | None = None

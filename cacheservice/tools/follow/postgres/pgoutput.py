@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Container
-from contextlib import suppress
-from struct import unpack_from
-from typing import NamedTuple
+from collections.abc import Set
+from struct import Struct, unpack_from
+from typing import Final, NamedTuple
 
 from cacheservice.tools.follow.transactions import Row
+
+_INSERT, _DELETE, _NEW, _TEXT, _NULL = b"IDNtn"
+_length_at: Final = Struct("!xI").unpack_from
 
 
 class Relation(NamedTuple):
@@ -45,34 +47,39 @@ def parse_relation(message: bytes) -> Relation:
     return relation
 
 
-def parse_rows(message: bytes, relation: Relation, wanted: Container[str]) -> list[Row]:
+def parse_rows(message: bytes, relation: Relation, wanted: Set[str]) -> list[Row]:
     """Returns the wanted columns of the new row of an Insert, the old of a Delete, or both of an Update."""
-    first, offset = _parse_tuple(message, 5, relation, wanted, {})
-    if message.startswith(b"I"):
-        return [first]
+    is_single = message[0] == _DELETE or message[5] == _NEW
+    old, offset = _parse_tuple(message, 5, relation, wanted, {}, is_last=is_single)
+    new = old
     # An Update has no old tuple if its identity is unchanged. An old tuple has NULL in all other columns.
-    old = {name: value for name, value in first.items() if name in relation.identity}
-    if message.startswith(b"D"):
-        return [old]
-    return [old, first if offset == len(message) else _parse_tuple(message, offset, relation, wanted, old)[0]]
+    if message[0] != _INSERT and not wanted <= relation.identity:
+        old = {name: value for name, value in old.items() if name in relation.identity}
+    if not is_single:
+        new, _ = _parse_tuple(message, offset, relation, wanted, old, is_last=True)
+    return [old] if message[0] == _DELETE or old == new else [old, new]
 
 
 def _parse_tuple(
-    message: bytes, offset: int, relation: Relation, wanted: Container[str], old: Row
+    message: bytes, offset: int, relation: Relation, wanted: Set[str], old: Row, *, is_last: bool
 ) -> tuple[Row, int]:
+    """Also returns the tuple's end. The last one of a message is read only as far as it is wanted."""
     row: Row = {}
     offset += 3  # The tuple's kind, and its number of columns.
     for name in relation.columns:
-        kind = message[offset : offset + 1]
-        offset += 1
-        if kind == b"t":
-            start = offset + 4
-            offset = start + int.from_bytes(message[offset:start])
-            if name in wanted:
-                with suppress(UnicodeDecodeError):  # The encoding SQL_ASCII allows any bytes.
-                    row[name] = message[start:offset].decode()
-        elif kind == b"n" and name in wanted:
+        start = offset
+        offset += 5 + _length_at(message, start)[0] if message[start] == _TEXT else 1
+        if name not in wanted:
+            continue
+        if message[start] == _TEXT:
+            try:
+                row[name] = message[start + 5 : offset].decode()
+            except UnicodeDecodeError:  # The encoding SQL_ASCII allows any bytes.
+                continue
+        elif message[start] == _NULL:
             row[name] = None
-        elif kind == b"u" and name in old:  # An unchanged TOAST value.
+        elif name in old:  # An unchanged TOAST value.
             row[name] = old[name]
+        if is_last and len(row) == len(wanted):
+            break
     return row, offset
