@@ -79,7 +79,8 @@ def main() -> None:
         cluster = stack.enter_context(ProcessCluster(3))
         cache = stack.enter_context(SyncClient(cluster.addresses, timeout=30))
         threads = stack.enter_context(ThreadPoolExecutor(2))
-        follow = partial(FollowerProcess, database.url, mapping, cluster["n1"].address)
+        # A repetition would hide a lost race.
+        follow = partial(FollowerProcess, database.url, mapping, cluster["n1"].address, "--repeat-after=0")
         followers = [stack.enter_context(follow())]
         followers[0].wait_ready()
         catch_up(followers[0])

@@ -97,7 +97,9 @@ async def measure(stack: ExitStack) -> dict[str, Staleness]:
     standby = stack.enter_context(primary.standby(LAG_SECONDS))
     namespaces = {table: {"regions": "invalidate", "settle_seconds": SETTLE_SECONDS} for table in FOLLOWED}
     regions = stack.enter_context(ProcessRegions(list(REGIONS), delay=LINK_SECONDS, namespaces=namespaces))
-    stack.enter_context(FollowerProcess(primary.url, mapping, regions["eu"].addresses[0])).wait_ready()
+    stack.enter_context(
+        FollowerProcess(primary.url, mapping, regions["eu"].addresses[0], "--repeat-after=0")
+    ).wait_ready()
     await asyncio.sleep(2 * SETTLE_SECONDS)  # On new nodes, every load is provisional.
     say(f"updating and reading rows for {2 * TTL_SECONDS} s")
     async with (

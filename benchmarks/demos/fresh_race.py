@@ -140,7 +140,8 @@ async def measure(rounds: int, rate: float, stack: ExitStack) -> Race:
     cluster = stack.enter_context(
         ProcessCluster(3, namespaces={"settled": {"settle_seconds": SETTLE_SECONDS}})
     )
-    follow = partial(FollowerProcess, primary.url, mapping, cluster["n1"].address)
+    # A repetition would hide a lost race.
+    follow = partial(FollowerProcess, primary.url, mapping, cluster["n1"].address, "--repeat-after=0")
     follower = stack.enter_context(follow())
     follower.wait_ready()
     outages: dict[str, Outage] = {

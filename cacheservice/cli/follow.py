@@ -71,6 +71,14 @@ def follow(
             help="Seconds of lag (30 to 3600) at which the follower starts anew, to free PostgreSQL's WAL.",
         ),
     ] = 60,
+    repeat_after: Annotated[
+        float,
+        typer.Option(
+            parser=duration_parser(0, 60),
+            help="Seconds (at most 60) after which each invalidation is repeated, for loaders whose "
+            "transaction began before the change. 0 for never.",
+        ),
+    ] = 5,
     max_wal: Annotated[
         int,
         typer.Option(
@@ -90,7 +98,7 @@ def follow(
     After a time in which no follower was running, all mapped entries are invalidated. Run two to avoid that.
     """
     source, status = _source(url, max_lag, publication, max_wal), Status()
-    config = Config(_read_mapping(mapping, source.default_schema), max_lag)
+    config = Config(_read_mapping(mapping, source.default_schema), max_lag, repeat_after=repeat_after)
     with _as_follower(), closing(Invalidator(open_client(split_targets(target)), status)) as cache:
         follower = Follower(source, config, cache, status)
         if check:

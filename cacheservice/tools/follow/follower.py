@@ -5,10 +5,13 @@
 2. A session knows nothing of the commits before its start: each table begins with a *gap*. It is closed by
    another follower's checkpoint at or after that start. Without any checkpoint, the table is flushed.
 3. A *checkpoint* is a short-lived entry in the cache: "all commits of this table before this position have
-   been invalidated". Only a session without a gap writes it. Its key is a digest of all that it depends on.
+   been invalidated twice". Only a session without a gap writes it. Its key digests all that it depends on.
 4. A table with a problem is flushed more often, and never holds up another one.
 5. The lag is that of the stalest table. So it grows during a gap, a gradual flush, or a refusal by the cache.
 6. A session that falls too far behind, for whatever reason, ends. That frees PostgreSQL's WAL.
+   Half way there, it stops decoding the busiest table, and flushes that one alone.
+7. Each invalidation is repeated, for loaders with an older snapshot. A gap's flush is delayed instead.
+8. Open connections outlive a switchover, so a new one regularly confirms where the address leads.
 """
 
 from __future__ import annotations
@@ -16,9 +19,11 @@ from __future__ import annotations
 import hashlib
 import logging
 import time
-from collections import deque
-from collections.abc import Sequence
+from collections import Counter, deque
+from collections.abc import Collection, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
 from threading import Event
 from typing import Final
@@ -27,6 +32,7 @@ from cacheservice.errors import CacheServiceError, PermissionDenied, Unauthentic
 from cacheservice.tools.follow.invalidator import CHECKPOINT_PREFIX, Invalidator
 from cacheservice.tools.follow.mapping import Table
 from cacheservice.tools.follow.problems import Problem, describe
+from cacheservice.tools.follow.repeats import Repeats
 from cacheservice.tools.follow.source import PATIENCE_SECONDS, CannotFollow, Feed, Source
 from cacheservice.tools.follow.status import Status
 from cacheservice.tools.follow.transactions import Transaction
@@ -34,6 +40,9 @@ from cacheservice.tools.follow.transactions import Transaction
 _ROUND_SECONDS: Final = 0.005
 """Length of a round of reading and invalidating. It limits the queries for visibility to 200 a second."""
 _EXPLAINED_WAITS: Final = 5
+_LOCATE_INTERVALS: Final = 5
+_BUSY_NAMES: Final = 200
+"""A table with fewer keys and tags a second is not what makes a session lag."""
 _OTHER_FOLLOWER: Final = Problem("waiting for another follower's checkpoint to pass this start, or to expire")
 
 _log = logging.getLogger(__name__)
@@ -48,6 +57,8 @@ class Config:
     """Seconds between checkpoints, polls of the database, and attempts to connect."""
     checkpoint_ttl: float = 5.0
     """Seconds after which a silent follower is no longer waited for."""
+    repeat_after: float = 5.0
+    """Seconds after which each invalidation is repeated; 0 for never."""
 
 
 class Follower:
@@ -63,6 +74,7 @@ class Follower:
     def check(self) -> list[Problem]:
         """Returns what is missing. Raises one of `failures` if the database or the cache is unreachable."""
         problems = self._source.server_problems() + self._source.other_problems(self._config.tables)
+        problems += self._source.locate()[1]
         if all(each.is_note for each in problems):
             problems += self._refusals(self._config.tables)
         return problems
@@ -96,23 +108,72 @@ class Follower:
     def _follow(self, stop: Event) -> None:
         cluster_id = self._cache.cluster_id()  # First, so that there is no slot while the cache is down.
         with self._source.open(self._config.tables) as feed:
-            session = FeedSession(self._config, feed, self._cache, self._status, cluster_id)
+            address = Address(self._source, feed.server, _LOCATE_INTERVALS * self._config.interval)
+            session = FeedSession(self._config, feed, address, self._cache, self._status, cluster_id)
             while not stop.is_set():
                 session.step()
+
+
+class Address:
+    """Checks that the followed server takes the writes. It connects in a thread, which holds up no commit."""
+
+    def __init__(self, source: Source, server: str, interval: float) -> None:
+        self.doubts: list[Problem] = []
+        self._source = source
+        self._server = server
+        self._interval = interval
+        self._check()
+        self._running: Future[None] | None = None
+
+    def poll(self) -> None:
+        """Raises CannotFollow if the address has moved."""
+        if self._running and self._running.done():
+            self._running.result()
+            self._running = None
+        if not self._running and time.monotonic() >= self._due:
+            thread = ThreadPoolExecutor(1)
+            self._running = thread.submit(self._check)
+            thread.shutdown(wait=False)
+
+    def _check(self) -> None:
+        self._due: float = time.monotonic() + self._interval
+        try:
+            server, doubts = self._source.locate()
+        except self._source.failures as error:  # The stream may still be the right one, so it is kept.
+            self.doubts = [Problem(f"cannot tell where the address leads: {describe(error)}")]
+            return
+        if server != self._server:
+            raise CannotFollow("the address now leads to another server")
+        self.doubts = doubts
 
 
 class FeedSession:
     """Follows a feed until the first failure."""
 
     def __init__(
-        self, config: Config, feed: Feed, cache: Invalidator, status: Status, cluster_id: str
+        self,
+        config: Config,
+        feed: Feed,
+        address: Address,
+        cache: Invalidator,
+        status: Status,
+        cluster_id: str,
     ) -> None:
         self._config = config
         self._feed = feed
+        self._address = address
         self._cache = cache
         self._status = status
         self._cluster_id = cluster_id
         self._gaps = set(config.tables)
+        self._gaps_due = float("inf")
+        """When no loader has a snapshot from before the start any more."""
+        self._repeats = Repeats(config.repeat_after)
+        self._passed = feed.start
+        """The position at the last tick. It precedes all that is taken or polled since."""
+        self._work: Counter[Table] = Counter()
+        """Keys and tags since the last tick."""
+        self._skipped: set[Table] = set()
         self._refused: dict[Table, Problem] = {}
         """Tables whose entries the cache's access file does not let the follower invalidate."""
         self._problems: set[Problem] = set()
@@ -123,28 +184,45 @@ class FeedSession:
         self._next_tick = time.monotonic()
         cache.deadline = time.monotonic() + config.max_lag
 
+    @property
+    def _is_complete(self) -> bool:
+        return not (self._gaps or self._refused or self._address.doubts)
+
     def step(self) -> None:
         """Reads from the feed once, and invalidates what is visible."""
         if time.monotonic() >= self._next_tick:
             self._tick()
             self._next_tick = time.monotonic() + self._config.interval
         round_end = time.monotonic() + _ROUND_SECONDS
-        is_drained = self._feed.receive(round_end)
+        is_drained = self._feed.receive(round_end, self._skipped)
         if self._feed.has_commits:
             self._apply(self._feed.take_visible())
+        if self._repeats.next_due <= time.monotonic():
+            self._invalidate([self._repeats.take_due(time.monotonic())], is_repeat=True)
         self._measure_lag()
         time.sleep(max(0, round_end - time.monotonic()))
         if is_drained and not self._feed.has_commits:
-            self._feed.wait(max(0, self._next_tick - time.monotonic()))
+            self._feed.wait(max(0, min(self._next_tick, self._repeats.next_due) - time.monotonic()))
 
     def _apply(self, transactions: list[Transaction]) -> None:
+        self._invalidate(transactions, flushing=self._repeats.flushing)
+        for table in self._repeats.add(transactions, self._passed, time.monotonic()):
+            self._cache.report(f"will invalidate all entries of {table}", "overload")
+        for each in transactions:
+            for table, names in each.names.items():
+                self._work[table] += len(names.keys) + len(names.tags)
+
+    def _invalidate(
+        self, transactions: list[Transaction], *, flushing: Collection[Table] = (), is_repeat: bool = False
+    ) -> None:
+        apply = partial(self._cache.apply, transactions, flushing=flushing, is_repeat=is_repeat)
         tables = set(self._config.tables).difference(self._refused)
         try:
-            self._cache.apply(transactions, tables)
+            apply(tables)
         except PermissionDenied:
             for table in tables:
                 try:
-                    self._cache.apply(transactions, {table})
+                    apply({table})
                 except PermissionDenied as error:
                     self._refused[table] = Problem(f"the cache refuses to invalidate {table}: {error}")
                     self._status.is_ready = False
@@ -153,7 +231,7 @@ class FeedSession:
         while self._log_ends and self._log_ends[0][1] <= self._feed.position:
             reached = self._log_ends.popleft()[0]
             self._cache.deadline = reached + self._config.max_lag
-            if not self._gaps and not self._refused and reached >= self._cache.last_flush_end:
+            if self._is_complete and reached >= self._cache.last_flush_end:
                 self._status.fresh_at = reached
         if time.monotonic() > self._cache.deadline:
             raise CannotFollow(f"gave up the stream at {self._config.max_lag:g} s of lag (--max-lag)")
@@ -163,19 +241,33 @@ class FeedSession:
         self._log_ends.append((now, self._feed.end()))
         self._status.retained.set(self._feed.retained_bytes)
         self._apply([self._feed.poll()])
+        self._passed = self._feed.position
+        self._address.poll()
+        self._shed_load(now - self._log_ends[0][0])
         self._retry_refused()
         is_past_visible = not self._gaps or self._feed.sees_past()
         keys = self._checkpoint_keys()
         if self._gaps and is_past_visible:
+            self._gaps_due = min(self._gaps_due, time.monotonic() + self._config.repeat_after)
             self._close_gaps(keys)
         self._report_problems()
-        self._report_waits([_OTHER_FOLLOWER] if self._gaps and is_past_visible else [])
+        self._report_waits([_OTHER_FOLLOWER] if self._gaps and now >= self._gaps_due else [])
         incomplete = self._gaps.union(self._refused)
         complete = {table: key for table, key in keys.items() if table not in incomplete}
-        self._cache.write_checkpoints(complete, self._feed.position, self._config.checkpoint_ttl)
-        if not incomplete and not self._status.is_ready:
-            self._status.is_ready = True
+        position_of = partial(self._repeats.position, taken=self._passed)
+        self._cache.write_checkpoints(complete, position_of, self._config.checkpoint_ttl)
+        was_ready, self._status.is_ready = self._status.is_ready, self._is_complete
+        if self._status.is_ready and not was_ready:
             _log.info("following with %s", self._feed.name)
+
+    def _shed_load(self, lag: float) -> None:
+        if lag <= self._config.max_lag / 10:
+            self._skipped.clear()
+        elif lag > self._config.max_lag / 2:
+            for table, names in self._work.most_common(1):
+                if names >= _BUSY_NAMES * self._config.interval:
+                    self._skipped.add(table)
+        self._work.clear()
 
     def _checkpoint_keys(self) -> dict[Table, str]:
         keys = {}
@@ -189,13 +281,10 @@ class FeedSession:
         found = self._cache.read_checkpoints({table: keys[table] for table in self._gaps if table in keys})
         end = self._feed.end()  # A checkpoint beyond it stems from a log that has been reset.
         found = {table: position for table, position in found.items() if position <= end}
-        self._flush_gaps(self._gaps.difference(found))
-        self._gaps = {table for table, position in found.items() if position < self._feed.start}
-
-    def _flush_gaps(self, tables: set[Table]) -> None:
-        gap = Transaction()
-        gap.gradual_flushes = dict.fromkeys(tables, "gap")
-        self._apply([gap])
+        if time.monotonic() >= self._gaps_due:
+            self._invalidate([_gap(self._gaps.difference(found))])
+            self._gaps.intersection_update(found)
+        self._gaps -= {table for table, position in found.items() if position >= self._feed.start}
 
     def _retry_refused(self) -> None:
         for table in list(self._refused):
@@ -204,10 +293,10 @@ class FeedSession:
             except PermissionDenied:
                 continue
             del self._refused[table]
-            self._flush_gaps({table})
+            self._apply([_gap({table})])
 
     def _report_problems(self) -> None:
-        problems = [*self._feed.problems, *self._refused.values()]
+        problems = [*self._feed.problems, *self._refused.values(), *self._address.doubts]
         for problem in problems:
             if problem not in self._problems:
                 _log.log(logging.WARNING if problem.is_note else logging.ERROR, "%s", problem)
@@ -222,3 +311,9 @@ class FeedSession:
             if due <= now:
                 _log.warning("%s", each if each in own else self._feed.explain(each))
                 self._waits[each] = float("inf")
+
+
+def _gap(tables: set[Table]) -> Transaction:
+    gap = Transaction()
+    gap.gradual_flushes = dict.fromkeys(tables, "gap")
+    return gap

@@ -21,7 +21,7 @@ from cacheservice.tools.follow.transactions import Names, Transaction
 CHECKPOINT_PREFIX: Final = f"{FOLLOWER_NAMESPACE}:"
 _CONCURRENT_CALLS: Final = 32
 _RETRY_SECONDS: Final = 0.25
-_RECURRING: Final = {"missing_value", "not_streamed", "cascade", "unknown_event"}
+_RECURRING: Final = {"missing_value", "not_streamed", "cascade", "unknown_event", "overload"}
 _QUIET_SECONDS: Final = 60.0
 """A flush for a recurring reason is logged once in this time, and otherwise only counted."""
 
@@ -64,31 +64,42 @@ class Invalidator:
         self._call(partial(self._client.delete_many, [key + RESERVED for key in keys]))
         self._call_each(self._client.invalidate_prefix, [prefix + RESERVED for prefix in prefixes])
 
-    def apply(self, transactions: list[Transaction], tables: Collection[Table]) -> None:
-        """Invalidates what the transactions ask for these tables."""
+    def apply(
+        self,
+        transactions: list[Transaction],
+        tables: Collection[Table],
+        *,
+        flushing: Collection[Table] = (),
+        is_repeat: bool = False,
+    ) -> None:
+        """Invalidates what the transactions ask for these tables.
+
+        The caller sees to the gradual flushes of `flushing`. A repeat is neither logged nor counted.
+        """
         names = [item for each in transactions for item in each.names.items() if item[0] in tables]
         flushes = {t: why for each in transactions for t, why in each.flushes.items() if t in tables}
         gradual = {t: why for each in transactions for t, why in each.gradual_flushes.items() if t in tables}
-        self._invalidate([each for _, each in names])
-        self._invalidate_prefixes([item for item in names if item[0] not in flushes])
-        if flushes:
-            self._flush(flushes, 0)
-        self._flush_gradually({table: why for table, why in gradual.items() if table not in flushes})
-
-    def _invalidate_prefixes(self, names: list[tuple[Table, Names]]) -> None:
-        """Invalidates the prefixes that stand in for keys whose values the log lacks."""
-        prefixes: dict[Table, set[str]] = {}
+        durations = {table: table.gradual_flush_seconds for table in gradual} | dict.fromkeys(flushes, 0)
+        prefixes: dict[Table, set[str]] = {}  # They stand in for keys whose values the log lacks.
         for table, each in names:
-            if each.prefixes:
+            if each.prefixes and table not in flushes:
                 prefixes.setdefault(table, set()).update(each.prefixes)
+        keys, tags = self._invalidate([each for _, each in names])
         self._call_each(self._client.invalidate_prefix, set().union(*prefixes.values()))
+        for seconds in sorted(set(durations.values())):
+            alike = {table for table, each in durations.items() if each == seconds}
+            self._flush(alike.difference(flushing) if seconds else alike, seconds)
+        for table, seconds in durations.items():
+            self._note_flush(table, seconds)
+        if is_repeat:
+            return
+        self._status.keys.inc(keys)
+        self._status.tags.inc(tags)
         for table, some in prefixes.items():
-            self._report(f"invalidated the entries of {table} under {sorted(some)}", "missing_value")
-
-    def _flush_gradually(self, gradual: Mapping[Table, str]) -> None:
-        """Flushes each table over its `gradual_flush_seconds`. The values are the reasons."""
-        for seconds in sorted({table.gradual_flush_seconds for table in gradual}):
-            self._flush({t: why for t, why in gradual.items() if t.gradual_flush_seconds == seconds}, seconds)
+            self.report(f"invalidated the entries of {table} under {sorted(some)}", "missing_value")
+        for table, reason in (gradual | flushes).items():
+            over = f" over {durations[table]} s" if durations[table] else ""
+            self.report(f"invalidated all entries of {table}{over}", reason)
 
     def read_checkpoints(self, keys: Mapping[Table, str]) -> dict[Table, int]:
         """Returns the positions, and notes the gradual flushes that the other followers have begun."""
@@ -101,26 +112,28 @@ class Invalidator:
                 self._note_flush(table, int(flush_ms) / 1_000)
         return positions
 
-    def write_checkpoints(self, keys: Mapping[Table, str], position: int, ttl: float) -> None:
+    def write_checkpoints(
+        self, keys: Mapping[Table, str], position_of: Callable[[Table], int], ttl: float
+    ) -> None:
         """Tries once: a missing checkpoint costs at most a flush, and must not hold up invalidations."""
         now = time.monotonic()
         values = {
-            key: b"%d %d" % (position, max(0, self._flush_ends.get(table, now) - now) * 1_000)
+            key: b"%d %d" % (position_of(table), max(0, self._flush_ends.get(table, now) - now) * 1_000)
             for table, key in keys.items()
         }
         self._runner.run(self._client.set_many(values, ttl, return_errors=True))
 
-    def _invalidate(self, names: Collection[Names]) -> None:
+    def _invalidate(self, names: Collection[Names]) -> tuple[int, int]:
+        """Returns the numbers of keys and tags."""
         keys = list({key for each in names for key in each.keys})
         tags = list({tag for each in names for tag in each.tags})
         for start in range(0, len(keys), MAX_BATCH):
             self._call(partial(self._client.delete_many, keys[start : start + MAX_BATCH]))
         for start in range(0, len(tags), MAX_INVALIDATED_TAGS):
             self._call(partial(self._client.invalidate_tag, *tags[start : start + MAX_INVALIDATED_TAGS]))
-        self._status.keys.inc(len(keys))
-        self._status.tags.inc(len(tags))
+        return len(keys), len(tags)
 
-    def _flush(self, reasons: Mapping[Table, str], seconds: int) -> None:
+    def _flush(self, tables: Collection[Table], seconds: int) -> None:
         """Invalidates everything that is mapped to the tables."""
 
         async def invalidate(prefix: str) -> None:
@@ -133,24 +146,19 @@ class Invalidator:
                 _log.warning("invalidated %s at once: the cache has no room for a gradual flush", prefix)
 
         fixed = Names()
-        for table in reasons:
+        for table in tables:
             for template in table.templates:
                 if not template.fields:
                     for name in template.render({}, None):
                         fixed.add(name, is_tag=template.is_tag)
-        self._call_each(invalidate, {each for table in reasons for each in table.prefixes})
+        self._call_each(invalidate, {each for table in tables for each in table.prefixes})
         self._invalidate([fixed])
-        for table, reason in reasons.items():
-            self._note_flush(table, seconds)
-            self._report(
-                f"invalidated all entries of {table}{f' over {seconds} s' if seconds else ''}", reason
-            )
 
     def _note_flush(self, table: Table, seconds: float) -> None:
         if seconds:
             self._flush_ends[table] = max(self._flush_ends.get(table, 0), time.monotonic() + seconds)
 
-    def _report(self, what: str, reason: str) -> None:
+    def report(self, what: str, reason: str) -> None:
         message, now = f"{what}: {REASONS[reason]}", time.monotonic()
         if now >= self._quiet_until.get(message, now):
             _log.warning("%s", message)

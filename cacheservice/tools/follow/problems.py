@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from cacheservice.tools.follow.mapping import Field, Table
@@ -46,6 +46,18 @@ def misfit(field: Field, type_name: str) -> str | None:
         return None
     example = {"bool": "True/False", "bytea": "hex"}.get(type_name, "text")
     return f"say how your keys spell it, as in {{{field.column}:{example}}}"
+
+
+def collation_problems(table: Table, field: Field, ignored: Sequence[str]) -> Iterator[Problem]:
+    """`ignored` names the differences, such as "case", with which the database still finds a row."""
+    ignored = [each for each in ignored if (each, field.format) != ("case", "lower")]
+    if ignored and field.format in ("", "text", "lower"):
+        advice = f", or use {{{field.column}:lower}} for the case" if "case" in ignored else ""
+        yield Problem(
+            f"the collation of {table}.{field.column} ignores {' and '.join(ignored)}, but keys do not, and "
+            f"only the stored spelling is invalidated; if callers vary it, cache no other spelling{advice}",
+            is_note=True,
+        )
 
 
 def brace_problems(table: Table, columns: list[str]) -> Iterator[Problem]:

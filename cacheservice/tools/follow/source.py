@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from contextlib import AbstractContextManager
 from typing import Final, Protocol
 
@@ -19,12 +19,19 @@ class CannotFollow(Exception):
     """The session has to end."""
 
 
+INDIRECT: Final = (
+    "a pooler or proxy may be in between that cannot carry replication; connect to the server itself"
+)
+
+
 class Feed(Protocol):
     """A database's log from now on. Positions in it are integers that grow."""
 
     name: str
     history: str
     """Names the history in which positions are comparable."""
+    server: str
+    """Names the running server, as `Source.locate` does."""
     start: int
     retained_bytes: int
     """Log that the server keeps for this feed."""
@@ -41,8 +48,11 @@ class Feed(Protocol):
     def problems(self) -> list[Problem]:
         """What keeps tables from being followed exactly, as of the last `poll`."""
 
-    def receive(self, until: float) -> bool:
-        """Reads until a time of `time.monotonic`. Returns whether it has read all that has arrived."""
+    def receive(self, until: float, skipped: Container[Table]) -> bool:
+        """Reads until a time of `time.monotonic`. Returns whether it has read all that has arrived.
+
+        A change of a `skipped` table is not decoded, and flushes it.
+        """
 
     def wait(self, seconds: float) -> None:
         """Waits for more to arrive."""
@@ -81,6 +91,9 @@ class Source(Protocol):
 
     def other_problems(self, tables: Sequence[Table]) -> list[Problem]:
         """Returns the problems of single tables, and what a follower would have to wait for."""
+
+    def locate(self) -> tuple[str, list[Problem]]:
+        """Returns the server to which the address leads now, and any signs that writes go elsewhere."""
 
     def column_kinds(self, tables: Sequence[Table]) -> Kinds:
         """Returns which values the mapped columns can have."""

@@ -14,9 +14,10 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, MetricsHandler,
 REASONS: Final = {
     "gap": "changes may have been missed while it was not followed",
     "column_change": "a column was added, dropped or renamed, or has another type",
-    "schema_change": "a migration changed or removed rows",
+    "schema_change": "a migration replaced it, or changed or removed rows",
     "truncate": "it was truncated",
     "large_transaction": "a transaction changed too many of its rows",
+    "overload": "its rows change faster than the follower can invalidate them",
     "missing_value": "a change lacked the value of a mapped column",
     "not_streamed": "its changes are not streamed, so this is repeated every second",
     "cascade": "a foreign key may have changed its rows, which the server does not log",
@@ -30,7 +31,7 @@ class Status:
 
     def __init__(self) -> None:
         self.is_ready = False
-        """Whether it is streaming, and has dealt with everything before its start."""
+        """Whether it is streaming from the primary, and has dealt with everything before its start."""
         self.fresh_at = float("-inf")
         """Every commit before this time has been invalidated."""
         self.active_at = time.monotonic()

@@ -256,7 +256,7 @@ follow:
   filesSecret: ""
   # The client certificate for the nodes. By default the one that the chart issues.
   tlsSecret: ""
-  # Further flags of `cacheservice follow`, such as --max-wal=16GiB.
+  # Further flags of `cacheservice follow`, such as --max-wal=16GiB or --repeat-after=15s.
   extraArgs: []
   # Rules of a NetworkPolicy that lead to the database.
   egress:

@@ -5,21 +5,24 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import AsyncExitStack, ExitStack, closing, contextmanager
 from dataclasses import replace
 from threading import Event
 from typing import Any
+
+from anyio.from_thread import start_blocking_portal
 
 from cacheservice import Client, SyncClient
 from cacheservice.testing import NodeProcess, wait_until
 from cacheservice.testing.mysql import Mysql
 from cacheservice.testing.postgres import Postgres
+from cacheservice.testing.relay import Relay
 from cacheservice.tools.follow.follower import Config, Follower
 from cacheservice.tools.follow.invalidator import Invalidator
 from cacheservice.tools.follow.mapping import parse_mapping
 from cacheservice.tools.follow.mysql.feed import MysqlSource
 from cacheservice.tools.follow.postgres.feed import PostgresSource
-from cacheservice.tools.follow.source import Source
+from cacheservice.tools.follow.source import Feed, Source
 from cacheservice.tools.follow.status import REASONS, Status
 
 USERS = 'tables.users.keys = ["user:{id}"]\n'
@@ -37,7 +40,7 @@ class Running:
     ) -> None:
         source = source_of(url, options.get("max_lag", 60), max_wal)
         tables = parse_mapping(f"gradual_flush_seconds = 0\n{mapping}", source.default_schema)
-        config = replace(Config(tables, interval=0.05, checkpoint_ttl=0.3), **options)
+        config = replace(Config(tables, interval=0.05, checkpoint_ttl=0.3, repeat_after=0), **options)
         self.status, self._stop, self._thread = Status(), Event(), ThreadPoolExecutor(1)
         self._ended = self._thread.submit(self._run, source, address, config)
 
@@ -87,6 +90,31 @@ def followers(default_url: str, node: NodeProcess) -> Iterator[Follow]:
 
     with ExitStack() as stack:
         yield start
+
+
+def flush_after(feed: Feed, database: Postgres | Mysql, statement: str) -> str:
+    """Returns how the statement makes a feed flush: "at once", "gradually" or ""."""
+    database.sql(statement)
+    end, taken = feed.end(), [feed.poll()]
+
+    def has_passed() -> bool:
+        while not feed.receive(float("inf"), ()) or feed.has_commits:
+            taken.extend(feed.take_visible())
+        return feed.position >= end
+
+    wait_until(has_passed, "the feed")
+    if any(each.flushes for each in taken):
+        return "at once"
+    return "gradually" if any(each.gradual_flushes for each in taken) else ""
+
+
+@contextmanager
+def relay_to(port: int) -> Iterator[Relay]:
+    stack = AsyncExitStack()
+    with start_blocking_portal() as portal, portal.wrap_async_context_manager(stack):
+        relay = portal.call(Relay.start, port, stack)
+        stack.push_async_callback(relay.disconnect)
+        yield relay
 
 
 def removed(

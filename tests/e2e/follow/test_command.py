@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import re
+import shutil
+import subprocess
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -15,6 +18,7 @@ from cacheservice.cli.main import app
 from cacheservice.testing import LocalCluster, NodeProcess, wait_until
 from cacheservice.testing.follower import FollowerProcess
 from cacheservice.testing.postgres import Postgres
+from cacheservice.testing.processes import free_port
 from tests.certificates import NAME, Authority, flags_of, settings_of
 from tests.documents import ROOT, blocks_of
 
@@ -67,6 +71,12 @@ def statements(output: str) -> list[str]:
         (PLAIN + f"{PUBLISH} ADD TABLE t WHERE (id > 5)", "omits rows or mapped columns"),
         (PLAIN + f"{PUBLISH} SET (publish = 'insert')", "omits some kinds"),
         (PLAIN + "ALTER TABLE t SET UNLOGGED", "not streamed"),
+        (
+            "CREATE COLLATION loose (provider = icu, locale = 'und-u-ks-level1', deterministic = false);"
+            "CREATE TABLE t (id int, x text COLLATE loose)",
+            "no other spelling\nready",
+        ),
+        ("CREATE EXTENSION citext; CREATE TABLE t (id int, x citext)", "{x:lower} for the case"),
         ("CREATE TABLE t (id int, x numeric)", "{x:text}"),
     ],
 )
@@ -119,6 +129,24 @@ def test_settings_of_the_server_are_checked(check: Check) -> None:
     ]
 
 
+@pytest.mark.soak
+@pytest.mark.skipif(not shutil.which("pgbouncer"), reason="needs pgbouncer")
+@pytest.mark.parametrize("ignored", ["extra_float_digits", "options,replication"])
+def test_a_pooler_is_named(database: Postgres, check: Check, tmp_path: Path, ignored: str) -> None:
+    port, settings = free_port(), tmp_path / "pgbouncer.ini"
+    settings.write_text(
+        f"[databases]\npostgres = host=127.0.0.1 port={database.port} user=postgres\n"
+        f"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\nauth_type = any\n"
+        f"ignore_startup_parameters = {ignored}\n{'' if os.geteuid() else 'user = nobody'}\n"
+    )
+    with subprocess.Popen(["pgbouncer", settings]) as pooler:
+        try:
+            url = f"postgres://postgres@127.0.0.1:{port}/postgres"
+            wait_until(lambda: "a pooler or proxy" in check(url=url).output, "the explanation")
+        finally:
+            pooler.kill()
+
+
 def test_no_message_has_the_password(check: Check) -> None:
     passwords = ("secret", "a@secret", "secret/a", "1/secret", "secret%", "a?secret", "a secret")
     urls = [f"postgres://u:{password}@127.0.0.1:1/d" for password in passwords]
@@ -138,7 +166,9 @@ def test_the_guide_works_for_a_role_without_rights_on_tables(
     mapping.write_text(f"gradual_flush_seconds = 0\n{text}")
     database.sql("CREATE USER follower REPLICATION; CREATE TABLE orders (id int PRIMARY KEY, user_id int)")
     database.sql(f"ALTER TABLE orders REPLICA IDENTITY FULL; {PUBLISH} ADD TABLE orders")
-    with FollowerProcess(database.url + "?user=follower&password=secret", mapping, node.address) as follower:
+    with FollowerProcess(
+        database.url + "?user=follower&password=secret", mapping, node.address, "--repeat-after=0.1"
+    ) as follower:
         follower.wait_ready()
         cache.set("page:1", b"old", tags=["orders-of:7"])
         database.sql("INSERT INTO orders VALUES (1, 7)")
@@ -169,7 +199,7 @@ def test_a_table_that_the_cache_refuses_stops_no_other(database: Postgres, tmp_p
     flags = flags_of(authority.issue(tmp_path / "client", "a.test"))
     with (
         LocalCluster(1, access_file=access, **settings_of(authority.issue(tmp_path))) as cluster,
-        FollowerProcess(database.url, mapping, cluster.addresses[0], *flags) as follower,
+        FollowerProcess(database.url, mapping, cluster.addresses[0], "--repeat-after=0", *flags) as follower,
     ):
         wait_until(lambda: "refuses to invalidate public.t" in follower.log.read_text(), "the refusal", 60)
         database.sql("INSERT INTO t VALUES (1); INSERT INTO users VALUES (1)")

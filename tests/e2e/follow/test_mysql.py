@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -17,11 +18,24 @@ from cacheservice import SyncClient
 from cacheservice.cli.main import app
 from cacheservice.testing import NodeProcess, wait_until
 from cacheservice.testing.mysql import Mysql
+from cacheservice.tools.follow.mapping import parse_mapping
+from cacheservice.tools.follow.source import CannotFollow
 from tests.e2e.follow.histories import SEEDS, check_history
-from tests.e2e.follow.running import USERS, Follow, followers, removed
+from tests.e2e.follow.running import (
+    USERS,
+    Follow,
+    Running,
+    flush_after,
+    followers,
+    relay_to,
+    removed,
+    source_of,
+)
 from tests.e2e.follow.test_command import statements
 
 BOTH = "user:1 user:2"
+TABLES = parse_mapping(USERS, "shop")
+AS_STATEMENT = "SET binlog_format = STATEMENT;"
 
 
 @pytest.fixture
@@ -82,6 +96,105 @@ def test_rows_and_statements(database: Mysql, cache: SyncClient, follow: Follow)
     }.items():
         assert removed(cache, follower, database, statement, BOTH) == expected, statement
     assert follower.flushes().keys() == {"gap", "unknown_event", "truncate", "column_change", "schema_change"}
+
+
+def test_a_migration_flushes_what_it_may_have_changed(database: Mysql) -> None:
+    database.sql("ALTER TABLE users ADD s varchar(9) DEFAULT 'abc', ADD e enum('a'), ADD d decimal(5, 2)")
+    alter = "ALTER TABLE users"
+    with source_of(database.url).open(TABLES) as feed:
+        for statement, expected in {
+            rf"{alter} MODIFY s varchar(99) COMMENT 'it\'s', MODIFY e enum('a', 'b')": "",
+            f"{alter} CHANGE n `n` bigint, MODIFY s text": "",
+            "CREATE TABLE IF NOT EXISTS users (id int);" * 2: "",
+            f"{alter} MODIFY s varchar(5) NOT NULL": "gradually",
+            f"{alter} CONVERT TO CHARACTER SET utf8mb4 COLLATE utf8mb4_bin": "gradually",
+            f"{alter} CHANGE n m bigint": "gradually",
+            f"SET sql_mode = ''; {alter} MODIFY s varchar(1)": "at once",
+            f"{alter} MODIFY d decimal(5, 0); {alter} MODIFY d decimal(5, 2)": "gradually",
+            f"{alter} MODIFY d decimal(5, 1)": "at once",
+            "CREATE TABLE copy LIKE users; RENAME TABLE users TO old, copy TO users": "gradually",
+            "RENAME TABLE users TO gone": "at once",
+        }.items():
+            assert flush_after(feed, database, statement) == expected, statement
+
+
+def test_a_logged_statement_flushes_what_it_can_reach(database: Mysql) -> None:
+    database.sql(
+        "".join(f"CREATE TABLE {name} (id int UNIQUE);" for name in ("sums", "audited", "`a-b`", "parent"))
+        + "ALTER TABLE users ADD p int, ADD FOREIGN KEY (p) REFERENCES parent (id) ON DELETE CASCADE;"
+        "CREATE VIEW v AS SELECT * FROM users; CREATE PROCEDURE touch() UPDATE v SET n = n + 1;"
+        "CREATE FUNCTION f() RETURNS int DETERMINISTIC BEGIN CALL touch; RETURN NULL; END;"
+        "CREATE VIEW calling AS SELECT f() AS id;"
+        "CREATE TRIGGER harmless AFTER INSERT ON audited FOR EACH ROW DELETE FROM sums;"
+        "CREATE TRIGGER harmful AFTER INSERT ON `a-b` FOR EACH ROW CALL touch()"
+    )
+    with source_of(database.url).open(TABLES) as feed:
+        for statement, expected in {
+            "REPLACE INTO sums SELECT COUNT(*) FROM users JOIN v USING (id)": "",
+            "INSERT audited VALUES (1); INSERT INTO parent VALUES (1)": "",
+            "UPDATE audited, sums SET audited.id = 2": "",
+            "UPDATE audited /*!50000, users */ SET n = 7": "at once",
+            "USE mysql; UPDATE IGNORE shop.v SET n = 8": "at once",
+            "INSERT INTO `a-b` VALUES (1)": "at once",
+            "INSERT INTO sums SELECT * FROM calling": "at once",
+            "DO f()": "at once",
+            **({"CREATE TABLE made AS SELECT f() AS id": "at once"} if database.is_mariadb else {}),
+            "DELETE FROM parent": "at once",
+            "INSERT INTO `a-b` VALUES (2); DROP TRIGGER harmful": "at once",
+            "INSERT INTO `a-b` VALUES (3)": "",
+            "CREATE TRIGGER brief AFTER INSERT ON sums FOR EACH ROW CALL touch();"
+            "INSERT INTO sums VALUES (9); DROP TRIGGER brief": "gradually",
+        }.items():
+            assert flush_after(feed, database, AS_STATEMENT + statement) == expected, statement
+
+
+def test_the_log_names_the_rights_with_which_a_statement_flushes_nothing(
+    database: Mysql, caplog: pytest.LogCaptureFixture
+) -> None:
+    user, insert = "blind@'127.0.0.1'", AS_STATEMENT + "INSERT INTO sums SELECT id FROM users"
+    database.sql(
+        f"CREATE TABLE sums (id int); CREATE USER {user}; GRANT REFERENCES ON shop.* TO {user};"
+        f"GRANT REPLICATION SLAVE, REPLICATION CLIENT ON *.* TO {user};"
+        "CREATE VIEW v AS SELECT * FROM users;"
+        "CREATE FUNCTION f() RETURNS int DETERMINISTIC BEGIN DELETE FROM users; RETURN 1; END"
+    )
+    with source_of(database.url.replace("root", "blind")).open(TABLES) as feed:
+        for _ in range(3):
+            assert flush_after(feed, database, insert) == "gradually"
+            database.sql(re.findall(r"GRANT [^)]*", caplog.text)[-1] + f" TO {user}")
+        assert flush_after(feed, database, insert) == ""
+        assert flush_after(feed, database, AS_STATEMENT + "UPDATE v SET n = 5") == "gradually"
+        assert flush_after(feed, database, AS_STATEMENT + "DO f()") == "at once"
+
+
+def test_the_check_names_collations_and_proxies(database: Mysql) -> None:
+    database.sql("CREATE TABLE t (a char(9) COLLATE utf8mb4_general_ci, b varchar(9) COLLATE utf8mb4_bin)")
+    tables = parse_mapping("tables.t.keys = ['a:{a:lower}', 'b:{b}']", "shop")
+    notes = str(source_of(database.url).other_problems(tables))
+    assert re.findall("ignores (.*?),", notes) == ["accents and trailing spaces", "trailing spaces"]
+    with relay_to(database.port) as relay:
+        relay.cuts, relay.cuts_at = 1, b"@master_binlog_checksum"
+        with pytest.raises(CannotFollow, match="proxy"):
+            source_of(f"mysql://root@127.0.0.1:{relay.port}/shop?ssl-mode=disabled").server_problems()
+
+
+@pytest.mark.soak
+def test_the_follower_moves_with_the_address(database: Mysql, node: NodeProcess, cache: SyncClient) -> None:
+    with (
+        Mysql(database.kind, server_id=2, log_slave_updates="OFF") as new,
+        relay_to(database.port) as relay,
+        closing(Running(f"mysql://root@127.0.0.1:{relay.port}/shop", node.address)) as follower,
+    ):
+        new.sql("CREATE TABLE users (id int)")
+        follower.catch_up()
+        relay.to = new.port
+        wait_until(lambda: follower.flushes()["gap"] == 2, "a new session")
+        assert removed(cache, follower, new, "INSERT INTO users VALUES (1)", BOTH) == "user:1"
+        change, word = ("MASTER", "MASTER") if new.is_mariadb else ("REPLICATION SOURCE", "SOURCE")
+        new.sql(
+            f"CHANGE {change} TO {word}_HOST = '127.0.0.1', {word}_PORT = 1, {word}_USER = 'a'; START REPLICA"
+        )
+        wait_until(lambda: not follower.status.is_ready, "the replica to be noticed")
 
 
 def test_partitions(database: Mysql, cache: SyncClient, follow: Follow) -> None:

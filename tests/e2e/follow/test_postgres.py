@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from copy import copy
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -14,10 +15,21 @@ import pytest
 from cacheservice import SyncClient
 from cacheservice.testing import NodeProcess, ProcessRegions, wait_until
 from cacheservice.testing.postgres import Postgres
+from cacheservice.tools.follow import follower as follower_module
 from cacheservice.tools.follow.invalidator import CHECKPOINT_PREFIX
+from cacheservice.tools.follow.mapping import parse_mapping
 from cacheservice.tools.follow.postgres.database import Stream, connection_parameters
 from tests.e2e.follow.histories import SEEDS, check_history
-from tests.e2e.follow.running import USERS, Follow, Running, followers, removed, source_of
+from tests.e2e.follow.running import (
+    USERS,
+    Follow,
+    Running,
+    flush_after,
+    followers,
+    relay_to,
+    removed,
+    source_of,
+)
 
 ALL_OF_T = "t:1 t:2 x:1 x:2"
 SLOTS = "SELECT slot_name FROM pg_replication_slots"
@@ -26,6 +38,15 @@ SLOTS = "SELECT slot_name FROM pg_replication_slots"
 @pytest.fixture
 def follow(database: Postgres, node: NodeProcess, cache: SyncClient) -> Iterator[Follow]:  # noqa: ARG001
     yield from followers(database.url, node)
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    """That of the sessions, which is `ahead` by some seconds."""
+    made = SimpleNamespace(ahead=0, sleep=time.sleep)
+    made.monotonic = lambda: time.monotonic() + made.ahead
+    monkeypatch.setattr(follower_module, "time", made)
+    return made
 
 
 @contextmanager
@@ -118,6 +139,83 @@ def test_partitions_and_changes_of_the_schema(database: Postgres, cache: SyncCli
     }.items():
         assert removed(cache, follower, database, statement, f"{everything} user:1") == expected, statement
     assert follower.metric("problems") == 1
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_an_invalidation_is_repeated(
+    database: Postgres, cache: SyncClient, follow: Follow, clock: SimpleNamespace, restarts: bool
+) -> None:
+    def start() -> Running:
+        started = follow(wait=False, repeat_after=1_000, max_lag=9_000)
+        for _ in range(3):
+            started.tick()
+        assert not started.status.is_ready
+        return started
+
+    follower = start()
+    clock.ahead += 1_000
+    follower.wait_ready()
+    database.sql("INSERT INTO users VALUES (1)")
+    wait_until(lambda: follower.metric("keys_total"), "the first invalidation")
+    cache.set_many({"user:1": b"from an old snapshot", "user:2": b""})
+    if restarts:
+        start()
+        follower.close()
+    clock.ahead += 1_000
+    wait_until(lambda: cache.get("user:1") is None, "the repetition")
+    assert restarts or cache.get("user:2") == b""
+
+
+def test_lag_flushes_the_busiest_table_alone(
+    database: Postgres, cache: SyncClient, follow: Follow, clock: SimpleNamespace
+) -> None:
+    database.sql("CREATE TABLE t (id int PRIMARY KEY); ALTER PUBLICATION cacheservice ADD TABLE t")
+    follower = follow(USERS + 'tables.t.keys = ["t:{id}"]', max_lag=1_000)
+    cache.set_many({"t:0": b"", "user:2": b""})
+
+    def backfill() -> bool:
+        database.sql("INSERT INTO t SELECT generate_series(1, 50); DELETE FROM t")
+        return "overload" in follower.flushes()
+
+    with invisible_commit(database, "INSERT INTO users VALUES (1)"):
+        follower.tick()
+        follower.tick()
+        clock.ahead += 600
+        wait_until(backfill, "the flush")
+    assert cache.get_many(["t:0", "user:2"]) == {"user:2": b""}
+
+
+def test_ready_means_following_the_server_that_takes_the_writes(
+    database: Postgres, node: NodeProcess, cache: SyncClient
+) -> None:
+    with Postgres() as old, relay_to(old.port) as relay:
+        old.sql("CREATE TABLE users (id int PRIMARY KEY); CREATE PUBLICATION cacheservice FOR TABLE users")
+        with closing(Running(f"host=127.0.0.1 port={relay.port} user=postgres", node.address)) as follower:
+            follower.catch_up()
+            old.sql("ALTER DATABASE postgres SET default_transaction_read_only = on")
+            wait_until(lambda: not follower.status.is_ready, "the old server to be doubted")
+            relay.to = database.port
+            follower.wait_ready()
+            assert (
+                removed(cache, follower, database, "INSERT INTO users VALUES (1)", "user:1 user:2")
+                == "user:1"
+            )
+        both = source_of(f"host=127.0.0.1,127.0.0.1 port={old.port},{database.port} user=postgres")
+        assert both.locate() == source_of(database.url).locate()
+
+
+def test_a_migration_flushes_what_it_may_have_changed(database: Postgres) -> None:
+    with source_of(database.url).open(parse_mapping(USERS)) as feed:
+        for statement, expected in {
+            "INSERT INTO users VALUES (1, 1)": "",
+            "ALTER TABLE users ADD s varchar(5) DEFAULT 'a'": "gradually",
+            "ALTER TABLE users ALTER s TYPE varchar(9)": "",
+            "ALTER TABLE users ALTER id TYPE bigint": "gradually",
+            "ALTER TABLE users ALTER org TYPE int USING 5": "at once",
+            "CREATE TABLE copy (LIKE users INCLUDING ALL); INSERT INTO copy TABLE users; DROP TABLE users;"
+            "ALTER TABLE copy RENAME TO users; ALTER PUBLICATION cacheservice ADD TABLE users": "gradually",
+        }.items():
+            assert flush_after(feed, database, statement) == expected, statement
 
 
 def test_a_renamed_enum_label_flushes(database: Postgres, cache: SyncClient, follow: Follow) -> None:

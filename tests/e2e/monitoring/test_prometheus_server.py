@@ -162,7 +162,9 @@ def follower(
     with Postgres() as database:
         database.sql("CREATE TABLE users (id int PRIMARY KEY)")
         database.sql("CREATE PUBLICATION cacheservice FOR TABLE users")
-        with FollowerProcess(database.url, mapping, next(iter(nodes.values())).address, *flags) as made:
+        with FollowerProcess(
+            database.url, mapping, next(iter(nodes.values())).address, "--repeat-after=0", *flags
+        ) as made:
             made.wait_ready()
             yield made
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from functools import lru_cache, partial
 from struct import unpack_from
 from typing import Final
@@ -12,9 +12,11 @@ from typing import Final
 from cacheservice.tools.follow.mapping import Table
 from cacheservice.tools.follow.mysql import events, statements
 from cacheservice.tools.follow.mysql.catalog import Catalog, name_of
+from cacheservice.tools.follow.mysql.columns import compare
 from cacheservice.tools.follow.mysql.database import position_of
+from cacheservice.tools.follow.mysql.reach import Index, Reach, Unseen
 from cacheservice.tools.follow.mysql.rows import Image, Layout
-from cacheservice.tools.follow.mysql.statements import Effect, Name
+from cacheservice.tools.follow.mysql.statements import Effect, Name, Write
 from cacheservice.tools.follow.source import CannotFollow
 from cacheservice.tools.follow.transactions import MAX_BYTES, Transaction
 
@@ -22,6 +24,9 @@ _CHECKSUM_BYTES: Final = 4
 _STANDALONE: Final = 1
 """The flag of a MariaDB GTID for a statement without a COMMIT."""
 _XA_END: Final = re.compile(r"xa (commit|rollback) x '(\w*)' , x '(\w*)'")
+_DEFINES: Final = re.compile(r"(create|alter|drop|rename|grant|revoke|set) (?!temporary )")
+_UNDEFINES: Final = re.compile(r"(create or replace|alter|drop|rename) (?!user |role )")
+_MAX_LOGGED: Final = 1_000
 
 _log = logging.getLogger(__name__)
 
@@ -34,21 +39,39 @@ class Commit(Transaction):
         self.is_standalone = is_standalone
         self.xid: events.Xid | None = None
         """That of the prepared XA transaction that it commits."""
+        self.is_migration = False
         self.changes_catalog = False
+        """Whether it is a migration that concerns the mapped tables."""
+        self.altered: list[Table] = []
+        """The tables whose columns are compared with the next catalog."""
+        self.is_strict = False
 
 
 class Backlog:
     """The transactions that were received, and not yet taken."""
 
     def __init__(
-        self, file: str, offset: int, catalog: Catalog, catalog_position: int, *, is_mariadb: bool
+        self,
+        file: str,
+        offset: int,
+        catalog: Catalog,
+        catalog_position: int,
+        read_reach: Callable[[], Reach],
+        *,
+        is_mariadb: bool,
     ) -> None:
         self.catalog = catalog
         self.catalog_position = catalog_position
         """The catalog may already show any statement before it."""
+        self.skipped: Container[Table] = ()
         self.committed: list[Commit] = []
         self._file = position_of(file, 0)
         self._received = self._file + offset
+        self._read_reach = read_reach
+        self._reach: Reach | None = None
+        """Read when a statement needs it, and kept until the next migration."""
+        self._reach_position = 0
+        """That of the last one that a statement has relied on."""
         self._has_checksums = False
         self._open: Commit | None = None
         self._prepared: dict[events.Xid, Commit] = {}
@@ -61,7 +84,7 @@ class Backlog:
     @property
     def is_full(self) -> bool:
         """Also true behind a migration, whose successors need the new catalog."""
-        return self._size > MAX_BYTES or (bool(self.committed) and self.committed[-1].changes_catalog)
+        return self._size > MAX_BYTES or (bool(self.committed) and self.committed[-1].is_migration)
 
     @property
     def position(self) -> int:
@@ -97,6 +120,18 @@ class Backlog:
         self._size = sum(each.size for each in self.committed)
         return visible
 
+    def replace_catalog(self, catalog: Catalog, position: int, taken: list[Commit]) -> None:
+        """Takes a catalog that shows the taken migrations, and adds their flushes."""
+        for commit in taken:
+            for table in commit.altered:
+                old, new = self.catalog.definitions[table], catalog.definitions[table]
+                level = compare(old, new, is_strict=commit.is_strict)
+                if level == statements.CHANGES_ROWS:
+                    commit.flush(table, "schema_change")
+                elif level or commit.end <= self.catalog_position:  # Then the old columns are unknown.
+                    commit.gradual_flushes[table] = "column_change"
+        self.catalog, self.catalog_position = catalog, position
+
     def _begin(self, event: bytes, start: int) -> None:
         if self._open:  # Its last event was not understood.
             self._commit(self._open)
@@ -130,7 +165,7 @@ class Backlog:
             self._change_rows(transaction, event, *self._table_maps[events.table_id(event)])
         elif kind == events.XID:
             self._commit(transaction)
-        elif kind in (events.QUERY, events.COMPRESSED_QUERY):
+        elif kind in events.QUERIES:
             self._query(transaction, *events.parse_query(event))
         elif kind == events.PAYLOAD:
             self._packed = events.unpack_payload(event)
@@ -147,6 +182,9 @@ class Backlog:
         if keys and (kind in events.DELETES or (kind in events.UPDATES and name in catalog.versioned)):
             _flush(transaction, catalog.cascade(name, None), "cascade")
         watched = {column for key in keys for column in key.referenced} if kind in events.UPDATES else set()
+        _flush(
+            transaction, (each for each in catalog.tables.get(name, ()) if each in self.skipped), "overload"
+        )
         tables = [table for table in catalog.tables.get(name, ()) if table not in transaction.flushes]
         if not tables and not watched:
             return
@@ -156,6 +194,7 @@ class Backlog:
             changes = layout.images(event)
         except Exception as error:  # The library raises all kinds.
             self._give_up(transaction, tables, f"rows of {'.'.join(name)} ({type(error).__name__})")
+            _flush(transaction, tables, "unknown_event")
             changes, tables = [], []
         for table in tables:
             rows = [layout.to_row(image, catalog.columns[table]) for each in changes for image in each]
@@ -169,7 +208,7 @@ class Backlog:
         if changed:
             _flush(transaction, catalog.cascade(name, changed), "cascade")
 
-    def _query(self, transaction: Commit, schema: str, statement: str) -> None:
+    def _query(self, transaction: Commit, schema: str, statement: str, mode: int | None) -> None:
         words = "begin" if statement == "BEGIN" else statements.words_of(statement)
         if words == "begin" or words.startswith("xa start "):
             transaction.is_standalone = False
@@ -184,27 +223,63 @@ class Backlog:
             elif match[1] == "commit":
                 self._give_up(transaction, self.catalog.columns, "the commit of an earlier XA transaction")
             transaction.xid, transaction.is_standalone = xid, True
-        elif (effect := statements.effect_of(words, schema)) is statements.UNKNOWN:
-            self._give_up(
-                transaction, self.catalog.columns, f"a statement with {words.partition(' ')[0].upper()}"
-            )
+        else:
+            self._statement(transaction, schema, statement, words, mode)
+        if transaction.is_standalone:
+            self._commit(transaction)
+
+    def _statement(
+        self, transaction: Commit, schema: str, statement: str, words: str, mode: int | None
+    ) -> None:
+        is_unclear, verb = statements.has_unclear_quotes(statement, mode), words.partition(" ")[0].upper()
+        transaction.is_strict = bool((mode or 0) & statements.STRICT)
+        if write := statements.write_of(statement, words, schema, is_unclear=is_unclear):
+            self._write(transaction, write, schema, statement)
+            if verb != "CREATE":
+                return
+        effect = statements.effect_of(words, schema, is_unclear=is_unclear)
+        if effect is statements.UNKNOWN:
+            self._give_up(transaction, self.catalog.columns, f"a statement with {verb[:32]}")
+            self._flush_named(transaction, Index(self.catalog.tables).find(schema, statement))
             transaction.changes_catalog |= transaction.is_standalone
         else:
             self._migrate(transaction, effect)
-        if transaction.is_standalone:
-            self._commit(transaction)
+        if transaction.changes_catalog or _DEFINES.match(words):
+            transaction.is_migration, self._reach = True, None
+            if _UNDEFINES.match(words) and self._received <= self._reach_position:
+                # It may have removed a trigger or the like before the follower looked.
+                self._give_up(transaction, self.catalog.columns, "a statement just before a migration")
+
+    def _write(self, transaction: Commit, write: Write, schema: str, statement: str) -> None:
+        named = [write.table] if write.table else Index(self.catalog.tables).find(schema, write.among)
+        self._flush_named(transaction, named)
+        self._reach = self._reach or self._read_reach()
+        try:
+            self._flush_named(transaction, self._reach.changed_by(write, schema, statement))
+            self._reach_position = self._reach.position
+        except Unseen as error:
+            self._give_up(transaction, self.catalog.columns, f"a statement ({error})")
+
+    def _flush_named(self, transaction: Commit, names: Iterable[Name]) -> None:
+        for name in names:
+            _flush(transaction, self.catalog.tables.get(name, ()), "unknown_event")
 
     def _migrate(self, transaction: Commit, effect: Effect) -> None:
         catalog = self.catalog
         tables = [table for table in catalog.columns if effect.covers(name_of(table))]
         parents = [name for name in catalog.children if effect.covers(name)]
         transaction.changes_catalog |= bool(tables or parents)
-        if effect.level >= statements.CHANGES_ROWS:
-            _flush(
-                transaction, tables, "truncate" if effect.level == statements.TRUNCATES else "schema_change"
-            )
-        elif effect.level == statements.CHANGES_COLUMNS:
-            transaction.gradual_flushes |= dict.fromkeys(tables, "column_change")
+        for table in tables:
+            if name_of(table) in effect.swapped:
+                transaction.gradual_flushes[table] = "schema_change"
+            elif effect.level >= statements.CHANGES_ROWS:
+                transaction.flush(
+                    table, "truncate" if effect.level == statements.TRUNCATES else "schema_change"
+                )
+            elif effect.level >= statements.REDEFINES_COLUMNS:
+                transaction.altered.append(table)
+                if effect.level == statements.CHANGES_COLUMNS:
+                    transaction.gradual_flushes[table] = "column_change"
         # The rows before it were read with a catalog that may already have lacked a foreign key.
         if effect.level and not catalog.logs_cascades and self._received <= self.catalog_position:
             for name in parents:
@@ -222,8 +297,8 @@ class Backlog:
         self._open = None
 
     def _give_up(self, transaction: Commit, tables: Iterable[Table], what: str) -> None:
-        _flush(transaction, tables, "unknown_event")
-        if what not in self._logged:
+        transaction.gradual_flushes |= dict.fromkeys(tables, "unknown_event")
+        if what not in self._logged and len(self._logged) < _MAX_LOGGED:
             self._logged.add(what)
             _log.warning(
                 "cannot tell which rows are changed by %s, in transaction %s", what, transaction.gtid

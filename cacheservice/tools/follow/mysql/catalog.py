@@ -10,9 +10,10 @@ from typing import Any, Final, NamedTuple
 import pymysql
 
 from cacheservice.tools.follow.mapping import Field, Table
+from cacheservice.tools.follow.mysql.columns import Definition
 from cacheservice.tools.follow.mysql.database import Database
 from cacheservice.tools.follow.mysql.statements import Name
-from cacheservice.tools.follow.problems import Problem, brace_problems, fields_of, misfit
+from cacheservice.tools.follow.problems import Problem, brace_problems, collation_problems, fields_of, misfit
 from cacheservice.tools.follow.sample import KINDS, ColumnKind
 from cacheservice.tools.follow.source import CannotFollow
 
@@ -36,7 +37,9 @@ _ENCODINGS: Final = {
     "utf16": "utf-16-be",
     "utf32": "utf-32-be",
 }
-_ENGINES: Final = {"InnoDB", "MyISAM", "Aria", "MEMORY", "ROCKSDB"}
+_VARIANTS: Final = {"case": "E", "accents": "é", "trailing spaces": "e "}
+"""What a collation may take for an e."""
+ENGINES: Final = {"InnoDB", "MyISAM", "Aria", "MEMORY", "ROCKSDB"}
 _MISSING: Final = {1049, 1146}
 """The errors for an unknown database and an unknown table."""
 _OF_TABLE: Final = "WHERE table_schema = %s AND table_name = %s"
@@ -49,7 +52,7 @@ class Column(NamedTuple):
     declared: str
     encoding: str
     padded_bytes: int
-    ignores_case: bool
+    collation: str
     is_virtual: bool
     is_nullable: bool
 
@@ -90,6 +93,19 @@ def server_problems(database: Database) -> Iterator[Problem]:
         )
 
 
+def write_problems(database: Database) -> Iterator[Problem]:
+    """Finds a replica that is not read-only, and whose log lacks the writes of its primary."""
+    if database.query("SELECT @@log_slave_updates")[0][0]:
+        return
+    with suppress(pymysql.OperationalError):  # The checks of the server name the missing right.
+        if (
+            database.query("SHOW GLOBAL STATUS WHERE variable_name = 'Slaves_running' AND value > 0")
+            if database.is_mariadb
+            else any("Yes" in row[10:12] for row in database.query("SHOW REPLICA STATUS"))  # Its threads run.
+        ):
+            yield Problem("the server is a replica that does not log what it applies; connect to the primary")
+
+
 def setting_problems(database: Database) -> Iterator[Problem]:
     """Yields the settings with which changes lead to flushes."""
     [values] = database.query("SELECT " + ", ".join(f"@@global.{name}" for name in _ROW_SETTINGS))
@@ -115,6 +131,7 @@ class Catalog:
         self.tables: dict[Name, list[Table]] = {}
         self.columns: dict[Table, dict[str, Column]] = {}
         """The mapped columns whose values can be spelled."""
+        self.definitions: dict[Table, dict[str, Definition]] = {table: {} for table in tables}
         self.unstreamed: set[Table] = set()
         self.problems: list[Problem] = []
         self.children: dict[Name, set[ForeignKey]] = {}
@@ -150,7 +167,8 @@ class Catalog:
         rows = self._columns(table, table.schema, table.name)
         if not rows:
             return
-        columns = {name: _column(*fields) for name, _, *fields in rows}
+        self.definitions[table] = {name: Definition(*fields) for name, _, *fields in rows}
+        columns = {name: _column(each) for name, each in self.definitions[table].items()}
         self.problems += brace_problems(table, list(columns))
         for name in sorted(table.columns):
             fields = [field for field in fields_of(table) if field.column == name]
@@ -165,17 +183,26 @@ class Catalog:
                 column = column._replace(type="bool")
             problems = [each for field in fields for each in _field_problems(table, field, column)]
             self.problems += problems
-            if all(each.is_note for each in problems):
+            if not problems:
                 self.columns[table][name] = column
+            if column.type == "text":
+                ignored = self._ignored_by(column.collation)
+                self.problems += [each for f in fields for each in collation_problems(table, f, ignored)]
         if not self.logs_cascades:
             self._read_parents(table)
+
+    def _ignored_by(self, collation: str) -> list[str]:
+        text = f"CONVERT(%s USING {collation.partition('_')[0]}) COLLATE {collation}"
+        query = f"SELECT {text} = {text}"
+        return [what for what, each in _VARIANTS.items() if self._database.query(query, "e", each)[0][0]]
 
     def _columns(self, table: Table, schema: str, name: str) -> list[Any]:
         """Reads a table on which the mapped one depends, and reports if its changes would be missed."""
         query = self._database.query
         rows = query(
             "SELECT column_name, privileges, data_type, column_type, character_set_name, collation_name,"
-            f" character_octet_length, extra, is_nullable FROM information_schema.columns {_OF_TABLE}",
+            " character_octet_length, extra, is_nullable, generation_expression"
+            f" FROM information_schema.columns {_OF_TABLE} ORDER BY ordinal_position",
             schema,
             name,
         )
@@ -190,7 +217,7 @@ class Catalog:
             problem = Problem(
                 f"the follower may not see the definitions of the tables in {schema}", (statement,)
             )
-        elif kinds[0][1] not in _ENGINES:
+        elif kinds[0][1] not in ENGINES:
             problem = Problem(f"{schema}.{name} has no rows of its own; map the tables that hold them")
         elif schema in self._ignored.split(",") or (
             self._included and schema not in self._included.split(",")
@@ -248,15 +275,14 @@ class Catalog:
             self.problems.append(Problem(text, is_note=True))
 
 
-def _column(
-    kind: str, declared: str, charset: str | None, collation: str | None, size: int, extra: str, nullable: str
-) -> Column:
+def _column(definition: Definition) -> Column:
+    kind, declared, charset, collation, size, extra, nullable, _ = definition
     return Column(
         _TYPES.get(kind, ""),
         declared,
         _ENCODINGS.get(charset or "", charset or ""),
         size if kind == "binary" else 0,
-        (collation or "").endswith("_ci"),
+        collation or "",
         "VIRTUAL" in (extra or ""),
         nullable == "YES",
     )
@@ -274,9 +300,6 @@ def _field_problems(table: Table, field: Field, column: Column) -> Iterator[Prob
         )
     elif advice := misfit(field, column.type):
         yield Problem(f"{subject} is {column.declared}; {advice}")
-    elif column.type == "text" and column.ignores_case and field.format in ("", "text"):
-        text = f"{subject} ignores case, but keys do not; if callers vary it, use {{{field.column}:lower}}"
-        yield Problem(text, is_note=True)
 
 
 def _acts(rule: str) -> bool:

@@ -7,6 +7,7 @@ import re
 import secrets
 import select
 import ssl
+from collections.abc import Iterator
 from struct import pack
 from typing import Any, Final
 from urllib.parse import unquote, urlsplit
@@ -102,6 +103,11 @@ class Database:
         with self.connection.cursor() as cursor:
             cursor.execute(statement, parameters or None)
             return list(cursor.fetchall())
+
+    def stream(self, statement: str) -> Iterator[Any]:
+        with self.connection.cursor(pymysql.cursors.SSCursor) as cursor:
+            cursor.execute(statement)
+            yield from cursor
 
     def identify(self) -> str:
         """Names the history in which positions are comparable. A restored disk differs in the start time."""

@@ -17,13 +17,15 @@ import zstandard
 HEADER_BYTES: Final = 19
 QUERY, ROTATE, FORMAT, XID, TABLE_MAP, GTID, ANONYMOUS_GTID, XA_PREPARE = 2, 4, 15, 16, 19, 33, 34, 38
 PARTIAL_UPDATE, PAYLOAD, TAGGED_GTID, MARIADB_GTID, COMPRESSED_QUERY = 39, 40, 42, 162, 165
+LOAD_QUERY: Final = 18
+QUERIES: Final = {QUERY, LOAD_QUERY, COMPRESSED_QUERY}
 HEARTBEATS: Final = {27, 41}
 INSERTS: Final = {23, 30, 166}
 UPDATES: Final = {24, 31, PARTIAL_UPDATE, 167}
 DELETES: Final = {25, 32, 168}
 ROWS: Final = INSERTS | UPDATES | DELETES
-HARMLESS: Final = {3, 5, 13, 14, 28, 29, 35, 36, 37, 160, 161, 163, 164}
-"""Stop, the context of statements, comments, lists of GTIDs, views of a group, checkpoints and encryption."""
+HARMLESS: Final = {3, 5, 9, 11, 13, 14, 17, 28, 29, 35, 36, 37, 160, 161, 163, 164}
+"""Stop, the context and files of statements, comments, GTID lists, group views, checkpoints, encryption."""
 _COMPRESSED_ROWS: Final = {166, 167, 168}
 _ROWS_WITH_EXTRA_DATA: Final = {30, 31, 32, PARTIAL_UPDATE}
 _VECTOR, _BLOB = b"\xf2", b"\xfc"
@@ -61,14 +63,17 @@ def without_vectors(table_map: bytes) -> bytes:
     return result
 
 
-def parse_query(event: bytes) -> tuple[str, str]:
-    """Returns the session's default database, and the statement."""
+def parse_query(event: bytes) -> tuple[str, str, int | None]:
+    """Returns the session's default database in lower case, the statement, and the bits of its sql_mode."""
     schema_bytes, _, status_bytes = unpack_from("<BHH", event, HEADER_BYTES + 8)
-    start = HEADER_BYTES + 13 + status_bytes
-    text = event[start + schema_bytes + 1 :]
+    body = BytesIO(event)
+    body.seek(HEADER_BYTES + (26 if event[4] == LOAD_QUERY else 13))
+    status, schema, text = body.read(status_bytes), body.read(schema_bytes + 1)[:-1], body.read()
     if event[4] == COMPRESSED_QUERY:
         text = _inflate(text)
-    return event[start : start + schema_bytes].decode(errors="replace"), text.decode(errors="replace")
+    # Each status variable follows its number. The first has flags.
+    mode = int.from_bytes(status[6:14], "little") if status[0:6:5] == b"\0\1" else None
+    return schema.decode(errors="replace").lower(), text.decode(errors="replace"), mode
 
 
 def parse_gtid(event: bytes) -> str:

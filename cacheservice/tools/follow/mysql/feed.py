@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import closing, contextmanager
 from typing import Final
 
@@ -11,14 +11,23 @@ import pymysql
 
 from cacheservice.tools.follow.mapping import Table
 from cacheservice.tools.follow.mysql.backlog import Backlog
-from cacheservice.tools.follow.mysql.catalog import Catalog, grant, server_problems, setting_problems
+from cacheservice.tools.follow.mysql.catalog import (
+    Catalog,
+    grant,
+    server_problems,
+    setting_problems,
+    write_problems,
+)
 from cacheservice.tools.follow.mysql.database import Database, Stream, connection_parameters, position_of
+from cacheservice.tools.follow.mysql.events import HEADER_BYTES
+from cacheservice.tools.follow.mysql.reach import Reach
 from cacheservice.tools.follow.problems import Problem
 from cacheservice.tools.follow.sample import Kinds
-from cacheservice.tools.follow.source import CannotFollow
+from cacheservice.tools.follow.source import INDIRECT, CannotFollow
 from cacheservice.tools.follow.transactions import Transaction
 
 _DENIED: Final = {1045, 1227}
+_FIRST_EVENT_SECONDS: Final = 10.0
 _EARLIER: Final = "from before the follower's start"
 
 
@@ -29,19 +38,23 @@ class MysqlSource:
 
     def __init__(self, url: str, timeout: float) -> None:
         self._parameters, self.default_schema = connection_parameters(url, timeout)
-        self._timeout = timeout
 
     def server_problems(self) -> list[Problem]:
         with closing(Database(self._parameters)) as database, closing(Database(self._parameters)) as replica:
             problems = list(server_problems(database))
+            if replica.identify() != database.identify():
+                raise CannotFollow(f"the address leads to several servers: {INDIRECT}")
             try:
                 if database.query("SELECT @@log_bin")[0][0]:
                     stream = Stream(replica, *database.log_status()[:2])
-                    stream.wait(self._timeout)
-                    stream.read()
-            except pymysql.Error as error:
+                    deadline = time.monotonic() + _FIRST_EVENT_SECONDS
+                    while len(stream.read() or b"") < HEADER_BYTES:
+                        if time.monotonic() > deadline:
+                            raise CannotFollow("the binary log does not arrive")
+                        stream.wait(1)
+            except (pymysql.Error, OSError, CannotFollow) as error:
                 if error.args[0] not in _DENIED:
-                    raise
+                    raise CannotFollow(f"{INDIRECT}: {error}") from error
                 statement = grant(database, "REPLICATION SLAVE, REPLICATION CLIENT")
                 hazard = "the log shows it the changed rows of all databases"
                 problems.append(Problem("the user may not read the binary log", (statement,), hazard))
@@ -50,6 +63,10 @@ class MysqlSource:
     def other_problems(self, tables: Sequence[Table]) -> list[Problem]:
         with closing(Database(self._parameters)) as database:
             return [*setting_problems(database), *Catalog(database, tables).problems]
+
+    def locate(self) -> tuple[str, list[Problem]]:
+        with closing(Database(self._parameters)) as database:
+            return database.identify(), list(write_problems(database))
 
     def column_kinds(self, tables: Sequence[Table]) -> Kinds:
         with closing(Database(self._parameters)) as database:
@@ -61,17 +78,23 @@ class MysqlSource:
     @contextmanager
     def open(self, tables: Sequence[Table]) -> Iterator[MysqlFeed]:
         with closing(Database(self._parameters)) as database, closing(Database(self._parameters)) as replica:
-            yield MysqlFeed(database, replica, tables)
+            yield MysqlFeed(database, replica, tables, self._read_reach)
+
+    def _read_reach(self) -> Reach:
+        with closing(Database(self._parameters)) as database:
+            return Reach(database)
 
 
 class MysqlFeed:
     """A Feed, whose positions are made of a file's number and an offset."""
 
-    def __init__(self, database: Database, replica: Database, tables: Sequence[Table]) -> None:
+    def __init__(
+        self, database: Database, replica: Database, tables: Sequence[Table], read_reach: Callable[[], Reach]
+    ) -> None:
         self._database = database
         self._tables = tables
         self._check_server()
-        self.history = database.identify()
+        self.history = self.server = database.identify()
         if replica.identify() != self.history:
             raise CannotFollow("the address leads to several servers")
         file, offset, *_ = database.log_status()
@@ -82,7 +105,7 @@ class MysqlFeed:
         """Transactions that may have been logged before the start, and were not visible yet."""
         self._stream = Stream(replica, file, offset)
         catalog = Catalog(database, tables)
-        self._backlog = Backlog(file, offset, catalog, self.end(), is_mariadb=database.is_mariadb)
+        self._backlog = Backlog(file, offset, catalog, self.end(), read_reach, is_mariadb=database.is_mariadb)
         self._setting_problems: list[Problem] = []
 
     @property
@@ -97,7 +120,8 @@ class MysqlFeed:
     def problems(self) -> list[Problem]:
         return self._setting_problems + self._backlog.catalog.problems
 
-    def receive(self, until: float) -> bool:
+    def receive(self, until: float, skipped: Container[Table]) -> bool:
+        self._backlog.skipped = skipped
         while not self._backlog.is_full and time.monotonic() < until:
             if not self._backlog.receive(self._stream.read):
                 return True
@@ -118,8 +142,7 @@ class MysqlFeed:
             visible = backlog.take(lambda each: each.gtid not in unfinished)
         if any(each.changes_catalog for each in visible):
             self._flush_unstreamed(migrations)
-            backlog.catalog = Catalog(database, self._tables)
-            backlog.catalog_position = self.end()
+            backlog.replace_catalog(Catalog(database, self._tables), self.end(), visible)
         return [*visible, migrations]
 
     def end(self) -> int:

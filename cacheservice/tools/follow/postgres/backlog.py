@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from typing import Final, NamedTuple
 
 from cacheservice.tools.follow.mapping import Table
@@ -61,6 +61,7 @@ class Backlog:
         """Mappings by the OID of a table, or of one of its partitions or children."""
         self.columns: dict[Table, set[str]] = {}
         """The mapped columns whose values can be spelled."""
+        self.skipped: Container[Table] = ()
         self.committed: list[Commit] = []
         self._open: Commit | None = None
         self._unmapped: set[int] = set()
@@ -103,10 +104,13 @@ class Backlog:
             self._size += transaction.size
             self._open = None
 
-    def redefine(self, table: Table) -> None:
+    def redefine(self, table: Table, *, is_gradual: bool = False) -> None:
         """Distrusts what was received under the table's old definition, which may have lacked a partition."""
         for transaction in filter(None, [*self.committed, self._open]):
-            transaction.flush(table, "schema_change")
+            if is_gradual:
+                transaction.gradual_flushes[table] = "schema_change"
+            else:
+                transaction.flush(table, "schema_change")
 
     def take_visible(self, snapshot: Snapshot) -> list[Commit]:
         """Removes and returns the transactions that the snapshot sees."""
@@ -131,5 +135,7 @@ class Backlog:
         for table in self.tables[oid]:
             if message.startswith(b"T"):
                 transaction.flush(table, "truncate")
+            elif table in self.skipped:
+                transaction.flush(table, "overload")
             elif table not in transaction.flushes:
                 transaction.add(table, pgoutput.parse_rows(message, relation, self.columns[table]))

@@ -27,6 +27,10 @@ class Column(NamedTuple):
     """False if the publication has a column list without it."""
     version: str
     """Changes with the column's definition."""
+    declared: str
+    """The type's OID and modifier."""
+    has_missing: bool
+    """Whether old rows lack it, and take its default. Any rewrite ends that, and so changes the version."""
     origin: str
     """Changes if the name comes to stand for another column or expression."""
     labels: list[str]
@@ -106,7 +110,7 @@ SELECT number, c.oid, relnamespace::regnamespace || '.' || quote_ident(relname) 
             quote_ident(attname), regexp_replace(typoutput::text, '_?out$', ''), attgenerated,
             attlen > 0, attnotnull, relreplident = 'f' OR (attnum = ANY(indkey[0:indnkeyatts - 1])) IS TRUE,
             r.prattrs IS NULL OR attnum = ANY(r.prattrs),
-            a.xmin::text,
+            a.xmin::text, concat(atttypid, ' ', atttypmod), atthasmissing,
             concat(attnum, ' ', CASE WHEN attgenerated <> '' THEN (
                 SELECT oid FROM pg_attrdef WHERE adrelid = attrelid AND adnum = attnum
             ) END),

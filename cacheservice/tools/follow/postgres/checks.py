@@ -14,7 +14,8 @@ from typing import Final
 from cacheservice.tools.follow.mapping import Field, Table
 from cacheservice.tools.follow.postgres.catalog import Definition
 from cacheservice.tools.follow.postgres.database import Database
-from cacheservice.tools.follow.problems import Problem, brace_problems, fields_of, misfit
+from cacheservice.tools.follow.problems import Problem, brace_problems, collation_problems, fields_of, misfit
+from cacheservice.tools.follow.source import INDIRECT
 
 _CHECKS_GENERATED: Final = 180_000
 """From this version on, a generated column in the replica identity must be published."""
@@ -39,6 +40,19 @@ _SERVER: Final = """
 SELECT current_setting('wal_level') AS wal_level, current_setting('application_name') AS name,
     current_setting('synchronous_standby_names') AS standbys,
     (SELECT pubinsert AND pubupdate AND pubdelete AND pubtruncate FROM pg_publication WHERE pubname = %s)
+"""
+_READ_ONLY: Final = """
+SELECT name FROM pg_settings WHERE name = 'default_transaction_read_only' AND setting = 'on'
+    AND source NOT IN ('user', 'database user', 'client')
+"""
+_CITEXT: Final = """
+SELECT attname FROM pg_attribute JOIN pg_type t ON t.oid = atttypid
+JOIN pg_type base ON base.oid IN (t.oid, t.typbasetype)
+WHERE attrelid = %s AND attname = %s AND base.typname = 'citext'
+"""
+_NONDETERMINISTIC: Final = """
+SELECT attname FROM pg_attribute JOIN pg_collation c ON c.oid = attcollation
+WHERE attrelid = %s AND attname = %s AND NOT collisdeterministic
 """
 _CAPACITY: Final = """
 SELECT name, setting::int FROM pg_settings WHERE CASE name
@@ -81,11 +95,31 @@ def transaction_problem(database: Database, xid: int, waiter: str) -> Problem:
 
 def access_problems(database: Database) -> Iterator[Problem]:
     """Yields what prevents another replication connection with a slot."""
+    if database.query("SHOW search_path")[0][0] != "pg_catalog":
+        yield Problem(f"the options of the connection do not reach the server: {INDIRECT}")
     for (role,) in database.query(_ROLE):
         yield Problem(f"the role {role} may not replicate", (f"ALTER ROLE {_quoted(role)} REPLICATION",))
     for name, value in database.query(_CAPACITY):
         text = f"{name} is used up; raise it, on standbys first, and restart"
         yield Problem(text, (f"ALTER SYSTEM SET {name} = {value + 3}",))
+
+
+def write_problems(database: Database) -> Iterator[Problem]:
+    if database.query(_READ_ONLY):
+        yield Problem(
+            "the server is read-only (default_transaction_read_only); connect to the one that takes writes"
+        )
+
+
+def spelling_problems(database: Database, table: Table, root: Definition) -> Iterator[Problem]:
+    for field in fields_of(table):
+        if column := root.columns.get(field.column):
+            ignored = ["case"] if database.query(_CITEXT, root.oid, field.column) else []
+            if database.query(_NONDETERMINISTIC, root.oid, field.column):
+                ignored.append("some differences, such as accents or case")
+            if column.type == "bpchar":
+                ignored.append("trailing spaces")
+            yield from collation_problems(table, field, ignored)
 
 
 def server_problems(database: Database, publication: str) -> Iterator[Problem]:

@@ -6,6 +6,7 @@ import os
 import re
 import secrets
 import select
+from contextlib import suppress
 from typing import Any, Final
 from urllib.parse import quote, urlencode
 
@@ -15,6 +16,7 @@ from psycopg2.extensions import parse_dsn, quote_ident
 from psycopg2.extras import LogicalReplicationConnection, NamedTupleCursor
 
 from cacheservice.tools.follow.postgres.backlog import Snapshot
+from cacheservice.tools.follow.source import INDIRECT
 from cacheservice.tools.follow.urls import parse_options
 
 _DEFAULTS: Final = {
@@ -24,7 +26,7 @@ _DEFAULTS: Final = {
     "keepalives_interval": "2",
     "tcp_user_timeout": "15000",
 }
-_REQUIRED: Final = {"client_encoding": "UTF8", "target_session_attrs": "primary"}
+_REQUIRED: Final = {"client_encoding": "UTF8"}
 _SETTINGS: Final = (
     "DateStyle=ISO",
     "TimeZone=UTC",
@@ -94,11 +96,24 @@ def connection_parameters(url: str, timeout: float) -> dict[str, Any]:
     return {**_DEFAULTS, **given, **_REQUIRED, "options": options}
 
 
+def _connect(parameters: dict[str, Any], **options: Any) -> Any:
+    """Of several primaries, prefers one that takes writes. The follower's own role may be read-only."""
+    if "," in parameters.get("host", "") + parameters.get("hostaddr", ""):
+        with suppress(psycopg2.OperationalError):
+            return psycopg2.connect(**parameters | {"target_session_attrs": "read-write"}, **options)
+    try:
+        return psycopg2.connect(**parameters | {"target_session_attrs": "primary"}, **options)
+    except psycopg2.OperationalError as error:
+        if "startup parameter" in str(error):  # PgBouncer's. An error of a new connection has no code.
+            raise psycopg2.OperationalError(f"{INDIRECT}: {error}") from error
+        raise
+
+
 class Database:
     """A connection for queries. It reads only system catalogs, and waits for no lock on a table."""
 
     def __init__(self, parameters: dict[str, Any]) -> None:
-        self._connection = psycopg2.connect(**parameters)
+        self._connection = _connect(parameters)
         self._connection.autocommit = True
         self.version: int = self._connection.server_version
 
@@ -110,6 +125,13 @@ class Database:
         with self._connection.cursor(cursor_factory=NamedTupleCursor) as cursor:
             cursor.execute(statement, parameters)
             return list(cursor.fetchall())
+
+    def identify(self) -> str:
+        """Names the running server, and the database, whose name may pass to another."""
+        query = (
+            "SELECT pg_postmaster_start_time()::text, oid FROM pg_database WHERE datname = current_database()"
+        )
+        return repr(tuple(self.query(query)[0]))
 
     def snapshot(self) -> Snapshot:
         return Snapshot.parse(self.query("SELECT pg_current_snapshot()")[0][0])
@@ -156,7 +178,7 @@ class Stream:
     """A replication connection. The server drops its slot when it ends."""
 
     def __init__(self, parameters: dict[str, Any]) -> None:
-        self._connection = psycopg2.connect(connection_factory=LogicalReplicationConnection, **parameters)
+        self._connection = _connect(parameters, connection_factory=LogicalReplicationConnection)
         self._cursor: Any = self._connection.cursor()
         self.slot = f"cacheservice_{secrets.token_hex(8)}"
 

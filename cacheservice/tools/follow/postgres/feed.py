@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import logging
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing, contextmanager
 from typing import Final
@@ -16,12 +16,12 @@ from psycopg2.errors import LockNotAvailable
 from cacheservice.tools.follow.mapping import Table
 from cacheservice.tools.follow.postgres import checks
 from cacheservice.tools.follow.postgres.backlog import Backlog, Snapshot
-from cacheservice.tools.follow.postgres.catalog import Definition, read_catalog, read_fingerprints
+from cacheservice.tools.follow.postgres.catalog import Column, Definition, read_catalog, read_fingerprints
 from cacheservice.tools.follow.postgres.database import Database, Stream, connection_parameters, libpq_url
 from cacheservice.tools.follow.postgres.kinds import read_kinds
 from cacheservice.tools.follow.problems import Problem
 from cacheservice.tools.follow.sample import Kinds
-from cacheservice.tools.follow.source import PATIENCE_SECONDS, CannotFollow
+from cacheservice.tools.follow.source import INDIRECT, PATIENCE_SECONDS, CannotFollow
 from cacheservice.tools.follow.transactions import Transaction
 
 _MIN_VERSION: Final = 150_000
@@ -51,8 +51,16 @@ class PostgresSource:
                 *checks.server_problems(database, self._publication),
             ]
         if not problems:
-            Stream(self._parameters).close()
+            with closing(Stream(self._parameters)) as stream:
+                try:
+                    stream.identify()
+                except psycopg2.Error as error:
+                    raise CannotFollow(f"{INDIRECT}: {error}") from error
         return problems
+
+    def locate(self) -> tuple[str, list[Problem]]:
+        with closing(Database(self._parameters)) as database:
+            return database.identify(), list(checks.write_problems(database))
 
     def other_problems(self, tables: Sequence[Table]) -> list[Problem]:
         with closing(Database(self._parameters)) as database:
@@ -61,6 +69,7 @@ class PostgresSource:
             problems = []
             for table, tree in read_catalog(database, tables, self._publication).items():
                 problems += checks.table_problems(table, tree, self._publication, database.version)
+                problems += checks.spelling_problems(database, table, tree[0]) if tree else []
             lasting, deadline = set(database.running_xids()), time.monotonic() + PATIENCE_SECONDS
             while lasting and time.monotonic() < deadline:
                 time.sleep(PATIENCE_SECONDS / 20)
@@ -91,6 +100,7 @@ class PostgresFeed:
         self._check_server()
         self.name = f"the temporary slot {stream.slot}"
         self.history = stream.identify()
+        self.server = database.identify()
         self.retained_bytes = 0
         self.start, before = self._create_slot()
         self._unstreamed = list(filter(before.sees, database.running_xids()))
@@ -117,7 +127,8 @@ class PostgresFeed:
     def problems(self) -> list[Problem]:
         return [problem for each in self._problems.values() for problem in each]
 
-    def receive(self, until: float) -> bool:
+    def receive(self, until: float, skipped: Container[Table]) -> bool:
+        self._backlog.skipped = skipped
         is_drained = False
         while not is_drained and not self._backlog.is_full and time.monotonic() < until:
             if message := self._stream.read():
@@ -153,7 +164,7 @@ class PostgresFeed:
         has_commits, self._polled = snapshot != self._polled, snapshot
         for table, xids in list(self._early_writers.items()):
             if all(map(snapshot.sees, xids)):
-                changes.flush(table, "schema_change")
+                changes.gradual_flushes[table] = "gap"
                 del self._early_writers[table]
         if has_commits:
             self._refresh_catalog(changes)
@@ -237,7 +248,10 @@ class PostgresFeed:
         unlocked = republished + [each.oid for each in added if not each.is_partition]
         if unlocked and (xids := self._database.writer_xids(unlocked)):
             self._early_writers.setdefault(table, []).extend(xids)
-        if (
+        if old and new and old[0].oid != new[0].oid and not self._database.are_empty([t.oid for t in new]):
+            self._backlog.redefine(table, is_gradual=True)  # Swapped, as at the end of an online migration.
+            changes.gradual_flushes[table] = "schema_change"
+        elif (
             len(kept) < len(old)
             or any(_has_other_rows(*pair) for pair in kept)
             or _brings_rows(added, self._database.are_empty)
@@ -246,7 +260,7 @@ class PostgresFeed:
             changes.flush(table, "schema_change")
         elif republished:
             changes.gradual_flushes[table] = "gap"
-        elif old and _shape(old[0]) != _shape(new[0]):
+        elif any(_rewritten(*pair) for pair in kept) or (old and _shape(old[0]) != _shape(new[0])):
             changes.gradual_flushes[table] = "column_change"
 
 
@@ -258,14 +272,28 @@ def _shape(table: Definition) -> object:
     return [(name, column.type) for name, column in table.columns.items()]
 
 
+def _pairs(old: Definition, new: Definition) -> list[tuple[Column, Column]]:
+    return [(column, new.columns[name]) for name, column in old.columns.items() if name in new.columns]
+
+
+def _rewritten(old: Definition, new: Definition) -> list[tuple[Column, Column]]:
+    """A new file alone comes from VACUUM FULL or TRUNCATE. With a new version, it may be ALTER ... USING."""
+    return [(a, b) for a, b in _pairs(old, new) if a.version != b.version and old.file != new.file]
+
+
+def _is_explained(old: Column, new: Column) -> bool:
+    """Whether a rewritten column has a reason for its new version that changes no value."""
+    if old.declared == new.declared:
+        return old.has_missing or old.is_not_null != new.is_not_null
+    types = {old.type, new.type}
+    return types <= {"int2", "int4", "int8"} or types <= {"varchar", "text"}
+
+
 def _has_other_rows(old: Definition, new: Definition) -> bool:
-    """A new file alone comes from VACUUM FULL or TRUNCATE. With a changed column, it is ALTER ... USING."""
-    pairs = [(column, new.columns[name]) for name, column in old.columns.items() if name in new.columns]
-    return old.attachment != new.attachment or any(
-        a.origin != b.origin
-        or not set(a.labels).issubset(b.labels)
-        or (a.version != b.version and old.file != new.file)
-        for a, b in pairs
+    return (
+        old.attachment != new.attachment
+        or any(a.origin != b.origin or not set(a.labels).issubset(b.labels) for a, b in _pairs(old, new))
+        or not all(_is_explained(*pair) for pair in _rewritten(old, new))
     )
 
 

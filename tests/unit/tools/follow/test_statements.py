@@ -15,8 +15,8 @@ from cacheservice.tools.follow.mysql import statements as s
         ("rename /* gh-ost */ table `shop`.`_t_gho` to `shop`.`t`", s.CHANGES_ROWS),
         ("ALTER TABLE other RENAME TO t", s.CHANGES_ROWS),
         ("ALTER TABLE other EXCHANGE PARTITION p WITH TABLE shop.t", s.CHANGES_ROWS),
-        ("ALTER TABLE t ADD INDEX (a, b), MODIFY a int", s.CHANGES_ROWS),
-        ("ALTER TABLE t COMMENT 'two\nlines', MODIFY a int", s.CHANGES_ROWS),
+        ("ALTER TABLE t ADD INDEX (a, b), MODIFY a int", s.REDEFINES_COLUMNS),
+        ("ALTER TABLE t COMMENT 'two\nlines', MODIFY a int", s.REDEFINES_COLUMNS),
         (r"ALTER TABLE t COMMENT 'C:\', MODIFY a int COMMENT ''", s.CHANGES_ROWS),
         ("ALTER IGNORE TABLE t ADD UNIQUE (a)", s.CHANGES_ROWS),
         ("/*!50100 ALTER TABLE t DROP PARTITION p */", s.CHANGES_ROWS),
@@ -39,5 +39,26 @@ from cacheservice.tools.follow.mysql import statements as s
     ],
 )
 def test_what_a_statement_does_to_a_table(statement: str, level: int | None) -> None:
-    effect = s.effect_of(s.words_of(statement), "shop")
+    effect = s.effect_of(s.words_of(statement), "shop", is_unclear=s.has_unclear_quotes(statement, None))
     assert (effect.level if effect.covers(("shop", "t")) else None) == level
+
+
+@pytest.mark.parametrize(
+    ("statement", "table"),
+    [
+        ("INSERT LOW_PRIORITY IGNORE t SELECT * FROM u", "shop.t"),
+        ("REPLACE INTO `a b`.`T`(id) VALUES (1)", "a b.t"),
+        ("ANALYZE FORMAT=JSON UPDATE t AS u SET n = 1", "shop.t"),
+        ("DELETE FROM other.t", "other.t"),
+        ("LOAD DATA INFILE 'a into table u ' REPLACE INTO TABLE `t`", "shop.t"),
+        ("INSERT INTO .t VALUES (1)", None),
+        ("UPDATE u JOIN t SET n = 1", None),
+        ("DELETE FROM u USING t AS u WHERE 1", None),
+        ("WITH u AS (SELECT 1) DELETE FROM t", None),
+        ("DELETE FROM \ufffd", None),
+    ],
+)
+def test_a_write_has_one_table_or_any_that_it_names(statement: str, table: str | None) -> None:
+    write = s.write_of(statement, s.words_of(statement), "shop")
+    assert write
+    assert (".".join(write.table) if write.table else write.among) == (table or statement)
