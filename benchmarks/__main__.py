@@ -12,7 +12,8 @@ BENCHMARKS = {
     " speed",
     "client": "adapters builds forwarding frameworks go near_cache operations peers reconnects"
     " redis_protocol stubs typescript",
-    "cluster": "abuse failover fleet follow follow_race full_pods job_queues leaderboard leaderboard_faults"
+    "cluster": "abuse failover fleet follow follow_backfill follow_migrations"
+    " follow_race full_pods job_queues leaderboard leaderboard_faults"
     " membership production proxies regions sql strict tail transports",
     "persistence": "imports snapshots",
     "demos": "django_stampede feed feed_cluster flush fresh fresh_race loading restart staleness stampede",
