@@ -42,7 +42,7 @@ def follow(database: Postgres, node: NodeProcess, cache: SyncClient) -> Iterator
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
-    """That of the sessions, which is `ahead` by some seconds."""
+    """That of the sessions, `ahead` by some seconds. Name it before `follow`, which must end first."""
     made = SimpleNamespace(ahead=0, sleep=time.sleep)
     made.monotonic = lambda: time.monotonic() + made.ahead
     monkeypatch.setattr(follower_module, "time", made)
@@ -143,7 +143,7 @@ def test_partitions_and_changes_of_the_schema(database: Postgres, cache: SyncCli
 
 @pytest.mark.parametrize("restarts", [False, True])
 def test_an_invalidation_is_repeated(
-    database: Postgres, cache: SyncClient, follow: Follow, clock: SimpleNamespace, restarts: bool
+    database: Postgres, cache: SyncClient, clock: SimpleNamespace, follow: Follow, restarts: bool
 ) -> None:
     def start() -> Running:
         started = follow(wait=False, repeat_after=1_000, max_lag=9_000)
@@ -167,7 +167,7 @@ def test_an_invalidation_is_repeated(
 
 
 def test_lag_flushes_the_busiest_table_alone(
-    database: Postgres, cache: SyncClient, follow: Follow, clock: SimpleNamespace
+    database: Postgres, cache: SyncClient, clock: SimpleNamespace, follow: Follow
 ) -> None:
     database.sql("CREATE TABLE t (id int PRIMARY KEY); ALTER PUBLICATION cacheservice ADD TABLE t")
     follower = follow(USERS + 'tables.t.keys = ["t:{id}"]', max_lag=1_000)
