@@ -13,7 +13,7 @@ from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.rpc.channel import CallFailed, stub
 from cacheservice.server.codecs import watch as watch_codec
 from cacheservice.server.peers.channels import PeerChannels
-from cacheservice.util.remote_clock import RemoteClock
+from cacheservice.util.remote_clock import MAX_ROUND_TRIP_MS, RemoteClock
 from cacheservice.v1 import cache_pb2 as pb
 
 _log = logging.getLogger(__name__)
@@ -78,13 +78,16 @@ class Relay:
     async def _listen(self, node_id: str, address: str) -> None:
         channel = self._channels.at(address)
         await channel.connect()
-        remote = RemoteClock(self._clock.now_ms())
+        remote, is_first = RemoteClock(self._clock.now_ms()), True
         call = stub(channel, pb.DESCRIPTOR, "CacheService").Watch(self._request)
         try:
             async for message in call:
                 if message.node != node_id:
                     return
                 at_ms = int(remote.to_local(message.moment_ms, self._clock.now_ms()))
+                if is_first and self._clock.now_ms() - at_ms > MAX_ROUND_TRIP_MS:
+                    return
+                is_first = False
                 notification = Notification(
                     node_id,
                     at_ms,

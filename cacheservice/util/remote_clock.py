@@ -4,6 +4,8 @@ from __future__ import annotations
 
 MAX_DRIFT = 0.0002
 """Maximum difference between the rates of the two clocks: 200 parts per million."""
+MAX_ROUND_TRIP_MS = 500
+"""Ask again if the first message takes longer: every later one could seem older by that time."""
 
 
 class RemoteClock:

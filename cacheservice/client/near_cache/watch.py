@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Sequence
 
 from cacheservice.client.near_cache.store import NearCacheStore
-from cacheservice.util.remote_clock import RemoteClock
+from cacheservice.util.remote_clock import MAX_ROUND_TRIP_MS, RemoteClock
 from cacheservice.v1 import cache_pb2 as pb
 
 _log = logging.getLogger(__name__)
@@ -72,6 +72,9 @@ class TrackedStream:
         self._watch = watch
         self._send = send
         self._clock: RemoteClock | None = None
+        self._is_clock_set = False
+        self._moment_ms = 0
+        """The node's time in its latest message."""
         self._asked_at = 0.0
         self._was_refused = False
         self._retry: asyncio.TimerHandle | None = None
@@ -95,6 +98,8 @@ class TrackedStream:
         elif message.HasField("track"):
             self.asked -= 1
             watch.copies.exclude(dict(message.track.strict_namespaces))
+            if not (self._is_clock_set or self.asked):
+                self._set_clock()
         elif self._retry is None:  # The request was refused, and counts as unanswered until it is repeated.
             if not self._was_refused:
                 self._was_refused = True
@@ -120,9 +125,19 @@ class TrackedStream:
             watch.clear()
         watch.copies.changed(changes.keys)
         self._clock = self._clock or RemoteClock(self._asked_at * 1_000)
+        self._moment_ms = changes.moment_ms
         sent_ms = self._clock.to_local(changes.moment_ms, watch.now() * 1_000)
         complete_ms = sent_ms - changes.moment_ms + changes.complete_ms
         self.until = complete_ms / 1_000 + LIVE_SECONDS if changes.complete_ms else 0.0
+
+    def _set_clock(self) -> None:
+        """Sets the clock by the changes that came with a response, or asks again if that was slow."""
+        now_ms, asked_ms = self._watch.now() * 1_000, self._asked_at * 1_000
+        if now_ms - asked_ms > MAX_ROUND_TRIP_MS:
+            self.ask()
+        else:
+            self._clock, self._is_clock_set = RemoteClock(asked_ms), True
+            self._clock.to_local(self._moment_ms, now_ms)
 
     def _ask_again(self) -> None:
         self._retry = None

@@ -9,6 +9,9 @@ from cacheservice.server.codecs.watch import prefixes
 from cacheservice.server.gateway import Caller, Gateway, Reader
 from cacheservice.v1 import cache_pb2 as pb
 
+MAX_QUEUED_BYTES = 16 << 10
+"""Size of the reports that may queue behind other messages. Further changes wait in the tracker."""
+
 
 class StreamTracking:
     """The state of a stream from its first TrackRequest on. Raises InvalidArgument and Overloaded."""
@@ -16,6 +19,8 @@ class StreamTracking:
     def __init__(
         self, gateway: Gateway, caller: Caller, context: PipelineContext, request: pb.TrackRequest
     ) -> None:
+        self.queued_bytes = 0
+        """Size of the reports since the caller last kept up. Reset it when one of its requests begins."""
         self._gateway = gateway
         self._tracker = tracker = gateway.tracker
         self._context = context
@@ -38,11 +43,15 @@ class StreamTracking:
         )
 
     def _push(self, keys: list[str], is_all: bool, complete_ms: int) -> bool:
-        return not self._context.is_behind() and self._send(keys, is_all, complete_ms)
+        if not self._context.is_behind():
+            self.queued_bytes = 0
+        return self.queued_bytes < MAX_QUEUED_BYTES and self._send(keys, is_all, complete_ms)
 
     def _send(self, keys: list[str], is_all: bool, complete_ms: int) -> bool:
         now, epoch = self._tracker.now_ms(), self._gateway.ring_epoch()
-        self._context.send(_message(tuple(keys), is_all, complete_ms, now, epoch))
+        message = _message(tuple(keys), is_all, complete_ms, now, epoch)
+        self.queued_bytes += len(message)
+        self._context.send(message)
         return True
 
 

@@ -267,6 +267,17 @@ def test_copies_live_while_the_streams_that_were_used_are_heard_and_agree() -> N
     assert len(copies) == 0
 
 
+def test_a_slow_first_response_does_not_age_all_later_ones() -> None:
+    copies, time = live()
+    source = TrackedStream(NearWatch(copies, (), is_direct=True, now=time), lambda _: None)
+    time.now += 2 * LIVE_SECONDS
+    while source.asked:
+        heard(source, time.now)
+        source.receive(TRACKED)
+    heard(source, time.now)
+    assert source.until == time.now + LIVE_SECONDS
+
+
 @dataclass
 class Stream:
     """The keys that a node tracks for the client, and its messages that have not arrived."""

@@ -16,6 +16,7 @@ from cacheservice.node.shard import events as events_module
 from cacheservice.ring import Ring, RingMember
 from cacheservice.server.watch import HEARTBEAT_MS
 from cacheservice.testing import LocalCluster
+from cacheservice.util.remote_clock import RemoteClock
 from cacheservice.v1 import admin_pb2, cluster_pb2
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.admin_pb2_grpc import AdminServiceStub
@@ -286,3 +287,16 @@ async def test_watchers_are_bounded(nodes: Nodes, monkeypatch: pytest.MonkeyPatc
         while nodes.watchers("n1"):
             await asyncio.sleep(0.01)
     assert (await nodes.watch("n1").next()).HasField("heartbeat")
+
+
+async def test_a_peer_whose_first_message_is_slow_is_watched_anew(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await nodes.start("n1", "n2")
+    delays_ms = iter([3_600_000])
+    monkeypatch.setattr(
+        "cacheservice.server.watch.RemoteClock", lambda at: RemoteClock(at - next(delays_ms, 0))
+    )
+    watch = nodes.watch("n1", this_node_only=False)
+    heard = await watch.until(lambda each: each.node == "n2" and each.HasField("heartbeat"))
+    assert heard.moment_ms >= watch.seen[0].moment_ms
