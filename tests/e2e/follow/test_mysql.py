@@ -124,6 +124,7 @@ def test_a_logged_statement_flushes_what_it_can_reach(database: Mysql) -> None:
         + "ALTER TABLE users ADD p int, ADD FOREIGN KEY (p) REFERENCES parent (id) ON DELETE CASCADE;"
         "CREATE VIEW v AS SELECT * FROM users; CREATE PROCEDURE touch() UPDATE v SET n = n + 1;"
         "CREATE FUNCTION f() RETURNS int DETERMINISTIC BEGIN CALL touch; RETURN NULL; END;"
+        "CREATE FUNCTION café() RETURNS int DETERMINISTIC RETURN f();"
         "CREATE VIEW calling AS SELECT f() AS id;"
         "CREATE TRIGGER harmless AFTER INSERT ON audited FOR EACH ROW DELETE FROM sums;"
         "CREATE TRIGGER harmful AFTER INSERT ON `a-b` FOR EACH ROW CALL touch()"
@@ -138,6 +139,8 @@ def test_a_logged_statement_flushes_what_it_can_reach(database: Mysql) -> None:
             "INSERT INTO `a-b` VALUES (1)": "at once",
             "INSERT INTO sums SELECT * FROM calling": "at once",
             "DO f()": "at once",
+            "INSERT INTO sums VALUES (cafe())": "at once",
+            "INSERT INTO sums VALUES (càfe())": "at once",
             **({"CREATE TABLE made AS SELECT f() AS id": "at once"} if database.is_mariadb else {}),
             "DELETE FROM parent": "at once",
             "INSERT INTO `a-b` VALUES (2); DROP TRIGGER harmful": "at once",
@@ -163,8 +166,34 @@ def test_the_log_names_the_rights_with_which_a_statement_flushes_nothing(
             assert flush_after(feed, database, insert) == "gradually"
             database.sql(re.findall(r"GRANT [^)]*", caplog.text)[-1] + f" TO {user}")
         assert flush_after(feed, database, insert) == ""
+        checksum = "REPLACE INTO sums SELECT COUNT(user) FROM mysql.db"
+        assert flush_after(feed, database, AS_STATEMENT + checksum) == ""
         assert flush_after(feed, database, AS_STATEMENT + "UPDATE v SET n = 5") == "gradually"
         assert flush_after(feed, database, AS_STATEMENT + "DO f()") == "at once"
+
+
+def test_an_unlogged_trigger_is_noticed(database: Mysql, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("cacheservice.tools.follow.mysql.reach._MAX_AGE_SECONDS", 0)
+    database.sql("CREATE TABLE t (id int)")
+    insert = AS_STATEMENT + "INSERT INTO t VALUES (1)"
+    with source_of(database.url).open(TABLES) as feed:
+        assert flush_after(feed, database, insert) == ""
+        database.sql("SET sql_log_bin = 0; CREATE TRIGGER g AFTER INSERT ON t FOR EACH ROW DELETE FROM users")
+        assert flush_after(feed, database, insert) == "at once"
+
+
+def test_old_fractions_of_seconds_flush_until_they_are_converted(database: Mysql) -> None:
+    if not database.is_mariadb:
+        pytest.skip("only MariaDB has this format")
+    database.sql(
+        "SET GLOBAL mysql56_temporal_format = OFF; ALTER TABLE users ADD t time(6) FIRST;"
+        "SET GLOBAL mysql56_temporal_format = ON"
+    )
+    with source_of(database.url).open(TABLES) as feed:
+        assert feed.poll().flushes
+        assert "FORCE" in str(feed.problems)
+        flush_after(feed, database, "ALTER TABLE users FORCE")
+        assert flush_after(feed, database, "UPDATE users SET n = 1") == ""
 
 
 def test_the_check_names_collations_and_proxies(database: Mysql) -> None:

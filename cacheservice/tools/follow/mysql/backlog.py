@@ -69,7 +69,7 @@ class Backlog:
         self._received = self._file + offset
         self._read_reach = read_reach
         self._reach: Reach | None = None
-        """Read when a statement needs it, and kept until the next migration."""
+        """Read when a statement needs it, and kept at most until the next migration."""
         self._reach_position = 0
         """That of the last one that a statement has relied on."""
         self._has_checksums = False
@@ -253,7 +253,8 @@ class Backlog:
     def _write(self, transaction: Commit, write: Write, schema: str, statement: str) -> None:
         named = [write.table] if write.table else Index(self.catalog.tables).find(schema, write.among)
         self._flush_named(transaction, named)
-        self._reach = self._reach or self._read_reach()
+        if not self._reach or self._reach.is_old:
+            self._reach = self._read_reach()
         try:
             self._flush_named(transaction, self._reach.changed_by(write, schema, statement))
             self._reach_position = self._reach.position

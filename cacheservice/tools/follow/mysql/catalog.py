@@ -219,6 +219,15 @@ class Catalog:
             )
         elif kinds[0][1] not in ENGINES:
             problem = Problem(f"{schema}.{name} has no rows of its own; map the tables that hold them")
+        elif any(row[3].endswith(") /* mariadb-5.3 */") for row in rows):  # The log lacks their sizes.
+            problem = Problem(
+                f"{schema}.{name} has fractions of seconds in an old format, so its rows cannot be read",
+                (
+                    "SET GLOBAL mysql56_temporal_format = ON",
+                    f"ALTER TABLE {_quoted(schema)}.{_quoted(name)} FORCE",
+                ),
+                "this copies the table, and blocks writes to it meanwhile",
+            )
         elif schema in self._ignored.split(",") or (
             self._included and schema not in self._included.split(",")
         ):

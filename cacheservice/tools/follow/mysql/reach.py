@@ -7,6 +7,8 @@ grammar, and the catalog does not even keep the quotes of a body intact.
 from __future__ import annotations
 
 import re
+import time
+import unicodedata
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
@@ -18,7 +20,9 @@ from cacheservice.tools.follow.transactions import MAX_BYTES
 
 _WORD: Final = re.compile(r"(?:/\*m?!\d*)?([a-z0-9_$]+)")
 _GRANT: Final = re.compile(r"GRANT ([A-Z_, ]+) ON (\S+) TO ")
+_ACCENT: Final = re.compile("[\u0300-\u036f]")
 _ROW_BYTES: Final = 256
+_MAX_AGE_SECONDS: Final = 60.0
 
 
 class Unseen(Exception):
@@ -26,18 +30,19 @@ class Unseen(Exception):
 
 
 class Index:
-    """Names, to be found in texts."""
+    """Names, to be found in texts. The server ignores the accents in that of a routine."""
 
     def __init__(self, names: Iterable[Name]) -> None:
-        self._by_word: defaultdict[str, list[Name]] = defaultdict(list)
+        self._by_word: defaultdict[str, list[tuple[Name, str]]] = defaultdict(list)
         for name in names:
-            self._by_word[max(_words(name[1]), key=len)].append(name)
+            for spelling in {name[1], _unaccented(name[1])}:
+                self._by_word[max(_words(spelling), key=len)].append((name, spelling))
 
     def find(self, schema: str, text: str) -> Iterator[Name]:
-        words = _words(text)
+        words = _words(text if text.isascii() else f"{text} {_unaccented(text)}")
         for word in words:
-            for name in self._by_word.get(word, ()):
-                if _words(name[1]) <= words and (name[0] == schema or _words(name[0]) <= words):
+            for name, spelling in self._by_word.get(word, ()):
+                if _words(spelling) <= words and (name[0] == schema or _words(name[0]) <= words):
                     yield name
 
 
@@ -61,6 +66,12 @@ class Reach:
         self._programs = Index({*self._views, *self._routines})
         self.position = position_of(*database.log_status()[:2])
         """The definitions may already show any statement before it."""
+        self._read_at = time.monotonic()
+
+    @property
+    def is_old(self) -> bool:
+        """The log does not show what is defined with sql_log_bin = 0, as by a restored dump."""
+        return time.monotonic() - self._read_at >= _MAX_AGE_SECONDS
 
     def changed_by(self, write: Write, schema: str, statement: str) -> set[Name]:
         """Returns the tables that the statement may change. Raises Unseen."""
@@ -124,6 +135,8 @@ class Reach:
         ]:
             for name, _, body in self._rows(database, source, columns):
                 bodies[name].append(body)
+        # MariaDB's own view calls nothing, and the right to see it would reveal the passwords' hashes.
+        self._views.pop(("mysql", "user"), None)
         for name, _, schema, child in self._rows(
             database,
             "referential_constraints WHERE CONCAT(update_rule, delete_rule) REGEXP 'CASCADE|SET'",
@@ -139,6 +152,10 @@ class Reach:
                 yield (row[0].lower(), row[1].lower()), row[0], *row[2:]
         if self._room < 0:
             raise Unseen(f"the server's definitions exceed {MAX_BYTES:,} bytes")
+
+
+def _unaccented(text: str) -> str:
+    return _ACCENT.sub("", unicodedata.normalize("NFD", text))
 
 
 def _words(text: str) -> set[str]:

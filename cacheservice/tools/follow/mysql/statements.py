@@ -15,8 +15,8 @@ Name = tuple[str, str]
 """A database and a table, in lower case, because the server may ignore it."""
 
 _TOKEN: Final = re.compile(
-    r"""/\*M?!\d*|\*/|/\*.*?\*/|(?:--\s|\#)[^\n]*"""
-    r"""|(`(?:[^`]|``)*`|"(?:[^"\\]|\\.|"")*"|'(?:[^'\\]|\\.)*'|[\w$\x80-\U0010ffff]+|\S)""",
+    r"""/\*M?!\d*|\*/|/\*.*?\*/|(?:--(?![^\0- \x7f])|\#)[^\n]*"""
+    r"""|(`(?:[^`]|``)*`|\[(?:[^]]|]])*]|"(?:[^"\\]|\\.|"")*"|'(?:[^'\\]|\\.)*'|[\w$\x80-\U0010ffff]+|\S)""",
     re.DOTALL,
 )
 _SPACE: Final = re.compile(r"\s")
@@ -39,13 +39,14 @@ _NOT_TABLES: Final = re.compile(
 _KEEPS_ROWS: Final = re.compile(
     r"add (index|key|unique|fulltext|spatial|foreign|check|partition)\b"
     r"|add constraint (?!(\S+ )?primary )"  # Without a strict sql_mode, a primary key replaces NULL.
-    r"|(drop|rename) (index|key|check|primary)\b|alter |(enable|disable) keys|force$"
-    r"|(algorithm|lock|comment|auto_increment|row_format|stats_\w+)\b|engine (= )?innodb$"
-    r"|(default )?(character set|charset|collate)\b|key_block_size|partition by|remove partitioning"
+    r"|(drop|rename) (index|key|check|primary)\b|alter (?!.* set (in)?visible)|(enable|disable) keys|force$"
+    r"|(algorithm|lock|comment|auto_increment|row_format|stats_\w+|key_block_size"
+    r"|(default )?(character set|charset|collate))\b(?!.* engine (?!(= )?innodb))"  # Options need no commas.
+    r"|engine (= )?innodb$|partition by|remove partitioning"
     r"|(coalesce|analyze|optimize|rebuild|check) partition|reorganize partition .* less than"
 )
 _REDEFINES: Final = re.compile(r"modify |change (column )?[`\"]?(\S+?)[`\"]? [`\"]?\2[`\"]? |convert to char")
-_CHANGES_COLUMNS: Final = re.compile(r"(add|drop) (?!partition|system)|rename column|change ")
+_CHANGES_COLUMNS: Final = re.compile(r"(add|drop) (?!partition|system)|rename column|change |alter ")
 _OPTIONS: Final = r"(?: (?:low_priority|high_priority|delayed|ignore))*+"
 _TARGET: Final = r"([^\s.(]\S*(?: \. \S+)?+)"
 _ALIAS: Final = r"(?: as)?(?: [\w`]+)?"
@@ -141,7 +142,8 @@ def effect_of(words: str, default_schema: str, *, is_unclear: bool = False) -> E
 def _names(default_schema: str, texts: list[str]) -> tuple[Name, ...]:
     paths = ([default_schema, *map(_unquoted, text.split(" . "))] for text in texts)
     found = tuple((path[-2], path[-1]) for path in paths)
-    return UNKNOWN.tables if any("\ufffd" in "".join(name) for name in found) else found
+    # MariaDB accepts `.users`, of which only the dot arrives here.
+    return UNKNOWN.tables if any("." in name or "\ufffd" in "".join(name) for name in found) else found
 
 
 def _clauses(words: str) -> list[str]:
@@ -169,4 +171,4 @@ def _level(clause: str) -> int:
 
 def _unquoted(word: str) -> str:
     word = word.replace("\0", " ")
-    return word[1:-1].replace(word[0] * 2, word[0]) if word[0] in '`"' else word
+    return word[1:-1].replace(word[-1] * 2, word[-1]) if word[0] in '`"[' else word
