@@ -37,7 +37,7 @@ class _GradualFlush:
 
 
 class Repeats:
-    """A cluster has room for few gradual flushes, so those of a table are merged, ever more if they go on."""
+    """Queues invalidations by table. It merges a table's gradual flushes: a cluster has room for few."""
 
     def __init__(self, delay: float, max_bytes: int = MAX_BYTES) -> None:
         self._delay = delay

@@ -1,4 +1,4 @@
-"""Turns the binary log into invalidations, and holds them until their transactions are visible. No I/O."""
+"""Turns the binary log into invalidations, and holds them until their transactions are visible."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ class Backlog:
         self._reach: Reach | None = None
         """Read when a statement needs it, and kept at most until the next migration."""
         self._reach_position = 0
-        """That of the last one that a statement has relied on."""
+        """The log position of the latest `Reach` that a statement has relied on."""
         self._has_checksums = False
         self._open: Commit | None = None
         self._prepared: dict[events.Xid, Commit] = {}

@@ -26,7 +26,10 @@ class Definition(NamedTuple):
 
 
 def compare(old: dict[str, Definition], new: dict[str, Definition], *, is_strict: bool) -> int:
-    """Returns a level of `statements`. With a strict sql_mode, a value that does not fit is an error."""
+    """Returns what a migration from the `old` to the `new` columns has changed, such as CHANGES_ROWS.
+
+    With a strict sql_mode, a value that does not fit fails the migration, instead of being cut.
+    """
     levels = [_compare(each, new[name], is_strict=is_strict) for name, each in old.items() if name in new]
     return max([KEEPS_ROWS if old and list(old) == list(new) else CHANGES_COLUMNS, *levels])
 

@@ -159,5 +159,5 @@ def _unaccented(text: str) -> str:
 
 
 def _words(text: str) -> set[str]:
-    """Only ASCII counts, which is the same in all character sets. A name without any is in every text."""
+    """Returns the ASCII words, which all character sets share, and "" to match names without any."""
     return {"", *_WORD.findall(text.lower())}
