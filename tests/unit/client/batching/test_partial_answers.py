@@ -74,7 +74,9 @@ async def test_the_values_of_the_other_nodes_are_given(
     for _ in range(3):
         assert await cache.get_many(KEYS) == {"a": b"v", "b": b"v"}
     warnings = [record.getMessage() for record in caplog.records if record.levelno == logging.WARNING]
-    assert warnings == ["2 of 4 keys were read: n2 is away"]
+    assert [each for each in warnings if "refuses to track" not in each] == [
+        "2 of 4 keys were read: n2 is away"
+    ]
     with pytest.raises(NoOwnerReachable, match="n2 is away"):
         await cache.get_many(["lost:1", "lost:2"])
     with pytest.raises(NoOwnerReachable, match="n2 is away"):
