@@ -9,7 +9,6 @@ from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from itertools import product
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -416,7 +415,7 @@ async def test_new_rules_and_new_tokens_cost_no_calls(
 @pytest.fixture
 def no_refill(monkeypatch: pytest.MonkeyPatch) -> None:
     """What a caller has used of its rate does not come back."""
-    monkeypatch.setattr(access, "time", SimpleNamespace(monotonic=lambda: 1.0))
+    monkeypatch.setattr(access, "monotonic", lambda: 1.0)
 
 
 @pytest.mark.usefixtures("no_refill")
