@@ -19,6 +19,7 @@ from cacheservice.cli.main import app
 from cacheservice.testing import NodeProcess, wait_until
 from cacheservice.testing.mysql import Mysql
 from cacheservice.tools.follow.mapping import parse_mapping
+from cacheservice.tools.follow.mysql.feed import MysqlFeed
 from cacheservice.tools.follow.source import CannotFollow
 from tests.e2e.follow.histories import SEEDS, check_history
 from tests.e2e.follow.running import (
@@ -173,13 +174,20 @@ def test_the_log_names_the_rights_with_which_a_statement_flushes_nothing(
 
 
 def test_an_unlogged_trigger_is_noticed(database: Mysql, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("cacheservice.tools.follow.mysql.reach._MAX_AGE_SECONDS", 0)
+    monkeypatch.setattr("cacheservice.tools.follow.mysql.backlog._RECHECK_SECONDS", 600)
     database.sql("CREATE TABLE t (id int)")
     insert = AS_STATEMENT + "INSERT INTO t VALUES (1)"
     with source_of(database.url).open(TABLES) as feed:
-        assert flush_after(feed, database, insert) == ""
+        assert isinstance(feed, MysqlFeed)
+        for _ in range(2):
+            assert flush_after(feed, database, insert) == ""
         database.sql("SET sql_log_bin = 0; CREATE TRIGGER g AFTER INSERT ON t FOR EACH ROW DELETE FROM users")
+        assert flush_after(feed, database, insert) == ""
+        feed._backlog._rechecks_at = 0
+        assert list(feed.poll().flushes) == list(TABLES)
         assert flush_after(feed, database, insert) == "at once"
+        feed._backlog._rechecks_at = 0
+        assert not feed.poll().flushes
 
 
 def test_old_fractions_of_seconds_flush_until_they_are_converted(database: Mysql) -> None:

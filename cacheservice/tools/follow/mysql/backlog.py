@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import logging
 import re
+import time
 from collections.abc import Callable, Container, Iterable, Iterator
 from functools import lru_cache, partial
 from struct import unpack_from
-from typing import Final
+from typing import Final, NamedTuple
 
 from cacheservice.tools.follow.mapping import Table
 from cacheservice.tools.follow.mysql import events, statements
@@ -27,8 +28,20 @@ _XA_END: Final = re.compile(r"xa (commit|rollback) x '(\w*)' , x '(\w*)'")
 _DEFINES: Final = re.compile(r"(create|alter|drop|rename|grant|revoke|set) (?!temporary )")
 _UNDEFINES: Final = re.compile(r"(create or replace|alter|drop|rename) (?!user |role )")
 _MAX_LOGGED: Final = 1_000
+_RECHECK_SECONDS: Final = 5.0
+_STATEMENT_BYTES: Final = 512
 
 _log = logging.getLogger(__name__)
+
+
+class _Statement(NamedTuple):
+    """A logged write that was judged by definitions from before it; see `Backlog.recheck`."""
+
+    write: Write
+    schema: str
+    text: str
+    flushed: set[Name] | None
+    """The mapped tables that it has flushed; None for all."""
 
 
 class Commit(Transaction):
@@ -45,6 +58,11 @@ class Commit(Transaction):
         self.altered: list[Table] = []
         """The tables whose columns are compared with the next catalog."""
         self.is_strict = False
+        self.to_recheck: list[_Statement] = []
+
+    def add_to_recheck(self, statement: _Statement) -> None:
+        self.to_recheck.append(statement)
+        self._size += _STATEMENT_BYTES + len(statement.text) * (1 if statement.text.isascii() else 4)
 
 
 class Backlog:
@@ -72,6 +90,9 @@ class Backlog:
         """Read when a statement needs it, and kept at most until the next migration."""
         self._reach_position = 0
         """The log position of the latest `Reach` that a statement has relied on."""
+        self._taken = Commit(0, "", is_standalone=True)
+        """Collects the statements of taken transactions for `recheck`."""
+        self._rechecks_at = 0.0
         self._has_checksums = False
         self._open: Commit | None = None
         self._prepared: dict[events.Xid, Commit] = {}
@@ -118,7 +139,25 @@ class Backlog:
         visible = [each for each in self.committed if is_visible(each)]
         self.committed = [each for each in self.committed if not is_visible(each)]
         self._size = sum(each.size for each in self.committed)
+        for commit in visible:
+            for statement in commit.to_recheck:
+                self._taken.add_to_recheck(statement)
         return visible
+
+    def recheck(self) -> Transaction:
+        """Judges the taken statements by the present definitions if that is due, and returns further flushes.
+
+        The log does not show what is defined with sql_log_bin = 0, as by a restored dump. Reading all
+        definitions for each statement would burden the server, so those of some seconds share one reading.
+        """
+        taken = self._taken
+        if not taken.to_recheck or (time.monotonic() < self._rechecks_at and taken.size <= MAX_BYTES):
+            return Transaction()
+        self._taken, self._reach = Commit(0, "", is_standalone=True), self._read_reach()
+        self._rechecks_at = time.monotonic() + _RECHECK_SECONDS
+        for statement in taken.to_recheck:
+            self._flush_reached(taken, self._reach, statement)
+        return taken
 
     def replace_catalog(self, catalog: Catalog, position: int, taken: list[Commit]) -> None:
         """Takes a catalog that shows the taken migrations, and adds their flushes."""
@@ -220,6 +259,7 @@ class Backlog:
             prepared = self._prepared.pop(xid, None)
             if match[1] == "commit" and prepared:
                 transaction.take_over(prepared)
+                transaction.to_recheck = prepared.to_recheck
             elif match[1] == "commit":
                 self._give_up(transaction, self.catalog.columns, "the commit of an earlier XA transaction")
             transaction.xid, transaction.is_standalone = xid, True
@@ -253,13 +293,26 @@ class Backlog:
     def _write(self, transaction: Commit, write: Write, schema: str, statement: str) -> None:
         named = [write.table] if write.table else Index(self.catalog.tables).find(schema, write.among)
         self._flush_named(transaction, named)
-        if not self._reach or self._reach.is_old:
+        if not self._reach or (self._reach.position < self._received and transaction.size > MAX_BYTES // 2):
             self._reach = self._read_reach()
-        try:
-            self._flush_named(transaction, self._reach.changed_by(write, schema, statement))
+        flushed = self._flush_reached(transaction, self._reach, _Statement(write, schema, statement, set()))
+        if flushed is not None:
             self._reach_position = self._reach.position
+        if self._reach.position < self._received:
+            transaction.add_to_recheck(_Statement(write, schema, statement, flushed))
+
+    def _flush_reached(self, transaction: Commit, reach: Reach, statement: _Statement) -> set[Name] | None:
+        """Flushes what the statement reaches, and has not flushed yet. Returns its new `flushed`."""
+        write, schema, text, flushed = statement
+        if flushed is None:
+            return None
+        try:
+            reached = reach.changed_by(write, schema, text) & self.catalog.tables.keys()
         except Unseen as error:
             self._give_up(transaction, self.catalog.columns, f"a statement ({error})")
+            return None
+        self._flush_named(transaction, reached - flushed)
+        return reached
 
     def _flush_named(self, transaction: Commit, names: Iterable[Name]) -> None:
         for name in names:
@@ -301,9 +354,8 @@ class Backlog:
         transaction.gradual_flushes |= dict.fromkeys(tables, "unknown_event")
         if what not in self._logged and len(self._logged) < _MAX_LOGGED:
             self._logged.add(what)
-            _log.warning(
-                "cannot tell which rows are changed by %s, in transaction %s", what, transaction.gtid
-            )
+            where = transaction.gtid and f", in transaction {transaction.gtid}"
+            _log.warning("cannot tell which rows are changed by %s%s", what, where)
 
 
 def _flush(transaction: Commit, tables: Iterable[Table], reason: str) -> None:

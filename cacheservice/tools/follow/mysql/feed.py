@@ -143,7 +143,7 @@ class MysqlFeed:
         if any(each.changes_catalog for each in visible):
             self._flush_unstreamed(migrations)
             backlog.replace_catalog(Catalog(database, self._tables), self.end(), visible)
-        return [*visible, migrations]
+        return [*visible, migrations, backlog.recheck()]
 
     def end(self) -> int:
         end = position_of(*self._database.log_status()[:2])
@@ -155,7 +155,7 @@ class MysqlFeed:
     def poll(self) -> Transaction:
         self._check_server()
         self._setting_problems = list(setting_problems(self._database))
-        changes = Transaction()
+        changes = self._backlog.recheck()
         self._flush_unstreamed(changes)
         return changes
 

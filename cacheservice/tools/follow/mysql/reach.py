@@ -7,7 +7,6 @@ grammar, and the catalog does not even keep the quotes of a body intact.
 from __future__ import annotations
 
 import re
-import time
 import unicodedata
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
@@ -22,7 +21,6 @@ _WORD: Final = re.compile(r"(?:/\*m?!\d*)?([a-z0-9_$]+)")
 _GRANT: Final = re.compile(r"GRANT ([A-Z_, ]+) ON (\S+) TO ")
 _ACCENT: Final = re.compile("[\u0300-\u036f]")
 _ROW_BYTES: Final = 256
-_MAX_AGE_SECONDS: Final = 60.0
 
 
 class Unseen(Exception):
@@ -66,12 +64,6 @@ class Reach:
         self._programs = Index({*self._views, *self._routines})
         self.position = position_of(*database.log_status()[:2])
         """The definitions may already show any statement before it."""
-        self._read_at = time.monotonic()
-
-    @property
-    def is_old(self) -> bool:
-        """The log does not show what is defined with sql_log_bin = 0, as by a restored dump."""
-        return time.monotonic() - self._read_at >= _MAX_AGE_SECONDS
 
     def changed_by(self, write: Write, schema: str, statement: str) -> set[Name]:
         """Returns the tables that the statement may change. Raises Unseen."""
