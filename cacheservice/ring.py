@@ -141,14 +141,7 @@ class Ring:
 
     def owns(self, node_id: str, keys: Collection[str]) -> bool:
         """Whether the node is the primary of all the keys."""
-        # Replication needs the table of all owners next, so only one has to be in the processor's cache.
-        count = self.replication_factor
-        table = self._tables.get(count) or self._table(count)
-        for key in keys:
-            owners = table.owners_at(slot_of(key, self.colocated)) or self._resolve(table, key, count)
-            if not owners or owners[0] != node_id:
-                return False
-        return True
+        return self.holds(node_id, keys, 1)
 
     def holds(self, node_id: str, keys: Collection[str], count: int) -> bool:
         """Whether the node is among the `count` nodes that hold each of the keys."""

@@ -20,7 +20,6 @@ class SpaceSaving:
     def __init__(self, capacity: int) -> None:
         if capacity < 1:
             raise ValueError(f"capacity must be at least 1, got {capacity}")
-        self.total = 0.0
         self._capacity = capacity
         self._counts: dict[str, float] = {}
         self._errors: dict[str, float] = {}
@@ -32,7 +31,6 @@ class SpaceSaving:
 
     def add(self, key: str, weight: float = 1.0) -> None:
         """Counts one occurrence. Weights are positive."""
-        self.total += weight
         counts = self._counts
         count = counts.get(key)
         if count is not None:
@@ -65,7 +63,6 @@ class SpaceSaving:
 
     def scale(self, factor: float) -> None:
         """Multiplies all weights so far by `factor`."""
-        self.total *= factor
         for weights in (self._counts, self._errors):
             for key in weights:
                 weights[key] *= factor

@@ -23,15 +23,14 @@ def test_the_error_is_within_its_bound(occurrences: list[tuple[str, int]], capac
         exact[key] += weight
         assert len(counts) <= capacity
     assert len(counts) == min(capacity, len(exact))
-    assert counts.total == exact.total()
     certain = dict(counts.certain())
     for number in range(30):
         key = f"k{number}"
         least, most = counts.bounds(key)
         assert least <= exact[key] <= most
-        assert most - least <= counts.total / capacity
+        assert most - least <= exact.total() / capacity
         assert certain.get(key, 0) == least
-        if exact[key] > counts.total / capacity:
+        if exact[key] > exact.total() / capacity:
             assert key in certain
 
 
@@ -48,7 +47,6 @@ def test_scaling_is_as_if_all_had_been_counted_so(
         scaled.add(key, weight)
         other.add(key, weight)
     assert dict(scaled.certain()) == dict(other.certain())
-    assert scaled.total == other.total
 
 
 def test_a_capacity_of_nothing_is_refused() -> None:
