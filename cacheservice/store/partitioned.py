@@ -79,10 +79,11 @@ class PartitionedStore:
         return chain.from_iterable(store.invalidate_tag(tags, version, is_spared) for store in self._stores)
 
     def invalidate_prefix(
-        self, prefix: str, version: int, is_spared: Callable[[str], bool] | None = None
+        self, prefixes: list[str], version: int, is_spared: Callable[[str], bool] | None = None
     ) -> Iterator[list[RemovedEntry]]:
-        stores = [self._part(prefix)] if ":" in prefix else self._stores
-        return chain.from_iterable(store.invalidate_prefix(prefix, version, is_spared) for store in stores)
+        for store in self._stores:
+            if own := [each for each in prefixes if ":" not in each or self._part(each) is store]:
+                yield from store.invalidate_prefix(own, version, is_spared)
 
     def scan(self, prefix: str, now: int, start: int = 0) -> Iterator[tuple[int, list[FoundEntry]]]:
         for base, store in self._from(start):

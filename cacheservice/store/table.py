@@ -99,10 +99,16 @@ class Table:
         rows = self._rows
         return [slot for slot in range(first, min(end, self.end)) if rows[slot * _FIELDS + _HASH] != _FREE]
 
-    def keys_with(self, prefix: str, first: int, end: int) -> list[str]:
-        """Returns the keys that begin with `prefix` in the slots from `first` to before `end`."""
-        keys = [self.key(slot) for slot in self.slots_between(first, end)]
-        return [key for key in keys if key.startswith(prefix)] if prefix else keys
+    def keys_with(self, prefix: bytes, first: int, end: int) -> list[str]:
+        """Returns the keys that begin with the UTF-8 `prefix` in the slots from `first` to before `end`."""
+        rows, keys = self._rows, []
+        for slot in range(first, min(end, self.end)):
+            row = slot * _FIELDS
+            if rows[row + _HASH] == _FREE or i64(rows[row + _KEY_SIZE]) < len(prefix):
+                continue
+            if _has_at(self._pages[slot >> PAGE_SHIFT], i64(rows[row + _START]), prefix):
+                keys.append(self.key(slot))
+        return keys
 
     def key(self, slot: int) -> str:
         return self._encoded_key(slot).decode()
@@ -314,6 +320,14 @@ def _matches(tables: list[Table], wanted: vec[i64]) -> tuple[list[Table], vec[i6
             slots[i] = i64(tables[i]._rows[slots[i] * _FIELDS + _NEXT])
         active = vec[i64]([i for i in active if slots[i]])
     return holders, matches
+
+
+def _has_at(page: bytes, start: i64, text: bytes) -> bool:
+    """Like `page.startswith(text, start)`, but without a call or an object. The page must be long enough."""
+    left: i64 = len(text)
+    while left and page[start + left - 1] == text[left - 1]:  # Keys differ most at the end of a prefix.
+        left -= 1
+    return not left
 
 
 def _prefetch(page: bytes, start: i64, size: i64) -> i64:

@@ -1,7 +1,8 @@
 """Lets invalidations that meet share their calls to all nodes, as a database's group commit shares a sync.
 
-One that finds no other begins at once. Those that arrive while it is being announced form the next batch. So
-batches grow with the load, and none waits for the sweep of an earlier batch, which may be long.
+One that finds no other begins at once, and those that arrive meanwhile form the next batch. So batches grow
+with the load. Tags wait until the batch ahead is announced. Prefixes wait until it has ended, because most of
+their cost is the walk through all keys.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ class Invalidation(NamedTuple):
 
 
 Execute = Callable[[Invalidation, asyncio.Event], Awaitable[BatchResult]]
-"""Executes an invalidation on all nodes, and sets the event once it is announced."""
+"""Executes an invalidation on all nodes, and sets the event if the next may begin before its end."""
 
 
 class _Batch:
@@ -56,7 +57,7 @@ class _Batch:
         self.room = TOMBSTONES_PER_REQUEST
         """Number of patterns that may still join; negative once the batch has begun."""
         self.is_shared = False
-        self.announced = asyncio.Event()
+        self.next_may_begin = asyncio.Event()
 
     def accepts(self, asked: Invalidation) -> bool:
         """Whether there is room, and the deadlines are similar. The earliest one holds for all."""
@@ -112,12 +113,12 @@ class InvalidationBatcher:
         batches, batch = self._batches[group], _Batch(first)
 
         def ended(_: object) -> None:
-            batch.announced.set()
+            batch.next_may_begin.set()
             batches.remove(batch)
             if not batches:
                 del self._batches[group]
 
-        begun = (each for each in batches if each.room < 0 and not each.announced.is_set())
+        begun = (each for each in batches if each.room < 0 and not each.next_may_begin.is_set())
         batch.task = asyncio.create_task(self._run(batch, next(begun, None)))
         batch.task.add_done_callback(ended)
         batches.append(batch)
@@ -127,8 +128,8 @@ class InvalidationBatcher:
         if ahead is not None:
             with suppress(TimeoutError):  # The batch ahead may have far more time to wait for a stalled node.
                 async with asyncio.timeout(batch.first.timeout_ms / 1_000 * MAX_WAIT_SHARE):
-                    await ahead.announced.wait()
+                    await ahead.next_may_begin.wait()
         batch.room, batch.is_shared = -1, len(batch.callers) > 1
         patterns = dict.fromkeys(pattern for each in batch.callers for pattern in each.patterns)
         earliest = min(batch.callers, key=lambda each: each.deadline)
-        return await self._execute(earliest._replace(patterns=list(patterns)), batch.announced)
+        return await self._execute(earliest._replace(patterns=list(patterns)), batch.next_may_begin)

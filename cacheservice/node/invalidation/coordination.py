@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Coroutine, Iterator, Sequence
+from collections.abc import Callable, Collection, Coroutine, Hashable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from itertools import groupby
@@ -27,6 +27,7 @@ from cacheservice.errors import (
     NotOnDisk,
     NotReady,
 )
+from cacheservice.keys import namespace_of
 from cacheservice.node.cluster.agreement import HEARTBEAT_MS, Agreement
 from cacheservice.node.cluster.configuration import Configuration, Flush
 from cacheservice.node.cluster.ownership import Ownership
@@ -55,8 +56,6 @@ from cacheservice.node.shard.tombstones import (
 
 MAX_COORDINATED = 2_000
 """A node begins no invalidation for an account while it coordinates this many of its tags and prefixes."""
-MAX_SHARED_ENTRIES = 200
-"""An invalidation that may cover more of this node's entries does not join others in a batch."""
 MAX_SYNC_MS = 10_000
 """Limits the wait for the disk after a peer has sent range tombstones. Normally, it times out first."""
 CONCURRENT_SWEEPS = 32
@@ -208,25 +207,22 @@ class Invalidations:
         self, kind: RangeKind, patterns: list[str], timeout_ms: int, over_ms: int = 0
     ) -> Coroutine[Any, Any, InvalidationResult]:
         """Like `invalidate`, but only in this region: the observer does not learn of it."""
-        deadline = self._clock.now_ms() + timeout_ms
-        if over_ms:
-            return self._flush(kind, patterns, over_ms, timeout_ms, deadline)
-        return self._invalidate(kind, patterns, timeout_ms, deadline)
+        asked = Invalidation(kind, patterns, timeout_ms, self._clock.now_ms() + timeout_ms)
+        return self._flush(asked, over_ms) if over_ms else self._invalidate(asked)
 
-    async def _flush(
-        self, kind: RangeKind, patterns: list[str], over_ms: int, timeout_ms: int, deadline: int
-    ) -> InvalidationResult:
+    async def _flush(self, asked: Invalidation, over_ms: int) -> InvalidationResult:
         """Removes the entries that are not volatile at once, and begins a gradual flush of the others.
 
         In this order, clients that repeat a failed call do not fill the configuration with flushes.
         """
+        kind, patterns = asked.kind, asked.patterns
         gradual = [RangeTombstone(FLUSHED_KINDS[kind], pattern, 0) for pattern in dict.fromkeys(patterns)]
         with before_any_effect():
             self._require_available(gradual)
         result, durable = InvalidationResult(0, tuple(self.recently_dead())), _DURABLE_KINDS.get(kind)
         has_durable = any(self._covered(RangeTombstone(durable, each, 0)) for each in patterns if durable)
         if durable and has_durable:
-            result = await self._invalidate(durable, patterns, timeout_ms, deadline)
+            result = await self._invalidate(asked._replace(kind=durable))
         request = self._shard.random.randrange(1, 1 << 62)
         flushes = [
             Flush(kind, each.pattern, over_ms, 0, 0, request, self._account_for(kind, each.pattern))
@@ -234,7 +230,7 @@ class Invalidations:
         ]
         try:
             if flushes:
-                await self.flusher.begin(flushes, deadline - timeout_ms // 10)
+                await self.flusher.begin(flushes, asked.give_up_at)
         except CacheServiceError as error:  # No client needs to hold back its writes for volatile keys.
             error.metadata[INVALIDATION_KEY] = APPLIED if has_durable else REFUSED
             raise
@@ -245,32 +241,35 @@ class Invalidations:
         is_local = kind is plain_kind(kind)
         return self._shard.account() if is_local else self._shard.budgets.accounts.of(pattern)
 
-    async def _invalidate(
-        self, kind: RangeKind, patterns: list[str], timeout_ms: int, deadline: int
-    ) -> InvalidationResult:
+    async def _invalidate(self, asked: Invalidation) -> InvalidationResult:
         admission = self._admissions[self._shard.account()]
         with before_any_effect():
-            await admission.enter(len(patterns), timeout_ms // 2)
-        # The other callers of a batch would have to wait for a long sweep.
-        may_share = self._sweeps.estimate(kind, patterns) <= MAX_SHARED_ENTRIES
-        group = (kind, CALLER.get()) if may_share else object()
+            await admission.enter(len(asked.patterns), asked.timeout_ms // 2)
         try:
-            return await self._batcher.invalidate(Invalidation(kind, patterns, timeout_ms, deadline), group)
+            return await self._batcher.invalidate(asked, self._batch_group(asked.kind, asked.patterns))
         finally:
-            admission.leave(len(patterns))
+            admission.leave(len(asked.patterns))
 
-    async def _invalidate_batch(self, batch: Invalidation, is_announced: asyncio.Event) -> BatchResult:
+    def _batch_group(self, kind: RangeKind, patterns: list[str]) -> Hashable:
+        """Returns a value that is equal for the invalidations that may share a batch."""
+        if not self._sweeps.covers_few(kind, patterns):
+            return object()  # The other callers would have to wait for its long sweep.
+        # Another namespace may be unavailable, or be in a larger partition of the store.
+        namespace = namespace_of(patterns[0]) if plain_kind(kind) is RangeKind.PREFIX else ""
+        return kind, CALLER.get(), namespace
+
+    async def _invalidate_batch(self, batch: Invalidation, next_may_begin: asyncio.Event) -> BatchResult:
         try:
-            return await self._coordinate(batch, is_announced)
+            return await self._coordinate(batch, next_may_begin)
         except NoOwnerReachable as error:
             # A tag may cover any key. Those that are still served must not stay stale for the others' sake.
             is_refused = batch.kind is RangeKind.TAG and error.metadata.get(INVALIDATION_KEY) == REFUSED
             if is_refused and self._covered(RangeTombstone(RangeKind.VOLATILE_TAG, "", 0)):
                 with suppress(CacheServiceError):
-                    await self._coordinate(batch._replace(kind=RangeKind.VOLATILE_TAG), is_announced)
+                    await self._coordinate(batch._replace(kind=RangeKind.VOLATILE_TAG), next_may_begin)
             raise
 
-    async def _coordinate(self, batch: Invalidation, is_announced: asyncio.Event) -> BatchResult:
+    async def _coordinate(self, batch: Invalidation, next_may_begin: asyncio.Event) -> BatchResult:
         deadline, give_up_at = batch.deadline, batch.give_up_at
         removed, is_first = Counter[str](), True
         announced = [RangeTombstone(batch.kind, pattern, 0) for pattern in batch.patterns]
@@ -282,7 +281,8 @@ class Invalidations:
                 if announcement is None:
                     continue
                 await self._until_available(announced, give_up_at)
-            is_announced.set()
+            if plain_kind(batch.kind) is RangeKind.TAG:
+                next_may_begin.set()
             if announcement.closed_at <= deadline and self._clock.now_ms() < announcement.open_until:
                 result, is_complete = await self._execute(announcement, deadline, give_up_at)
                 removed, is_first = removed + result.removed, False
@@ -575,7 +575,7 @@ class Invalidations:
 
         The range tombstones are already recorded, so nobody would remove the entries later.
         """
-        if not self._sweeps.estimate(tombstones[0].kind, [each.pattern for each in tombstones]):
+        if not self._sweeps.may_cover_any(tombstones[0].kind, [each.pattern for each in tombstones]):
             self._publish(tombstones)
             done = asyncio.get_running_loop().create_future()
             done.set_result(Counter())

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator
 from heapq import heappush, heapreplace
-from math import inf
 from typing import NamedTuple
 
 from cacheservice.clock import Clock
@@ -15,6 +14,7 @@ from cacheservice.node.shard.compression import Compression, size_of
 from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone, plain_kind
 from cacheservice.store import PartitionedStore, Store, Usage, dead_before
 from cacheservice.store.entry import contents_bytes, is_collection, value_start
+from cacheservice.store.prefixes import Prefixes
 from cacheservice.store.store import RemovedEntry
 from cacheservice.util.scheduler import Scheduler
 
@@ -23,6 +23,9 @@ OTHERS = "*"
 FEW_ENTRIES = 2_000
 RECOUNT_MS = 10_000
 """Time for which the sizes of namespaces and databases are reused, in a store of at least FEW_ENTRIES."""
+FEW_TAGGED = 200
+FEW_IN_SAMPLE = 4
+"""Of about 160 keys. Removing that share of all entries takes a few times as long as finding them."""
 _SIZES_PER_STEP = 128
 
 
@@ -49,11 +52,20 @@ class Sweeps:
         self._usage: Usage = {}
         self._counts_at = 0
 
-    def estimate(self, kind: RangeKind, patterns: list[str]) -> float:
-        """Returns at once an upper bound of the entries with these tags; infinity for prefixes."""
-        if plain_kind(kind) is not RangeKind.TAG:
-            return inf
-        return sum(sum(map(part.tag_filter.count, patterns)) for part in self._store.parts.values())
+    def may_cover_any(self, kind: RangeKind, patterns: list[str]) -> bool:
+        """Whether any entry may have one of the tags or prefixes. Only tags can be ruled out at once."""
+        return plain_kind(kind) is not RangeKind.TAG or self._count_tagged(patterns) > 0
+
+    def covers_few(self, kind: RangeKind, patterns: list[str]) -> bool:
+        """Estimates at once whether these tags, or prefixes of one namespace, would add little to a sweep."""
+        if plain_kind(kind) is RangeKind.TAG:
+            return self._count_tagged(patterns) <= FEW_TAGGED
+        prefixes = Prefixes(patterns)
+        sample = next(self._store.parts[self._store.part_of(prefixes.common)].keys_with(prefixes.common), [])
+        return ":" in prefixes.common and len(prefixes.select(sample)) <= FEW_IN_SAMPLE
+
+    def _count_tagged(self, tags: list[str]) -> int:
+        return sum(sum(map(part.tag_filter.count, tags)) for part in self._store.parts.values())
 
     async def remove(
         self,
@@ -65,17 +77,17 @@ class Sweeps:
 
         Calls `counts` with each key and one range tombstone that covers it, and returns by pattern how often
         that was true. By tag, it costs as much as the same number of deletions; by prefix, it also looks at
-        every key.
+        every key, once for all prefixes.
         """
         by_pattern, version = {each.pattern: each for each in tombstones}, tombstones[0].version
         steps: Iterator[list[RemovedEntry]]
         if plain_kind(tombstones[0].kind) is RangeKind.TAG:
             steps = self._store.invalidate_tag(list(by_pattern), version, is_spared)
         else:
+            prefixes = Prefixes(by_pattern)
             steps = (
-                [(key, (prefix,)) for key, _ in step]
-                for prefix in by_pattern
-                for step in self._store.invalidate_prefix(prefix, version, is_spared)
+                [(key, (prefixes.shortest_of(key) or "",)) for key, _ in step]
+                for step in self._store.invalidate_prefix(list(by_pattern), version, is_spared)
             )
         counted: Counter[str] = Counter()
         await self._scheduler.pause("invalidation")

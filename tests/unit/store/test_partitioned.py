@@ -71,8 +71,8 @@ def test_invalidation_reaches_every_part(store: PartitionedStore) -> None:
 def test_a_prefix_with_its_namespace_looks_at_one_part(store: PartitionedStore) -> None:
     for key in ("user:10", "user:11", "user:20", "user", "session:1"):
         store.set(key, packed())
-    assert [len(keys) for keys in store.invalidate_prefix("user:1", LATEST)] == [2]
-    assert sum(map(len, store.invalidate_prefix("us", LATEST))) == 2
+    assert [len(keys) for keys in store.invalidate_prefix(["user:1"], LATEST)] == [2]
+    assert sum(map(len, store.invalidate_prefix(["us"], LATEST))) == 2
     assert sorted(store) == ["session:1"]
 
 

@@ -471,7 +471,7 @@ def test_an_invalidation_finds_what_was_there_when_it_began_although_segments_sp
     segments = len(list(places(store)))
     removed = 0
     others = count()
-    for step in store.invalidate_tag(["red"], 1) if by == "tag" else store.invalidate_prefix("p:", 1):
+    for step in store.invalidate_tag(["red"], 1) if by == "tag" else store.invalidate_prefix(["p:"], 1):
         removed += len(step)
         for number in islice(others, 2 * len(step)):
             store.set(f"q:{number}", PLAIN)
@@ -529,7 +529,7 @@ def test_a_pass_finds_each_entry_once_although_segments_merge(kind: str, steps: 
         "scan": ([key for _, key, _ in found] for _, found in store.scan("", 0)),
         "walk": ([key for key, _ in found] for _, found in store.walk()),
         "ranked_keys": store.ranked_keys(),
-        "invalidation": ([key for key, _ in found] for found in store.invalidate_prefix("p:", 1)),
+        "invalidation": ([key for key, _ in found] for found in store.invalidate_prefix(["p:"], 1)),
     }
     first = list(islice(passes[kind], steps))
     maintain(store, 0)
@@ -605,7 +605,7 @@ def test_a_step_removes_few_large_entries(by: str) -> None:
         "expiry": iter(lambda: store.maintain(TICK_MS), False),
         "eviction": iter(lambda: store.maintain(0), False),
         "tag": store.invalidate_tag(["red"], 1),
-        "prefix": store.invalidate_prefix("p:", 1),
+        "prefix": store.invalidate_prefix(["p:"], 1),
     }
     assert [len(store) for _ in steps[by]][:5] == [8, 6, 4, 2, 0]
 
@@ -675,7 +675,7 @@ def test_a_step_of_an_invalidation_by_prefix_or_a_scan_looks_at_one_segment(most
     ends = [end for end, _ in store.scan("p:", 0)]
     assert ends == sorted(set(ends))
     assert ends[-1] == 1 << HASH_BITS
-    assert max(map(len, store.invalidate_prefix("p:", 1))) <= most_in_a_segment
+    assert max(map(len, store.invalidate_prefix(["p:"], 1))) <= most_in_a_segment
     assert list(store.scan("p:", 0, 1 << HASH_BITS)) == []
 
 

@@ -126,11 +126,11 @@ class StoreAgainstDict(RuleBasedStateMachine):
         tagged = {key for key in self._up_to(version) if tag in unpack(Packed(self.held()[key])).tags}
         self._invalidate(self.store.invalidate_tag([tag], version), tagged)
 
-    @rule(prefix=PREFIXES, age=st.integers(0, 5))
-    def invalidate_prefix(self, prefix: str, age: int) -> None:
+    @rule(prefixes=st.lists(PREFIXES, max_size=4), age=st.integers(0, 5))
+    def invalidate_prefix(self, prefixes: list[str], age: int) -> None:
         version = max(0, self.version - age)
-        found = {key for key in self._up_to(version) if key.startswith(prefix)}
-        self._invalidate(self.store.invalidate_prefix(prefix, version), found)
+        found = {key for key in self._up_to(version) if key.startswith(tuple(prefixes))}
+        self._invalidate(self.store.invalidate_prefix(prefixes, version), found)
 
     @rule(prefix=PREFIXES, page=st.integers(1, 5))
     def scan_by_pages(self, prefix: str, page: int) -> None:

@@ -345,6 +345,25 @@ async def test_tags_that_meet_share_their_calls_and_keep_their_counts(cluster: C
     assert [size for _, target, size in tombstones_sent(cluster) if target == "n2"] == [1, 3]
 
 
+async def test_prefixes_that_meet_share_one_walk_and_keep_their_counts(cluster: Cluster) -> None:
+    await cluster.execute("n1", *(Set(key, b"v") for key in ("page:a1", "page:a2", "page:\xe4", "page:c")))
+    stats = cluster.nodes["n2"].shard.scheduler.stats
+    await invalidate(cluster, "n1", RangeKind.PREFIX, "page:none")
+    steps_of_one = stats["invalidation"].steps
+    prefixes = ("page:a", "page:b", "page:a1", "page:\xe4")
+    done = await asyncio.gather(*(invalidate(cluster, "n1", RangeKind.PREFIX, each) for each in prefixes))
+    assert [each.removed for each in done] == [2, 0, 0, 1]
+    assert stats["invalidation"].steps == 2 * steps_of_one
+    assert (await invalidate(cluster, "n1", RangeKind.PREFIX, "page:")).removed == 1
+
+
+@pytest.mark.parametrize("other", ["user:", "page:a", "us"])
+async def test_a_large_or_foreign_prefix_travels_alone(cluster: Cluster, other: str) -> None:
+    prefixes = ("user:a", other, "user:b")
+    await asyncio.gather(*(invalidate(cluster, "n1", RangeKind.PREFIX, each) for each in prefixes))
+    assert sorted(size for _, target, size in tombstones_sent(cluster) if target == "n2") == [1, 2]
+
+
 async def test_a_cancelled_invalidation_leaves_its_batch_to_the_others(cluster: Cluster) -> None:
     await cluster.execute("n1", Set("page:1", b"v", tags=("page",)))
     gone, stays = (
@@ -364,7 +383,7 @@ async def test_a_hurried_invalidation_does_not_fail_a_patient_one(cluster: Clust
 
 
 async def test_a_large_tag_travels_alone(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(coordination, "MAX_SHARED_ENTRIES", 5)
+    monkeypatch.setattr("cacheservice.node.shard.sweeps.FEW_TAGGED", 5)
     await asyncio.gather(*(invalidate(cluster, "n1", RangeKind.TAG, tag) for tag in ("a", "t", "b")))
     assert sorted(size for _, target, size in tombstones_sent(cluster) if target == "n2") == [1, 2]
 

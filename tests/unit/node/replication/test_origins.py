@@ -104,7 +104,7 @@ async def test_an_old_value_may_move_under_the_prefix_afterwards(cluster: Cluste
     await cluster.one("n1", transaction(f"RENAME b:{{k}} {KEY}"))
     for node in cluster.nodes.values():
         [tombstone] = node.shard.range_tombstones
-        assert not any(node.shard.store.invalidate_prefix("a:", tombstone.version))
+        assert not any(node.shard.store.invalidate_prefix(["a:"], tombstone.version))
     assert len(cluster.holders(KEY)) == 2
 
 
