@@ -23,7 +23,7 @@ class KeyTally:
 
     imported: int = 0
     kept: int = 0
-    """Keys that the cluster already had, or that an application deleted during the import."""
+    """Keys that the cluster already had, perhaps from an attempt that failed, or that were deleted since."""
     gone: int = 0
     """Keys that had expired, or were removed or invalidated, in the source."""
     not_selected: int = 0

@@ -26,6 +26,7 @@ from cacheservice.tools.importers.source import KeyBatch, Position, SourceFailed
 from cacheservice.tools.importers.tally import KeyCount, KeyTally
 from cacheservice.tools.importers.writer import EXCEEDS_MESSAGE_LIMIT, EntryWriter
 from tests.e2e.processes import short_leases
+from tests.waiting import until
 
 MAX_VALUE_BYTES = 100_000
 
@@ -326,6 +327,8 @@ async def test_keys_whose_primary_changes_are_imported_by_the_next_attempt() -> 
             if "n2" in cluster.servers:
                 await client.delete_many(keys[:20])
                 await cluster.remove("n2")
+                # A write that the new term interrupts is stored too, but its next attempt counts it as kept.
+                await until(lambda: cluster.servers["n1"]._node.ownership.configuration.members == {"n1"})
             return dict.fromkeys(wanted, SourceValue(b"imported", 0))
 
         writer = EntryWriter(client, SystemClock())

@@ -77,7 +77,10 @@ def alone(request: pytest.FixtureRequest, stack: AsyncExitStack, connect: Connec
 
 async def relayed(stack: AsyncExitStack) -> tuple[Relay, str]:
     """Starts a node, and returns a relay to it with the relay's address."""
-    relay = await Relay.start(split_address(address_of(await started(stack)))[1], stack)
+    server = await started(stack)
+    # A node refuses retries whose first attempt may precede its own start, and estimates that time early.
+    server._node.shard.completions._started -= 10_000
+    relay = await Relay.start(server.port, stack)
     return relay, f"127.0.0.1:{relay.port}"
 
 
