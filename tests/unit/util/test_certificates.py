@@ -40,6 +40,12 @@ def test_what_is_in_the_files(tls: Tls) -> None:
     assert Certificates(Tls(tls.ca)).current() == (pems.ca, None, None)
 
 
+@pytest.mark.parametrize("name", [".cache", "cache..svc", "x" * 64, "a\0"])
+def test_a_malformed_server_name_is_refused(tls: Tls, name: str) -> None:
+    with pytest.raises(ValueError, match=r"^tls\.server_name must be a host name"):
+        Certificates(replace(tls, server_name=name))
+
+
 @pytest.mark.parametrize("field", ["ca", "cert", "key"])
 def test_files_that_cannot_be_used_are_refused_by_name(tls: Tls, tmp_path: Path, field: str) -> None:
     garbage = tmp_path / "garbage"
