@@ -30,6 +30,16 @@ C_FLAGS = (
     *("-fno-expensive-optimizations", "-fno-gcse", "-fno-schedule-insns2", "-fno-tree-vectorize"),
     *(("-fno-plt",) if sys.platform == "linux" else ()),
 )
+COLD_FUNCTIONS = (
+    *("CPy_AddTraceback", "CPy_AttributeError", "CPy_Raise", "CPy_TypeError", "CPy_TypeErrorTraceback"),
+    *("CPyError_OutOfMemory", "CPyTagged_Add_", "CPyTagged_IsEq_", "CPyTagged_IsLt_", "CPyTagged_Multiply_"),
+    *("CPyTagged_Subtract_", "CPyTagged_DecRef", "CPyTagged_IncRef"),
+)
+"""mypyc's functions for errors and for integers beyond 62 bits.
+
+The C compiler moves the branches that call them out of each function. A node wakes with cold processor
+caches, and then has fewer cache lines and pages to load.
+"""
 CORES = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
 
 
@@ -57,9 +67,11 @@ def join_by_package(sources: list[str]) -> list[str]:
     for source in map(Path, sorted(sources)):
         package, is_module, _ = source.name.rpartition("___")
         units[source.with_name(f"{package}.unit.c") if is_module else source].append(source)
+    cold = "".join(f"__typeof__({name}) {name} __attribute__((cold));\n" for name in COLD_FUNCTIONS)
+    head = f'#include "CPy.h"\n#ifdef __GNUC__\n{cold}#endif\n'
     for unit, parts in units.items():
         if unit not in parts:
-            unit.write_text("".join(f'#include "{part.name}"\n' for part in parts))
+            unit.write_text(head + "".join(f'#include "{part.name}"\n' for part in parts))
     sizes = {str(unit): sum(part.stat().st_size for part in parts) for unit, parts in units.items()}
     return sorted(sizes, key=sizes.__getitem__, reverse=True)
 
