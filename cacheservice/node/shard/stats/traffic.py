@@ -29,12 +29,14 @@ DELETE: Final = -2
 _MISS: Final = int(GetOutcome.MISS)
 KEYS_PER_STEP: Final = 12
 """Number of sampled keys that are counted in one step."""
+MIN_QUEUED_KEYS: Final = 6 * KEYS_PER_STEP
+"""Number of sampled keys from which counting begins. Waking the scheduler costs more than one step."""
 MAX_BUFFERED_KEYS: Final = 1_000
 """Number of sampled keys that may wait for the scheduler. Beyond it, a request has to count some."""
 
-Sample = tuple[int, Sequence[str], Sequence[int], Sequence[int], str]
+Sample = tuple[int, Sequence[str], Sequence[int], Sequence[int], str, int]
 """A buffered sample: its weight; the keys; for each key the GetOutcome, WRITE or DELETE; for each key the
-milliseconds of loading saved; and the caller."""
+milliseconds of loading saved; the caller; and the time."""
 
 
 class TrafficCounters:
@@ -139,7 +141,7 @@ class Traffic(Sampler):
                 end = start + KEYS_PER_STEP
                 self.record(keys[start:end], kinds[start:end], saved_ms[start:end], now)
             return
-        self._buffer.append((self.weight, keys, kinds, saved_ms, CALLER.get()))
+        self._buffer.append((self.weight, keys, kinds, saved_ms, CALLER.get(), now))
         self._recorded_at = now
         self._buffered_keys += len(keys)
         for row, kind in enumerate(kinds):
@@ -147,7 +149,8 @@ class Traffic(Sampler):
                 self.observer.missed(self.name_of(keys[row]), keys[row], self.weight, now)
         if self._buffered_keys >= (KEYS_PER_STEP if self.call_soon is None else MAX_BUFFERED_KEYS):
             self._count(KEYS_PER_STEP, now)
-        self._queue_step()
+        if self._buffered_keys >= MIN_QUEUED_KEYS:
+            self._queue_step()
 
     def _queue_step(self) -> None:
         if self._buffered_keys >= KEYS_PER_STEP and not self._is_queued and self.call_soon is not None:
@@ -180,13 +183,14 @@ class Traffic(Sampler):
             self.places(-self.skip, now)
         namespaces = self.namespaces
         while self._buffer and wanted > 0:
-            weight, keys, kinds, saved_ms, caller = self._buffer.popleft()
+            weight, keys, kinds, saved_ms, caller, time = self._buffer.popleft()
             wanted -= len(keys)
             self._buffered_keys -= len(keys)
-            self._hot.count(keys, weight, now)
-            read = [key for key, kind in zip(keys, kinds, strict=True) if kind not in (WRITE, DELETE)]
-            self._hourly.count(read, weight, now)
+            self._hot.count(keys, weight, time)
+            read = [key for row, key in enumerate(keys) if kinds[row] not in (WRITE, DELETE)]
+            self._hourly.count(read, weight, time)
             own = self.by_caller[self._callers.use(caller)]
-            for key, kind, saved in zip(keys, kinds, saved_ms, strict=True):
+            for row, key in enumerate(keys):
+                kind, saved = kinds[row], saved_ms[row]
                 namespaces.counters[namespaces.use(namespace_of(key))].count(weight, kind, saved)
                 own.count(weight, kind, saved)
