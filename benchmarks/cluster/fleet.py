@@ -3,6 +3,7 @@
 near    the nodes' CPU time at 1,000 writes a second, beside near caches that hold other keys (goal: 1.5)
 hits    a near cache's hits beside ten unrelated tag invalidations a second (goal: 0.95)
 tags    1,000 tag invalidations a second from many clients
+prefix  invalidations of prefixes that match none of 300,000 keys: one at a time, and 50 that meet
 reads   a hot key, and get_many of one and two keys, beside lone gets
 worker  the connections of one client
 
@@ -163,6 +164,24 @@ async def tags(ours: Ours, _: argparse.Namespace) -> None:
     )
 
 
+async def prefix(ours: Ours, _: argparse.Namespace) -> None:
+    prefixes = (f"user:{number}:" for number in itertools.count())
+
+    async def cost_ms(together: int) -> float:
+        before = sum(ours.cpu_seconds())
+        await asyncio.gather(*map(cache.invalidate_prefix, itertools.islice(prefixes, together)))
+        return 1e3 * (sum(ours.cpu_seconds()) - before) / together / len(ours.pids)
+
+    async with Client(ours.targets, **ours.options) as cache:
+        for page in range(300):
+            await cache.set_many({f"user:p{page}:{number}": b"v" for number in range(1_000)})
+        rounds = [(await cost_ms(1), await cost_ms(INVALIDATORS)) for _ in range(ROUNDS)]
+    alone, met = map(median, zip(*rounds, strict=True))
+    print(
+        f"a prefix costs each node {alone:.1f} ms alone, {met:.1f} ms among others; ratio {met / alone:.2f}"
+    )
+
+
 def reads(ours: Ours, _: argparse.Namespace) -> None:
     keys = itertools.cycle(ours.work.keys)
     with SyncClient(ours.targets, **ours.options) as cache:
@@ -213,7 +232,7 @@ def worker(ours: Ours, _: argparse.Namespace) -> None:
 
 
 PARTS: dict[str, Callable[[Ours, argparse.Namespace], Any]] = {
-    part.__name__: part for part in (near, hits, tags, reads, worker)
+    part.__name__: part for part in (near, hits, tags, reads, worker, prefix)
 }
 
 
