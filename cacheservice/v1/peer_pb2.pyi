@@ -43,6 +43,10 @@ class _FlatPeerKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_FlatPeer
     """As `forward` with one hop left, a Get of `key` whose known_version is `version` -> `outcome`, `value`, `version`,
     the time to live in `first`, the age in `second`, and held_bytes in `third`. Any other result is a ForwardResponse.
     """
+    FLAT_PEER_KIND_WRITE: _FlatPeerKind.ValueType  # 6
+    """As `forward` with one hop left, the first attempt of a write of `key`. `value` is a serialised ExchangeRequest with
+    only `flat`, which has the request id and the deadline -> as for that FlatKind. An error is in a ForwardResponse.
+    """
 
 class FlatPeerKind(_FlatPeerKind, metaclass=_FlatPeerKindEnumTypeWrapper):
     """What a FlatPeerRequest asks for. Any other outcome than the one described gets the response of `owned` or
@@ -60,6 +64,10 @@ FLAT_PEER_KIND_OTHER_COPY: FlatPeerKind.ValueType  # 4
 FLAT_PEER_KIND_GET_ENTRY: FlatPeerKind.ValueType  # 5
 """As `forward` with one hop left, a Get of `key` whose known_version is `version` -> `outcome`, `value`, `version`,
 the time to live in `first`, the age in `second`, and held_bytes in `third`. Any other result is a ForwardResponse.
+"""
+FLAT_PEER_KIND_WRITE: FlatPeerKind.ValueType  # 6
+"""As `forward` with one hop left, the first attempt of a write of `key`. `value` is a serialised ExchangeRequest with
+only `flat`, which has the request id and the deadline -> as for that FlatKind. An error is in a ForwardResponse.
 """
 Global___FlatPeerKind: _TypeAlias = FlatPeerKind  # noqa: Y015
 

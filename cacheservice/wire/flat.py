@@ -39,6 +39,7 @@ PEER_GET: Final = 1
 PLAIN_COPY: Final = 3
 OTHER_COPY: Final = 4
 PEER_GET_ENTRY: Final = 5
+PEER_WRITE: Final = 6
 
 _FLAT_TAG: Final = 0x7A
 """The tag of `flat` in ExchangeRequest and in ExchangeResponse. Other tags are literals below."""

@@ -64,7 +64,8 @@ class Replica:
 
         A change that must be durable, but is not within the sender's `timeout_ms`, counts as not stored.
         """
-        self._agreement.admit(sender, term)
+        if not self._ownership.is_settled_in(term):
+            self._agreement.admit(sender, term)
         changes = self._without_doubts(changes)
         ownership, disk = self._ownership, self._shard.disk
         keys = [change.key for change in changes]

@@ -97,7 +97,7 @@ class PeerRequest(PendingReply[Any]):
         """Returns the result, given the responses to this request's rows."""
         return rows
 
-    def to_flat(self) -> FlatPeerRequest | None:
+    def to_flat(self, _peer_clock: ServerClock, /) -> FlatPeerRequest | None:
         """Returns a request of one row as a flat message (wire/flat.py); None if it cannot be one."""
         return None
 
@@ -315,7 +315,7 @@ class RequestBatcher:
         """Sends the requests in one message. Returns False if the call has ended instead."""
         try:
             self._start(requests, now)
-            message = self._flat(requests[0]) if len(requests) == 1 else None
+            message = self._flat(requests[0], call) if len(requests) == 1 else None
             message = message or self._serialize(requests, call)
             trailer = requests[0].take_trailer()
             if trailer is None:
@@ -341,10 +341,10 @@ class RequestBatcher:
             self._silent_since = now
             self._expire_by(now + SILENT_SECONDS)
 
-    def _flat(self, request: PeerRequest) -> bytes | None:
+    def _flat(self, request: PeerRequest, call: OpenCall) -> bytes | None:
         """Returns the flat message of a request that travels alone, or None if it needs the other form."""
         is_small = len(request.rows) == 1 and request.size < MAX_FLAT_BYTES
-        flat = request.to_flat() if is_small and not request.traces else None
+        flat = request.to_flat(call.clock) if is_small and not request.traces else None
         if flat is None:
             return None
         request.was_sent = True

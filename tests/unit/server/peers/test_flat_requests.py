@@ -2,17 +2,35 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import AsyncExitStack
 from typing import Any
 
 import pytest
 
-from cacheservice.errors import InvalidArgument
+from cacheservice.errors import InvalidArgument, NotACounter, NotReady
 from cacheservice.node.cluster.transport import PeerUnreachable
-from cacheservice.node.operations import Change, Get, GetOutcome, GetResult, Set, SetResult
+from cacheservice.node.operations import (
+    Change,
+    Delete,
+    DeleteOutcome,
+    DeleteResult,
+    Get,
+    GetOutcome,
+    GetResult,
+    Increment,
+    IncrementResult,
+    Operation,
+    Result,
+    Set,
+    SetResult,
+)
 from cacheservice.node.shard.columns import Reads
+from cacheservice.rpc.deadlines import ServerClock, clock_ms
 from cacheservice.server.app import NodeServer
 from cacheservice.server.codecs.decode import MAX_AGE_MS
+from cacheservice.server.codecs.flat import write_request
+from cacheservice.server.peers.dispatcher import ForwardRequest, Route
 from cacheservice.store import Entry, Packed, unpack
 from cacheservice.v1.peer_pb2 import PeerServiceExchangeResponse
 from cacheservice.wire.flat import MAX_FLAT_BYTES, PEER_GET, PLAIN_COPY, FlatPeerRequest
@@ -55,6 +73,48 @@ async def test_a_forwarded_entry(servers: list[NodeServer], primary: int, size: 
             assert isinstance(each, GetResult)
             each.ttl_ms, each.age_ms = each.ttl_ms + each.age_ms, 0
         assert alone == batched
+
+
+@pytest.mark.parametrize("primary", [0, 1])
+async def test_forwarded_writes(servers: list[NodeServer], primary: int) -> None:
+    transport, key, shard = servers[0]._transport, key_of(servers[primary]), servers[primary]._node.shard
+
+    async def forward(write: Operation) -> Result:
+        assert write_request(write) is not None
+        return (await transport.forward("n2", [write], hops_left=1, **PATIENT))[0]
+
+    for size in (0, *range(MAX_FLAT_BYTES - 100, MAX_FLAT_BYTES + 1, 10)):
+        assert await forward(Set(key, bytes(size), 600_000, 5_000)) == SetResult(True, shard.version(key), 2)
+        entry = unpack(Packed(shard.store.peek(key, shard.clock.now_ms()) or b""))
+        assert (len(entry.value), entry.expires - entry.created, entry.stale_ms) == (size, 600_000, 5_000)
+    assert isinstance(await forward(Increment(key)), NotACounter)
+    assert isinstance(await forward(Set("", b"")), InvalidArgument)
+    for outcome in (DeleteOutcome.DELETED, DeleteOutcome.NOT_FOUND):
+        assert await forward(Delete(key)) == DeleteResult(outcome, shard.version(key))
+    assert await forward(Increment(key, if_present=True)) == IncrementResult(0, 0)
+    once = Increment(key, -(2**63), 5, 600_000)
+    once.request_id = 7
+    for _ in range(2):
+        assert await forward(once) == IncrementResult(5 - 2**63, shard.version(key))
+    once.retry_window_ms = 1
+    assert write_request(once) is None
+
+
+async def test_a_write_is_refused_after_its_deadline_or_term(servers: list[NodeServer]) -> None:
+    exchange, transport, key = servers[1]._peer._exchange, servers[0]._transport, key_of(servers[1])
+    request = ForwardRequest(Route(transport._headers, "n2", 0, ""), [Set(key, b"v")], 1, 60_000, False)
+    clock = ServerClock()
+    clock.observe(clock_ms())
+    await clock.is_known
+    request.deadline = asyncio.get_running_loop().time()
+    late = request.to_flat(clock)
+    assert late is not None
+    response = exchange.begin(late, exchange.open_stream(None))
+    assert isinstance(response, bytes)
+    assert "deadline" in PeerServiceExchangeResponse.FromString(response).error.message
+    [refused] = await transport.forward("n2", [Set(key, b"v")], hops_left=1, term=1, **PATIENT)
+    assert isinstance(refused, NotReady)
+    assert not servers[1]._node.shard.holds(key)
 
 
 async def test_forwarded_columns_keep_times_request_ids_and_errors(servers: list[NodeServer]) -> None:
