@@ -13,7 +13,7 @@ from cacheservice.testing import ProcessCluster
 from tests.e2e.processes import PATIENT, settled
 from tests.e2e.test_elasticity import Load, drain
 
-BASELINE = "3c9a47d1dc8dbe129ef4eed583bfeb9577c3bd1b"
+BASELINE = "11bf9a896190b19a7f7cd30361c19ab7f3df1890"
 """The commit to upgrade from.
 
 Until 0.1.0 is tagged, a change of the peer protocol or of the files keeps no fallback: commit the change, and
