@@ -170,7 +170,7 @@ class FeedSession:
         """When no loader has a snapshot from before the start any more."""
         self._repeats = Repeats(config.repeat_after)
         self._passed = feed.start
-        """The position at the last tick. It precedes all that is taken or polled since."""
+        """The final position at the last tick. It precedes all that is taken or polled since."""
         self._work: Counter[Table] = Counter()
         """Keys and tags since the last tick."""
         self._skipped: set[Table] = set()
@@ -241,7 +241,7 @@ class FeedSession:
         self._log_ends.append((now, self._feed.end()))
         self._status.retained.set(self._feed.retained_bytes)
         self._apply([self._feed.poll()])
-        self._passed = self._feed.position
+        self._passed = self._feed.final_position
         self._address.poll()
         self._shed_load(now - self._log_ends[0][0])
         self._retry_refused()

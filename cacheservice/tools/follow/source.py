@@ -41,6 +41,10 @@ class Feed(Protocol):
         """Every commit before it has been taken."""
 
     @property
+    def final_position(self) -> int:
+        """The position, at most `position`, before which no commit can cause a further flush."""
+
+    @property
     def has_commits(self) -> bool:
         """Whether there are commits that were received, and not yet taken."""
 

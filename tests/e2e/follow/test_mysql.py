@@ -183,8 +183,10 @@ def test_an_unlogged_trigger_is_noticed(database: Mysql, monkeypatch: pytest.Mon
             assert flush_after(feed, database, insert) == ""
         database.sql("SET sql_log_bin = 0; CREATE TRIGGER g AFTER INSERT ON t FOR EACH ROW DELETE FROM users")
         assert flush_after(feed, database, insert) == ""
+        assert feed.final_position < feed.position
         feed._backlog._rechecks_at = 0
         assert list(feed.poll().flushes) == list(TABLES)
+        assert feed.final_position == feed.position
         assert flush_after(feed, database, insert) == "at once"
         feed._backlog._rechecks_at = 0
         assert not feed.poll().flushes

@@ -90,8 +90,8 @@ class Backlog:
         """Read when a statement needs it, and kept at most until the next migration."""
         self._reach_position = 0
         """The log position of the latest `Reach` that a statement has relied on."""
-        self._taken = Commit(0, "", is_standalone=True)
-        """Collects the statements of taken transactions for `recheck`."""
+        self._unchecked: Commit | None = None
+        """The taken statements that await `recheck`, as one transaction that starts with the earliest."""
         self._rechecks_at = 0.0
         self._has_checksums = False
         self._open: Commit | None = None
@@ -112,6 +112,10 @@ class Backlog:
         """The position before which every commit has been taken."""
         oldest = self.committed[0] if self.committed else self._open
         return oldest.start if oldest else self._received
+
+    @property
+    def final_position(self) -> int:
+        return min(self.position, self._unchecked.start) if self._unchecked else self.position
 
     def receive(self, read: Callable[[], bytes | None]) -> bool:
         """Handles one event, if there is any."""
@@ -141,7 +145,9 @@ class Backlog:
         self._size = sum(each.size for each in self.committed)
         for commit in visible:
             for statement in commit.to_recheck:
-                self._taken.add_to_recheck(statement)
+                self._unchecked = self._unchecked or Commit(commit.start, "", is_standalone=True)
+                self._unchecked.start = min(self._unchecked.start, commit.start)
+                self._unchecked.add_to_recheck(statement)
         return visible
 
     def recheck(self) -> Transaction:
@@ -150,14 +156,14 @@ class Backlog:
         The log does not show what is defined with sql_log_bin = 0, as by a restored dump. Reading all
         definitions for each statement would burden the server, so those of some seconds share one reading.
         """
-        taken = self._taken
-        if not taken.to_recheck or (time.monotonic() < self._rechecks_at and taken.size <= MAX_BYTES):
+        unchecked = self._unchecked
+        if not unchecked or (time.monotonic() < self._rechecks_at and unchecked.size <= MAX_BYTES):
             return Transaction()
-        self._taken, self._reach = Commit(0, "", is_standalone=True), self._read_reach()
+        self._unchecked, self._reach = None, self._read_reach()
         self._rechecks_at = time.monotonic() + _RECHECK_SECONDS
-        for statement in taken.to_recheck:
-            self._flush_reached(taken, self._reach, statement)
-        return taken
+        for statement in unchecked.to_recheck:
+            self._flush_reached(unchecked, self._reach, statement)
+        return unchecked
 
     def replace_catalog(self, catalog: Catalog, position: int, taken: list[Commit]) -> None:
         """Takes a catalog that shows the taken migrations, and adds their flushes."""
@@ -293,6 +299,7 @@ class Backlog:
     def _write(self, transaction: Commit, write: Write, schema: str, statement: str) -> None:
         named = [write.table] if write.table else Index(self.catalog.tables).find(schema, write.among)
         self._flush_named(transaction, named)
+        # A new reading lies past the whole transaction, so a large one keeps no further statements.
         if not self._reach or (self._reach.position < self._received and transaction.size > MAX_BYTES // 2):
             self._reach = self._read_reach()
         flushed = self._flush_reached(transaction, self._reach, _Statement(write, schema, statement, set()))

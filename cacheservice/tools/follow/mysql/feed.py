@@ -113,6 +113,10 @@ class MysqlFeed:
         return self._backlog.position
 
     @property
+    def final_position(self) -> int:
+        return self._backlog.final_position
+
+    @property
     def has_commits(self) -> bool:
         return bool(self._backlog.committed)
 

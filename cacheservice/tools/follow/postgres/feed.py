@@ -120,6 +120,10 @@ class PostgresFeed:
         return self._backlog.position
 
     @property
+    def final_position(self) -> int:
+        return self.position
+
+    @property
     def has_commits(self) -> bool:
         return bool(self._backlog.committed)
 
