@@ -2,7 +2,7 @@
 
 One that finds no other begins at once, and those that arrive meanwhile form the next batch. So batches grow
 with the load. Tags wait until the batch ahead is announced. Prefixes wait until it has ended, because most of
-their cost is the walk through all keys.
+their cost is the walk through all keys. Neither waits beyond MAX_WAIT_SHARE.
 """
 
 from __future__ import annotations

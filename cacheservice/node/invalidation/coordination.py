@@ -27,7 +27,6 @@ from cacheservice.errors import (
     NotOnDisk,
     NotReady,
 )
-from cacheservice.keys import namespace_of
 from cacheservice.node.cluster.agreement import HEARTBEAT_MS, Agreement
 from cacheservice.node.cluster.configuration import Configuration, Flush
 from cacheservice.node.cluster.ownership import Ownership
@@ -53,6 +52,7 @@ from cacheservice.node.shard.tombstones import (
     plain_kind,
     spares,
 )
+from cacheservice.store.prefixes import Prefixes
 
 MAX_COORDINATED = 2_000
 """A node begins no invalidation for an account while it coordinates this many of its tags and prefixes."""
@@ -252,11 +252,14 @@ class Invalidations:
 
     def _batch_group(self, kind: RangeKind, patterns: list[str]) -> Hashable:
         """Returns a value that is equal for the invalidations that may share a batch."""
-        if not self._sweeps.covers_few(kind, patterns):
-            return object()  # The other callers would have to wait for its long sweep.
-        # Another namespace may be unavailable, or be in a larger partition of the store.
-        namespace = namespace_of(patterns[0]) if plain_kind(kind) is RangeKind.PREFIX else ""
-        return kind, CALLER.get(), namespace
+        alone, namespace = object(), ""
+        if plain_kind(kind) is RangeKind.PREFIX:
+            # Another namespace may be unavailable, or be in a larger partition of the store.
+            namespace, colon, _ = Prefixes(patterns).common.partition(":")
+            if not colon:
+                return alone
+        # The other callers of a batch would have to wait for a long sweep.
+        return (kind, CALLER.get(), namespace) if self._sweeps.covers_few(kind, patterns) else alone
 
     async def _invalidate_batch(self, batch: Invalidation, next_may_begin: asyncio.Event) -> BatchResult:
         try:

@@ -24,8 +24,9 @@ FEW_ENTRIES = 2_000
 RECOUNT_MS = 10_000
 """Time for which the sizes of namespaces and databases are reused, in a store of at least FEW_ENTRIES."""
 FEW_TAGGED = 200
+"""Number of entries up to which removing a tag's takes about as long as the calls between nodes."""
 FEW_IN_SAMPLE = 4
-"""Of about 160 keys. Removing that share of all entries takes a few times as long as finding them."""
+"""Likewise for a prefix and the walk through all keys, in matches among `Store.sample_keys`: 3 to 5 %."""
 _SIZES_PER_STEP = 128
 
 
@@ -60,9 +61,8 @@ class Sweeps:
         """Estimates at once whether these tags, or prefixes of one namespace, would add little to a sweep."""
         if plain_kind(kind) is RangeKind.TAG:
             return self._count_tagged(patterns) <= FEW_TAGGED
-        prefixes = Prefixes(patterns)
-        sample = next(self._store.parts[self._store.part_of(prefixes.common)].keys_with(prefixes.common), [])
-        return ":" in prefixes.common and len(prefixes.select(sample)) <= FEW_IN_SAMPLE
+        sample = self._store.parts[self._store.part_of(patterns[0])].sample_keys()
+        return len(Prefixes(patterns).select(sample)) <= FEW_IN_SAMPLE
 
     def _count_tagged(self, tags: list[str]) -> int:
         return sum(sum(map(part.tag_filter.count, tags)) for part in self._store.parts.values())

@@ -667,6 +667,15 @@ def test_a_walk_within_a_segment_finds_all_keys_although_they_move(change: str) 
     assert sorted(key for step in found for key in step) == sorted(keys[10:])
 
 
+def test_sampled_keys_are_of_any_age() -> None:
+    store = Store(1 << 30)
+    for number in range(1_000):
+        store.set(f"{'old' if number < 250 else 'new'}:{number}", pack(Entry(b"", 1, 0)))
+    sample = store.sample_keys()
+    assert len(sample) <= SLOTS_PER_STEP
+    assert sum(key.startswith("new:") for key in sample) / len(sample) == pytest.approx(0.75, abs=0.05)
+
+
 def test_a_step_of_an_invalidation_by_prefix_or_a_scan_looks_at_one_segment(most_in_a_segment: int) -> None:
     store = Store(1 << 30)
     for number in range(1_000):
