@@ -3105,7 +3105,9 @@ class InvalidateTagResponse(_message.Message):
     UNREACHABLE_FIELD_NUMBER: _builtins.int
     RING_EPOCH_FIELD_NUMBER: _builtins.int
     removed: _builtins.int
-    """Entries removed across the cluster, counted once each, not once a replica."""
+    """Entries removed across the cluster, counted once each, not once a replica. It leaves out those that a concurrent
+    request removed first, and can be too low while keys move between nodes.
+    """
     ring_epoch: _builtins.int
     """The called node's ring epoch."""
     @_builtins.property
@@ -3163,7 +3165,9 @@ class InvalidatePrefixResponse(_message.Message):
     UNREACHABLE_FIELD_NUMBER: _builtins.int
     RING_EPOCH_FIELD_NUMBER: _builtins.int
     removed: _builtins.int
-    """Entries removed across the cluster, counted once each, not once a replica."""
+    """Entries removed across the cluster, counted once each, not once a replica. It leaves out those that a concurrent
+    request removed first, and can be too low while keys move between nodes.
+    """
     ring_epoch: _builtins.int
     """The called node's ring epoch."""
     @_builtins.property

@@ -382,15 +382,13 @@ class RangeTombstones:
         """Returns the version up to which an entry with that key and these tags is invalid, or 0."""
         highest = 0
         for ramp in self.ramps:
-            if self._matches(ramp.tombstone, key, tags) and _moment(ramp, key) <= self.ramped_until:
+            if self.matches(ramp.tombstone, key, tags) and _moment(ramp, key) <= self.ramped_until:
                 # The entries that last until the end have this source version; see `SourceVersions`.
                 highest = max(highest, ramp.tombstone.version - 1)
         if self.forgotten:
             for sweep in self._sweeping:
                 version = sweep[0].version
-                if highest < version <= self.forgotten and any(
-                    self._matches(one, key, tags) for one in sweep
-                ):
+                if highest < version <= self.forgotten and any(self.matches(one, key, tags) for one in sweep):
                     highest = version
         key_length = len(key)
         for length, kind in self._groups:
@@ -415,7 +413,7 @@ class RangeTombstones:
         source = source_version_of(packed)
         earliest: int | None = None
         for ramp in self.ramps:
-            if source < ramp.tombstone.version and self._matches(ramp.tombstone, key, tags_of(packed)):
+            if source < ramp.tombstone.version and self.matches(ramp.tombstone, key, tags_of(packed)):
                 moment = _moment(ramp, key)
                 earliest = moment if earliest is None else min(earliest, moment)
         return earliest
@@ -424,11 +422,11 @@ class RangeTombstones:
         """Returns the lowest version of the flushes in progress that will remove such an entry, or 0."""
         lowest = 0
         for ramp in self.ramps:
-            if source <= ramp.tombstone.version and self._matches(ramp.tombstone, key, tags):
+            if source <= ramp.tombstone.version and self.matches(ramp.tombstone, key, tags):
                 lowest = min(lowest or ramp.tombstone.version, ramp.tombstone.version)
         return lowest
 
-    def _matches(self, tombstone: RangeTombstone, key: str, tags: Sequence[str]) -> bool:
+    def matches(self, tombstone: RangeTombstone, key: str, tags: Sequence[str]) -> bool:
         kind, pattern = tombstone.kind, tombstone.pattern
         is_match = pattern in tags if kind in _TAG_KINDS else key.startswith(pattern)
         return is_match and not spares(kind, key, self._namespaces)

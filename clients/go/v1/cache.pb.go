@@ -5914,7 +5914,8 @@ func (x *InvalidateTagRequest) GetOverSeconds() float64 {
 // The result of InvalidateTag.
 type InvalidateTagResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Entries removed across the cluster, counted once each, not once a replica.
+	// Entries removed across the cluster, counted once each, not once a replica. It leaves out those that a concurrent
+	// request removed first, and can be too low while keys move between nodes.
 	Removed uint64 `protobuf:"varint,1,opt,name=removed,proto3" json:"removed,omitempty"`
 	// Nodes that could not be reached; they are notified when they are back.
 	Unreachable []string `protobuf:"bytes,2,rep,name=unreachable,proto3" json:"unreachable,omitempty"`
@@ -6033,7 +6034,8 @@ func (x *InvalidatePrefixRequest) GetOverSeconds() float64 {
 // The result of InvalidatePrefix.
 type InvalidatePrefixResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Entries removed across the cluster, counted once each, not once a replica.
+	// Entries removed across the cluster, counted once each, not once a replica. It leaves out those that a concurrent
+	// request removed first, and can be too low while keys move between nodes.
 	Removed uint64 `protobuf:"varint,1,opt,name=removed,proto3" json:"removed,omitempty"`
 	// Nodes that could not be reached; they are notified when they are back.
 	Unreachable []string `protobuf:"bytes,2,rep,name=unreachable,proto3" json:"unreachable,omitempty"`

@@ -204,6 +204,17 @@ async def test_a_gradual_flush_is_an_invalidation(cluster: Cluster) -> None:
     assert causes == {MissCause.INVALIDATED_PREFIX}
 
 
+async def test_flushes_with_one_version_are_told_apart(cluster: Cluster) -> None:
+    keys = [f"{prefix}{number}" for prefix in "ab" for number in range(20)]
+    await cluster.execute("n1", *(Set(key, b"v") for key in keys))
+    await cluster.nodes["n1"].invalidations.invalidate(RangeKind.PREFIX, ["a", "b"], TIMEOUT_MS, 5_000)
+    await cluster.until(lambda: not any(len(node.shard.store) for node in cluster.nodes.values()))
+    for key in keys:
+        assert (
+            cluster.nodes[cluster.nodes["n1"].ownership.primary_of(key)].misses.explain(key).pattern == key[0]
+        )
+
+
 async def test_a_replica_that_takes_over_knows_of_a_deletion(cluster: Cluster) -> None:
     key = key_owned_by("n1", "n2")
     await cluster.write("n1", key, b"v")
