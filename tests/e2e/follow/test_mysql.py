@@ -20,6 +20,7 @@ from cacheservice.testing import NodeProcess, wait_until
 from cacheservice.testing.mysql import Mysql
 from cacheservice.tools.follow.mapping import parse_mapping
 from cacheservice.tools.follow.mysql.feed import MysqlFeed
+from cacheservice.tools.follow.mysql.statements import MAX_LENGTH
 from cacheservice.tools.follow.source import CannotFollow
 from tests.e2e.follow.histories import SEEDS, check_history
 from tests.e2e.follow.running import (
@@ -190,6 +191,18 @@ def test_an_unlogged_trigger_is_noticed(database: Mysql, monkeypatch: pytest.Mon
         assert flush_after(feed, database, insert) == "at once"
         feed._backlog._rechecks_at = 0
         assert not feed.poll().flushes
+        database.sql("SET sql_log_bin = 0; CREATE TABLE u (id int)")
+        assert flush_after(feed, database, AS_STATEMENT + "INSERT INTO u VALUES (1)") == ""
+        assert flush_after(feed, database, "ALTER TABLE u ADD n int") == ""
+        assert flush_after(feed, database, "DROP TABLE u") == "gradually", "it may have had a trigger"
+
+
+def test_a_statement_beyond_the_limit_flushes_unread(database: Mysql) -> None:
+    database.sql("CREATE TABLE t (s longtext)")
+    with source_of(database.url).open(TABLES) as feed:
+        for length, expected in ((MAX_LENGTH // 100, ""), (MAX_LENGTH, "gradually")):
+            insert = f"INSERT INTO t VALUES ('{'x' * length}')"
+            assert flush_after(feed, database, AS_STATEMENT + insert) == expected
 
 
 def test_old_fractions_of_seconds_flush_until_they_are_converted(database: Mysql) -> None:

@@ -27,6 +27,7 @@ _STANDALONE: Final = 1
 _XA_END: Final = re.compile(r"xa (commit|rollback) x '(\w*)' , x '(\w*)'")
 _DEFINES: Final = re.compile(r"(create|alter|drop|rename|grant|revoke|set) (?!temporary )")
 _UNDEFINES: Final = re.compile(r"(create or replace|alter|drop|rename) (?!user |role )")
+_KEEPS_PROGRAMS: Final = re.compile(r"drop index |alter table (?!.* rename (?!column |index |key ))")
 _MAX_LOGGED: Final = 1_000
 _RECHECK_SECONDS: Final = 5.0
 _STATEMENT_BYTES: Final = 512
@@ -160,7 +161,7 @@ class Backlog:
         if not unchecked or (time.monotonic() < self._rechecks_at and unchecked.size <= MAX_BYTES):
             return Transaction()
         self._unchecked, self._reach = None, self._read_reach()
-        self._rechecks_at = time.monotonic() + _RECHECK_SECONDS
+        self._rechecks_at, self._reach_position = time.monotonic() + _RECHECK_SECONDS, self._reach.position
         for statement in unchecked.to_recheck:
             self._flush_reached(unchecked, self._reach, statement)
         return unchecked
@@ -285,16 +286,24 @@ class Backlog:
                 return
         effect = statements.effect_of(words, schema, is_unclear=is_unclear)
         if effect is statements.UNKNOWN:
-            self._give_up(transaction, self.catalog.columns, f"a statement with {verb[:32]}")
+            what = f"a statement with {verb[:32]}" if verb else "a very long statement"
+            self._give_up(transaction, self.catalog.columns, what)
             self._flush_named(transaction, Index(self.catalog.tables).find(schema, statement))
             transaction.changes_catalog |= transaction.is_standalone
         else:
             self._migrate(transaction, effect)
         if transaction.changes_catalog or _DEFINES.match(words):
             transaction.is_migration, self._reach = True, None
-            if _UNDEFINES.match(words) and self._received <= self._reach_position:
+            if _UNDEFINES.match(words) and self._precedes_reading(words):
                 # It may have removed a trigger or the like before the follower looked.
                 self._give_up(transaction, self.catalog.columns, "a statement just before a migration")
+
+    def _precedes_reading(self, migration: str) -> bool:
+        """Whether an earlier statement was judged, or will be rechecked, by definitions from after it."""
+        if self._received <= self._reach_position:
+            return True
+        waiting = (self._unchecked, *self.committed, *self._prepared.values())
+        return any(each and each.to_recheck for each in waiting) and not _KEEPS_PROGRAMS.match(migration)
 
     def _write(self, transaction: Commit, write: Write, schema: str, statement: str) -> None:
         named = [write.table] if write.table else Index(self.catalog.tables).find(schema, write.among)

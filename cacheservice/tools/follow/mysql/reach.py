@@ -32,12 +32,16 @@ class Index:
 
     def __init__(self, names: Iterable[Name]) -> None:
         self._by_word: defaultdict[str, list[tuple[Name, str]]] = defaultdict(list)
+        self._vocabulary: set[str] = set()
+        """The words of all names. A long text has too many others to keep them."""
         for name in names:
             for spelling in {name[1], _unaccented(name[1])}:
                 self._by_word[max(_words(spelling), key=len)].append((name, spelling))
+                self._vocabulary |= _words(f"{name[0]} {spelling}")
 
     def find(self, schema: str, text: str) -> Iterator[Name]:
-        words = _words(text if text.isascii() else f"{text} {_unaccented(text)}")
+        found = _WORD.finditer((text if text.isascii() else f"{text} {_unaccented(text)}").lower())
+        words = {"", *(match[1] for match in found if match[1] in self._vocabulary)}
         for word in words:
             for name, spelling in self._by_word.get(word, ()):
                 if _words(spelling) <= words and (name[0] == schema or _words(name[0]) <= words):

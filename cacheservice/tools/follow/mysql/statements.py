@@ -16,9 +16,13 @@ Name = tuple[str, str]
 
 _TOKEN: Final = re.compile(
     r"""/\*M?!\d*|\*/|/\*.*?\*/|(?:--(?![^\0- \x7f])|\#)[^\n]*"""
-    r"""|(`(?:[^`]|``)*`|\[(?:[^]]|]])*]|"(?:[^"\\]|\\.|"")*"|'(?:[^'\\]|\\.)*'|[\w$\x80-\U0010ffff]+|\S)""",
+    r"""|(`(?:[^`]++|``)*+`|\[(?:[^]]++|]])*+]|"(?:[^"\\]++|\\.|"")*+"|'(?:[^'\\]++|\\.)*+'|"""
+    r"""[\w$\x80-\U0010ffff]+|\S)""",
     re.DOTALL,
 )
+"""Possessive, because each point to backtrack to takes memory."""
+MAX_LENGTH: Final = 4 * 1024 * 1024
+"""Characters of the longest statement that is read. Its tokens take many times as much memory."""
 _SPACE: Final = re.compile(r"\s")
 _OTHER_QUOTING: Final = 1 << 2 | 1 << 20
 """The bits of sql_mode for ANSI_QUOTES and NO_BACKSLASH_ESCAPES."""
@@ -82,7 +86,12 @@ UNKNOWN: Final = Effect(CHANGES_ROWS, (("", ""),))
 
 
 def words_of(statement: str) -> str:
-    """Returns the tokens in lower case, between single spaces, without comments and MariaDB's prefixes."""
+    """Returns the tokens in lower case, between single spaces, without comments and MariaDB's prefixes.
+
+    Returns "" beyond MAX_LENGTH, whose effect is UNKNOWN.
+    """
+    if len(statement) > MAX_LENGTH:
+        return ""
     words = " ".join(_SPACE.sub("\0", token) for token in _TOKEN.findall(statement.lower()) if token)
     return re.sub(
         r"^(set statement .*? for )?(analyze (format = \S+ )?(?=insert |replace |update |delete ))?",
