@@ -309,7 +309,7 @@ def take_a_step(machine: StoreAgainstDict, random: Random) -> None:
         (1, lambda: machine.wait(random.choice([1_000, LONG_MS // 2]))),
         (3, machine.maintain),
         (1, lambda: machine.invalidate_tag(tag, random.randrange(3))),
-        (1, lambda: machine.invalidate_prefix(f"{prefix}{random.randrange(8)}", random.randrange(3))),
+        (1, lambda: machine.invalidate_prefix([f"{prefix}{random.randrange(8)}"], random.randrange(3))),
         (2, lambda: machine.scan_by_pages(prefix, random.randrange(1, 6))),
         (10, lambda: machine.go_on_with_the_scan() if machine.scan else machine.begin_a_scan(prefix)),
     ]
