@@ -64,8 +64,7 @@ class Replica:
 
         A change that must be durable, but is not within the sender's `timeout_ms`, counts as not stored.
         """
-        if not self._ownership.is_settled_in(term):
-            self._agreement.admit(sender, term)
+        self._agreement.admit(sender, term)
         changes = self._without_doubts(changes)
         ownership, disk = self._ownership, self._shard.disk
         keys = [change.key for change in changes]
