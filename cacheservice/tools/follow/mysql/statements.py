@@ -51,11 +51,12 @@ _KEEPS_ROWS: Final = re.compile(
 )
 _REDEFINES: Final = re.compile(r"modify |change (column )?[`\"]?(\S+?)[`\"]? [`\"]?\2[`\"]? |convert to char")
 _CHANGES_COLUMNS: Final = re.compile(r"(add|drop) (?!partition|system)|rename column|change |alter ")
-_OPTIONS: Final = r"(?: (?:low_priority|high_priority|delayed|ignore))*+"
-_TARGET: Final = r"([^\s.(]\S*(?: \. \S+)?+)"
+# Atomic groups, because Python 3.11.2 mismatches their possessive forms.
+_OPTIONS: Final = r"(?>(?: (?:low_priority|high_priority|delayed|ignore))*)"
+_TARGET: Final = r"([^\s.(]\S*(?>(?: \. \S+)?))"
 _ALIAS: Final = r"(?: as)?(?: [\w`]+)?"
 _WRITES_ONE_TABLE: Final = re.compile(
-    rf"(?:insert|replace){_OPTIONS}(?: into)?+ {_TARGET} |update{_OPTIONS} {_TARGET}{_ALIAS} set "
+    rf"(?:insert|replace){_OPTIONS}(?>(?: into)?) {_TARGET} |update{_OPTIONS} {_TARGET}{_ALIAS} set "
     rf"|delete{_OPTIONS} from {_TARGET}{_ALIAS} (?:where |order |limit |$)|load .*? into table {_TARGET} "
 )
 
