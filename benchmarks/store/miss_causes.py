@@ -102,7 +102,7 @@ def replay(keys: Sequence[str]) -> tuple[Counter[str], Counter[str]]:
             tombstone = RangeTombstone(RangeKind.TAG, tag, shard.next_version())
             for removed in shard.store.invalidate_tag([tag], tombstone.version):
                 for each, _ in removed:
-                    causes.invalidated(each, [tombstone])
+                    causes.invalidated(each, tombstone)
     counts = causes.by_namespace[""]
     counted = Counter({cause.name.lower(): counts.by_cause[cause] for cause in MissCause})
     return counted + Counter(unknown=counts.unattributed), model.misses

@@ -592,7 +592,7 @@ class Invalidations:
         kind = tombstones[0].kind
 
         def on_removed(key: str, tombstone: RangeTombstone) -> bool:
-            self._shard.observer.invalidated(key, [tombstone])
+            self._shard.observer.invalidated(key, tombstone)
             if plain_kind(kind) is RangeKind.TAG:  # A request for a lease names no tags.
                 self._shard.settling.changed(key)
             return self._ownership.is_primary(key)

@@ -8,7 +8,7 @@ draw is a fair sample of the unattributed misses, so they all get its cause.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from xxhash import xxh3_64_intdigest
@@ -158,16 +158,13 @@ class MissCauses(ShardObserver):
     def discarded(self, key: str, cause: DeleteCause) -> None:
         self.removals.put(key, MissCause[cause.name], self._clock.now_ms())
 
-    def invalidated(self, key: str, tombstones: Sequence[RangeTombstone]) -> None:
-        if not tombstones:
-            self.dropped(key)
-        elif tombstones[0].kind in _FROM_REGIONS:
+    def invalidated(self, key: str, tombstone: RangeTombstone) -> None:
+        if tombstone.kind in _FROM_REGIONS:
             self.removals.put(key, MissCause.INVALIDATED_REGION, self._clock.now_ms())
         else:
-            is_tag = plain_kind(tombstones[0].kind) is RangeKind.TAG
-            pattern = tombstones[0].pattern if len(tombstones) == 1 else ""
+            is_tag = plain_kind(tombstone.kind) is RangeKind.TAG
             cause = MissCause.INVALIDATED_TAG if is_tag else MissCause.INVALIDATED_PREFIX
-            self._removed_by_caller(key, cause, pattern, self._clock.now_ms())
+            self._removed_by_caller(key, cause, tombstone.pattern, self._clock.now_ms())
 
     def _removed_by_caller(self, key: str, cause: int, pattern: str, now: int) -> None:
         caller: str = CALLER.get()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from enum import IntEnum
 
 from cacheservice.node.operations import DeleteCause, Lease, Verification
@@ -29,8 +28,8 @@ class ShardObserver(StoreObserver):
     def discarded(self, key: str, cause: DeleteCause) -> None:
         """Is called after `deleted` if a client library, and not the application, has deleted the key."""
 
-    def invalidated(self, key: str, tombstones: Sequence[RangeTombstone]) -> None:
-        """Is called when an entry was removed for one of the range tombstones, which are of one kind."""
+    def invalidated(self, key: str, tombstone: RangeTombstone) -> None:
+        """Is called when an entry was removed for the range tombstone."""
 
     def dropped(self, key: str) -> None:
         """Is called when an entry was dropped: other nodes hold it instead, or it may have missed writes."""

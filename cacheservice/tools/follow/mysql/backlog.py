@@ -311,24 +311,24 @@ class Backlog:
         # A new reading lies past the whole transaction, so a large one keeps no further statements.
         if not self._reach or (self._reach.position < self._received and transaction.size > MAX_BYTES // 2):
             self._reach = self._read_reach()
-        flushed = self._flush_reached(transaction, self._reach, _Statement(write, schema, statement, set()))
-        if flushed is not None:
+        judged = self._flush_reached(transaction, self._reach, _Statement(write, schema, statement, set()))
+        if judged.flushed is not None:
             self._reach_position = self._reach.position
         if self._reach.position < self._received:
-            transaction.add_to_recheck(_Statement(write, schema, statement, flushed))
+            transaction.add_to_recheck(judged)
 
-    def _flush_reached(self, transaction: Commit, reach: Reach, statement: _Statement) -> set[Name] | None:
-        """Flushes what the statement reaches, and has not flushed yet. Returns its new `flushed`."""
+    def _flush_reached(self, transaction: Commit, reach: Reach, statement: _Statement) -> _Statement:
+        """Flushes what the statement reaches, and has not flushed yet. Returns it with a new `flushed`."""
         write, schema, text, flushed = statement
         if flushed is None:
-            return None
+            return statement
         try:
             reached = reach.changed_by(write, schema, text) & self.catalog.tables.keys()
         except Unseen as error:
             self._give_up(transaction, self.catalog.columns, f"a statement ({error})")
-            return None
+            return statement._replace(flushed=None)
         self._flush_named(transaction, reached - flushed)
-        return reached
+        return statement._replace(flushed=reached)
 
     def _flush_named(self, transaction: Commit, names: Iterable[Name]) -> None:
         for name in names:
