@@ -98,7 +98,7 @@ class PeerServicer:
         access, exchange, begin = self._access, self._exchange, self._begin
         stream = exchange.open_stream(partial(access.check_sender, context) if access.has_rules else None)
         return Pipeline(
-            exchange.handler_for(stream, begin),
+            lambda request: begin(request, stream),
             read=read_peer_request,
             shed=exchange.shed,
             on_slow=self._on_slow,

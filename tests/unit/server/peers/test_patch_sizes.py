@@ -9,7 +9,7 @@ from cacheservice.limits import MAX_COMBINED_BYTES
 from cacheservice.node.collections.edit import Patch
 from cacheservice.node.operations import Change
 from cacheservice.rpc.deadlines import ServerClock
-from cacheservice.server.peers.dispatcher import ReplicaRoute, ReplicateRequest
+from cacheservice.server.peers.dispatcher import ReplicateRequest, Route
 from cacheservice.server.peers.requests import PeerHeaders, RequestBatcher
 from cacheservice.store.entry import Entry, pack
 from cacheservice.v1.peer_pb2 import PeerServiceExchangeRequest
@@ -20,7 +20,7 @@ async def first_message(inserts: list[bytes]) -> PeerServiceExchangeRequest:
     sent: asyncio.Queue[bytes] = asyncio.Queue()
     stream = SimpleNamespace(is_blocked=False, send=lambda message, _is_alone: sent.put_nowait(message))
     call: Any = SimpleNamespace(stream=stream, clock=ServerClock())
-    batcher, route = RequestBatcher(lambda: None), ReplicaRoute(PeerHeaders("cluster", "n1"), "n2", 1)
+    batcher, route = RequestBatcher(lambda: None), Route(PeerHeaders("cluster", "n1"), "n2", 1, "")
     head = pack(Entry(b"", 2, created=1, collection=True))
     for insert in inserts:
         change = Change("list", 2, head, Patch(1, [(0, 10)], [insert]))

@@ -14,7 +14,7 @@ from cacheservice.node.operations import Change
 from cacheservice.server.codecs import replication
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.server.codecs.replication import ReplicaDecompressor
-from cacheservice.server.peers.dispatcher import LARGE_BYTES, ReplicaRoute, ReplicateRequest
+from cacheservice.server.peers.dispatcher import LARGE_BYTES, ReplicateRequest, Route
 from cacheservice.server.peers.requests import PeerHeaders, RequestBatcher
 from cacheservice.store import Dictionary, Entry, pack
 from cacheservice.v1 import peer_pb2
@@ -46,7 +46,7 @@ class Link:
 
     def send(self, changes: list[Change]) -> None:
         request = ReplicateRequest(
-            ReplicaRoute(PeerHeaders("cluster", "n1"), "n2", 1), changes, 600_000, self.clock
+            Route(PeerHeaders("cluster", "n1"), "n2", 1, ""), changes, 600_000, self.clock
         )
         request.size = MAX_FLAT_BYTES  # A flat message has no dictionaries.
         request.kind = ""  # So that it does not wait for those before it, as if they were slow.
@@ -122,7 +122,7 @@ async def test_large_values_are_sent_without_a_copy() -> None:
         Entry(b"", 3, now - 7),
     ]
     changes = [Change(f"k{each.version}", each.version, pack(each)) for each in entries]
-    route = ReplicaRoute(PeerHeaders("cluster", "n1"), "n2", 1)
+    route = Route(PeerHeaders("cluster", "n1"), "n2", 1, "")
     submit(link.batcher, ReplicateRequest(route, changes, 600_000, link.clock))
     copies = (await link.call.sent.get()).replicate.copies
     arrived: list[Any] = replication.from_proto(copies, now, Bounds(MiB, 2))
