@@ -146,16 +146,10 @@ class Peers:
         """
         return all(self._has_stopped(each.node_id) for each in self.view.ring.members)
 
-    def is_stop_unconfirmed(self, node_id: str) -> bool:
-        """Whether an unreachable node shows one of the two signs that `Survey.stopped` needs."""
-        is_closed = self.unreachable.get(node_id) or node_id in self.view.left
-        return node_id in self.unreachable and is_closed != self._has_lifeline_ended(node_id)
-
     def _has_stopped(self, node_id: str) -> bool:
         """Whether the node's port is closed and its lifeline has ended, as for `Survey.stopped`."""
-        return self.unreachable.get(node_id, False) and self._has_lifeline_ended(node_id)
-
-    def _has_lifeline_ended(self, node_id: str) -> bool:
+        if not self.unreachable.get(node_id):
+            return False
         ended = [each.has_ended for each in self.lifelines.values() if each.node_id == node_id]
         return bool(ended) and all(ended)
 

@@ -188,12 +188,12 @@ async def test_either_of_two_nodes_survives_the_other(dead: str, survivor: str) 
     assert await cluster.values(dead, keys) == [b"2", b"2"]
 
 
-@pytest.mark.parametrize("late", ["lifeline", "port"])
+@pytest.mark.parametrize("late", ["lifeline", "port", "lifeline and port"])
 @pytest.mark.parametrize("dead", [["n2"], ["n2", "n3"]], ids=["one of two", "two of three"])
 async def test_the_signs_of_a_crash_may_come_in_any_order(dead: list[str], late: str) -> None:
     cluster, key = await Cluster().start("n1", *dead), key_owned_by("n1")
     await cluster.one("n1", Increment(key))
-    cluster.cut_off.update(dead)
+    cluster.cut_off.update(dead)  # The connections break, and `crash` only closes the port.
     for name in dead:
         ended = Lifeline(name, cluster.nodes[name].agreement.disk, has_gone_on=False, has_ended=True)
         signs = {
@@ -201,7 +201,7 @@ async def test_the_signs_of_a_crash_may_come_in_any_order(dead: list[str], late:
             "port": partial(cluster.crash, name),
         }
         for sign, show in signs.items():
-            asyncio.get_running_loop().call_later(0.1 if (name, sign) == ("n2", late) else 0, show)
+            asyncio.get_running_loop().call_later(0.1 if name == "n2" and sign in late else 0, show)
     for count in (2, 3):
         increment = Increment(key)
         increment.request_id = count
@@ -212,7 +212,7 @@ async def test_the_signs_of_a_crash_may_come_in_any_order(dead: list[str], late:
 
 async def test_a_closed_port_alone_is_taken_for_a_firewall() -> None:
     cluster = await Cluster().start("n1", "n2")
-    cluster.cut_off.add("n2")
+    cluster.cut_off.add("n2")  # The end of its lifeline never arrives.
     cluster.crash("n2")
     await cluster.write("n1", "k", b"1")
     assert isinstance(await cluster.one("n1", Increment("k")), NotReady)

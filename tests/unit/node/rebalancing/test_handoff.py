@@ -117,8 +117,10 @@ async def test_an_interrupted_handoff_drops_nothing_and_does_not_start_over(
     if interruption == "join":
         cluster.add("n3")
     else:
+        delivered = len(cluster.requests)
         await cluster.exclude("n2")
         await asyncio.sleep(2)
+        del cluster.requests[delivered:]  # These attempts have not reached n2.
     assert len(cluster.nodes["n1"].shard.store) == len(KEYS)
     await cluster.heal()
     await check_placement(cluster)
