@@ -83,9 +83,11 @@ class DrainResponse(_message.Message):
     LEFT_BEHIND_FIELD_NUMBER: _builtins.int
     RING_EPOCH_FIELD_NUMBER: _builtins.int
     handed_off: _builtins.int
-    """Entries handed to other nodes."""
+    """Entries handed to other nodes since this one started."""
     left_behind: _builtins.int
-    """Entries that no other node has now: there was no time for them, or no room."""
+    """At most this many entries have not reached their new owners, for lack of time or of room.
+    Those that have a replica are not lost: the replica hands them over.
+    """
     ring_epoch: _builtins.int
     """The called node's ring epoch."""
     def __init__(

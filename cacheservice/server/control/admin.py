@@ -32,7 +32,7 @@ class Drained:
     handed_off: int
     """Number of entries given to other nodes since this one started."""
     left_behind: int
-    """Number of entries that no other node has, for lack of time or of room."""
+    """Upper bound of the entries that have not reached their new owners, for lack of time or of room."""
 
 
 MAX_FORGOTTEN_NODES = 1_000
