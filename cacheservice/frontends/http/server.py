@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import socket
 from collections.abc import Awaitable, Callable, Mapping
 from http import HTTPStatus
 from typing import Final, NamedTuple
 
 import h11
+
+from cacheservice.rpc.acceptor import Acceptor
 
 _log = logging.getLogger(__name__)
 
@@ -35,13 +36,12 @@ PageHandler = Callable[[str], Awaitable[Response]]
 """Gets the query: the part of the request's target after "?"."""
 
 
-class HttpServer:
+class HttpServer(Acceptor):
     """Serves GET and HEAD requests from a table of handlers by path, one request per connection."""
 
     def __init__(self, pages: Mapping[str, PageHandler]) -> None:
+        super().__init__(tls=None)
         self._pages = pages
-        self._listening: socket.socket | None = None
-        self._server: asyncio.Server | None = None
         self._open: dict[asyncio.Task[None], asyncio.StreamWriter] = {}
         """The task and writer of each open connection, oldest first."""
 
@@ -50,29 +50,19 @@ class HttpServer:
         """Number of open connections."""
         return len(self._open)
 
-    def bind(self, host: str, port: int) -> int:
-        """Binds the listening socket and returns its port; port 0 picks a free one. Raises OSError.
-
-        A host name is resolved to its IPv4 address, and "::" listens on both IPv4 and IPv6.
-        """
-        family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        self._listening = socket.create_server((host, port), family=family, dualstack_ipv6=host == "::")
-        return int(self._listening.getsockname()[1])
-
-    async def start(self) -> None:
-        """Starts to serve, if `bind` was called."""
-        if self._listening is not None:
-            self._server = await asyncio.start_server(self._connected, sock=self._listening)
-
     async def close(self) -> None:
         """Stops listening, and ends all connections."""
-        if self._server is not None:
-            self._server.close()
-        elif self._listening is not None:
-            self._listening.close()
+        self.unbind()
+        await asyncio.gather(*self._handshakes, return_exceptions=True)
         ending = [self._end_oldest() for _ in range(len(self._open))]
         if ending:
             await asyncio.wait(ending, timeout=CLOSE_SECONDS)
+
+    def _protocol(self) -> asyncio.BaseProtocol:
+        return asyncio.StreamReaderProtocol(asyncio.StreamReader(), self._connected)
+
+    def _max_handshakes(self) -> float:
+        return MAX_CONNECTIONS
 
     def _connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if self.connections >= MAX_CONNECTIONS:

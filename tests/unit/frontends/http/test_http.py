@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, closing, suppress
 
@@ -43,7 +44,7 @@ async def server() -> AsyncIterator[HttpServer]:
 @pytest.fixture
 async def port(server: HttpServer) -> int:
     port = server.bind("127.0.0.1", 0)
-    await server.start()
+    server.start()
     return port
 
 
@@ -143,3 +144,16 @@ async def test_a_server_that_never_started_frees_its_port() -> None:
         again = HttpServer({})
         assert again.bind("127.0.0.1", port) == port
         await again.close()
+
+
+@pytest.mark.parametrize("iterations", range(6))
+async def test_closing_ends_a_connection_that_is_just_being_accepted(iterations: int) -> None:
+    server = HttpServer({})
+    port = server.bind("127.0.0.1", 0)
+    server.start()
+    with socket.create_connection(("127.0.0.1", port), timeout=10) as probe:
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        await server.close()
+        with suppress(ConnectionResetError):
+            assert probe.recv(1) == b""
