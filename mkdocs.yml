@@ -59,6 +59,7 @@ nav:
       - Basics:
           - guides/client.md
           - Caching functions: guides/caching-functions.md
+          - Protecting the database: guides/protecting-the-database.md
           - Typed values: guides/typed-values.md
           - guides/testing.md
           - guides/hit-ratio-and-staleness.md

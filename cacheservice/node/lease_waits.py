@@ -6,8 +6,18 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
 from cacheservice.clock import Clock
+from cacheservice.keys import namespace_of
 from cacheservice.node.deferred import MaybeDeferred
-from cacheservice.node.operations import BLANK_TICKET, AwaitedLoad, Get, GetResult, Operation, Result
+from cacheservice.node.operations import (
+    BLANK_TICKET,
+    JOINS_QUERY,
+    QUERY_SHIFT,
+    AwaitedLoad,
+    Get,
+    GetResult,
+    Operation,
+    Result,
+)
 from cacheservice.node.shard.response_size import fit_results
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tasks import resolve
@@ -50,7 +60,7 @@ class LeaseWaits:
 
     def __init__(
         self,
-        execute: Callable[[Get, int], Awaitable[Result]],
+        execute: Callable[[list[Get], int], Awaitable[list[Result]]],
         shard: Shard,
         clock: Clock,
         max_lease_waiters: int,
@@ -66,28 +76,49 @@ class LeaseWaits:
     async def wait_for_loads(
         self, reads: Sequence[Operation], pending: MaybeDeferred[list[Result]], wait_ms: int, timeout_ms: int
     ) -> list[Result]:
-        """Returns the results of the reads, after calling `wait` for each miss that did not get its lease."""
+        """Returns the results of the reads, after calling `wait` for each miss that did not get its lease.
 
-        async def final(read: Operation, result: Result) -> Result:
-            if not (
-                isinstance(read, Get) and read.lease and isinstance(result, GetResult) and result.is_awaited
-            ):
-                return result
-            ticket = result.ticket if read.ticket > BLANK_TICKET else BLANK_TICKET
-            poll = Get(read.key, lease=read.lease, ticket=ticket, in_loader=read.in_loader)
+        Of a query's keys that are held back, only the first in each namespace waits, and the others follow.
+        """
+
+        async def wait(row: int, read: Get, result: GetResult) -> None:
+            poll = _next_read(read, result, 0)
             last = await self.wait(poll, wait_ms, deadline - self._clock.now_ms()) or result
             if isinstance(last, GetResult) and _goes_on(poll, last):
                 result.load_failure = last.load_failure  # `last` may have the ticket of an earlier caller.
-                return result
-            return last
+            else:
+                results[row] = last
 
         deadline = self._clock.now_ms() + timeout_ms
-        results = await resolve(pending)
-        if not wait_ms:
+        results = list(await resolve(pending))
+        if not _awaited(reads, results):
             return results
-        return fit_results(
-            reads, await asyncio.gather(*map(final, reads, results)), self._shard.max_response_bytes
-        )
+        await self._complete_query(reads, results, deadline)
+        if wait_ms:
+            waits: dict[int | str, tuple[int, Get, GetResult]] = {}
+            for row, read, result in _awaited(reads, results):
+                follows = result.is_held_back and read.lease >> QUERY_SHIFT > 0
+                waits.setdefault(namespace_of(read.key) if follows else row, (row, read, result))
+            await asyncio.gather(*[wait(row, read, result) for row, read, result in waits.values()])
+            await self._complete_query(reads, results, deadline)
+        return fit_results(reads, results, self._shard.max_response_bytes)
+
+    async def _complete_query(self, reads: Sequence[Operation], results: list[Result], deadline: int) -> None:
+        """Gets the leases of keys that are held back although another primary has admitted their query."""
+        admitted = {
+            namespace_of(read.key)
+            for read, result in zip(reads, results, strict=True)
+            if isinstance(result, GetResult) and result.lease is not None and not result.lease.verify
+        }
+        joining = {
+            row: _next_read(read, result, JOINS_QUERY)
+            for row, read, result in _awaited(reads, results)
+            if result.is_held_back and read.lease >> QUERY_SHIFT and namespace_of(read.key) in admitted
+        }
+        if joining:
+            found = await self._execute(list(joining.values()), max(1, deadline - self._clock.now_ms()))
+            for row, each in zip(joining, found, strict=True):
+                results[row] = each
 
     async def wait(self, read: Get, wait_ms: int, timeout_ms: int) -> Result | None:
         """Repeats a read that wants the lease, until the value, the lease or a failure is returned.
@@ -119,7 +150,7 @@ class LeaseWaits:
                 return poll.latest
             if isinstance(result, GetResult) and result.awaited_load in _WITHOUT_LEASE:
                 # Each caller that will load counts towards the load limit.
-                return await self._execute(read, max(1, deadline - self._clock.now_ms()) + MARGIN_MS)
+                return (await self._execute([read], max(1, deadline - self._clock.now_ms()) + MARGIN_MS))[0]
             if result is not None and poll.reads > earlier_reads:
                 return result
             latest = poll.latest
@@ -146,7 +177,7 @@ class LeaseWaits:
                 await asyncio.sleep(min(pause_ms, left_ms) / 1_000)
                 pause_ms = min(pause_ms * BACKOFF_FACTOR, MAX_POLL_MS)
             poll.reads += 1
-            result = await self._execute(read, max(1, left_ms) + MARGIN_MS)
+            [result] = await self._execute([read], max(1, left_ms) + MARGIN_MS)
             if not _goes_on(read, result):
                 return result
             poll.latest = result
@@ -166,8 +197,23 @@ class LeaseWaits:
         return True
 
 
+def _awaited(reads: Sequence[Operation], results: list[Result]) -> list[tuple[int, Get, GetResult]]:
+    """Returns the misses that wanted a lease, and may wait for one, with their positions."""
+    found = []
+    for row, read in enumerate(reads):
+        result = results[row]
+        if isinstance(read, Get) and read.lease and isinstance(result, GetResult) and result.is_awaited:
+            found.append((row, read, result))
+    return found
+
+
+def _next_read(read: Get, result: GetResult, flags: int) -> Get:
+    ticket = result.ticket if read.ticket > BLANK_TICKET else BLANK_TICKET
+    return Get(read.key, lease=read.lease | flags, ticket=ticket, in_loader=read.in_loader)
+
+
 def _name_of(read: Get) -> tuple[str, int, int, bool]:
-    return read.key, read.ticket, read.lease, read.in_loader
+    return read.key, read.ticket, read.lease % (1 << QUERY_SHIFT), read.in_loader
 
 
 def _goes_on(read: Get, result: Result | None) -> bool:

@@ -153,6 +153,7 @@ def _policy(node: Settings, namespace: str) -> NamespacePolicy:
         lease_ms=round(settings.lease_seconds * 1_000),
         retry_ms=round(settings.retry_seconds * 1_000),
         slow_failure_ms=round(settings.slow_failure_seconds * 1_000),
+        has_brake=settings.load_brake,
         max_loads_per_second=settings.max_loads_per_second,
         verify=settings.verify,
         verify_grace_ms=_milliseconds(max(settings.verify_grace_seconds, settings.settle_seconds)),

@@ -66,6 +66,7 @@ def facts_of(node: Node, starting: str | None = None, name_of: Callable[[str], s
             name for name, part in kept.items() if part.bytes > NEARLY_FULL * part.write_limit
         ),
         under_replicated=frozenset(name for name in kept if node.anti_entropy.under_replicated[name]),
+        braking=node.shard.leases.brakes.braking(node.now_ms()),
     )
 
 

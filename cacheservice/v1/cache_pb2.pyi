@@ -457,6 +457,9 @@ class LeaseOptions(_message.Message):
     SHORT_FIRST_FIELD_NUMBER: _builtins.int
     VERIFIES_FIELD_NUMBER: _builtins.int
     EXCLUSIVE_FIELD_NUMBER: _builtins.int
+    QUERY_ID_FIELD_NUMBER: _builtins.int
+    JOINS_QUERY_FIELD_NUMBER: _builtins.int
+    UNBRAKED_FIELD_NUMBER: _builtins.int
     wait_ms: _builtins.int
     """How long to wait for another caller's load, 0 to 60,000 milliseconds. The call's deadline must allow for it. A
     node with too many waiting callers responds at once.
@@ -475,7 +478,17 @@ class LeaseOptions(_message.Message):
     and `verify`.
     """
     exclusive: _builtins.bool
-    """True: the lease serves as a mutex. However long it is renewed, no other caller gets one."""
+    """True: the lease serves as a mutex. However long it is renewed, no other caller gets one. The brake ignores it."""
+    query_id: _builtins.int
+    """Not 0: one query will load the keys of the reads with this id, so the brake and max_loads_per_second count them
+    as one load. Draw it at random for each query. BatchGet draws one if it is 0.
+    """
+    joins_query: _builtins.bool
+    """True: the caller holds the lease of another key in this namespace, and will load both in one query. That load has
+    been counted, so this key is not held back.
+    """
+    unbraked: _builtins.bool
+    """True: the brake ignores this lease. That is for a caller that would not wait for it, or cannot report its end."""
     def __init__(
         self,
         *,
@@ -484,10 +497,13 @@ class LeaseOptions(_message.Message):
         short_first: _builtins.bool = ...,
         verifies: _builtins.bool = ...,
         exclusive: _builtins.bool = ...,
+        query_id: _builtins.int = ...,
+        joins_query: _builtins.bool = ...,
+        unbraked: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["exclusive", b"exclusive", "short_first", b"short_first", "spares_origin", b"spares_origin", "verifies", b"verifies", "wait_ms", b"wait_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["exclusive", b"exclusive", "joins_query", b"joins_query", "query_id", b"query_id", "short_first", b"short_first", "spares_origin", b"spares_origin", "unbraked", b"unbraked", "verifies", b"verifies", "wait_ms", b"wait_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -507,8 +523,8 @@ class LoadFailure(_message.Message):
     retry_after_ms: _builtins.int
     """Milliseconds until the next caller is given the lease; 0 when that may be at once."""
     may_wait: _builtins.bool
-    """True: no load failed, but the namespace has reached max_loads_per_second, and waiting callers get leases in
-    turn. retry_after_ms is the time until the next lease for any key.
+    """True: the load is held back by the namespace's brake or max_loads_per_second, and `error` says by which. Waiting
+    callers get leases in turn. retry_after_ms is the time after which to ask again.
     """
     def __init__(
         self,
@@ -553,7 +569,7 @@ class GetRequest(_message.Message):
     """
     in_loader: _builtins.bool
     """True: a loader makes this read, to build another cached value. An entry that a gradual flush will remove is then
-    removed at once, and the primary serves the read.
+    removed at once, and the primary serves the read. The brake ignores its lease.
     """
     @_builtins.property
     def lease(self) -> Global___LeaseOptions:
@@ -660,7 +676,7 @@ class GetResponse(_message.Message):
     @_builtins.property
     def load_failure(self) -> Global___LoadFailure:
         """Only for reads that requested the lease. Set while the key's loads are paused; see ReleaseLeaseRequest.error. Also
-        set when max_loads_per_second delays the load; on a MISS, the caller then waits as for another caller's load.
+        set when the load is held back (may_wait); on a MISS, the caller then waits as for another caller's load.
         """
 
     def __init__(
@@ -903,6 +919,7 @@ class ReleaseLeaseRequest(_message.Message):
     NOT_CACHEABLE_FIELD_NUMBER: _builtins.int
     TAGS_FIELD_NUMBER: _builtins.int
     WAITED_MS_FIELD_NUMBER: _builtins.int
+    STILL_LOADING_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key, 1 to 3,072 bytes."""
     lease_token: _builtins.bytes
@@ -918,6 +935,10 @@ class ReleaseLeaseRequest(_message.Message):
     """Not empty: the value was loaded, but is not cached for this other reason, 1 to 1,024 bytes, which Explain shows."""
     waited_ms: _builtins.int
     """With `error`: milliseconds for which the loader has waited for other loads. They do not make a failure slow."""
+    still_loading: _builtins.bool
+    """True: the loader was told to stop, but has not returned yet. The lease ends, and the load keeps its place under
+    the brake. Release it again, without this field, when the loader has returned.
+    """
     @_builtins.property
     def verification(self) -> Global___Verification:
         """Under a lease with `verify`: what the load has found."""
@@ -937,10 +958,11 @@ class ReleaseLeaseRequest(_message.Message):
         not_cacheable: _builtins.str = ...,
         tags: _abc.Iterable[_builtins.str] | None = ...,
         waited_ms: _builtins.int = ...,
+        still_loading: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["verification", b"verification"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "key", b"key", "lease_token", b"lease_token", "not_cacheable", b"not_cacheable", "tags", b"tags", "too_large", b"too_large", "verification", b"verification", "waited_ms", b"waited_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "key", b"key", "lease_token", b"lease_token", "not_cacheable", b"not_cacheable", "still_loading", b"still_loading", "tags", b"tags", "too_large", b"too_large", "verification", b"verification", "waited_ms", b"waited_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1431,7 +1453,9 @@ class BatchGetRequest(_message.Message):
 
     @_builtins.property
     def lease(self) -> Global___LeaseOptions:
-        """As in GetRequest, for all keys; the response waits for the last of them."""
+        """As in GetRequest, for all keys; the response waits for the last of them. Load the leased keys in one query: the
+        missing keys of a namespace count as one load, and are held back all together or not at all.
+        """
 
     @_builtins.property
     def tickets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -3702,6 +3726,7 @@ class ExplainedLoads(_message.Message):
     FAILURES_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     PAUSED_SECONDS_FIELD_NUMBER: _builtins.int
+    BRAKE_LIMIT_FIELD_NUMBER: _builtins.int
     lease_expired: _builtins.bool
     """True: none is in progress, but a lease has expired without a word from its holder."""
     ended_seconds_ago: _builtins.float
@@ -3712,6 +3737,8 @@ class ExplainedLoads(_message.Message):
     """Its error if it has failed, and otherwise why its value was not stored."""
     paused_seconds: _builtins.float
     """Seconds for which no further load may begin, because of the failures."""
+    brake_limit: _builtins.int
+    """Not 0: the brake lets only this many loads of the key's namespace run at a time on its primary."""
     @_builtins.property
     def running_seconds(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
         """Seconds since each load in progress began, the oldest first."""
@@ -3725,10 +3752,11 @@ class ExplainedLoads(_message.Message):
         failures: _builtins.int = ...,
         reason: _builtins.str = ...,
         paused_seconds: _builtins.float = ...,
+        brake_limit: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_ended_seconds_ago", b"_ended_seconds_ago", "ended_seconds_ago", b"ended_seconds_ago"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ended_seconds_ago", b"_ended_seconds_ago", "ended_seconds_ago", b"ended_seconds_ago", "failures", b"failures", "lease_expired", b"lease_expired", "paused_seconds", b"paused_seconds", "reason", b"reason", "running_seconds", b"running_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ended_seconds_ago", b"_ended_seconds_ago", "brake_limit", b"brake_limit", "ended_seconds_ago", b"ended_seconds_ago", "failures", b"failures", "lease_expired", b"lease_expired", "paused_seconds", b"paused_seconds", "reason", b"reason", "running_seconds", b"running_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__ended_seconds_ago: _TypeAlias = _typing.Literal["ended_seconds_ago"]  # noqa: Y015
     _WhichOneofArgType__ended_seconds_ago: _TypeAlias = _typing.Literal["_ended_seconds_ago", b"_ended_seconds_ago"]  # noqa: Y015

@@ -227,6 +227,7 @@ class Topology(_message.Message):
     MEMBERS_FIELD_NUMBER: _builtins.int
     PROTECTED_KEYS_FIELD_NUMBER: _builtins.int
     LACKS_MAJORITY_FIELD_NUMBER: _builtins.int
+    UNBRAKED_KEYS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     """The cluster's name; nodes of other clusters are refused."""
     ring_epoch: _builtins.int
@@ -251,6 +252,10 @@ class Topology(_message.Message):
     def protected_keys(self) -> Global___ProtectedKeys:
         """Tells which failed invalidations a client must repeat. If it is absent, any key may be protected."""
 
+    @_builtins.property
+    def unbraked_keys(self) -> Global___UnbrakedKeys:
+        """Tells which loads a client does not brake while no node responds. If it is absent, it brakes all."""
+
     def __init__(
         self,
         *,
@@ -262,14 +267,43 @@ class Topology(_message.Message):
         members: _abc.Iterable[Global___Member] | None = ...,
         protected_keys: Global___ProtectedKeys | None = ...,
         lacks_majority: _builtins.bool = ...,
+        unbraked_keys: Global___UnbrakedKeys | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["protected_keys", b"protected_keys"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["protected_keys", b"protected_keys", "unbraked_keys", b"unbraked_keys"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "lacks_majority", b"lacks_majority", "members", b"members", "node_id", b"node_id", "protected_keys", b"protected_keys", "replication_factor", b"replication_factor", "ring_epoch", b"ring_epoch", "virtual_nodes", b"virtual_nodes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "lacks_majority", b"lacks_majority", "members", b"members", "node_id", b"node_id", "protected_keys", b"protected_keys", "replication_factor", b"replication_factor", "ring_epoch", b"ring_epoch", "unbraked_keys", b"unbraked_keys", "virtual_nodes", b"virtual_nodes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Topology: _TypeAlias = Topology  # noqa: Y015
+
+@_typing.final
+class UnbrakedKeys(_message.Message):
+    """The keys with load_brake = false."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BY_DEFAULT_FIELD_NUMBER: _builtins.int
+    EXCEPTIONS_FIELD_NUMBER: _builtins.int
+    by_default: _builtins.bool
+    """Whether the brake is off unless a key's namespace, the part before the first colon, is in `exceptions`."""
+    @_builtins.property
+    def exceptions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The namespaces for which the opposite holds."""
+
+    def __init__(
+        self,
+        *,
+        by_default: _builtins.bool = ...,
+        exceptions: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_default", b"by_default", "exceptions", b"exceptions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UnbrakedKeys: _TypeAlias = UnbrakedKeys  # noqa: Y015
 
 @_typing.final
 class ProtectedKeys(_message.Message):

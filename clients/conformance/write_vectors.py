@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import json
+from math import inf
 from pathlib import Path
 from typing import Any
 
 from google.protobuf.json_format import MessageToDict
 
 from cacheservice import JsonCodec
+from cacheservice.brake import Brake
 from cacheservice.client.cluster.placement import ring_of
+from cacheservice.client.loading.load import OVERDUE_SECONDS, SLOW_FAILURE_SECONDS
 from cacheservice.client.values.values import COMPRESSED, UNCHANGED, compress
 from cacheservice.ring import position_of
 from cacheservice.v1 import cluster_pb2 as pb
@@ -115,6 +118,66 @@ def value_vectors() -> dict[str, list[Any]]:
     }
 
 
+def brake_vectors() -> dict[str, list[Any]]:
+    """Returns stories of one brake, which is created at 0 s. Each step acts on the loads `first` to `last`.
+
+    In a step "begin", each asks for a place, and `admitted` get one. In "fail" and "return", those end that
+    have begun. `limit` is the limit afterwards, or null.
+    """
+    engage = [(0, "begin", 1, 59), (2, "fail", 1, 59)]
+    stories: dict[str, list[tuple[float, str, int, int]]] = {
+        "every load times out": [*engage, (2, "begin", 60, 99), (4, "fail", 60, 99), (4, "begin", 100, 109)],
+        "19 lost loads": [(0, "begin", 1, 19), (2, "fail", 1, 19)],
+        "within a second": [(0, "begin", 1, 40), (0.75, "fail", 1, 40)],
+        "quick failures": [(2, "begin", 1, 40), (2.25, "fail", 1, 40)],
+        "nine in ten": [(0, "begin", 1, 20), (2, "return", 1, 2), (2, "fail", 3, 20)],
+        "more than nine in ten": [(0, "begin", 1, 20), (2, "return", 1, 1), (2, "fail", 2, 20)],
+        "a quick success": [
+            (0, "begin", 1, 40),
+            (2, "begin", 41, 41),
+            (2, "return", 41, 41),
+            (2, "fail", 1, 40),
+        ],
+        "successes add places": [
+            *engage,
+            (2, "begin", 60, 99),
+            (2, "return", 60, 64),
+            (2, "begin", 100, 119),
+        ],
+        "hung loads": [*engage, (2, "begin", 60, 79), (11.75, "begin", 80, 80), (12, "begin", 81, 99)],
+        "nobody is held back for a minute": [
+            *engage,
+            (61, "begin", 60, 60),
+            (61, "return", 60, 60),
+            (62, "begin", 61, 99),
+        ],
+        "nothing succeeds for a minute": [*engage, (61, "begin", 60, 79), (62, "begin", 80, 99)],
+        "it is needed and helps": [
+            *engage,
+            (61, "begin", 60, 79),
+            (61, "return", 60, 60),
+            (62, "begin", 80, 99),
+        ],
+    }
+    return {"stories": [{"name": name, "steps": _braked(steps)} for name, steps in stories.items()]}
+
+
+def _braked(steps: list[tuple[float, str, int, int]]) -> list[dict[str, Any]]:
+    brake, results = Brake(0, SLOW_FAILURE_SECONDS, OVERDUE_SECONDS), []
+    began: dict[int, float] = {}
+    for at, action, first, last in steps:
+        before = len(began)
+        for load in range(first, last + 1):
+            if action == "begin" and brake.admits(at):
+                began[load] = brake.begin(load, at).began
+            elif load in began:
+                brake.end(load, at, at - began[load], action == "return")
+        limit = None if brake.limit(at) == inf else brake.limit(at)
+        step = {"at": at, "do": action, "first": first, "last": last}
+        results.append(step | {"admitted": len(began) - before, "limit": limit})
+    return results
+
+
 def files() -> dict[Path, str]:
     """Returns the text of each file, with one vector per line."""
 
@@ -125,7 +188,11 @@ def files() -> dict[Path, str]:
         )
         return "{\n" + ",\n".join(parts) + "\n}\n"
 
-    return {FOLDER / "ring.json": text(ring_vectors()), FOLDER / "values.json": text(value_vectors())}
+    return {
+        FOLDER / "ring.json": text(ring_vectors()),
+        FOLDER / "values.json": text(value_vectors()),
+        FOLDER / "brake.json": text(brake_vectors()),
+    }
 
 
 if __name__ == "__main__":

@@ -14,13 +14,15 @@ from cacheservice.client.batching.batch import (
     Operation,
     OperationBatch,
     is_too_large,
+    new_query_id,
 )
 from cacheservice.client.batching.operations import RpcOperation
 from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.client.loading.load import CachingOptions, Completion
 from cacheservice.client.values.values import Values
-from cacheservice.errors import CacheServiceError
+from cacheservice.errors import CacheServiceError, Overloaded
 from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.v1.cluster_pb2 import Topology
 
 _log = logging.getLogger(__name__)
 
@@ -50,6 +52,9 @@ class LoadHost(Protocol):
 
     async def wait_for(self, event: Completion, seconds: float) -> None:
         """Waits until the event is done, or the time has passed."""
+
+    def known_topology(self) -> Topology | None:
+        """Returns the topology that the client last got, without asking a node."""
 
     def wake_upkeep(self) -> None:
         """Makes the client's event loop call `UpkeepRunner.run` soon."""
@@ -89,31 +94,45 @@ class ValueBackend:
         return self.host.read_many_leased(keys, in_loader)
 
     async def poll(
-        self, tickets: Mapping[str, int], seconds: float, *, in_loader: bool, exclusive: bool = False
+        self,
+        tickets: Mapping[str, int],
+        seconds: float,
+        *,
+        in_loader: bool,
+        exclusive: bool = False,
+        joins_query: bool = False,
     ) -> list[LeasedRead | CacheServiceError]:
         """Reads keys again that the caller is waiting for, each with its ticket. Returns a result for each.
 
         `seconds` is how long the node may hold the response until the load ends; above 0, only for one key.
+        The other arguments are those of cache.proto.
         """
-        lease = pb.LeaseOptions(wait_ms=round(seconds * 1_000), short_first=True, exclusive=exclusive)
+        lease = pb.LeaseOptions(
+            short_first=True,
+            exclusive=exclusive,
+            query_id=new_query_id(len(tickets)),
+            joins_query=joins_query,
+        )
         requests = [
             pb.GetRequest(key=key, lease=lease, ticket=ticket, in_loader=in_loader)
             for key, ticket in tickets.items()
         ]
-        if not lease.wait_ms:
-            found = await self.host.execute_many(
-                [RpcOperation(LookupBatch, each.key, each) for each in requests]
-            )
-            return list(map(self._polled, found))
-        [request] = requests
-        try:
-            # The first node that is tried gets only half of the timeout, so add twice the wait.
-            response = await self.host.call_primary(
-                lambda node, timeout: node.cache.Get(request, timeout=timeout), request.key, 2 * seconds
-            )
-        except CacheServiceError as error:
-            return [self._polled(error)]
-        return [self._polled(response)]
+        if wait_ms := round(seconds * 1_000):
+            [request] = requests
+            request.lease.wait_ms = wait_ms
+            try:
+                # The first node that is tried gets only half of the timeout, so add twice the wait.
+                response = await self.host.call_primary(
+                    lambda node, timeout: node.cache.Get(request, timeout=timeout), request.key, 2 * seconds
+                )
+            except Overloaded:
+                request.lease.wait_ms = 0  # In a batch, it is repeated until the timeout.
+            except CacheServiceError as error:
+                return [self._polled(error)]
+            else:
+                return [self._polled(response)]
+        found = await self.host.execute_many([RpcOperation(LookupBatch, each.key, each) for each in requests])
+        return list(map(self._polled, found))
 
     def _polled(self, response: pb.GetResponse | CacheServiceError) -> LeasedRead | CacheServiceError:
         return response if isinstance(response, CacheServiceError) else LeasedRead.of(response)

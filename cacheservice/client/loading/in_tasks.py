@@ -66,7 +66,7 @@ class AsyncReadThrough(ReadThrough):
                 self._spawn(self._refreshing, call, refreshes, loader)
                 loads = [load for load in loads if load.current is None]
             if loads:
-                loaded = await shield_quietly(self._spawn(self._loading, call, loads, loader))
+                loaded = await _await_load(self._spawn(self._loading, call, loads, loader), loads)
                 call.found |= loaded
         except asyncio.CancelledError:
             if is_cancelled() or not self.loads.is_closed:
@@ -166,6 +166,27 @@ class AsyncReadThrough(ReadThrough):
             task.cancel()
         if tasks:
             await asyncio.wait(tasks)
+
+
+async def _await_load(task: asyncio.Task[dict[str, Any]], loads: Sequence[Load]) -> dict[str, Any]:
+    """Waits for a background load. One without a lease caches nothing, so it ends with its last caller."""
+    flights = [load.flight for load in loads]
+    wanted = len(flights)
+
+    def on_unwanted() -> None:
+        nonlocal wanted
+        wanted -= 1
+        if wanted <= 0 and not any(flight.callers for flight in flights):
+            task.cancel()
+
+    try:
+        return await shield_quietly(task)
+    except asyncio.CancelledError:
+        if not any(flight.token or flight.is_done for flight in flights):
+            for flight in flights:
+                flight.on_unwanted = on_unwanted
+                flight.leave()
+        raise
 
 
 async def wait_in_task(event: Completion, seconds: float) -> None:

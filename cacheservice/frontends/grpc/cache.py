@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from random import randrange
 from typing import Any, TypeAlias
 
 from cacheservice.errors import CacheServiceError
@@ -11,6 +12,7 @@ from cacheservice.frontends.grpc.unary import caller_of, execute_one
 from cacheservice.rpc.server import Context, Pipeline, PipelineContext, time_left_ms
 from cacheservice.server.codecs import decode, encode
 from cacheservice.server.gateway import (
+    QUERY_SHIFT,
     Delete,
     Gateway,
     Get,
@@ -75,12 +77,15 @@ class CacheServicer:
     async def BatchGet(self, request: pb.BatchGetRequest, context: Context) -> Any:
         nearest = decode.is_nearest(request.read_preference)
         lease, wait_ms = decode.wanted_lease(request), decode.lease_wait_ms(request)
+        if lease and not request.lease.query_id:
+            lease |= randrange(1, 1 << 32) << QUERY_SHIFT
         results = await self._execute_batch(
             "keys",
             decode.keys_with_tickets(request),
             lambda row: Get(decode.key_(row[0]), 0, nearest, lease, row[1], request.in_loader),
             context,
             wait_ms,
+            is_one_query=lease > 0,
         )
         return await self._encode_batch(pb.BatchGetResponse(), results, encode.fill_get)
 
@@ -192,6 +197,7 @@ class CacheServicer:
         to_operation: Callable[[Any], Operation],
         context: Context,
         wait_ms: int = 0,
+        is_one_query: bool = False,
     ) -> list[Result]:
         """Executes a batch. Invalid and forbidden elements get an error without affecting the others."""
         decode.batch_size(field, items)
@@ -201,7 +207,7 @@ class CacheServicer:
             batch.extend(items[start : start + ROWS_PER_STEP], to_operation)
         caller = caller_of(self._gateway, context)
         results = await resolve(
-            self._gateway.execute(caller, batch.operations, time_left_ms(context), wait_ms)
+            self._gateway.execute(caller, batch.operations, time_left_ms(context), wait_ms, is_one_query)
         )
         return batch.with_refusals(results)
 

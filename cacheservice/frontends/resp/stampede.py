@@ -20,6 +20,7 @@ from cacheservice.resp.protocol import Encoded, Reply, encode
 from cacheservice.server.gateway import (
     BLANK_TICKET,
     TO_LOAD,
+    UNBRAKED,
     BudgetedTable,
     Get,
     GetOutcome,
@@ -83,7 +84,8 @@ class StampedeGuard:
 
     async def _read(self, connection: Connection, keys: list[str], wait_ms: int) -> list[Result]:
         """Returns no results if the request is refused, so that the keys remain misses."""
-        reads = [Get(key, lease=TO_LOAD, ticket=BLANK_TICKET) for key in keys]  # Each has been counted.
+        # Each read has been counted. A program loads after any nil, so the brake could hold none back.
+        reads = [Get(key, lease=TO_LOAD | UNBRAKED, ticket=BLANK_TICKET) for key in keys]
         timeout_ms = self._gateway.default_timeout_ms + wait_ms
         try:
             return await resolve(self._gateway.execute(connection.caller, reads, timeout_ms, wait_ms))

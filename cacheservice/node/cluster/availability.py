@@ -38,6 +38,7 @@ class Cause(StrEnum):
     MINORITY = "a-minority-serves"
     DOWN = "a-node-is-down"
     EXCLUDED = "a-node-is-excluded"
+    BRAKING = "the-brake-limits-loads"
     NAMESPACE_FULL = "a-namespace-is-full"
     NO_ROOM_FOR_COPIES = "replicas-have-no-room"
     MISSING_REPLICAS = "entries-have-too-few-copies"
@@ -120,6 +121,8 @@ class Facts:
     """The namespaces that never evict, and have used NEARLY_FULL of what clients may write here."""
     under_replicated: frozenset[str] = frozenset()
     """The namespaces that never evict, and have entries here for which a replica has no room."""
+    braking: frozenset[str] = frozenset()
+    """The namespaces whose brake limits the loads here."""
 
 
 def assess(facts: Facts) -> Availability:
@@ -336,6 +339,12 @@ def _warnings(facts: Facts, blamed: set[str]) -> Iterator[Problem]:
         yield _failing_disks(failing)
     if excluded := in_ring - current.members - down - facts.failing_disks:
         yield _excluded(excluded, excluded & facts.slow_nodes)
+    if facts.braking:
+        yield Problem(
+            Cause.BRAKING,
+            f"braking {_namespaces(facts.braking)}, because loads keep failing slowly",
+            "check whether the database is slow or down; the brake lifts itself a minute after it keeps up",
+        )
     yield from _short_of_memory(facts)
     if facts.node_id in in_ring:
         yield from _too_small(facts, absent)

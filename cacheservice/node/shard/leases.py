@@ -8,6 +8,8 @@ leases. docs/design/loading.md gives the reasons for the rules:
    is the number of the key's latest load when it came. So these are the callers with a lower ticket.
 2. Only two slow failures in a row pause a key, and an invalidation ends the pause.
 3. When a load is overdue, one more may begin. The first value wins.
+
+A load that is due may still be *held back*, by its namespace's brake (brakes.py) or rate (load_limits.py).
 """
 
 from __future__ import annotations
@@ -19,13 +21,17 @@ from dataclasses import dataclass
 from random import Random
 from typing import Final
 
+from cacheservice.brake import BRAKING, Place
 from cacheservice.clock import Clock
 from cacheservice.limits import SHORT_LEASE_MS
 from cacheservice.node.budgets import BudgetedTable, Budgets, text_bytes
 from cacheservice.node.operations import (
     BLANK_TICKET,
     EXCLUSIVE,
+    JOINS_QUERY,
+    QUERY_SHIFT,
     SHORT_FIRST,
+    UNBRAKED,
     AwaitedLoad,
     GetOutcome,
     GetResult,
@@ -34,12 +40,13 @@ from cacheservice.node.operations import (
     Release,
     Value,
 )
+from cacheservice.node.shard.brakes import Brakes
 from cacheservice.node.shard.load_limits import LoadLimit
-from cacheservice.node.shard.namespaces import NamespacePolicy
+from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.tombstones import RangeTombstones
 
 MAX_FAILURE_BYTES = 4 << 20
-"""Memory limit in bytes for each of the tables of unstored and of rate-limited loads."""
+"""Memory limit in bytes for each of the tables of unstored and of held-back loads."""
 MAX_SHARED_BYTES = 12 << 20
 """Memory limit for the values that are kept for waiting callers. Without its value, a caller loads itself."""
 LEASE_BYTES = 540
@@ -47,6 +54,8 @@ LEASE_BYTES = 540
 LOAD_BYTES = 300
 TEXT_BYTES = 80
 TOO_MANY_LOADS = "too many other values are being loaded (max_loads_per_second)"
+BRAKE_RETRY_MS: Final = 50
+"""Time after which a caller that the brake has held back is told to ask again."""
 FIRST_PAUSE_MS = 250
 """Time after a first failed load in which callers get the old value, if there is one, instead of a lease."""
 EARLIEST_LOADS = 37
@@ -71,6 +80,7 @@ LATE_MS = 600_000
 EXPIRATIONS_PER_STEP = 40
 """Maximum number of rows that one call of `maintain` drops."""
 
+_WITHOUT_PLACE: Final = EXCLUSIVE | UNBRAKED | JOINS_QUERY
 _TOKEN_VERSION_BYTES: Final = 8
 _TOKEN_RANDOM_BITS: Final = 64
 
@@ -87,7 +97,7 @@ class LeaseStats:
     failed: int = 0
     """Loads that failed, or did not finish before the lease expired."""
     delayed: int = 0
-    """Loads that had to wait because too many others had begun."""
+    """Loads that the brake or the rate limit has held back."""
     extra: int = 0
     """Leases granted because another load of the key was overdue."""
     not_cacheable: int = 0
@@ -110,6 +120,8 @@ class _Load:
         """Whether callers seem to have been waiting when the load began, so its value is kept for them."""
         self.is_void = False
         """Whether the key was deleted since. An invalidated tag or prefix shows only when the load ends."""
+        self.place: Place | None = None
+        """Its place under the brake, until the loader has ended."""
 
 
 class _KeyLoads:
@@ -180,9 +192,11 @@ class Leases:
         next_version: Callable[[], int],
         range_tombstones: RangeTombstones,
         budgets: Budgets,
+        namespaces: Namespaces,
     ) -> None:
         """`next_version` returns a version above all that were ever written here."""
         self.stats = LeaseStats()
+        self.brakes = Brakes(namespaces, budgets)
         self.may_exist = False
         """False if no key has a lease or an unstored load, so that writes need not be reported."""
         self._clock = clock
@@ -199,8 +213,8 @@ class Leases:
         self._shared: BudgetedTable[str, _SharedValue] = BudgetedTable(
             budgets, "loaded values", MAX_SHARED_BYTES
         )
-        self._delayed: BudgetedTable[str, None] = BudgetedTable(budgets, "delayed loads", MAX_FAILURE_BYTES)
-        """Keys whose load is delayed by the rate limit, so that each is counted once."""
+        self._delayed: BudgetedTable[str, int] = BudgetedTable(budgets, "delayed loads", MAX_FAILURE_BYTES)
+        """Keys whose load is held back, and when that last happened, so that each is counted once."""
         self._extra: list[_Load] = []
         self._first_number: int = BLANK_TICKET + 1 + random.getrandbits(61)
         """Random, so that the ticket of another node, or from before a restart, is not taken for ours."""
@@ -219,7 +233,7 @@ class Leases:
     ) -> Lease | LoadFailure | None:
         """Grants a lease, with the flags of `Get.lease`; returns None if the caller has to wait for a load.
 
-        Returns a LoadFailure if the key is paused, or `limit` admits no load yet. `has_entry` says whether
+        Returns a LoadFailure if the key is paused, or the load is held back. `has_entry` says whether
         the caller can use an old value then. It has a `ticket` if its read continues a wait.
         """
         now = self._clock.now_ms()
@@ -235,9 +249,12 @@ class Leases:
         is_extra = len(running) >= MAX_VOID_LOADS or any(not load.is_void for load in running)
         if is_extra and not self._admits_extra(running, wanted, now):
             return None
-        if delay := self._delay(key, limit, now):
+        if delay := self._hold_back(key, wanted, limit, now):
             return delay
         load = self._begin_load(key, held, len(running), wanted, lease_ms, ticket, now)
+        if not wanted & _WITHOUT_PLACE:
+            load.place = self.brakes.begin(key, load.token, wanted >> QUERY_SHIFT, now)
+            _expect_until(load, load.expires_at)
         if is_extra:
             self._extra.append(load)
             self.stats.extra += 1
@@ -275,19 +292,21 @@ class Leases:
         self._extra = [load for load in self._extra if now < min(load.expires_at, load.overdue_at)]
         return len(self._extra) < MAX_EXTRA_LOADS
 
-    def _delay(self, key: str, limit: LoadLimit | None, now: int) -> LoadFailure | None:
-        """Counts a load towards the limit, or returns for how long it has to wait."""
-        if limit is None:
-            return None
-        wait_ms = limit.wait_ms(now)
-        if not wait_ms:
+    def _hold_back(self, key: str, wanted: int, limit: LoadLimit | None, now: int) -> LoadFailure | None:
+        """Returns why a load has to wait; or else counts it towards `limit`."""
+        query = wanted >> QUERY_SHIFT
+        if not (wanted & _WITHOUT_PLACE or self.brakes.admits(key, query, now)):
+            failure = LoadFailure(BRAKING, BRAKE_RETRY_MS, may_wait=True)
+        elif limit is not None and not wanted & JOINS_QUERY and (wait_ms := limit.wait_ms(now, query)):
+            failure = LoadFailure(TOO_MANY_LOADS, wait_ms, may_wait=True)
+        else:
             self._delayed.remove(key)
             return None
         if key not in self._delayed.rows:
             self.stats.delayed += 1
-        self._delayed.put(key, None, key, LEASE_BYTES + text_bytes(key))
+        self._delayed.put(key, now, key, LEASE_BYTES + text_bytes(key))
         self._delayed.trim()
-        return LoadFailure(TOO_MANY_LOADS, wait_ms, may_wait=True)
+        return failure
 
     def pause_of(self, key: str, has_entry: bool) -> LoadFailure | None:
         """Returns the failure for which loads of the key are paused; None if it may be loaded."""
@@ -308,6 +327,7 @@ class Leases:
         if load is None or (load.expires_at <= now and load is not self._held[key].loads[-1]):
             return False
         load.expires_at = now + lease_ms
+        _expect_until(load, load.expires_at)
         self._put(key, self._held[key])
         return not load.is_void
 
@@ -342,7 +362,7 @@ class Leases:
             return None
         return self.pause_of(key, True) or LoadFailure(past.reason, 0)
 
-    def decision(self, key: str, ticket: int, limit: LoadLimit | None) -> GetResult | None:
+    def decision(self, key: str, ticket: int, wanted: int, limit: LoadLimit | None) -> GetResult | None:
         """Returns the result for a caller whose awaited load has ended without a value; otherwise None."""
         past, now = self._unstored.rows.get(key), self._clock.now_ms()
         if past is None or not self._precedes(ticket, past.number):
@@ -350,7 +370,7 @@ class Leases:
         decision = past.decision
         if isinstance(decision, LoadFailure):
             return GetResult(GetOutcome.MISS, load_failure=decision)
-        if delay := self._delay(key, limit, now):
+        if delay := self._hold_back(key, wanted, limit, now):
             return GetResult(GetOutcome.MISS, load_failure=delay, ticket=ticket)
         return GetResult(GetOutcome.MISS, awaited_load=decision)
 
@@ -372,6 +392,16 @@ class Leases:
 
     # Ending
 
+    def loader_ended(self, key: str, token: bytes, has_returned: bool, waited_ms: int = 0) -> None:
+        """Frees a load's place under the brake. Call it before the lease ends, whatever became of that."""
+        load, place = self._find(key, token), self.brakes.place_of(key, token)
+        if load is not None:  # Only its lease knows a load that is overdue.
+            place, load.place = load.place, None
+        if place is not None:
+            now = self._clock.now_ms()
+            took_ms = max(0, now - round(place.began * 1_000) - waited_ms)
+            self.brakes.end(key, token, took_ms, has_returned, now)
+
     def share(self, key: str, token: bytes, kind: AwaitedLoad, value: Value | None, is_refused: bool) -> None:
         """Keeps a loaded value for the callers that were waiting when its load began.
 
@@ -391,6 +421,8 @@ class Leases:
     def release(self, key: str, token: bytes) -> bool:
         """Ends a load that its caller gave up, so that another may load. False if the token is unknown."""
         load = self._end(key, token)
+        if load is not None:
+            _expect_until(load, load.began)
         if load is not None and load.is_inherited:
             # The other waiting callers have used up their time too, and would inherit the lease for ever.
             past = self._unstored.rows.get(key) or UnstoredLoads()
@@ -477,6 +509,7 @@ class Leases:
         Leases are checked in the order of granting, so a long lease can delay the removal of later ones.
         """
         now, unstored, shared = self._clock.now_ms(), self._unstored.rows, self._shared.rows
+        delayed = self._delayed.rows
         for _ in range(EXPIRATIONS_PER_STEP):
             if shared and shared[key := next(iter(shared))].ended_at + SHARED_MS <= now:
                 self._shared.remove(key)
@@ -484,7 +517,9 @@ class Leases:
                 self._forget(key)
             elif unstored and _is_over(unstored[key := next(iter(unstored))], now):
                 self._unstored.remove(key)
-            else:
+            elif delayed and delayed[key := next(iter(delayed))] + SHARED_MS <= now:
+                self._delayed.remove(key)
+            elif not self.brakes.drop_unused(now):
                 return False
         return True
 
@@ -566,7 +601,14 @@ class Leases:
     def _forget(self, key: str) -> None:
         if held := self._held.get(key):
             for load in list(held.loads):
+                _expect_until(load, None)
                 self._end(key, load.token)
+
+
+def _expect_until(load: _Load, time: int | None) -> None:
+    """Tells the brake from when the load's silence means that it is lost; None if it never does."""
+    if load.place is not None:
+        load.place.expires_at = math.inf if time is None else time / 1_000
 
 
 def _expiry(load: _Load) -> int:

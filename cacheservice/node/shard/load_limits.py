@@ -31,6 +31,7 @@ class LoadLimit:
         self._last = _LONG_AGO
         """Scheduled time of the last load in ms, which may have begun up to SLACK_MS earlier."""
         self._delayed_at = _LONG_AGO
+        self._last_query = 0
         self.set_share(1)
 
     def set_share(self, share: float) -> None:
@@ -45,13 +46,18 @@ class LoadLimit:
         """Whether a load would be admitted without slack, and no caller is still waiting for its turn."""
         return now >= max(self._last + self._pause_ms, self._delayed_at + _LONGEST_POLL_MS)
 
-    def wait_ms(self, now: int) -> int:
-        """Admits a load and returns 0, or returns the milliseconds until one is admitted, at most 1,000."""
+    def wait_ms(self, now: int, query: int = 0) -> int:
+        """Admits a load and returns 0, or returns the milliseconds until one is admitted, at most 1,000.
+
+        `query` is the id that the keys of one query share, or 0. Only the first of them counts.
+        """
+        if query and query == self._last_query:
+            return 0
         scheduled = self._last + self._pause_ms
         if now < scheduled - SLACK_MS:
             self._delayed_at = float(now)
             return math.ceil(min(scheduled - SLACK_MS - now, _SECOND_MS))
-        self._last = max(scheduled, now)
+        self._last, self._last_query = max(scheduled, now), query
         return 0
 
 

@@ -66,8 +66,10 @@ class NamespacePolicy:
     """Time for which a value is not loaded again after its load has failed slowly twice in a row."""
     slow_failure_ms: int = 500
     """Duration from which a failed load counts as slow."""
+    has_brake: bool = True
+    """Whether fewer loads may run at a time while nearly all fail slowly."""
     max_loads_per_second: float = 0
-    """Maximum number of values that callers may begin to load in a second, on all nodes together."""
+    """Maximum number of loads that callers may begin in a second, on all nodes together."""
     load_wait_ms: int = 0
     """Time for which a caller that knows nothing of leases waits for another caller's load."""
     settle_ms: int = 0

@@ -94,7 +94,7 @@ def _poll(shard: Shard, operation: Get, now: int) -> GetResult:
     # An old entry takes the place of any failure.
     failure = None if packed is None else leases.awaited_failure(key, ticket)
     if decided is None and failure is None and outcome is GetOutcome.MISS:
-        decided = leases.decision(key, ticket, shard.load_limits.of(key))
+        decided = leases.decision(key, ticket, operation.lease, shard.load_limits.of(key))
     if decided is not None:
         decided.served_by = shard.node_id
         return decided
@@ -316,6 +316,8 @@ def release(shard: Shard, operation: Release) -> ReleaseResult:
 def _end_load(shard: Shard, operation: Release) -> bool:
     key, token, leases = operation.key, operation.lease_token, shard.leases
     reason = "the value is too large" if operation.too_large else operation.not_cacheable
+    if not operation.still_loading:
+        leases.loader_ended(key, token, bool(reason) and not operation.error, operation.waited_ms)
     # A failed verification must not keep a load from being tried that is needed.
     if shard.verifier.has_granted(key, token) or not (operation.error or reason):
         return leases.release(key, token)

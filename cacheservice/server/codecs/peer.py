@@ -11,8 +11,11 @@ from cacheservice.errors import CacheServiceError, InvalidArgument
 from cacheservice.keys import DATABASE_0_TAG
 from cacheservice.node.operations import (
     EXCLUSIVE,
+    JOINS_QUERY,
+    QUERY_SHIFT,
     SHORT_FIRST,
     TO_COPY,
+    UNBRAKED,
     VERIFIES,
     AwaitedLoad,
     Delete,
@@ -163,6 +166,12 @@ def _fill_get(request: cache_pb2.GetRequest, operation: Get) -> None:
             request.lease.verifies = True
         if operation.lease & EXCLUSIVE:
             request.lease.exclusive = True
+        if operation.lease & UNBRAKED:
+            request.lease.unbraked = True
+        if operation.lease & JOINS_QUERY:
+            request.lease.joins_query = True
+        if query_id := operation.lease >> QUERY_SHIFT:
+            request.lease.query_id = query_id
 
 
 def _fill_set(request: cache_pb2.SetRequest, operation: Set) -> None:
@@ -213,7 +222,7 @@ def _fill_release(request: cache_pb2.ReleaseLeaseRequest, operation: Release) ->
     request.key, request.lease_token, request.error = operation.key, operation.lease_token, operation.error
     request.too_large, request.not_cacheable = operation.too_large, operation.not_cacheable
     request.tags.extend(operation.tags)
-    request.waited_ms = operation.waited_ms
+    request.waited_ms, request.still_loading = operation.waited_ms, operation.still_loading
     if (verification := operation.verification) is not None:
         request.verification.SetInParent()
         request.verification.differs, request.verification.digest = verification.differs, verification.digest

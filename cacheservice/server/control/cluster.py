@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import Any
+
 from cacheservice.errors import NotReady
 from cacheservice.node.node import Node
-from cacheservice.node.shard.namespaces import Guarantee
+from cacheservice.node.shard.namespaces import Guarantee, NamespacePolicy
 from cacheservice.rpc.server import Context
 from cacheservice.server.admission import Admission
 from cacheservice.server.codecs import gossip as gossip_codec
@@ -51,17 +54,16 @@ class ClusterServicer:
                 gossip_codec.member_to_proto(member, self._gossip.reason(member.node_id))
                 for member in self._gossip.members
             ],
-            protected_keys=self._protected_keys(),
+            protected_keys=pb.ProtectedKeys(
+                **self._keys_with(lambda policy: policy.guarantee is not Guarantee.VOLATILE)
+            ),
+            unbraked_keys=pb.UnbrakedKeys(**self._keys_with(lambda policy: not policy.has_brake)),
             lacks_majority=self._node.agreement.lacks_majority,
         )
 
-    def _protected_keys(self) -> pb.ProtectedKeys:
-        """Tells clients which namespaces are strict or have journal = "write"."""
+    def _keys_with(self, holds: Callable[[NamespacePolicy], bool]) -> dict[str, Any]:
+        """Returns the fields that tell clients for which namespaces something holds."""
         namespaces = self._node.shard.namespaces
-        by_default = namespaces.default.guarantee is not Guarantee.VOLATILE
-        exceptions = [
-            name
-            for name, policy in namespaces.by_name.items()
-            if (policy.guarantee is not Guarantee.VOLATILE) != by_default
-        ]
-        return pb.ProtectedKeys(by_default=by_default, exceptions=sorted(exceptions))
+        by_default = holds(namespaces.default)
+        exceptions = [name for name, policy in namespaces.by_name.items() if holds(policy) != by_default]
+        return {"by_default": by_default, "exceptions": sorted(exceptions)}

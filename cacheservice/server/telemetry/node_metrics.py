@@ -350,8 +350,14 @@ class NodeMetrics:
         series.counter(
             "cacheservice.load.delayed",
             "{load}",
-            "Loads that had to wait because of max_loads_per_second.",
+            "Loads that had to wait because of the brake or max_loads_per_second.",
             leases.stats.delayed,
+        )
+        series.gauge(
+            "cacheservice.load.braking",
+            "{namespace}",
+            "Namespaces in which the brake lets fewer loads run at a time, because they keep failing slowly.",
+            len(leases.brakes.braking(self._node.now_ms())),
         )
         series.counter(
             "cacheservice.load.provisional",

@@ -716,8 +716,16 @@ type LeaseOptions struct {
 	// True: the caller verifies hits. In a namespace with the setting verify, a HIT or ABSENT may then come with a lease
 	// and `verify`.
 	Verifies bool `protobuf:"varint,4,opt,name=verifies,proto3" json:"verifies,omitempty"`
-	// True: the lease serves as a mutex. However long it is renewed, no other caller gets one.
-	Exclusive     bool `protobuf:"varint,5,opt,name=exclusive,proto3" json:"exclusive,omitempty"`
+	// True: the lease serves as a mutex. However long it is renewed, no other caller gets one. The brake ignores it.
+	Exclusive bool `protobuf:"varint,5,opt,name=exclusive,proto3" json:"exclusive,omitempty"`
+	// Not 0: one query will load the keys of the reads with this id, so the brake and max_loads_per_second count them
+	// as one load. Draw it at random for each query. BatchGet draws one if it is 0.
+	QueryId uint32 `protobuf:"fixed32,6,opt,name=query_id,json=queryId,proto3" json:"query_id,omitempty"`
+	// True: the caller holds the lease of another key in this namespace, and will load both in one query. That load has
+	// been counted, so this key is not held back.
+	JoinsQuery bool `protobuf:"varint,7,opt,name=joins_query,json=joinsQuery,proto3" json:"joins_query,omitempty"`
+	// True: the brake ignores this lease. That is for a caller that would not wait for it, or cannot report its end.
+	Unbraked      bool `protobuf:"varint,8,opt,name=unbraked,proto3" json:"unbraked,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -787,6 +795,27 @@ func (x *LeaseOptions) GetExclusive() bool {
 	return false
 }
 
+func (x *LeaseOptions) GetQueryId() uint32 {
+	if x != nil {
+		return x.QueryId
+	}
+	return 0
+}
+
+func (x *LeaseOptions) GetJoinsQuery() bool {
+	if x != nil {
+		return x.JoinsQuery
+	}
+	return false
+}
+
+func (x *LeaseOptions) GetUnbraked() bool {
+	if x != nil {
+		return x.Unbraked
+	}
+	return false
+}
+
 // Why no lease is granted yet: the key's last loads failed, or the namespace's load rate is exceeded.
 type LoadFailure struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -794,8 +823,8 @@ type LoadFailure struct {
 	Error string `protobuf:"bytes,1,opt,name=error,proto3" json:"error,omitempty"`
 	// Milliseconds until the next caller is given the lease; 0 when that may be at once.
 	RetryAfterMs uint32 `protobuf:"varint,2,opt,name=retry_after_ms,json=retryAfterMs,proto3" json:"retry_after_ms,omitempty"`
-	// True: no load failed, but the namespace has reached max_loads_per_second, and waiting callers get leases in
-	// turn. retry_after_ms is the time until the next lease for any key.
+	// True: the load is held back by the namespace's brake or max_loads_per_second, and `error` says by which. Waiting
+	// callers get leases in turn. retry_after_ms is the time after which to ask again.
 	MayWait       bool `protobuf:"varint,3,opt,name=may_wait,json=mayWait,proto3" json:"may_wait,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -870,7 +899,7 @@ type GetRequest struct {
 	// awaited_load. Such a read is not counted as a hit or miss.
 	Ticket uint64 `protobuf:"fixed64,5,opt,name=ticket,proto3" json:"ticket,omitempty"`
 	// True: a loader makes this read, to build another cached value. An entry that a gradual flush will remove is then
-	// removed at once, and the primary serves the read.
+	// removed at once, and the primary serves the read. The brake ignores its lease.
 	InLoader      bool `protobuf:"varint,6,opt,name=in_loader,json=inLoader,proto3" json:"in_loader,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -981,7 +1010,7 @@ type GetResponse struct {
 	// Only for reads with a ticket.
 	AwaitedLoad AwaitedLoad `protobuf:"varint,18,opt,name=awaited_load,json=awaitedLoad,proto3,enum=cacheservice.v1.AwaitedLoad" json:"awaited_load,omitempty"`
 	// Only for reads that requested the lease. Set while the key's loads are paused; see ReleaseLeaseRequest.error. Also
-	// set when max_loads_per_second delays the load; on a MISS, the caller then waits as for another caller's load.
+	// set when the load is held back (may_wait); on a MISS, the caller then waits as for another caller's load.
 	LoadFailure *LoadFailure `protobuf:"bytes,11,opt,name=load_failure,json=loadFailure,proto3" json:"load_failure,omitempty"`
 	// The id of the node that read the entry from its store.
 	ServedBy string `protobuf:"bytes,7,opt,name=served_by,json=servedBy,proto3" json:"served_by,omitempty"`
@@ -1573,7 +1602,10 @@ type ReleaseLeaseRequest struct {
 	// With `error`: the tags that the value would have had, as in SetRequest. Invalidating one ends the pause.
 	Tags []string `protobuf:"bytes,7,rep,name=tags,proto3" json:"tags,omitempty"`
 	// With `error`: milliseconds for which the loader has waited for other loads. They do not make a failure slow.
-	WaitedMs      uint32 `protobuf:"varint,8,opt,name=waited_ms,json=waitedMs,proto3" json:"waited_ms,omitempty"`
+	WaitedMs uint32 `protobuf:"varint,8,opt,name=waited_ms,json=waitedMs,proto3" json:"waited_ms,omitempty"`
+	// True: the loader was told to stop, but has not returned yet. The lease ends, and the load keeps its place under
+	// the brake. Release it again, without this field, when the loader has returned.
+	StillLoading  bool `protobuf:"varint,9,opt,name=still_loading,json=stillLoading,proto3" json:"still_loading,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1662,6 +1694,13 @@ func (x *ReleaseLeaseRequest) GetWaitedMs() uint32 {
 		return x.WaitedMs
 	}
 	return 0
+}
+
+func (x *ReleaseLeaseRequest) GetStillLoading() bool {
+	if x != nil {
+		return x.StillLoading
+	}
+	return false
 }
 
 // The comparison of a cached value with the one that its origin has now.
@@ -2585,7 +2624,8 @@ type BatchGetRequest struct {
 	Keys []string `protobuf:"bytes,1,rep,name=keys,proto3" json:"keys,omitempty"`
 	// Which nodes serve the reads; OWNER by default.
 	ReadPreference ReadPreference `protobuf:"varint,2,opt,name=read_preference,json=readPreference,proto3,enum=cacheservice.v1.ReadPreference" json:"read_preference,omitempty"`
-	// As in GetRequest, for all keys; the response waits for the last of them.
+	// As in GetRequest, for all keys; the response waits for the last of them. Load the leased keys in one query: the
+	// missing keys of a namespace count as one load, and are held back all together or not at all.
 	Lease *LeaseOptions `protobuf:"bytes,3,opt,name=lease,proto3,oneof" json:"lease,omitempty"`
 	// As `ticket` in GetRequest: none, or one for each key.
 	Tickets []uint64 `protobuf:"fixed64,4,rep,packed,name=tickets,proto3" json:"tickets,omitempty"`
@@ -7058,6 +7098,8 @@ type ExplainedLoads struct {
 	Reason string `protobuf:"bytes,5,opt,name=reason,proto3" json:"reason,omitempty"`
 	// Seconds for which no further load may begin, because of the failures.
 	PausedSeconds float64 `protobuf:"fixed64,6,opt,name=paused_seconds,json=pausedSeconds,proto3" json:"paused_seconds,omitempty"`
+	// Not 0: the brake lets only this many loads of the key's namespace run at a time on its primary.
+	BrakeLimit    uint32 `protobuf:"varint,7,opt,name=brake_limit,json=brakeLimit,proto3" json:"brake_limit,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -7130,6 +7172,13 @@ func (x *ExplainedLoads) GetReason() string {
 func (x *ExplainedLoads) GetPausedSeconds() float64 {
 	if x != nil {
 		return x.PausedSeconds
+	}
+	return 0
+}
+
+func (x *ExplainedLoads) GetBrakeLimit() uint32 {
+	if x != nil {
+		return x.BrakeLimit
 	}
 	return 0
 }
@@ -7211,14 +7260,18 @@ var File_cacheservice_v1_cache_proto protoreflect.FileDescriptor
 
 const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\n" +
-	"\x1bcacheservice/v1/cache.proto\x12\x0fcacheservice.v1\x1a!cacheservice/v1/collections.proto\x1a\x17google/rpc/status.proto\"\xa7\x01\n" +
+	"\x1bcacheservice/v1/cache.proto\x12\x0fcacheservice.v1\x1a!cacheservice/v1/collections.proto\x1a\x17google/rpc/status.proto\"\xff\x01\n" +
 	"\fLeaseOptions\x12\x17\n" +
 	"\await_ms\x18\x01 \x01(\rR\x06waitMs\x12#\n" +
 	"\rspares_origin\x18\x02 \x01(\bR\fsparesOrigin\x12\x1f\n" +
 	"\vshort_first\x18\x03 \x01(\bR\n" +
 	"shortFirst\x12\x1a\n" +
 	"\bverifies\x18\x04 \x01(\bR\bverifies\x12\x1c\n" +
-	"\texclusive\x18\x05 \x01(\bR\texclusive\"d\n" +
+	"\texclusive\x18\x05 \x01(\bR\texclusive\x12\x19\n" +
+	"\bquery_id\x18\x06 \x01(\aR\aqueryId\x12\x1f\n" +
+	"\vjoins_query\x18\a \x01(\bR\n" +
+	"joinsQuery\x12\x1a\n" +
+	"\bunbraked\x18\b \x01(\bR\bunbraked\"d\n" +
 	"\vLoadFailure\x12\x14\n" +
 	"\x05error\x18\x01 \x01(\tR\x05error\x12$\n" +
 	"\x0eretry_after_ms\x18\x02 \x01(\rR\fretryAfterMs\x12\x19\n" +
@@ -7295,7 +7348,7 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\breplicas\x18\x03 \x01(\rR\breplicas\x128\n" +
 	"\x06reason\x18\x04 \x01(\x0e2 .cacheservice.v1.NotStoredReasonR\x06reason\x12\x1d\n" +
 	"\n" +
-	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\x94\x02\n" +
+	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\xb9\x02\n" +
 	"\x13ReleaseLeaseRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x1f\n" +
 	"\vlease_token\x18\x02 \x01(\fR\n" +
@@ -7305,7 +7358,8 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\ttoo_large\x18\x05 \x01(\bR\btooLarge\x12#\n" +
 	"\rnot_cacheable\x18\x06 \x01(\tR\fnotCacheable\x12\x12\n" +
 	"\x04tags\x18\a \x03(\tR\x04tags\x12\x1b\n" +
-	"\twaited_ms\x18\b \x01(\rR\bwaitedMs\"@\n" +
+	"\twaited_ms\x18\b \x01(\rR\bwaitedMs\x12#\n" +
+	"\rstill_loading\x18\t \x01(\bR\fstillLoading\"@\n" +
 	"\fVerification\x12\x18\n" +
 	"\adiffers\x18\x01 \x01(\bR\adiffers\x12\x16\n" +
 	"\x06digest\x18\x02 \x01(\x06R\x06digest\"\x80\x02\n" +
@@ -7764,14 +7818,16 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\x04tags\x18\x05 \x03(\tR\x04tags\x12$\n" +
 	"\vttl_seconds\x18\x06 \x01(\x01H\x00R\n" +
 	"ttlSeconds\x88\x01\x01B\x0e\n" +
-	"\f_ttl_seconds\"\x80\x02\n" +
+	"\f_ttl_seconds\"\xa1\x02\n" +
 	"\x0eExplainedLoads\x12'\n" +
 	"\x0frunning_seconds\x18\x01 \x03(\x01R\x0erunningSeconds\x12#\n" +
 	"\rlease_expired\x18\x02 \x01(\bR\fleaseExpired\x12/\n" +
 	"\x11ended_seconds_ago\x18\x03 \x01(\x01H\x00R\x0fendedSecondsAgo\x88\x01\x01\x12\x1a\n" +
 	"\bfailures\x18\x04 \x01(\x04R\bfailures\x12\x16\n" +
 	"\x06reason\x18\x05 \x01(\tR\x06reason\x12%\n" +
-	"\x0epaused_seconds\x18\x06 \x01(\x01R\rpausedSecondsB\x14\n" +
+	"\x0epaused_seconds\x18\x06 \x01(\x01R\rpausedSeconds\x12\x1f\n" +
+	"\vbrake_limit\x18\a \x01(\rR\n" +
+	"brakeLimitB\x14\n" +
 	"\x12_ended_seconds_ago\"\x8d\x01\n" +
 	"\rExplainedMiss\x12\x14\n" +
 	"\x05cause\x18\x01 \x01(\tR\x05cause\x12$\n" +

@@ -419,6 +419,8 @@ type Topology struct {
 	// Whether the node is without a majority of the nodes: it waits for one, or serves as a minority or as one half.
 	// Clients prefer the topology of a node that has one; see docs/reference/client-protocol.md.
 	LacksMajority bool `protobuf:"varint,8,opt,name=lacks_majority,json=lacksMajority,proto3" json:"lacks_majority,omitempty"`
+	// Tells which loads a client does not brake while no node responds. If it is absent, it brakes all.
+	UnbrakedKeys  *UnbrakedKeys `protobuf:"bytes,9,opt,name=unbraked_keys,json=unbrakedKeys,proto3" json:"unbraked_keys,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -509,6 +511,68 @@ func (x *Topology) GetLacksMajority() bool {
 	return false
 }
 
+func (x *Topology) GetUnbrakedKeys() *UnbrakedKeys {
+	if x != nil {
+		return x.UnbrakedKeys
+	}
+	return nil
+}
+
+// The keys with load_brake = false.
+type UnbrakedKeys struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Whether the brake is off unless a key's namespace, the part before the first colon, is in `exceptions`.
+	ByDefault bool `protobuf:"varint,1,opt,name=by_default,json=byDefault,proto3" json:"by_default,omitempty"`
+	// The namespaces for which the opposite holds.
+	Exceptions    []string `protobuf:"bytes,2,rep,name=exceptions,proto3" json:"exceptions,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *UnbrakedKeys) Reset() {
+	*x = UnbrakedKeys{}
+	mi := &file_cacheservice_v1_cluster_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UnbrakedKeys) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UnbrakedKeys) ProtoMessage() {}
+
+func (x *UnbrakedKeys) ProtoReflect() protoreflect.Message {
+	mi := &file_cacheservice_v1_cluster_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UnbrakedKeys.ProtoReflect.Descriptor instead.
+func (*UnbrakedKeys) Descriptor() ([]byte, []int) {
+	return file_cacheservice_v1_cluster_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *UnbrakedKeys) GetByDefault() bool {
+	if x != nil {
+		return x.ByDefault
+	}
+	return false
+}
+
+func (x *UnbrakedKeys) GetExceptions() []string {
+	if x != nil {
+		return x.Exceptions
+	}
+	return nil
+}
+
 // The keys with consistency = "strict" or journal = "write".
 type ProtectedKeys struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -522,7 +586,7 @@ type ProtectedKeys struct {
 
 func (x *ProtectedKeys) Reset() {
 	*x = ProtectedKeys{}
-	mi := &file_cacheservice_v1_cluster_proto_msgTypes[3]
+	mi := &file_cacheservice_v1_cluster_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -534,7 +598,7 @@ func (x *ProtectedKeys) String() string {
 func (*ProtectedKeys) ProtoMessage() {}
 
 func (x *ProtectedKeys) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cluster_proto_msgTypes[3]
+	mi := &file_cacheservice_v1_cluster_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -547,7 +611,7 @@ func (x *ProtectedKeys) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProtectedKeys.ProtoReflect.Descriptor instead.
 func (*ProtectedKeys) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cluster_proto_rawDescGZIP(), []int{3}
+	return file_cacheservice_v1_cluster_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *ProtectedKeys) GetByDefault() bool {
@@ -577,7 +641,7 @@ type DescribeResponse struct {
 
 func (x *DescribeResponse) Reset() {
 	*x = DescribeResponse{}
-	mi := &file_cacheservice_v1_cluster_proto_msgTypes[4]
+	mi := &file_cacheservice_v1_cluster_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -589,7 +653,7 @@ func (x *DescribeResponse) String() string {
 func (*DescribeResponse) ProtoMessage() {}
 
 func (x *DescribeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cluster_proto_msgTypes[4]
+	mi := &file_cacheservice_v1_cluster_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -602,7 +666,7 @@ func (x *DescribeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeResponse.ProtoReflect.Descriptor instead.
 func (*DescribeResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cluster_proto_rawDescGZIP(), []int{4}
+	return file_cacheservice_v1_cluster_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *DescribeResponse) GetTopology() *Topology {
@@ -628,7 +692,7 @@ type WatchTopologyRequest struct {
 
 func (x *WatchTopologyRequest) Reset() {
 	*x = WatchTopologyRequest{}
-	mi := &file_cacheservice_v1_cluster_proto_msgTypes[5]
+	mi := &file_cacheservice_v1_cluster_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -640,7 +704,7 @@ func (x *WatchTopologyRequest) String() string {
 func (*WatchTopologyRequest) ProtoMessage() {}
 
 func (x *WatchTopologyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cluster_proto_msgTypes[5]
+	mi := &file_cacheservice_v1_cluster_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -653,7 +717,7 @@ func (x *WatchTopologyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchTopologyRequest.ProtoReflect.Descriptor instead.
 func (*WatchTopologyRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cluster_proto_rawDescGZIP(), []int{5}
+	return file_cacheservice_v1_cluster_proto_rawDescGZIP(), []int{6}
 }
 
 // The view after a change, whole.
@@ -669,7 +733,7 @@ type WatchTopologyResponse struct {
 
 func (x *WatchTopologyResponse) Reset() {
 	*x = WatchTopologyResponse{}
-	mi := &file_cacheservice_v1_cluster_proto_msgTypes[6]
+	mi := &file_cacheservice_v1_cluster_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -681,7 +745,7 @@ func (x *WatchTopologyResponse) String() string {
 func (*WatchTopologyResponse) ProtoMessage() {}
 
 func (x *WatchTopologyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cluster_proto_msgTypes[6]
+	mi := &file_cacheservice_v1_cluster_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -694,7 +758,7 @@ func (x *WatchTopologyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchTopologyResponse.ProtoReflect.Descriptor instead.
 func (*WatchTopologyResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cluster_proto_rawDescGZIP(), []int{6}
+	return file_cacheservice_v1_cluster_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *WatchTopologyResponse) GetTopology() *Topology {
@@ -736,7 +800,7 @@ const file_cacheservice_v1_cluster_proto_rawDesc = "" +
 	"\bprotocol\x18\x0f \x01(\rR\bprotocol\x12\x1a\n" +
 	"\bsnapshot\x18\x10 \x01(\x04R\bsnapshot\x12'\n" +
 	"\x0fcandidate_since\x18\x12 \x01(\x04R\x0ecandidateSince\x12\x1c\n" +
-	"\tcolocated\x182 \x03(\tR\tcolocatedJ\x04\b\x11\x10\x12R\boutlived\"\xd6\x02\n" +
+	"\tcolocated\x182 \x03(\tR\tcolocatedJ\x04\b\x11\x10\x12R\boutlived\"\x9a\x03\n" +
 	"\bTopology\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1d\n" +
@@ -747,7 +811,14 @@ const file_cacheservice_v1_cluster_proto_rawDesc = "" +
 	"\x12replication_factor\x18\x05 \x01(\rR\x11replicationFactor\x121\n" +
 	"\amembers\x18\x06 \x03(\v2\x17.cacheservice.v1.MemberR\amembers\x12E\n" +
 	"\x0eprotected_keys\x18\a \x01(\v2\x1e.cacheservice.v1.ProtectedKeysR\rprotectedKeys\x12%\n" +
-	"\x0elacks_majority\x18\b \x01(\bR\rlacksMajority\"N\n" +
+	"\x0elacks_majority\x18\b \x01(\bR\rlacksMajority\x12B\n" +
+	"\runbraked_keys\x18\t \x01(\v2\x1d.cacheservice.v1.UnbrakedKeysR\funbrakedKeys\"M\n" +
+	"\fUnbrakedKeys\x12\x1d\n" +
+	"\n" +
+	"by_default\x18\x01 \x01(\bR\tbyDefault\x12\x1e\n" +
+	"\n" +
+	"exceptions\x18\x02 \x03(\tR\n" +
+	"exceptions\"N\n" +
 	"\rProtectedKeys\x12\x1d\n" +
 	"\n" +
 	"by_default\x18\x01 \x01(\bR\tbyDefault\x12\x1e\n" +
@@ -796,34 +867,36 @@ func file_cacheservice_v1_cluster_proto_rawDescGZIP() []byte {
 }
 
 var file_cacheservice_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_cacheservice_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
+var file_cacheservice_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
 var file_cacheservice_v1_cluster_proto_goTypes = []any{
 	(MemberState)(0),              // 0: cacheservice.v1.MemberState
 	(MemberPhase)(0),              // 1: cacheservice.v1.MemberPhase
 	(*DescribeRequest)(nil),       // 2: cacheservice.v1.DescribeRequest
 	(*Member)(nil),                // 3: cacheservice.v1.Member
 	(*Topology)(nil),              // 4: cacheservice.v1.Topology
-	(*ProtectedKeys)(nil),         // 5: cacheservice.v1.ProtectedKeys
-	(*DescribeResponse)(nil),      // 6: cacheservice.v1.DescribeResponse
-	(*WatchTopologyRequest)(nil),  // 7: cacheservice.v1.WatchTopologyRequest
-	(*WatchTopologyResponse)(nil), // 8: cacheservice.v1.WatchTopologyResponse
+	(*UnbrakedKeys)(nil),          // 5: cacheservice.v1.UnbrakedKeys
+	(*ProtectedKeys)(nil),         // 6: cacheservice.v1.ProtectedKeys
+	(*DescribeResponse)(nil),      // 7: cacheservice.v1.DescribeResponse
+	(*WatchTopologyRequest)(nil),  // 8: cacheservice.v1.WatchTopologyRequest
+	(*WatchTopologyResponse)(nil), // 9: cacheservice.v1.WatchTopologyResponse
 }
 var file_cacheservice_v1_cluster_proto_depIdxs = []int32{
 	0, // 0: cacheservice.v1.Member.state:type_name -> cacheservice.v1.MemberState
 	1, // 1: cacheservice.v1.Member.phase:type_name -> cacheservice.v1.MemberPhase
 	3, // 2: cacheservice.v1.Topology.members:type_name -> cacheservice.v1.Member
-	5, // 3: cacheservice.v1.Topology.protected_keys:type_name -> cacheservice.v1.ProtectedKeys
-	4, // 4: cacheservice.v1.DescribeResponse.topology:type_name -> cacheservice.v1.Topology
-	4, // 5: cacheservice.v1.WatchTopologyResponse.topology:type_name -> cacheservice.v1.Topology
-	2, // 6: cacheservice.v1.ClusterService.Describe:input_type -> cacheservice.v1.DescribeRequest
-	7, // 7: cacheservice.v1.ClusterService.WatchTopology:input_type -> cacheservice.v1.WatchTopologyRequest
-	6, // 8: cacheservice.v1.ClusterService.Describe:output_type -> cacheservice.v1.DescribeResponse
-	8, // 9: cacheservice.v1.ClusterService.WatchTopology:output_type -> cacheservice.v1.WatchTopologyResponse
-	8, // [8:10] is the sub-list for method output_type
-	6, // [6:8] is the sub-list for method input_type
-	6, // [6:6] is the sub-list for extension type_name
-	6, // [6:6] is the sub-list for extension extendee
-	0, // [0:6] is the sub-list for field type_name
+	6, // 3: cacheservice.v1.Topology.protected_keys:type_name -> cacheservice.v1.ProtectedKeys
+	5, // 4: cacheservice.v1.Topology.unbraked_keys:type_name -> cacheservice.v1.UnbrakedKeys
+	4, // 5: cacheservice.v1.DescribeResponse.topology:type_name -> cacheservice.v1.Topology
+	4, // 6: cacheservice.v1.WatchTopologyResponse.topology:type_name -> cacheservice.v1.Topology
+	2, // 7: cacheservice.v1.ClusterService.Describe:input_type -> cacheservice.v1.DescribeRequest
+	8, // 8: cacheservice.v1.ClusterService.WatchTopology:input_type -> cacheservice.v1.WatchTopologyRequest
+	7, // 9: cacheservice.v1.ClusterService.Describe:output_type -> cacheservice.v1.DescribeResponse
+	9, // 10: cacheservice.v1.ClusterService.WatchTopology:output_type -> cacheservice.v1.WatchTopologyResponse
+	9, // [9:11] is the sub-list for method output_type
+	7, // [7:9] is the sub-list for method input_type
+	7, // [7:7] is the sub-list for extension type_name
+	7, // [7:7] is the sub-list for extension extendee
+	0, // [0:7] is the sub-list for field type_name
 }
 
 func init() { file_cacheservice_v1_cluster_proto_init() }
@@ -837,7 +910,7 @@ func file_cacheservice_v1_cluster_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cacheservice_v1_cluster_proto_rawDesc), len(file_cacheservice_v1_cluster_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   7,
+			NumMessages:   8,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

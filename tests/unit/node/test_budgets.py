@@ -18,6 +18,7 @@ from cacheservice.node.budgets import UNRESTRICTED, Accounts, BudgetedTable, Bud
 from cacheservice.node.lease_waits import LeaseWaits
 from cacheservice.node.operations import (
     TO_LOAD,
+    UNBRAKED,
     AwaitedLoad,
     Delete,
     Get,
@@ -221,7 +222,7 @@ def test_leases_and_failed_loads_outlast_those_of_another_application(shard: Sha
 
 
 def take(shard: Shard, key: str) -> bytes:
-    granted = shard.leases.take(key, TO_LOAD, 1_000)
+    granted = shard.leases.take(key, TO_LOAD | UNBRAKED, 1_000)
     assert isinstance(granted, Lease)
     return granted.token
 
@@ -233,7 +234,10 @@ def share(shard: Shard, key: str) -> None:
 
 
 FILLS: dict[str, Callable[[Shard, str], object]] = {
-    "leases": lambda shard, key: shard.leases.take(key, TO_LOAD, 1_000),
+    "leases": lambda shard, key: shard.leases.take(key, TO_LOAD | UNBRAKED, 1_000),
+    "brakes": lambda shard, key: shard.leases.brakes.begin(
+        f"{key.replace(':', '-')}:", key[:16].encode(), 0, 0
+    ),
     "unstored loads": lambda shard, key: reading.release(
         shard, Release(key, take(shard, key), key[::-1], tags=(key + "t",))
     ),
@@ -256,7 +260,7 @@ def test_the_memory_is_about_that_of_the_budget(shard: Shard, resource: str, pad
 
 
 async def test_one_application_leaves_room_for_others_to_wait(shard: Shard, budgets: Budgets) -> None:
-    async def never(_read: Get, _timeout_ms: int) -> Result:
+    async def never(_reads: list[Get], _timeout_ms: int) -> list[Result]:
         raise AssertionError(await asyncio.Event().wait())
 
     waits = LeaseWaits(never, shard, ManualClock(), 8)

@@ -23,6 +23,7 @@ TOP_LEVEL: dict[str, Any] = {
     "early_refresh": 2,
     "verify": 0.5,
     "redis_nx_is_fill": True,
+    "load_brake": False,
 }
 
 

@@ -62,7 +62,7 @@ class NaiveNode:
             case "operations":
                 for operation in request.operations.operations:
                     response.operations.results.append(self.do_one(operation))
-        assert batch.complete(response) == ([], [])
+        assert batch.complete(response) == ([], [], {})
 
     def do_one(self, operation: pb.KeyOperation) -> pb.KeyResult:
         """Reads, touches, which a value shows here, or adds to what is no number at first."""
@@ -306,14 +306,14 @@ async def test_several_callers_keys_leave_together_and_come_back_apart() -> None
     response = pb.ExchangeResponse(get=pb.GetResultColumns(outcomes=[pb.GET_OUTCOME_HIT] * 6, values=values))
     response.errors.add(index=2, status=to_status(NoOwnerReachable("lost")))
     response.errors.add(index=5, status=to_status(InvalidArgument("wrong")))
-    elsewhere, again = joined.complete(response)
+    elsewhere, again, _ = joined.complete(response)
     assert (elsewhere, again) == ([2], [])
     assert callers[0].future.result() == {"0a": b"0a", "0b": b"0b"}
     assert isinstance(callers[2].future.exception(), InvalidArgument)
     rest = joined.select(elsewhere)
     assert not rest.receiver.is_done
     columns = pb.GetResultColumns(outcomes=[pb.GET_OUTCOME_MISS], values=[b""])
-    assert rest.complete(pb.ExchangeResponse(get=columns)) == ([], [])
+    assert rest.complete(pb.ExchangeResponse(get=columns)) == ([], [], {})
     assert callers[1].future.result() == {"1b": b"1b"}
     assert rest.receiver.is_done
     [last] = waiting.take(single_key=True, multi_key=True, in_flight=0, multi_key_in_flight=100)

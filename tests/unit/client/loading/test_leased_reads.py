@@ -40,7 +40,7 @@ async def test_one_of_those_who_share_a_row_gets_the_lease() -> None:
     [batch] = taken(waiting)
     assert batch.keys == ["a", "b"]
     assert not batch.receiver.is_done
-    assert batch.complete(answer(b"token", b"")) == ([], [])
+    assert batch.complete(answer(b"token", b"")) == ([], [], {})
     assert [future.result().token for future in others] == [b"token", b""]
     assert [not (future.result().token or future.result().is_servable) for future in (*others, other)] == [
         False,

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import math
 import time
-from unittest.mock import AsyncMock
 
 import pytest
 
 from cacheservice.client import SyncClient
 from cacheservice.client.loading import waiting as waits
-from cacheservice.errors import DeadlineExceeded, LoadFailed, Overloaded
+from cacheservice.errors import DeadlineExceeded, LoadFailed
 from cacheservice.server.config import NamespaceSettings
 from tests.unit.client.conftest import Connect, Start
 from tests.unit.client.origin import Origin
@@ -76,35 +74,12 @@ async def test_callers_of_the_same_keys_do_not_wait_for_each_other(address: str,
         )
     assert found == [expected] * 4
     assert sum(at_once) == len(keys)
-    assert max(at_once) < 5
-
-
-@pytest.mark.slow
-async def test_nodes_that_are_busy_with_all_who_wait_are_not_bypassed(
-    address: str,
-    connect: Connect,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(waits, "THROTTLE_TIMEOUT_SECONDS", 0.5)
-    cache, origin = await connect(address), Origin(**{"one:first": b"v", "one:second": b"v"})
-    await cache.get_or_load("one:first", origin.load)
-    with pytest.raises(DeadlineExceeded):
-        await cache.get_or_load("one:second", origin.load, wait=0)
-    loads = cache._read_through.loads
-    assert loads.throttled_until > 0
-    loads.throttled_until = math.inf
-    monkeypatch.setattr(loads.backend, "read", AsyncMock(side_effect=Overloaded("busy")))
-    monkeypatch.setattr(loads.backend, "poll", AsyncMock(return_value=[Overloaded("busy")]))
-    with pytest.raises(LoadFailed, match="busy"):
-        await cache.get_or_load("one:second", origin.load)
-    loads.throttled_until = 0  # Nobody has spoken of a limit for so long that there may be none any more.
-    assert await cache.get_or_load("one:second", origin.load) == b"v"
 
 
 @pytest.fixture(autouse=True)
 def _are_impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(waits, "POLL_SECONDS", 0.2)
-    monkeypatch.setattr(waits, "THROTTLE_TIMEOUT_SECONDS", 60)
+    monkeypatch.setattr(waits, "HELD_BACK_SECONDS", 60)
     monkeypatch.setattr(waits, "NESTED_WAIT_SECONDS", 60)
 
 
@@ -113,7 +88,7 @@ def _are_impatient(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_whoever_gets_no_turn_does_not_load(
     address: str, connect: Connect, monkeypatch: pytest.MonkeyPatch, wait: float | None
 ) -> None:
-    monkeypatch.setattr(waits, "THROTTLE_TIMEOUT_SECONDS", 0.5)
+    monkeypatch.setattr(waits, "HELD_BACK_SECONDS", 0.5)
     origin = Origin(**{"one:first": b"v", "one:second": b"v"})
     cache, other = await connect(address), await connect(address)
     assert await cache.get_or_load("one:first", origin.load) == b"v"
@@ -131,7 +106,7 @@ async def test_whoever_gets_no_turn_does_not_load(
 async def test_a_loader_that_gets_no_turn_does_not_load_either(
     address: str, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(waits, "THROTTLE_TIMEOUT_SECONDS", 0.5)
+    monkeypatch.setattr(waits, "HELD_BACK_SECONDS", 0.5)
     monkeypatch.setattr(waits, "NESTED_WAIT_SECONDS", 0.5)
     origin = Origin(**{"one:first": b"v", "one:second": b"v"})
     cache = await connect(address)

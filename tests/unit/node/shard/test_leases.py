@@ -23,7 +23,7 @@ from cacheservice.node.operations import (
 )
 from cacheservice.node.shard import reading
 from cacheservice.node.shard.leases import Leases
-from cacheservice.node.shard.namespaces import NamespacePolicy
+from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.tombstones import RangeTombstones
 from tests.unit.node.leasing import LEASE_MS, Fixture
 
@@ -162,7 +162,7 @@ def test_a_lost_loaders_lease_is_given_on_though_the_clock_moves_on_meanwhile() 
             clock.advance(1)
             return clock.now_ms()
 
-    leases = Leases(Ticking(), Random(1), lambda: 1, RangeTombstones(clock), Budgets())
+    leases = Leases(Ticking(), Random(1), lambda: 1, RangeTombstones(clock), Budgets(), Namespaces())
     leases.take("k", TO_LOAD, LEASE_MS)
     clock.advance(LEASE_MS)
     assert isinstance(leases.take("k", TO_LOAD, LEASE_MS), Lease)

@@ -120,6 +120,9 @@ export interface LeaseOptions {
   shortFirst: boolean;
   verifies: boolean;
   exclusive: boolean;
+  queryId: number;
+  joinsQuery: boolean;
+  unbraked: boolean;
 }
 
 export interface LoadFailure {
@@ -201,6 +204,7 @@ export interface ReleaseLeaseRequest {
   notCacheable: string;
   tags: string[];
   waitedMs: number;
+  stillLoading: boolean;
 }
 
 export interface Verification {
@@ -691,6 +695,7 @@ export interface ExplainedLoads {
   failures: bigint;
   reason: string;
   pausedSeconds: number;
+  brakeLimit: number;
 }
 
 export interface ExplainedMiss {
@@ -701,7 +706,16 @@ export interface ExplainedMiss {
 }
 
 function createBaseLeaseOptions(): LeaseOptions {
-  return { waitMs: 0, sparesOrigin: false, shortFirst: false, verifies: false, exclusive: false };
+  return {
+    waitMs: 0,
+    sparesOrigin: false,
+    shortFirst: false,
+    verifies: false,
+    exclusive: false,
+    queryId: 0,
+    joinsQuery: false,
+    unbraked: false,
+  };
 }
 
 export const LeaseOptions: MessageFns<LeaseOptions> = {
@@ -720,6 +734,15 @@ export const LeaseOptions: MessageFns<LeaseOptions> = {
     }
     if (message.exclusive !== false) {
       writer.uint32(40).bool(message.exclusive);
+    }
+    if (message.queryId !== 0) {
+      writer.uint32(53).fixed32(message.queryId);
+    }
+    if (message.joinsQuery !== false) {
+      writer.uint32(56).bool(message.joinsQuery);
+    }
+    if (message.unbraked !== false) {
+      writer.uint32(64).bool(message.unbraked);
     }
     return writer;
   },
@@ -777,6 +800,30 @@ export const LeaseOptions: MessageFns<LeaseOptions> = {
             message.exclusive = reader.bool();
             continue;
           }
+          case 6: {
+            if (tag !== 53) {
+              break;
+            }
+
+            message.queryId = reader.fixed32();
+            continue;
+          }
+          case 7: {
+            if (tag !== 56) {
+              break;
+            }
+
+            message.joinsQuery = reader.bool();
+            continue;
+          }
+          case 8: {
+            if (tag !== 64) {
+              break;
+            }
+
+            message.unbraked = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -799,6 +846,9 @@ export const LeaseOptions: MessageFns<LeaseOptions> = {
     message.shortFirst = object.shortFirst ?? false;
     message.verifies = object.verifies ?? false;
     message.exclusive = object.exclusive ?? false;
+    message.queryId = object.queryId ?? 0;
+    message.joinsQuery = object.joinsQuery ?? false;
+    message.unbraked = object.unbraked ?? false;
     return message;
   },
 };
@@ -1772,6 +1822,7 @@ function createBaseReleaseLeaseRequest(): ReleaseLeaseRequest {
     notCacheable: "",
     tags: [],
     waitedMs: 0,
+    stillLoading: false,
   };
 }
 
@@ -1800,6 +1851,9 @@ export const ReleaseLeaseRequest: MessageFns<ReleaseLeaseRequest> = {
     }
     if (message.waitedMs !== 0) {
       writer.uint32(64).uint32(message.waitedMs);
+    }
+    if (message.stillLoading !== false) {
+      writer.uint32(72).bool(message.stillLoading);
     }
     return writer;
   },
@@ -1881,6 +1935,14 @@ export const ReleaseLeaseRequest: MessageFns<ReleaseLeaseRequest> = {
             message.waitedMs = reader.uint32();
             continue;
           }
+          case 9: {
+            if (tag !== 72) {
+              break;
+            }
+
+            message.stillLoading = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1908,6 +1970,7 @@ export const ReleaseLeaseRequest: MessageFns<ReleaseLeaseRequest> = {
     message.notCacheable = object.notCacheable ?? "";
     message.tags = object.tags?.map((e) => e) || [];
     message.waitedMs = object.waitedMs ?? 0;
+    message.stillLoading = object.stillLoading ?? false;
     return message;
   },
 };
@@ -8867,6 +8930,7 @@ function createBaseExplainedLoads(): ExplainedLoads {
     failures: 0n,
     reason: "",
     pausedSeconds: 0,
+    brakeLimit: 0,
   };
 }
 
@@ -8896,6 +8960,9 @@ export const ExplainedLoads: MessageFns<ExplainedLoads> = {
     }
     if (message.pausedSeconds !== 0) {
       writer.uint32(49).double(message.pausedSeconds);
+    }
+    if (message.brakeLimit !== 0) {
+      writer.uint32(56).uint32(message.brakeLimit);
     }
     return writer;
   },
@@ -8971,6 +9038,14 @@ export const ExplainedLoads: MessageFns<ExplainedLoads> = {
             message.pausedSeconds = reader.double();
             continue;
           }
+          case 7: {
+            if (tag !== 56) {
+              break;
+            }
+
+            message.brakeLimit = reader.uint32();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -8994,6 +9069,7 @@ export const ExplainedLoads: MessageFns<ExplainedLoads> = {
     message.failures = (object.failures !== undefined && object.failures !== null) ? BigInt(object.failures) : 0n;
     message.reason = object.reason ?? "";
     message.pausedSeconds = object.pausedSeconds ?? 0;
+    message.brakeLimit = object.brakeLimit ?? 0;
     return message;
   },
 };

@@ -72,6 +72,12 @@ export interface Topology {
   members: Member[];
   protectedKeys: ProtectedKeys | undefined;
   lacksMajority: boolean;
+  unbrakedKeys: UnbrakedKeys | undefined;
+}
+
+export interface UnbrakedKeys {
+  byDefault: boolean;
+  exceptions: string[];
 }
 
 export interface ProtectedKeys {
@@ -442,6 +448,7 @@ function createBaseTopology(): Topology {
     members: [],
     protectedKeys: undefined,
     lacksMajority: false,
+    unbrakedKeys: undefined,
   };
 }
 
@@ -473,6 +480,9 @@ export const Topology: MessageFns<Topology> = {
     }
     if (message.lacksMajority !== false) {
       writer.uint32(64).bool(message.lacksMajority);
+    }
+    if (message.unbrakedKeys !== undefined) {
+      UnbrakedKeys.encode(message.unbrakedKeys, writer.uint32(74).fork()).join();
     }
     return writer;
   },
@@ -554,6 +564,14 @@ export const Topology: MessageFns<Topology> = {
             message.lacksMajority = reader.bool();
             continue;
           }
+          case 9: {
+            if (tag !== 74) {
+              break;
+            }
+
+            message.unbrakedKeys = UnbrakedKeys.decode(reader, reader.uint32());
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -581,6 +599,76 @@ export const Topology: MessageFns<Topology> = {
       ? ProtectedKeys.fromPartial(object.protectedKeys)
       : undefined;
     message.lacksMajority = object.lacksMajority ?? false;
+    message.unbrakedKeys = (object.unbrakedKeys !== undefined && object.unbrakedKeys !== null)
+      ? UnbrakedKeys.fromPartial(object.unbrakedKeys)
+      : undefined;
+    return message;
+  },
+};
+
+function createBaseUnbrakedKeys(): UnbrakedKeys {
+  return { byDefault: false, exceptions: [] };
+}
+
+export const UnbrakedKeys: MessageFns<UnbrakedKeys> = {
+  encode(message: UnbrakedKeys, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.byDefault !== false) {
+      writer.uint32(8).bool(message.byDefault);
+    }
+    for (const v of message.exceptions) {
+      writer.uint32(18).string(v!);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): UnbrakedKeys {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseUnbrakedKeys();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.byDefault = reader.bool();
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.exceptions.push(reader.string());
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<UnbrakedKeys>): UnbrakedKeys {
+    return UnbrakedKeys.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<UnbrakedKeys>): UnbrakedKeys {
+    const message = createBaseUnbrakedKeys();
+    message.byDefault = object.byDefault ?? false;
+    message.exceptions = object.exceptions?.map((e) => e) || [];
     return message;
   },
 };
