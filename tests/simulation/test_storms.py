@@ -1,0 +1,138 @@
+"""Many keys miss at once, in whole clusters in front of a database whose queries share one core."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from random import Random
+
+import pytest
+
+from cacheservice.errors import CacheServiceError
+from cacheservice.node.operations import TO_LOAD, Get, GetOutcome, GetResult, Operation, Release, Result, Set
+from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
+from tests.simulation.virtual_time import run
+from tests.simulation.world import World
+
+pytestmark = pytest.mark.slow
+
+READS_PER_SECOND = 20
+STEP_SECONDS = 0.1
+TIMEOUT_MS = 1_000
+
+
+class Service:
+    """Reads through the cache, and cancels a request with its query after `deadline` seconds."""
+
+    def __init__(self, world: World, seed: int, keys: int, deadline: float) -> None:
+        self.query_seconds = 0.2
+        self.nests = False
+        """Whether each loader first reads another key, without marking that read."""
+        self._world = world
+        self._random = Random(seed)
+        self._keys = keys
+        self._deadline = deadline
+        self._queries = 0
+
+    async def serve(self, seconds: int) -> list[asyncio.Task[bool]]:
+        """Starts requests for that long. Each returns whether it was served."""
+        requests = []
+        for _ in range(seconds * READS_PER_SECOND):
+            requests.append(asyncio.create_task(self._request(f"post:{self._random.randrange(self._keys)}")))
+            await asyncio.sleep(1 / READS_PER_SECOND)
+        return requests
+
+    async def _request(self, key: str) -> bool:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self._deadline):
+                await self._read(key, nests=self.nests)
+                return True
+        return False
+
+    async def _read(self, key: str, *, nests: bool) -> None:
+        pause = STEP_SECONDS
+        while True:
+            found = await self._execute(Get(key, lease=TO_LOAD))
+            if isinstance(found, GetResult) and found.lease is not None:
+                return await self._load(key, found.lease.token, nests=nests)
+            if isinstance(found, GetResult) and found.outcome is GetOutcome.HIT:
+                return None
+            await asyncio.sleep(pause := 2 * pause)
+
+    async def _load(self, key: str, token: bytes, *, nests: bool) -> None:
+        end: Operation = Release(key, token)
+        try:
+            if nests:
+                await self._read(f"{key}:author", nests=False)
+            await self._query()
+            end = Set(key, b"row", lease_token=token)
+        finally:
+            await self._execute(end)
+
+    async def _query(self) -> None:
+        left = self.query_seconds
+        self._queries += 1
+        try:
+            while left > 0:
+                await asyncio.sleep(STEP_SECONDS)
+                left -= STEP_SECONDS / self._queries
+        finally:
+            self._queries -= 1
+
+    async def _execute(self, operation: Operation) -> Result | None:
+        node = self._random.choice([each for each in self._world.nodes.values() if each.is_open])
+        task = node.spawn(node.node.forwarder.execute([operation], timeout_ms=TIMEOUT_MS))
+        await asyncio.wait([task])
+        has_failed = task.cancelled() or isinstance(task.exception(), CacheServiceError)
+        return None if has_failed else task.result()[0]
+
+
+async def share_served(earlier: list[asyncio.Task[bool]], last: list[asyncio.Task[bool]]) -> float:
+    await asyncio.gather(*earlier)
+    return sum(await asyncio.gather(*last)) / len(last)
+
+
+@pytest.mark.parametrize(
+    ("seed", "has_brake"),
+    [
+        (1, True),
+        (1, False),
+        *(pytest.param(seed, True, marks=pytest.mark.simulation) for seed in range(2, 21)),
+    ],
+)
+def test_a_cold_start_with_failovers_ends_only_with_the_brake(seed: int, has_brake: bool) -> None:
+    async def story() -> float:
+        world = World(seed, 3, namespaces=Namespaces(NamespacePolicy(has_brake=has_brake)))
+        await world.until_whole(30)
+        service = Service(world, seed, keys=150, deadline=2)
+        requests = await service.serve(10)
+        for name in ("n1", "n2"):
+            world.crash(name)
+            requests += await service.serve(5)
+            world.start(name)
+            requests += await service.serve(10)
+        requests += await service.serve(40)
+        served = await share_served(requests, await service.serve(5))
+        world.stop()
+        return served
+
+    served = run(story())
+    assert served > 0.9 if has_brake else served < 0.2
+
+
+def test_nested_loads_that_are_not_marked_do_not_starve_their_namespace() -> None:
+    async def story() -> float:
+        world = World(1, 1)
+        await world.until_whole(30)
+        service = Service(world, 1, keys=1_000_000, deadline=8)
+        service.nests, service.query_seconds = True, 100
+        requests = await service.serve(15)
+        node = world.nodes["n1"].node
+        assert node.shard.leases.brakes.braking(node.now_ms()) == {"post"}
+        service.query_seconds = 0
+        requests += await service.serve(70)
+        served = await share_served(requests, await service.serve(5))
+        world.stop()
+        return served
+
+    assert run(story()) == 1

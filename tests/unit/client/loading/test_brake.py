@@ -1,0 +1,137 @@
+"""What callers and operators see of the brake, and batches under both kinds of limits."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
+from contextvars import Context
+from typing import Any
+
+import pytest
+
+from cacheservice import Client
+from cacheservice.brake import BRAKING, WINDOW_LOADS
+from cacheservice.errors import DeadlineExceeded
+from cacheservice.explain.key import describe_key
+from cacheservice.testing import LocalCluster, free_port
+from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.v1.admin_pb2 import StatusRequest
+from cacheservice.v1.admin_pb2_grpc import AdminServiceStub
+from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
+from tests.steady_time import SteadyTime
+from tests.unit.client.conftest import Connect
+from tests.unit.client.origin import Origin
+from tests.unit.server.serving import channel_to
+from tests.unit.server.telemetry.fetching import fetch
+from tests.waiting import until
+
+PAGE = [f"post:{number}" for number in range(30)]
+
+
+async def lose_loads(cache: Client, time: SteadyTime) -> None:
+    """Leaves one place for the namespace "post"."""
+    origin = Origin()
+    origin.may_go_on.clear()
+    loads = asyncio.gather(
+        *(cache.get_or_load(f"post:lost{number}", origin.load) for number in range(WINDOW_LOADS)),
+        return_exceptions=True,
+    )
+    await origin.has_been_called(WINDOW_LOADS)
+    time.advance(1)
+    origin.error = TimeoutError()
+    origin.may_go_on.set()
+    await loads
+
+
+@pytest.fixture
+async def braked(connect: Connect, steady_time: SteadyTime) -> AsyncIterator[LocalCluster]:
+    async with LocalCluster(1, http_listen="127.0.0.1:0") as cluster:
+        await lose_loads(await connect(cluster.addresses), steady_time)
+        yield cluster
+
+
+@pytest.fixture
+async def cut_off(connect: Connect, steady_time: SteadyTime, monkeypatch: pytest.MonkeyPatch) -> Client:
+    """A client that reaches no node, and brakes."""
+    for module in ("load", "outage_brakes"):
+        monkeypatch.setattr(f"cacheservice.client.loading.{module}.real_time", steady_time.now)
+    cache = await connect(f"127.0.0.1:{free_port()}")
+    await lose_loads(cache, steady_time)
+    return cache
+
+
+async def test_operators_are_told_of_the_brake(
+    braked: LocalCluster, stack: AsyncExitStack, steady_time: SteadyTime
+) -> None:
+    server = braked.servers["n1"]
+    channel = await channel_to(stack, server)
+    explained = await CacheServiceStub(channel).Explain(pb.ExplainRequest(key="post:1"))
+    assert "keep failing slowly, so the brake lets only 1 run" in describe_key(explained)["state"]
+    assert "cacheservice_load_braking 1" in (await fetch(server.http_port, "/metrics")).text
+    steady_time.advance(1)
+    status = await AdminServiceStub(channel).Status(StatusRequest())
+    assert status.warnings[0].reason == "braking the namespace post, because loads keep failing slowly"
+
+
+async def test_a_nested_load_that_is_not_marked_gets_the_overdue_place(
+    braked: LocalCluster, connect: Connect, steady_time: SteadyTime
+) -> None:
+    cache, origin = await connect(braked.addresses), Origin(**{"post:inner": b"v"})
+
+    def unmarked(wait: float | None) -> asyncio.Task[bytes | None]:
+        return asyncio.create_task(cache.get_or_load("post:inner", origin.load, wait=wait), context=Context())
+
+    async def outer(_: str) -> bytes | None:
+        await cache.get_or_load("post:marked", origin.load, wait=0)
+        with pytest.raises(DeadlineExceeded, match=BRAKING):
+            await unmarked(0)
+        steady_time.advance(10)
+        return await unmarked(None)
+
+    assert await cache.get_or_load("post:outer", outer) == b"v"
+
+
+async def test_a_batch_takes_one_place_in_an_outage(cut_off: Client) -> None:
+    origin = Origin()
+    origin.may_go_on.clear()
+    first = asyncio.create_task(cut_off.get_or_load_many(PAGE[:10], origin.load_many))
+    await origin.has_been_called(1)
+    second = asyncio.create_task(cut_off.get_or_load_many(PAGE[10:], origin.load_many))
+    with pytest.raises(DeadlineExceeded, match=f"the cache does not respond, and {BRAKING}"):
+        await cut_off.get_or_load("post:other", origin.load, wait=0.01)
+    origin.may_go_on.set()
+    await asyncio.gather(first, second)
+    assert (list(map(len, origin.calls)), origin.most_at_once) == ([10, 20], 1)
+
+
+@pytest.mark.parametrize("caller", ["direct", "proxy", "stub"])
+async def test_a_batch_runs_whole_if_one_of_its_primaries_admits_it(
+    connect: Connect, stack: AsyncExitStack, caller: str
+) -> None:
+    cluster = await stack.enter_async_context(LocalCluster(2, max_loads_per_second=0.001))
+    stub: Any = CacheServiceStub(await channel_to(stack, cluster.servers["n1"]))
+
+    async def leases(keys: list[str]) -> int:
+        found = await stub.BatchGet(pb.BatchGetRequest(keys=keys, lease=pb.LeaseOptions()))
+        return sum(bool(each.response.lease_token) for each in found.results)
+
+    assert await leases(["post:takes the turn of one node"]) == 1
+    if caller == "stub":
+        assert await leases(PAGE) == len(PAGE)
+    else:
+        cache, origin = await connect(cluster.addresses, routing=caller), Origin()
+        await cache.get("connects")
+        await until(lambda: caller == "proxy" or cache.placement)
+        await cache.get_or_load_many(PAGE, origin.load_many, wait=0)
+        assert list(map(len, origin.calls)) == [len(PAGE)]
+    assert await leases([f"{key}:next" for key in PAGE]) == 0
+
+
+async def test_a_stubs_batch_that_has_waited_gets_all_its_leases(stack: AsyncExitStack) -> None:
+    cluster = await stack.enter_async_context(LocalCluster(2, max_loads_per_second=20))
+    stub: Any = CacheServiceStub(await channel_to(stack, cluster.servers["n1"]))
+    for page in "ab":
+        request = pb.BatchGetRequest(keys=[key + page for key in PAGE], lease=pb.LeaseOptions(wait_ms=500))
+        found = await stub.BatchGet(request, timeout=20)
+        assert all(each.response.lease_token for each in found.results)
