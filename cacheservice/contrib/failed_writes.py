@@ -1,4 +1,8 @@
-"""Removes the entries that are outdated because an adapter has hidden the failure of a write."""
+"""Removes the entries that are outdated because an adapter has hidden the failure of a write.
+
+It removes only what the failed call named or matched, and nothing that is retained (retention.py). What it
+cannot remove, it logs as an error.
+"""
 
 from __future__ import annotations
 
@@ -11,21 +15,29 @@ import threading
 import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import Final, Literal
+from typing import Final, Literal, assert_never, get_args
 
 from cacheservice import SyncClient
+from cacheservice.client.cluster.placement import is_among
 from cacheservice.client.commands import delete_unstored, parts
 from cacheservice.client.loading.circuit_breaker import CircuitBreaker
 from cacheservice.client.sync import forking
 from cacheservice.client.sync.client import SyncClientHost
-from cacheservice.errors import CacheServiceError, InvalidArgument, PermissionDenied
+from cacheservice.contrib.key_patterns import MAX_PATTERNS, key_pattern
+from cacheservice.contrib.retention import Retention
+from cacheservice.errors import (
+    CacheServiceError,
+    FailedPrecondition,
+    InvalidArgument,
+    PermissionDenied,
+)
 from cacheservice.limits import MAX_INVALIDATED_TAGS
 from cacheservice.util.threads import try_start_thread
 
-Kind = Literal["prefix", "tag", "key"]
+Kind = Literal["prefix", "pattern", "tag", "key"]
 
 MAX_BYTES: Final = 4 * 1024 * 1024
-"""Memory for keys, tags and prefixes: about 20,000 short ones. The prefix of a whole cache always fits."""
+"""Memory for the names: about 20,000 short ones. The prefix of a whole cache always fits."""
 RETRY_SECONDS: Final = 0.5
 _RECORD_BYTES: Final = 120
 
@@ -41,15 +53,15 @@ class _Failure:
 
 
 class FailedWrites:
-    """The keys, prefixes and tags whose entries are still to be removed. Thread-safe.
+    """The keys, prefixes, patterns and tags whose entries are still to be removed. Thread-safe.
 
     A thread retries for as long as there are any, because other processes read these entries too. A forked
     child inherits them, since its parent may exit.
     """
 
-    def __init__(self, client: SyncClient, circuit: CircuitBreaker) -> None:
-        self._client, self._circuit = client, circuit
-        self._pending: dict[Kind, dict[str, _Failure]] = {"prefix": {}, "tag": {}, "key": {}}
+    def __init__(self, client: SyncClient, circuit: CircuitBreaker, retention: Retention) -> None:
+        self._client, self._circuit, self._retention = client, circuit, retention
+        self._pending: dict[Kind, dict[str, _Failure]] = {kind: {} for kind in get_args(Kind)}
         self._bytes = 0
         self._reported: set[str] = set()
         self._failed_attempts = 0
@@ -60,13 +72,16 @@ class FailedWrites:
         return any(self._pending.values())
 
     def add(self, kind: Kind, names: Iterable[str], scope: str) -> None:
-        """Remembers what to remove. Beyond MAX_BYTES, logs that the prefix `scope` must be invalidated."""
+        """Remembers what to remove. Beyond MAX_BYTES or MAX_PATTERNS, logs an error instead."""
         self._detect_fork()
         pending = self._pending[kind]
         with self._lock:
             for name in names:
                 size = 0 if name in pending else _size(name)
-                if size and name != scope and self._bytes + size > MAX_BYTES:
+                is_full = self._bytes + size > MAX_BYTES or (
+                    kind == "pattern" and len(pending) >= MAX_PATTERNS
+                )
+                if size and name != scope and is_full:
                     self._report(scope, "too many to remember")
                 else:
                     pending[name] = _Failure(scope)
@@ -80,7 +95,15 @@ class FailedWrites:
         self._start()
         pending = self._pending
         is_tagged = any(tag in pending["tag"] for tag in tags)
-        return is_tagged or key in pending["key"] or key.startswith(tuple(pending["prefix"]))
+        return is_tagged or key in pending["key"] or bool(self._ranges_with([key]))
+
+    def _ranges_with(self, keys: list[str]) -> list[tuple[Kind, str]]:
+        """Returns the pending prefixes and patterns that cover any of the keys."""
+        prefixes, patterns = list(self._pending["prefix"]), list(self._pending["pattern"])
+        return [
+            *[("prefix", each) for each in prefixes if any(key.startswith(each) for key in keys)],
+            *[("pattern", each) for each in patterns if any(map(key_pattern(each).matches, keys))],
+        ]
 
     def settle(self, keys: Iterable[str]) -> bool:
         """Removes what covers the keys now, so that no removal follows their next write. False on failure."""
@@ -88,10 +111,8 @@ class FailedWrites:
             return True
         if not self._circuit.may_call():
             return False
-        for prefix in list(self._pending["prefix"]):
-            if any(key.startswith(prefix) for key in covered) and not self._remove("prefix", [prefix]):
-                return False
-        return self._remove("key", covered)
+        ranges = self._ranges_with(covered)
+        return all(self._remove(kind, [name]) for kind, name in ranges) and self._remove("key", covered)
 
     def close(self) -> None:
         """Ends the thread, makes a last attempt, and logs what is left. It is called at exit."""
@@ -137,7 +158,7 @@ class FailedWrites:
 
     def _remove_all(self) -> None:
         for kind, pending in self._pending.items():
-            for names in parts(list(pending), 1 if kind == "prefix" else MAX_INVALIDATED_TAGS):
+            for names in parts(list(pending), 1 if kind in ("prefix", "pattern") else MAX_INVALIDATED_TAGS):
                 if not self._remove(kind, names) and self._closing.wait(RETRY_SECONDS):
                     return
 
@@ -149,10 +170,10 @@ class FailedWrites:
                 return False  # Otherwise the waiting threads would add up their timeouts.
             due = {name: pending[name] for name in names if name in pending}
             began, error = time.monotonic(), None
-            results = self._send(kind, list(due)) if due else {}
+            results = self._send(kind, due) if due else {}
             with self._lock:
                 for name, result in results.items():
-                    if isinstance(result, InvalidArgument | PermissionDenied):
+                    if isinstance(result, InvalidArgument | PermissionDenied | FailedPrecondition):
                         self._report(due[name].scope, result)
                     elif isinstance(result, CacheServiceError):
                         error = result
@@ -167,24 +188,38 @@ class FailedWrites:
                     self._circuit.failed(began, error)
             return not any(name in pending for name in names)
 
-    def _send(self, kind: Kind, names: list[str]) -> Mapping[str, object]:
+    def _send(self, kind: Kind, due: Mapping[str, _Failure]) -> Mapping[str, object]:
         """Returns the result or the error for each name."""
         try:
-            if kind == "key":
-                keys = dict.fromkeys(names)
-                return keys | SyncClientHost(self._client).command(lambda cache: delete_unstored(cache, keys))
-            if kind == "tag":
-                return dict.fromkeys(names, self._client.invalidate_tag(*names))
-            return dict.fromkeys(names, self._client.invalidate_prefix(*names))
+            # When the write failed, no node may have said yet which keys are retained.
+            retained = self._retention.ask()
+            names = [name for name, failure in due.items() if not is_among(failure.scope, retained)]
+            kept = FailedPrecondition("their namespace is journaled, strict or noeviction")
+            return {**dict.fromkeys(due, kept), **(self._delete(kind, names) if names else {})}
         except CacheServiceError as error:
-            return dict.fromkeys(names, error)
+            return dict.fromkeys(due, error)
+
+    def _delete(self, kind: Kind, names: list[str]) -> Mapping[str, object]:
+        command, results = SyncClientHost(self._client).command, dict.fromkeys(names)
+        match kind:
+            case "key":
+                return results | command(lambda cache: delete_unstored(cache, results))
+            case "tag":
+                self._client.invalidate_tag(*names)
+            case "prefix":
+                self._client.invalidate_prefix(*names)
+            case "pattern":
+                command(key_pattern(*names).delete)
+            case _:
+                assert_never(kind)
+        return results
 
     def _report(self, scope: str, reason: object) -> None:
         if scope not in self._reported:
             self._reported.add(scope)
             _log.error(
-                "writes have failed, and their old values may be served again (%s): when the cache is back,"
-                " flush them with `cacheservice invalidate --prefix %s`",
+                "writes have failed, and their old values may be served again (%s). If all that this cache"
+                " holds can be loaded again, flush it with `cacheservice invalidate --prefix %s`",
                 reason,
                 shlex.quote(scope),
             )

@@ -1,26 +1,31 @@
 """Serves the rpc Scan and Redis's SCAN, which list the entries of the whole cluster page by page.
 
 A scan is an export (export.py) of whole entries. Redis's cursor is an integer, too small for an export's page
-token, so SCAN visits the nodes one after the other instead.
+token, so SCAN visits the nodes one after the other instead. So does a scan with patterns.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 
 from xxhash import xxh3_64_intdigest
 
-from cacheservice.errors import CacheServiceError, NotReady
+from cacheservice.errors import CacheServiceError, InvalidArgument, NotReady
 from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.export.entries import EntryPage
 from cacheservice.node.node import Node
+from cacheservice.node.shard.namespaces import Guarantee
+from cacheservice.resp.glob import Glob
 from cacheservice.server.codecs import decode, encode
 from cacheservice.server.codecs import export as codec
 from cacheservice.server.export import PAGE_BYTES, from_primary, page_timeout_ms
 from cacheservice.server.peers.transport import GrpcTransport
 from cacheservice.v1.cache_pb2 import ScanRequest, ScanResponse
 
+MAX_PATTERNS = 4
+_CURSOR_DIGITS = 20
 _FINGERPRINTS = 1 << 20
 """Number of values that the configuration's fingerprint in an integer cursor can have.
 
@@ -41,6 +46,8 @@ class ClusterScan:
 
     async def page(self, request: ScanRequest, timeout_ms: int) -> ScanResponse:
         """Returns the next page, skipping empty ones for half the timeout. Raises like `from_primary`."""
+        if request.patterns:
+            return await self._matching_page(request, timeout_ms)
         node, began = self._node, self._node.now_ms()
         deadline = began + timeout_ms * 4 // 5  # Leaves time to tell the caller why.
         if not request.page_token:
@@ -82,7 +89,20 @@ class ClusterScan:
         size = min(PAGE_BYTES, self._max_bytes) if request.include_values else self._max_bytes
         return EntryPage(compression, rows, size, with_values=request.include_values)
 
-    # Redis's integer cursor
+    # The integer cursor
+
+    async def _matching_page(self, request: ScanRequest, timeout_ms: int) -> ScanResponse:
+        node, token = self._node, request.page_token or "0"
+        if not (token.isascii() and token.isdigit() and len(token) <= _CURSOR_DIGITS):
+            raise InvalidArgument.of("page_token", "that of the previous page", "another one")
+        _matcher(request)  # `page_at` would take its error for that of a node.
+        _, request.page_size = decode.page_of_scan(request)
+        page = await self.page_at(int(token), request, timeout_ms * 4 // 5)
+        # Volatile entries of lost nodes are gone, but the others may return with their disks.
+        if node.shard.namespaces.of(request.prefix).guarantee is not Guarantee.VOLATILE:
+            page.unreachable.extend(node.lost_nodes())
+        page.ring_epoch = node.ring_epoch()
+        return page
 
     async def page_at(self, cursor: int, request: ScanRequest, timeout_ms: int) -> ScanResponse:
         """Returns the page at an integer cursor; 0 is the first. `next_page_token` is a cursor in decimal.
@@ -126,6 +146,7 @@ class ClusterScan:
             else:
                 part = await self._transport.scan(names[index], request, timeout_ms, term, position)
             page.entries.extend(part.entries)
+            page.unreachable.extend(part.unreachable)
             if part.next_page_token:
                 position = int(part.next_page_token)
                 break
@@ -145,6 +166,27 @@ class ClusterScan:
         def add_key(key: str, kind: str) -> None:
             add(key=key, collection="" if kind == "value" else kind)
 
-        position = await listing.fill(add_key, prefix, term, position, rows, self._max_bytes)
+        if self._node.is_restoring and listing.is_primary_of_any(prefix):
+            page.unreachable.append(self._node.node_id)
+        matches = _matcher(request) if request.patterns else None
+        position = await listing.fill(add_key, prefix, term, position, rows, self._max_bytes, matches)
         page.next_page_token = str(position or "")
         return page
+
+
+def _matcher(request: ScanRequest) -> Callable[[str], bool]:
+    """Returns the test whether a key matches any of the request's patterns. Raises InvalidArgument."""
+    if len(request.patterns) > MAX_PATTERNS:
+        raise InvalidArgument.of("patterns", f"at most {MAX_PATTERNS}", str(len(request.patterns)))
+    if request.include_values:
+        raise InvalidArgument.of("include_values", "false with patterns", "true")
+    tests = [Glob(pattern.encode()).matches for pattern in request.patterns]
+
+    def matches(key: str) -> bool:
+        name = key.encode()
+        for test in tests:  # noqa: SIM110
+            if test(name):
+                return True
+        return False
+
+    return matches

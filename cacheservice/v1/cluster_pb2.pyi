@@ -228,6 +228,7 @@ class Topology(_message.Message):
     PROTECTED_KEYS_FIELD_NUMBER: _builtins.int
     LACKS_MAJORITY_FIELD_NUMBER: _builtins.int
     UNBRAKED_KEYS_FIELD_NUMBER: _builtins.int
+    RETAINED_KEYS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     """The cluster's name; nodes of other clusters are refused."""
     ring_epoch: _builtins.int
@@ -253,8 +254,14 @@ class Topology(_message.Message):
         """Tells which failed invalidations a client must repeat. If it is absent, any key may be protected."""
 
     @_builtins.property
-    def unbraked_keys(self) -> Global___UnbrakedKeys:
-        """Tells which loads a client does not brake while no node responds. If it is absent, it brakes all."""
+    def unbraked_keys(self) -> Global___KeySet:
+        """The keys with load_brake = false, whose loads a client does not brake while no node responds."""
+
+    @_builtins.property
+    def retained_keys(self) -> Global___KeySet:
+        """The keys of journaled, strict and noeviction namespaces. Their values may exist nowhere else, so a client reports
+        a write that fails, and never makes up for it by a deletion.
+        """
 
     def __init__(
         self,
@@ -267,26 +274,27 @@ class Topology(_message.Message):
         members: _abc.Iterable[Global___Member] | None = ...,
         protected_keys: Global___ProtectedKeys | None = ...,
         lacks_majority: _builtins.bool = ...,
-        unbraked_keys: Global___UnbrakedKeys | None = ...,
+        unbraked_keys: Global___KeySet | None = ...,
+        retained_keys: Global___KeySet | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["protected_keys", b"protected_keys", "unbraked_keys", b"unbraked_keys"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["protected_keys", b"protected_keys", "retained_keys", b"retained_keys", "unbraked_keys", b"unbraked_keys"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "lacks_majority", b"lacks_majority", "members", b"members", "node_id", b"node_id", "protected_keys", b"protected_keys", "replication_factor", b"replication_factor", "ring_epoch", b"ring_epoch", "unbraked_keys", b"unbraked_keys", "virtual_nodes", b"virtual_nodes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "lacks_majority", b"lacks_majority", "members", b"members", "node_id", b"node_id", "protected_keys", b"protected_keys", "replication_factor", b"replication_factor", "retained_keys", b"retained_keys", "ring_epoch", b"ring_epoch", "unbraked_keys", b"unbraked_keys", "virtual_nodes", b"virtual_nodes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Topology: _TypeAlias = Topology  # noqa: Y015
 
 @_typing.final
-class UnbrakedKeys(_message.Message):
-    """The keys with load_brake = false."""
+class KeySet(_message.Message):
+    """The keys of some namespaces."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     BY_DEFAULT_FIELD_NUMBER: _builtins.int
     EXCEPTIONS_FIELD_NUMBER: _builtins.int
     by_default: _builtins.bool
-    """Whether the brake is off unless a key's namespace, the part before the first colon, is in `exceptions`."""
+    """Whether a key belongs to the set unless its namespace, the part before the first colon, is in `exceptions`."""
     @_builtins.property
     def exceptions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The namespaces for which the opposite holds."""
@@ -303,7 +311,7 @@ class UnbrakedKeys(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___UnbrakedKeys: _TypeAlias = UnbrakedKeys  # noqa: Y015
+Global___KeySet: _TypeAlias = KeySet  # noqa: Y015
 
 @_typing.final
 class ProtectedKeys(_message.Message):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import lru_cache
 
+from cacheservice.keys import namespace_of
 from cacheservice.ring import Ring, RingMember
 from cacheservice.v1.cluster_pb2 import (
     MEMBER_PHASE_SERVING,
@@ -12,6 +13,7 @@ from cacheservice.v1.cluster_pb2 import (
     MEMBER_STATE_DEAD,
     MEMBER_STATE_SUSPECT,
     MEMBER_STATE_WARMING,
+    KeySet,
     Member,
     Topology,
 )
@@ -23,6 +25,10 @@ _PHASES_IN_RING = frozenset((MEMBER_PHASE_WARMING, MEMBER_PHASE_SERVING))
 
 def is_in_ring(member: Member) -> bool:
     return member.state in _IN_RING and member.phase in _PHASES_IN_RING
+
+
+def is_among(key: str, keys: KeySet) -> bool:
+    return keys.by_default != (namespace_of(key) in keys.exceptions)
 
 
 def ring_of(topology: Topology) -> Ring:

@@ -9,6 +9,7 @@ from contextlib import suppress
 from math import inf
 
 from cacheservice.brake import Brake
+from cacheservice.client.cluster.placement import is_among
 from cacheservice.client.loading.load import OVERDUE_SECONDS, SLOW_FAILURE_SECONDS, Flight
 from cacheservice.errors import format_key
 from cacheservice.keys import namespace_of
@@ -30,12 +31,10 @@ class OutageBrakes:
 
     def admit(self, flight: Flight, topology: Topology | None) -> bool:
         """Gives the load a place, unless the last `topology` exempts it. Returns False if there is none."""
-        namespace, now = namespace_of(flight.key), real_time()
-        if topology is not None:
-            unbraked = topology.unbraked_keys
-            if unbraked.by_default != (namespace in unbraked.exceptions):
-                return True
-        brake = self._of(namespace, now)
+        if topology is not None and is_among(flight.key, topology.unbraked_keys):
+            return True
+        now = real_time()
+        brake = self._of(namespace_of(flight.key), now)
         if not brake.admits(now):
             return False
         flight.brake = brake

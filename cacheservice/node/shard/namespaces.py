@@ -97,6 +97,11 @@ class NamespacePolicy:
         return not (self.is_strict or self.is_noeviction)
 
     @property
+    def is_retained(self) -> bool:
+        """Whether entries may exist nowhere else, so that no failed write may cost one."""
+        return not self.evicts or self.journal is not JournalMode.NONE
+
+    @property
     def guarantee(self) -> Guarantee:
         if self.is_strict:
             return Guarantee.STRICT

@@ -57,7 +57,8 @@ class ClusterServicer:
             protected_keys=pb.ProtectedKeys(
                 **self._keys_with(lambda policy: policy.guarantee is not Guarantee.VOLATILE)
             ),
-            unbraked_keys=pb.UnbrakedKeys(**self._keys_with(lambda policy: not policy.has_brake)),
+            unbraked_keys=pb.KeySet(**self._keys_with(lambda policy: not policy.has_brake)),
+            retained_keys=pb.KeySet(**self._keys_with(lambda policy: policy.is_retained)),
             lacks_majority=self._node.agreement.lacks_majority,
         )
 

@@ -6147,6 +6147,10 @@ type ScanRequest struct {
 	PageToken string `protobuf:"bytes,3,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
 	// Send the values too.
 	IncludeValues bool `protobuf:"varint,4,opt,name=include_values,json=includeValues,proto3" json:"include_values,omitempty"`
+	// Up to 4 glob patterns as in Redis, of up to 6,144 bytes each. With any, the scan finds what to delete in order to
+	// invalidate them: the keys with `prefix` that match one as a whole, and have an entry or are being loaded. Entries
+	// then have only `key`, may repeat, and may be more than page_size. Not with include_values.
+	Patterns      []string `protobuf:"bytes,5,rep,name=patterns,proto3" json:"patterns,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -6207,6 +6211,13 @@ func (x *ScanRequest) GetIncludeValues() bool {
 		return x.IncludeValues
 	}
 	return false
+}
+
+func (x *ScanRequest) GetPatterns() []string {
+	if x != nil {
+		return x.Patterns
+	}
+	return nil
 }
 
 // One entry as the store holds it.
@@ -7721,13 +7732,14 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\aremoved\x18\x01 \x01(\x04R\aremoved\x12 \n" +
 	"\vunreachable\x18\x02 \x03(\tR\vunreachable\x12\x1d\n" +
 	"\n" +
-	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\x88\x01\n" +
+	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\xa4\x01\n" +
 	"\vScanRequest\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12\x1b\n" +
 	"\tpage_size\x18\x02 \x01(\rR\bpageSize\x12\x1d\n" +
 	"\n" +
 	"page_token\x18\x03 \x01(\tR\tpageToken\x12%\n" +
-	"\x0einclude_values\x18\x04 \x01(\bR\rincludeValues\"\xe9\x04\n" +
+	"\x0einclude_values\x18\x04 \x01(\bR\rincludeValues\x12\x1a\n" +
+	"\bpatterns\x18\x05 \x03(\tR\bpatterns\"\xe9\x04\n" +
 	"\tEntryInfo\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x1f\n" +
 	"\vvalue_bytes\x18\x02 \x01(\x04R\n" +

@@ -419,8 +419,11 @@ type Topology struct {
 	// Whether the node is without a majority of the nodes: it waits for one, or serves as a minority or as one half.
 	// Clients prefer the topology of a node that has one; see docs/reference/client-protocol.md.
 	LacksMajority bool `protobuf:"varint,8,opt,name=lacks_majority,json=lacksMajority,proto3" json:"lacks_majority,omitempty"`
-	// Tells which loads a client does not brake while no node responds. If it is absent, it brakes all.
-	UnbrakedKeys  *UnbrakedKeys `protobuf:"bytes,9,opt,name=unbraked_keys,json=unbrakedKeys,proto3" json:"unbraked_keys,omitempty"`
+	// The keys with load_brake = false, whose loads a client does not brake while no node responds.
+	UnbrakedKeys *KeySet `protobuf:"bytes,9,opt,name=unbraked_keys,json=unbrakedKeys,proto3" json:"unbraked_keys,omitempty"`
+	// The keys of journaled, strict and noeviction namespaces. Their values may exist nowhere else, so a client reports
+	// a write that fails, and never makes up for it by a deletion.
+	RetainedKeys  *KeySet `protobuf:"bytes,10,opt,name=retained_keys,json=retainedKeys,proto3" json:"retained_keys,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -511,17 +514,24 @@ func (x *Topology) GetLacksMajority() bool {
 	return false
 }
 
-func (x *Topology) GetUnbrakedKeys() *UnbrakedKeys {
+func (x *Topology) GetUnbrakedKeys() *KeySet {
 	if x != nil {
 		return x.UnbrakedKeys
 	}
 	return nil
 }
 
-// The keys with load_brake = false.
-type UnbrakedKeys struct {
+func (x *Topology) GetRetainedKeys() *KeySet {
+	if x != nil {
+		return x.RetainedKeys
+	}
+	return nil
+}
+
+// The keys of some namespaces.
+type KeySet struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Whether the brake is off unless a key's namespace, the part before the first colon, is in `exceptions`.
+	// Whether a key belongs to the set unless its namespace, the part before the first colon, is in `exceptions`.
 	ByDefault bool `protobuf:"varint,1,opt,name=by_default,json=byDefault,proto3" json:"by_default,omitempty"`
 	// The namespaces for which the opposite holds.
 	Exceptions    []string `protobuf:"bytes,2,rep,name=exceptions,proto3" json:"exceptions,omitempty"`
@@ -529,20 +539,20 @@ type UnbrakedKeys struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *UnbrakedKeys) Reset() {
-	*x = UnbrakedKeys{}
+func (x *KeySet) Reset() {
+	*x = KeySet{}
 	mi := &file_cacheservice_v1_cluster_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *UnbrakedKeys) String() string {
+func (x *KeySet) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*UnbrakedKeys) ProtoMessage() {}
+func (*KeySet) ProtoMessage() {}
 
-func (x *UnbrakedKeys) ProtoReflect() protoreflect.Message {
+func (x *KeySet) ProtoReflect() protoreflect.Message {
 	mi := &file_cacheservice_v1_cluster_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -554,19 +564,19 @@ func (x *UnbrakedKeys) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use UnbrakedKeys.ProtoReflect.Descriptor instead.
-func (*UnbrakedKeys) Descriptor() ([]byte, []int) {
+// Deprecated: Use KeySet.ProtoReflect.Descriptor instead.
+func (*KeySet) Descriptor() ([]byte, []int) {
 	return file_cacheservice_v1_cluster_proto_rawDescGZIP(), []int{3}
 }
 
-func (x *UnbrakedKeys) GetByDefault() bool {
+func (x *KeySet) GetByDefault() bool {
 	if x != nil {
 		return x.ByDefault
 	}
 	return false
 }
 
-func (x *UnbrakedKeys) GetExceptions() []string {
+func (x *KeySet) GetExceptions() []string {
 	if x != nil {
 		return x.Exceptions
 	}
@@ -800,7 +810,7 @@ const file_cacheservice_v1_cluster_proto_rawDesc = "" +
 	"\bprotocol\x18\x0f \x01(\rR\bprotocol\x12\x1a\n" +
 	"\bsnapshot\x18\x10 \x01(\x04R\bsnapshot\x12'\n" +
 	"\x0fcandidate_since\x18\x12 \x01(\x04R\x0ecandidateSince\x12\x1c\n" +
-	"\tcolocated\x182 \x03(\tR\tcolocatedJ\x04\b\x11\x10\x12R\boutlived\"\x9a\x03\n" +
+	"\tcolocated\x182 \x03(\tR\tcolocatedJ\x04\b\x11\x10\x12R\boutlived\"\xd2\x03\n" +
 	"\bTopology\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1d\n" +
@@ -811,9 +821,11 @@ const file_cacheservice_v1_cluster_proto_rawDesc = "" +
 	"\x12replication_factor\x18\x05 \x01(\rR\x11replicationFactor\x121\n" +
 	"\amembers\x18\x06 \x03(\v2\x17.cacheservice.v1.MemberR\amembers\x12E\n" +
 	"\x0eprotected_keys\x18\a \x01(\v2\x1e.cacheservice.v1.ProtectedKeysR\rprotectedKeys\x12%\n" +
-	"\x0elacks_majority\x18\b \x01(\bR\rlacksMajority\x12B\n" +
-	"\runbraked_keys\x18\t \x01(\v2\x1d.cacheservice.v1.UnbrakedKeysR\funbrakedKeys\"M\n" +
-	"\fUnbrakedKeys\x12\x1d\n" +
+	"\x0elacks_majority\x18\b \x01(\bR\rlacksMajority\x12<\n" +
+	"\runbraked_keys\x18\t \x01(\v2\x17.cacheservice.v1.KeySetR\funbrakedKeys\x12<\n" +
+	"\rretained_keys\x18\n" +
+	" \x01(\v2\x17.cacheservice.v1.KeySetR\fretainedKeys\"G\n" +
+	"\x06KeySet\x12\x1d\n" +
 	"\n" +
 	"by_default\x18\x01 \x01(\bR\tbyDefault\x12\x1e\n" +
 	"\n" +
@@ -874,29 +886,30 @@ var file_cacheservice_v1_cluster_proto_goTypes = []any{
 	(*DescribeRequest)(nil),       // 2: cacheservice.v1.DescribeRequest
 	(*Member)(nil),                // 3: cacheservice.v1.Member
 	(*Topology)(nil),              // 4: cacheservice.v1.Topology
-	(*UnbrakedKeys)(nil),          // 5: cacheservice.v1.UnbrakedKeys
+	(*KeySet)(nil),                // 5: cacheservice.v1.KeySet
 	(*ProtectedKeys)(nil),         // 6: cacheservice.v1.ProtectedKeys
 	(*DescribeResponse)(nil),      // 7: cacheservice.v1.DescribeResponse
 	(*WatchTopologyRequest)(nil),  // 8: cacheservice.v1.WatchTopologyRequest
 	(*WatchTopologyResponse)(nil), // 9: cacheservice.v1.WatchTopologyResponse
 }
 var file_cacheservice_v1_cluster_proto_depIdxs = []int32{
-	0, // 0: cacheservice.v1.Member.state:type_name -> cacheservice.v1.MemberState
-	1, // 1: cacheservice.v1.Member.phase:type_name -> cacheservice.v1.MemberPhase
-	3, // 2: cacheservice.v1.Topology.members:type_name -> cacheservice.v1.Member
-	6, // 3: cacheservice.v1.Topology.protected_keys:type_name -> cacheservice.v1.ProtectedKeys
-	5, // 4: cacheservice.v1.Topology.unbraked_keys:type_name -> cacheservice.v1.UnbrakedKeys
-	4, // 5: cacheservice.v1.DescribeResponse.topology:type_name -> cacheservice.v1.Topology
-	4, // 6: cacheservice.v1.WatchTopologyResponse.topology:type_name -> cacheservice.v1.Topology
-	2, // 7: cacheservice.v1.ClusterService.Describe:input_type -> cacheservice.v1.DescribeRequest
-	8, // 8: cacheservice.v1.ClusterService.WatchTopology:input_type -> cacheservice.v1.WatchTopologyRequest
-	7, // 9: cacheservice.v1.ClusterService.Describe:output_type -> cacheservice.v1.DescribeResponse
-	9, // 10: cacheservice.v1.ClusterService.WatchTopology:output_type -> cacheservice.v1.WatchTopologyResponse
-	9, // [9:11] is the sub-list for method output_type
-	7, // [7:9] is the sub-list for method input_type
-	7, // [7:7] is the sub-list for extension type_name
-	7, // [7:7] is the sub-list for extension extendee
-	0, // [0:7] is the sub-list for field type_name
+	0,  // 0: cacheservice.v1.Member.state:type_name -> cacheservice.v1.MemberState
+	1,  // 1: cacheservice.v1.Member.phase:type_name -> cacheservice.v1.MemberPhase
+	3,  // 2: cacheservice.v1.Topology.members:type_name -> cacheservice.v1.Member
+	6,  // 3: cacheservice.v1.Topology.protected_keys:type_name -> cacheservice.v1.ProtectedKeys
+	5,  // 4: cacheservice.v1.Topology.unbraked_keys:type_name -> cacheservice.v1.KeySet
+	5,  // 5: cacheservice.v1.Topology.retained_keys:type_name -> cacheservice.v1.KeySet
+	4,  // 6: cacheservice.v1.DescribeResponse.topology:type_name -> cacheservice.v1.Topology
+	4,  // 7: cacheservice.v1.WatchTopologyResponse.topology:type_name -> cacheservice.v1.Topology
+	2,  // 8: cacheservice.v1.ClusterService.Describe:input_type -> cacheservice.v1.DescribeRequest
+	8,  // 9: cacheservice.v1.ClusterService.WatchTopology:input_type -> cacheservice.v1.WatchTopologyRequest
+	7,  // 10: cacheservice.v1.ClusterService.Describe:output_type -> cacheservice.v1.DescribeResponse
+	9,  // 11: cacheservice.v1.ClusterService.WatchTopology:output_type -> cacheservice.v1.WatchTopologyResponse
+	10, // [10:12] is the sub-list for method output_type
+	8,  // [8:10] is the sub-list for method input_type
+	8,  // [8:8] is the sub-list for extension type_name
+	8,  // [8:8] is the sub-list for extension extendee
+	0,  // [0:8] is the sub-list for field type_name
 }
 
 func init() { file_cacheservice_v1_cluster_proto_init() }

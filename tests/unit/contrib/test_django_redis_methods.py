@@ -61,16 +61,28 @@ def test_patterns_with_a_key_function(make: Make) -> None:
 
 def test_a_pattern_deletes_many_keys_and_long_ones(make: Make) -> None:
     cache = make()
-    cache.set_many(dict.fromkeys([*(f"a{n}z" for n in range(1_100)), f"a{'-' * 2_000}z", "b" * 2_000], 1))
-    assert (cache.delete_pattern("a*"), cache.get("b" * 2_000)) == (1_101, 1)
+    cache.set_many(dict.fromkeys([*(f"a{n}z" for n in range(1_100)), f"a{'-' * 4_000}z", "b" * 4_000], 1))
+    assert (cache.delete_pattern("a*"), cache.get("b" * 4_000)) == (1_101, 1)
 
 
 @pytest.mark.parametrize("pattern", ["a*z", "*z", "*z*"])
-def test_a_long_key_that_may_match_is_deleted_but_not_counted(make: Make, pattern: str) -> None:
-    """django-redis counts it."""
-    cache, long = make(), f"a{'-' * 2_000}z"
-    cache.set_many({"az": 1, long: 1})
-    assert (cache.delete_pattern(pattern), cache.get_many(["az", long])) == (1, {})
+def test_a_pattern_deletes_no_long_key_on_suspicion(
+    make: Make, pattern: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    """django-redis knows the end of any key."""
+    cache, whole, shortened = make(), f"a{'-' * 2_000}", f"a{'-' * 4_000}"
+    cache.set_many({f"{whole}z": 1, whole: 1, shortened: 1})
+    assert (cache.delete_pattern(pattern), len(cache.get_many([whole, shortened]))) == (1, 2)
+    assert [record.levelname for record in caplog.records] == ["ERROR"]
+    assert cache.delete_pattern(shortened) == 1
+
+
+def test_a_pattern_keeps_a_running_load_from_being_stored(make: Make) -> None:
+    """django-redis stores it."""
+    cache = make()
+    for key in ("name:1", "price:1"):
+        assert cache.get_or_set(key, lambda: cache.delete_pattern("*ice:?")) == 0
+    assert cache.get_many(["price:1", "name:1"]) == {"name:1": 0}
 
 
 def test_times_to_live(make: Make) -> None:

@@ -595,6 +595,7 @@ export interface ScanRequest {
   pageSize: number;
   pageToken: string;
   includeValues: boolean;
+  patterns: string[];
 }
 
 export interface EntryInfo {
@@ -7571,7 +7572,7 @@ export const InvalidatePrefixResponse: MessageFns<InvalidatePrefixResponse> = {
 };
 
 function createBaseScanRequest(): ScanRequest {
-  return { prefix: "", pageSize: 0, pageToken: "", includeValues: false };
+  return { prefix: "", pageSize: 0, pageToken: "", includeValues: false, patterns: [] };
 }
 
 export const ScanRequest: MessageFns<ScanRequest> = {
@@ -7587,6 +7588,9 @@ export const ScanRequest: MessageFns<ScanRequest> = {
     }
     if (message.includeValues !== false) {
       writer.uint32(32).bool(message.includeValues);
+    }
+    for (const v of message.patterns) {
+      writer.uint32(42).string(v!);
     }
     return writer;
   },
@@ -7636,6 +7640,14 @@ export const ScanRequest: MessageFns<ScanRequest> = {
             message.includeValues = reader.bool();
             continue;
           }
+          case 5: {
+            if (tag !== 42) {
+              break;
+            }
+
+            message.patterns.push(reader.string());
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -7657,6 +7669,7 @@ export const ScanRequest: MessageFns<ScanRequest> = {
     message.pageSize = object.pageSize ?? 0;
     message.pageToken = object.pageToken ?? "";
     message.includeValues = object.includeValues ?? false;
+    message.patterns = object.patterns?.map((e) => e) || [];
     return message;
   },
 };

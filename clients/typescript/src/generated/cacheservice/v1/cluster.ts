@@ -72,10 +72,11 @@ export interface Topology {
   members: Member[];
   protectedKeys: ProtectedKeys | undefined;
   lacksMajority: boolean;
-  unbrakedKeys: UnbrakedKeys | undefined;
+  unbrakedKeys: KeySet | undefined;
+  retainedKeys: KeySet | undefined;
 }
 
-export interface UnbrakedKeys {
+export interface KeySet {
   byDefault: boolean;
   exceptions: string[];
 }
@@ -449,6 +450,7 @@ function createBaseTopology(): Topology {
     protectedKeys: undefined,
     lacksMajority: false,
     unbrakedKeys: undefined,
+    retainedKeys: undefined,
   };
 }
 
@@ -482,7 +484,10 @@ export const Topology: MessageFns<Topology> = {
       writer.uint32(64).bool(message.lacksMajority);
     }
     if (message.unbrakedKeys !== undefined) {
-      UnbrakedKeys.encode(message.unbrakedKeys, writer.uint32(74).fork()).join();
+      KeySet.encode(message.unbrakedKeys, writer.uint32(74).fork()).join();
+    }
+    if (message.retainedKeys !== undefined) {
+      KeySet.encode(message.retainedKeys, writer.uint32(82).fork()).join();
     }
     return writer;
   },
@@ -569,7 +574,15 @@ export const Topology: MessageFns<Topology> = {
               break;
             }
 
-            message.unbrakedKeys = UnbrakedKeys.decode(reader, reader.uint32());
+            message.unbrakedKeys = KeySet.decode(reader, reader.uint32());
+            continue;
+          }
+          case 10: {
+            if (tag !== 82) {
+              break;
+            }
+
+            message.retainedKeys = KeySet.decode(reader, reader.uint32());
             continue;
           }
         }
@@ -600,18 +613,21 @@ export const Topology: MessageFns<Topology> = {
       : undefined;
     message.lacksMajority = object.lacksMajority ?? false;
     message.unbrakedKeys = (object.unbrakedKeys !== undefined && object.unbrakedKeys !== null)
-      ? UnbrakedKeys.fromPartial(object.unbrakedKeys)
+      ? KeySet.fromPartial(object.unbrakedKeys)
+      : undefined;
+    message.retainedKeys = (object.retainedKeys !== undefined && object.retainedKeys !== null)
+      ? KeySet.fromPartial(object.retainedKeys)
       : undefined;
     return message;
   },
 };
 
-function createBaseUnbrakedKeys(): UnbrakedKeys {
+function createBaseKeySet(): KeySet {
   return { byDefault: false, exceptions: [] };
 }
 
-export const UnbrakedKeys: MessageFns<UnbrakedKeys> = {
-  encode(message: UnbrakedKeys, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+export const KeySet: MessageFns<KeySet> = {
+  encode(message: KeySet, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
     if (message.byDefault !== false) {
       writer.uint32(8).bool(message.byDefault);
     }
@@ -621,7 +637,7 @@ export const UnbrakedKeys: MessageFns<UnbrakedKeys> = {
     return writer;
   },
 
-  decode(input: BinaryReader | Uint8Array, length?: number): UnbrakedKeys {
+  decode(input: BinaryReader | Uint8Array, length?: number): KeySet {
     const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
     const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
     if (previousRecursionDepth >= 100) {
@@ -630,7 +646,7 @@ export const UnbrakedKeys: MessageFns<UnbrakedKeys> = {
     (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
     try {
       const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseUnbrakedKeys();
+      const message = createBaseKeySet();
       while (reader.pos < end) {
         const tag = reader.uint32();
         switch (tag >>> 3) {
@@ -662,11 +678,11 @@ export const UnbrakedKeys: MessageFns<UnbrakedKeys> = {
     }
   },
 
-  create(base?: DeepPartial<UnbrakedKeys>): UnbrakedKeys {
-    return UnbrakedKeys.fromPartial(base ?? {});
+  create(base?: DeepPartial<KeySet>): KeySet {
+    return KeySet.fromPartial(base ?? {});
   },
-  fromPartial(object: DeepPartial<UnbrakedKeys>): UnbrakedKeys {
-    const message = createBaseUnbrakedKeys();
+  fromPartial(object: DeepPartial<KeySet>): KeySet {
+    const message = createBaseKeySet();
     message.byDefault = object.byDefault ?? false;
     message.exceptions = object.exceptions?.map((e) => e) || [];
     return message;

@@ -1,0 +1,86 @@
+"""Finds and deletes the keys that match a glob pattern. The nodes do the matching."""
+
+from __future__ import annotations
+
+import logging
+import re
+from functools import lru_cache
+from typing import Final
+
+from cacheservice.client.commands import Commands
+from cacheservice.client.scan import PAGE_SIZE
+from cacheservice.client.spelling import shorten
+from cacheservice.errors import NotReady, format_key, format_names
+from cacheservice.limits import MAX_KEY_BYTES
+from cacheservice.resp.glob import Glob
+from cacheservice.v1.cache_pb2 import ScanRequest
+
+MAX_PATTERNS: Final = 256
+"""Maximum number of patterns that are kept compiled."""
+_SCANNED_PREFIX: Final = 200
+"""Characters of a pattern that narrow a scan. Even a shortened key has that many."""
+_SHORTENED: Final = "*#" + "?" * 64
+"""Matches every key that `shorten` has ended with a hash."""
+
+_log = logging.getLogger(__name__)
+
+
+def escape(text: str) -> str:
+    """Returns the pattern that matches only this text."""
+    return re.sub(r"[*?[\\]", r"\\\g<0>", text)
+
+
+def is_shortened(key: str) -> bool:
+    return shorten(key, MAX_KEY_BYTES) != key
+
+
+class KeyPattern:
+    """A pattern for keys as they were before `shorten`. Raises InvalidArgument beyond the limits of Glob."""
+
+    def __init__(self, text: str) -> None:
+        self.text = text
+        self._glob = Glob(text.encode())
+        self._start = self._glob.prefix.decode()
+        self.prefix = self._start[:_SCANNED_PREFIX]
+        """The beginning of all stored keys that match."""
+
+    def matches(self, key: str) -> bool | None:
+        """Whether a stored key matches; None if that depends on the end that a shortened key has lost."""
+        if not is_shortened(key):
+            return self._glob.matches(key.encode())
+        if self.text == escape(self._start):
+            return key == shorten(self._start, MAX_KEY_BYTES)
+        known = key.rpartition("#")[0]
+        if self.text.endswith("*") and self._glob.matches(known.encode()):
+            return True
+        return None if self._start.startswith(known) or known.startswith(self._start) else False
+
+    async def delete(self, cache: Commands[bytes]) -> int:
+        """Deletes the matching keys, also those that are being loaded. Returns how many had a value.
+
+        Raises the errors of the cache, after which some may have been deleted.
+        """
+        request = ScanRequest(prefix=self.prefix, patterns=[self.text, _SHORTENED], page_size=PAGE_SIZE)
+        deleted, undecided, unlisted = 0, 0, set[str]()
+        while True:
+            page = await cache.scan_page(request)
+            verdicts = {entry.key: self.matches(entry.key) for entry in page.entries}
+            deleted += await cache.delete_many([key for key, verdict in verdicts.items() if verdict])
+            undecided += sum(verdict is None for verdict in verdicts.values())
+            unlisted.update(page.unreachable)
+            request.page_token = page.next_page_token
+            if not request.page_token:
+                break
+        if unlisted:
+            raise NotReady(f"the keys of {format_names(unlisted)} cannot be listed yet")
+        if undecided:
+            _log.error(
+                "%d keys may match %s, but were not deleted: their ends are unknown, because they are too"
+                " long to be stored whole. Use keys of at most 3,000 bytes",
+                undecided,
+                format_key(self.text),
+            )
+        return deleted
+
+
+key_pattern: Final = lru_cache(MAX_PATTERNS)(KeyPattern)

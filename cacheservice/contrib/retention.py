@@ -1,0 +1,54 @@
+"""Tells an adapter which keys are *retained*: those of journaled, strict and noeviction namespaces.
+
+Their values may exist nowhere else, as those of sessions. A write of one that fails is therefore raised, and
+never made up for by a deletion.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from math import inf
+from typing import Final
+
+from cacheservice.client.cluster.placement import is_among
+from cacheservice.client.commands import Commands
+from cacheservice.client.sync.client import SyncClientHost
+from cacheservice.errors import CacheServiceError
+from cacheservice.rpc.channel import real_time
+from cacheservice.v1.cluster_pb2 import KeySet
+
+ASK_SECONDS: Final = 10.0
+"""Minimum interval at which `refresh` asks a node."""
+
+
+async def retained_keys(cache: Commands[bytes]) -> KeySet:
+    """Asks a node, since its settings may be newer than the client's topology."""
+    return (await cache.nodes.topology()).retained_keys
+
+
+class Retention:
+    """Uses the client's topology. For a client that keeps none, as with proxy routing, it asks by itself."""
+
+    def __init__(self, host: SyncClientHost[bytes]) -> None:
+        self._host = host
+        self._known_topology = host.loads.backend.host.known_topology
+        self._keys = KeySet()
+        self._refreshed_at = -inf
+
+    def covers(self, key: str) -> bool:
+        """Whether the key is known to be retained. None is until a node has responded."""
+        topology = self._known_topology()
+        return is_among(key, self._keys if topology is None else topology.retained_keys)
+
+    def refresh(self) -> None:
+        """Asks a node if that is due. Call it after one has responded."""
+        if (now := real_time()) >= self._refreshed_at + ASK_SECONDS:
+            self._refreshed_at = now
+            if self._known_topology() is None:
+                with suppress(CacheServiceError):
+                    self.ask()
+
+    def ask(self) -> KeySet:
+        """Returns the keys that are retained now. Raises the errors of the cache."""
+        self._keys = self._host.command(retained_keys)
+        return self._keys
