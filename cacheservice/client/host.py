@@ -80,11 +80,12 @@ class CollectionHost(Protocol[Value]):
         contents: Values[Any],
         options: Any,
         wait: float | None,
+        in_outage: bool,
     ) -> Any:
         """Loads a missing collection once across all processes, and caches it with these CachingOptions.
 
         Returns it as encoded by `contents`, None if it is empty, or EXISTS if another process has stored it.
-        If it cannot be encoded, returns the loader's result.
+        If it cannot be encoded, returns the loader's result. `in_outage` says that a read has just failed.
         """
 
 

@@ -262,17 +262,23 @@ class Collection(Generic[Value]):
         `write` builds that request from the loader's result and a description of it for error messages.
         If the contents cannot be encoded, the result is an Unencodable.
         """
-        request.in_loader = in_loader()
-        found = await self._client.find_collection(RpcOperation(LookupBatch, self.key, request))
+        found = await self._find(request)
         while found is None or not found.size:
             caching, wait = _load_options(**options)
-            loaded = await self._client.load_collection(self.key, loader, _Contents(write), caching, wait)
+            loaded = await self._client.load_collection(
+                self.key, loader, _Contents(write), caching, wait, in_outage=found is None
+            )
             if not isinstance(loaded, bytes):
                 return write({}, _LOADED) if loaded is None else Unencodable(loaded)
             if loaded != EXISTS:
                 return request_in(KeyOperation.FromString(loaded))
-            found = await self._read(request)  # It may have been deleted again.
+            found = await self._find(request)  # It may have been deleted again.
         return found
+
+    def _find(self, request: Any) -> Awaitable[Any]:
+        """Reads for `_read_or_load`. The result is None in an outage."""
+        request.in_loader = in_loader()
+        return self._client.find_collection(RpcOperation(LookupBatch, self.key, request))
 
 
 def checked_count(count: int, limit: int = MAX_BATCH) -> int:

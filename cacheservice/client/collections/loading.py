@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from typing import Any
 
-from cacheservice.client.batching.batch import LeasedRead
+from cacheservice.client.batching.batch import LeasedRead, Operation
 from cacheservice.client.collections.collection import EXISTS, request_in
 from cacheservice.client.loading.backend import Fill, FillOutcome, ValueBackend
-from cacheservice.errors import CacheServiceError, WrongKind
+from cacheservice.client.loading.single_flight import SingleFlight
+from cacheservice.errors import AnswerTooLarge, CacheServiceError, CollectionTooLarge, WrongKind
 from cacheservice.limits import MAX_BATCH
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import collections_pb2
@@ -59,6 +61,23 @@ class CollectionBackend(ValueBackend):
         request = self._request(fill)
         counts = [len(getattr(request, name, ())) for name in ("members", "fields", "elements")]
         return max(counts) > MAX_BATCH or super().is_too_large(fill, error)
+
+
+async def try_read_collection(
+    loads: SingleFlight, perform: Callable[[Operation], Awaitable[Any]], read: Operation
+) -> Any:
+    """Returns the response to the read, or None in an outage."""
+    found = await loads.try_read(read.key, _response_or_size_error, perform, read)
+    if isinstance(found, CacheServiceError):
+        raise found
+    return found
+
+
+async def _response_or_size_error(perform: Callable[[Operation], Awaitable[Any]], read: Operation) -> Any:
+    try:
+        return await perform(read)
+    except (CollectionTooLarge, AnswerTooLarge) as error:
+        return error  # Taken for an outage, it would send every read to the origin.
 
 
 def _existence(found: LeasedRead) -> LeasedRead:

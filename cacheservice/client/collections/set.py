@@ -98,16 +98,11 @@ class UnsortedSet(Collection[Value], Generic[Member, Value]):
 
         One caller loads the set, while all others, in any process, wait for it. The limit is 10,000 members.
         """
-        while True:
-            found = await self._read_or_load(
-                pb.SetMembersRequest(key=self.key), loader, self._add_request, options
-            )
-            if isinstance(found, Unencodable):
-                return set(found.contents)
-            if not (isinstance(found, pb.SetMembersResponse) and found.has_more):
-                return set(self._members.read(found.members))
-            if texts := await self._texts_from(found):
-                return set(self._members.read(texts))
+        request = pb.SetMembersRequest(key=self.key)
+        found = await self._read_or_load(request, loader, self._add_request, options)
+        if isinstance(found, Unencodable):
+            return set(found.contents)
+        return set(self._members.read(found.members))
 
     async def random(self, count: int = 1) -> list[Member]:
         """Returns up to `count` different members, chosen at random."""
@@ -135,6 +130,16 @@ class UnsortedSet(Collection[Value], Generic[Member, Value]):
     def _add_request(self, members: Iterable[Member], name: str = "members") -> pb.SetAddRequest:
         self._check_several(name, members)
         return pb.SetAddRequest(key=self.key, members=self._members.texts(members))
+
+    async def _find(self, request: Any) -> Any:
+        """Joins all pages, so that the set is loaded if it or its nodes disappear between two of them."""
+        whole = page = await super()._find(request)
+        while page is not None and page.has_more:
+            page = await super()._find(pb.SetMembersRequest(key=self.key, after=page.members[-1]))
+            if page is None or not page.size:
+                return page
+            whole.members.extend(page.members)
+        return whole
 
     def _page(self, **options: Any) -> Awaitable[Any]:
         return self._read(pb.SetMembersRequest(key=self.key, **options))

@@ -385,12 +385,18 @@ class SyncCollectionHost(Protocol[Value]):
         """Reads a collection before a possible load. Returns None if the cache is unreachable."""
 
     def load_collection(
-        self, key: str, loader: Callable[[str], Any], contents: Values[Any], options: Any, wait: float | None
+        self,
+        key: str,
+        loader: Callable[[str], Any],
+        contents: Values[Any],
+        options: Any,
+        wait: float | None,
+        in_outage: bool,
     ) -> Any:
         """Loads a missing collection once across all processes, and caches it with these CachingOptions.
 
         Returns it as encoded by `contents`, None if it is empty, or EXISTS if another process has stored it.
-        If it cannot be encoded, returns the loader's result.
+        If it cannot be encoded, returns the loader's result. `in_outage` says that a read has just failed.
         """
 
 
@@ -426,17 +432,23 @@ class SyncCollection(Generic[Value]):
         `write` builds that request from the loader's result and a description of it for error messages.
         If the contents cannot be encoded, the result is an Unencodable.
         """
-        request.in_loader = in_loader()
-        found = self._client.find_collection(RpcOperation(LookupBatch, self.key, request))
+        found = self._find(request)
         while found is None or not found.size:
             caching, wait = _load_options(**options)
-            loaded = self._client.load_collection(self.key, loader, _Contents(write), caching, wait)
+            loaded = self._client.load_collection(
+                self.key, loader, _Contents(write), caching, wait, in_outage=found is None
+            )
             if not isinstance(loaded, bytes):
                 return write({}, _LOADED) if loaded is None else Unencodable(loaded)
             if loaded != EXISTS:
                 return request_in(KeyOperation.FromString(loaded))
-            found = self._read(request)
+            found = self._find(request)
         return found
+
+    def _find(self, request: Any) -> Any:
+        """Reads for `_read_or_load`. The result is None in an outage."""
+        request.in_loader = in_loader()
+        return self._client.find_collection(RpcOperation(LookupBatch, self.key, request))
 
 
 class SyncSortedSet(SyncCollection[Value], Generic[Member, Value]):
@@ -1055,14 +1067,11 @@ class SyncUnsortedSet(SyncCollection[Value], Generic[Member, Value]):
 
         One caller loads the set, while all others, in any process, wait for it. The limit is 10,000 members.
         """
-        while True:
-            found = self._read_or_load(pb.SetMembersRequest(key=self.key), loader, self._add_request, options)
-            if isinstance(found, Unencodable):
-                return set(found.contents)
-            if not (isinstance(found, pb.SetMembersResponse) and found.has_more):
-                return set(self._members.read(found.members))
-            if texts := self._texts_from(found):
-                return set(self._members.read(texts))
+        request = pb.SetMembersRequest(key=self.key)
+        found = self._read_or_load(request, loader, self._add_request, options)
+        if isinstance(found, Unencodable):
+            return set(found.contents)
+        return set(self._members.read(found.members))
 
     def random(self, count: int = 1) -> list[Member]:
         """Returns up to `count` different members, chosen at random."""
@@ -1090,6 +1099,16 @@ class SyncUnsortedSet(SyncCollection[Value], Generic[Member, Value]):
     def _add_request(self, members: Iterable[Member], name: str = "members") -> pb.SetAddRequest:
         self._check_several(name, members)
         return pb.SetAddRequest(key=self.key, members=self._members.texts(members))
+
+    def _find(self, request: Any) -> Any:
+        """Joins all pages, so that the set is loaded if it or its nodes disappear between two of them."""
+        whole = page = super()._find(request)
+        while page is not None and page.has_more:
+            page = super()._find(pb.SetMembersRequest(key=self.key, after=page.members[-1]))
+            if page is None or not page.size:
+                return page
+            whole.members.extend(page.members)
+        return whole
 
     def _page(self, **options: Any) -> Any:
         return self._read(pb.SetMembersRequest(key=self.key, **options))

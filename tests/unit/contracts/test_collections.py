@@ -23,10 +23,13 @@ from cacheservice.errors import (
     InvalidArgument,
     LoadFailed,
     NotACounter,
+    NotReady,
     RecursiveLoad,
     UndecodableValue,
     WrongKind,
 )
+from cacheservice.node.operations import CollectionRead
+from cacheservice.v1.collections_pb2 import SetMembersResponse
 from tests.steady_time import SteadyTime
 from tests.unit.contracts.clients import Clients
 from tests.unit.node.collections.tiny import tiny_sizes
@@ -531,3 +534,18 @@ async def test_undecodable_elements_are_reported(make: Callable[..., Any], clien
         await jobs.pop(3, at_front=True)
     assert caught.value.undecodable == (b"{",)
     assert await raw("list", "jobs").range() == [b"1", b"3", b"4"]
+
+
+@pytest.mark.parametrize("served", [0, 1], ids=["first page", "second page"])
+async def test_a_set_that_exists_but_cannot_be_read_is_loaded(clients: Clients, served: int) -> None:
+    group = (await clients.open(timeout=0.2))("unsorted_set", "group")
+    pages = [SetMembersResponse(members=["cached"], size=2, has_more=True)] * served
+    await (await clients.open())("unsorted_set", "group").add("cached", "too")
+
+    def read(*_: object) -> CollectionRead:
+        if not pages:
+            raise NotReady("the node is stopping")
+        return CollectionRead(pages.pop(), 10)
+
+    with patch("cacheservice.node.shard.collections.read", read):
+        assert await group.get_or_load(clients.loader(lambda _: {"loaded"})) == {"loaded"}
