@@ -38,7 +38,7 @@ from cacheservice.node.shard.colocation import TOGETHER
 from cacheservice.node.shard.keyspace import Keyspace
 from cacheservice.resp import slices
 from cacheservice.resp.protocol import ARGUMENT_OVERHEAD, Encoded, Error, Reply, encode
-from cacheservice.resp.table import lookup
+from cacheservice.resp.table import Command, lookup, names_in
 from cacheservice.ring import hash_tag
 
 CPU_SECONDS = 0.3
@@ -153,6 +153,7 @@ class Database:
         self._lookups = 0
         self._is_alone = is_alone
         self._depth = 0
+        self._last: Command | None = None
         self._done = 0
         self._total = 0
         """If `_done` is not 0, the running command has handled only so many of its `_total` elements."""
@@ -175,8 +176,10 @@ class Database:
         """Runs a command. If it raises, undoes its writes and messages, and returns the error."""
         savepoint, published = self.keyspace.savepoint(), len(self.messages)
         self._depth += 1
+        found: Command | None = None
         try:
-            reply = lookup(args).run(self, args)
+            found = lookup(args)
+            reply = found.run(self, args)
             return self._continue(args, reply) if self._done else reply
         except (Error, CacheServiceError) as error:
             self.keyspace.roll_back()
@@ -184,8 +187,23 @@ class Database:
             return Error(error.text) if isinstance(error, Error) else error_reply(error)
         finally:
             self._depth -= 1
+            self._last = None if self._done and self._is_alone and not self._depth else found
             self._done = 0
             self.keyspace.release(savepoint)
+
+    def count(self, args: list[bytes]) -> None:
+        """Counts the command that was just called, once for each of its keys.
+
+        A script counts as the commands that it calls, and a sliced command with its last slice.
+        """
+        found = self._last
+        if found is None or found.name.startswith("eval"):
+            return
+        names = writes = names_in(args, found.writes)
+        if found.reads is not found.writes and (reads := names_in(args, found.reads)):
+            names = list(dict.fromkeys(writes + reads)) if writes else reads
+        for row in self.keyspace.sampled(len(names)):
+            self.keyspace.record(sought_key(self.number, names[row]), row < len(writes))
 
     def first_slice(self, name: bytes, count: int) -> int:
         """Returns how many of its `count` elements a command must handle now; see slices.py.

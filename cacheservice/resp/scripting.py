@@ -185,7 +185,9 @@ class _Calls:
             if not self._keyspace.has_same_owners(key):
                 raise self._refuse(self._out_of_reach(key))
             self._keyspace.use(key, reads=name in reads, writes=name in writes, may_write=self._may_write)
-        return self._db.call(args)
+        reply = self._db.call(args)
+        self._db.count(args)
+        return reply
 
     def _refuse(self, text: str) -> Error:
         self.refusal = self.refusal or text

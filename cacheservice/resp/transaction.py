@@ -72,6 +72,7 @@ class Request:
             return self._run_multi(keyspace)
         database = Database(keyspace, self.database, self.version, is_alone=True)
         reply = encode(database.call(self.commands[0]), self.version)
+        database.count(self.commands[0])
         keyspace.check_size(len(reply))
         return [reply, *database.messages]
 
@@ -87,15 +88,17 @@ class Request:
             found = lookup(args)
             if not keyspace.begin_command(len(names_in(args, found.reads)) > 0):
                 break
-            reply = Database(keyspace, self.database, self.version, is_alone=True).call(args)
+            database = Database(keyspace, self.database, self.version, is_alone=True)
+            reply = database.call(args)
             encoded = encode(reply, self.version)
             size += len(encoded)
             is_long = size > PIPELINE_REPLY_BYTES or encoded.startswith(UNFINISHED)
-            if isinstance(reply, Error) or (is_long and not names_in(args, found.writes)):
-                replies = replies or [encoded]
+            must_be_first = isinstance(reply, Error) or (is_long and not names_in(args, found.writes))
+            if must_be_first and replies:
                 break
+            database.count(args)
             replies.append(encoded)
-            if is_long or thread_time() > until:
+            if must_be_first or is_long or thread_time() > until:
                 break
         return replies
 
@@ -109,6 +112,7 @@ class Request:
         size = 0
         for args in self.commands:
             replies.append(encode(database.call(args), self.version))
+            database.count(args)
             database.check_time()  # Within `call`, this error would undo only the one command.
             size += len(replies[-1])
             keyspace.check_size(size)

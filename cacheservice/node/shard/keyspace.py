@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from random import Random
 from typing import Final
 
@@ -19,11 +20,12 @@ from cacheservice.node.collections.encoding import (
 from cacheservice.node.collections.forms import fitted, to_packed
 from cacheservice.node.collections.large import large_in
 from cacheservice.node.collections.stored import NO_IDS, StoredCollection, start_of, unpack_head
-from cacheservice.node.operations import Transaction
+from cacheservice.node.operations import GetOutcome, Transaction
 from cacheservice.node.shard import expiry, large, reading
 from cacheservice.node.shard.collections import next_expiry_ms
 from cacheservice.node.shard.namespaces import RegionMode
 from cacheservice.node.shard.shard import Shard
+from cacheservice.node.shard.stats.traffic import DELETE, WRITE
 from cacheservice.store import Entry, value_start
 
 _MAX_TTL_MS: Final = int(MAX_TTL_SECONDS * 1_000)
@@ -259,6 +261,21 @@ class Keyspace:
     def report_script_error(self, args: list[bytes], text: str) -> None:
         if self._shard.on_script_error is not None:
             self._shard.on_script_error(args, text)
+
+    def sampled(self, keys: int) -> Sequence[int]:
+        """Returns the positions to `record` among so many keys of a command."""
+        return self._shard.recent_traffic.sampled(keys, self.now)
+
+    def record(self, key: str, is_write: bool) -> None:
+        """Adds the command that has just used the key to the statistics of traffic."""
+        saved_ms = 0
+        if is_write:
+            kind = DELETE if self.staged.get(key) is _MISSING else WRITE
+        else:
+            item = self.item(key)
+            kind = int(GetOutcome.HIT if item.kind else GetOutcome.MISS)
+            saved_ms = item.head.load_ms if item.kind == "value" else 0
+        self._shard.recent_traffic.record((key,), (kind,), (saved_ms,), self.now)
 
     def begin_command(self, reads: bool) -> bool:
         """Begins the next command of a pipeline on one key, as if the earlier commands were committed.

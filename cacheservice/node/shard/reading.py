@@ -243,16 +243,11 @@ def _record_rows(
 
 
 def read_fresh(shard: Shard, key: str, now: int) -> bytes | None:
-    """Returns the key's entry as stored, unless it is stale or negative. Counts as a read."""
+    """Returns the key's entry as stored, unless it is stale or negative. Counts as a use."""
     packed = shard.store.get(key, now)
     if packed is not None and outcome_of(packed, now) is not GetOutcome.HIT:
         shard.store.recount_as_miss(key)
         packed = None
-    if shard.recent_traffic.sampled(1, now):
-        saved_ms = 0 if packed is None or is_collection(packed) else load_ms_of(packed)
-        shard.recent_traffic.record(
-            (key,), (GetOutcome.HIT if packed else GetOutcome.MISS,), (saved_ms,), now
-        )
     return packed
 
 

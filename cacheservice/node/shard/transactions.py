@@ -217,7 +217,7 @@ def _store(
     shard: Shard, operation: Transaction, keyspace: Keyspace, entries: dict[str, Packed], version: int
 ) -> list[Change]:
     """Stores the entries, and deletes the other staged keys. Returns a change for each key, staged first."""
-    staged, now, placeholder = keyspace.staged, keyspace.now, _placeholder(operation)
+    staged, now = keyspace.staged, keyspace.now
     changes: list[Change] = []
     sources = _sources(shard, operation) if len(operation.keys) > 1 else {}
     for key in [*staged, *[key for key in operation.keys if key not in staged]]:
@@ -235,8 +235,6 @@ def _store(
         else:
             shard.block_restore(key)
             changes.append(merging.confirmation(shard, key))
-        if key in operation.writes and key != placeholder:
-            shard.count_write(key, key in staged and key not in entries, now)
     return changes
 
 
