@@ -60,3 +60,5 @@ HEADROOM = 0.25
 take over the entries of a fourth."""
 GRACE = 1 / 16
 """Fraction by which the workers of a full queue may exceed the limit for clients; see `Store.grace_limit`."""
+MAX_SPARED = 256
+"""Maximum number of entries that one write passes over, because clients have copies of them."""

@@ -122,6 +122,15 @@ class Segment:
         self.policy.remove(slot)
         return self._release(slot, key, packed)
 
+    def spare(self, recall: Callable[[str], bool], most: int) -> int:
+        """Counts a use of each next victim for which `recall` is true, up to `most`. Returns their number."""
+        for spared in range(most):
+            slot = self.policy.victim()
+            if not recall(self.table.key(slot)):
+                return spared
+            self.count_read(slot)
+        return most
+
     def evict(self) -> tuple[str, bytes, int]:
         """Removes the least valuable entry, and returns it with its key and cost. There must be one."""
         slot = self.policy.victim()

@@ -96,6 +96,7 @@ class Tracker:
         if not self._readers:
             self._node.shard.changes.listeners.append(self)
             self._node.shard.changes.on_removal.append(self.key_changed)
+            self._node.shard.recall_before_evictions(self._recall)
         reader.id = self._free_ids.popleft() if self._free_ids else chr(len(self._readers))
         self._readers[reader.id] = reader
         self._join(reader)
@@ -111,6 +112,7 @@ class Tracker:
         if not self._readers:
             self._node.shard.changes.listeners.remove(self)
             self._node.shard.changes.on_removal.remove(self.key_changed)
+            self._node.shard.recall_before_evictions(None)
             self._schedule()
 
     def track(self, reader: Reader, keys: Iterable[str]) -> None:
@@ -144,6 +146,13 @@ class Tracker:
     def invalidated(self, tombstone: RangeTombstone) -> None:
         if not tombstone.pattern:  # Any other has been reported key by key.
             self._flush([reader for reader in self._readers.values() if reader.is_direct])
+
+    def _recall(self, key: str) -> bool:
+        """Drops the key's copies, if it has any. A client that still uses its copy then reads it again."""
+        if key not in self._table.rows:
+            return False
+        self.key_changed(key)
+        return True
 
     def _join(self, reader: Reader) -> None:
         rights = reader.rights = reader.readable()

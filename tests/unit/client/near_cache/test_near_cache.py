@@ -514,3 +514,20 @@ async def test_strict_keys_are_never_kept(routing: Routing) -> None:
         assert await cache.get("lock:a") == b"1"
         assert await cache.hash("lock:h").get("field") == b"3"
         assert set(copies_of(cache)._copies) <= {"other"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("policy", ["lru", "lfu", "s3fifo", "adaptive"])
+async def test_a_key_that_is_read_only_from_its_copy_is_not_evicted(policy: str) -> None:
+    async with (
+        LocalCluster(max_memory=4 << 20, policy=policy) as nodes,
+        Client(nodes.addresses, timeout=20, near_cache=NearCache(prefixes=("near:",))) as cache,
+    ):
+        await cache.set_many({"near:used": b"v", "near:unused": b"v"})
+        await hears(cache)
+        await holding(cache, "near:used", "near:unused")
+        for batch in range(200):
+            await cache.set_many({f"{batch}-{number}": bytes(10_000) for number in range(10)})
+            assert await cache.get("near:used") == b"v"
+        if policy == "lru":  # The others prefer any entry that was read to those that never were.
+            assert await cache.get("near:unused") is None
