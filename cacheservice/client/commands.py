@@ -49,6 +49,7 @@ from cacheservice.client.collections.list import Pops
 from cacheservice.client.invalidations import FailedInvalidations, Invalidation
 from cacheservice.client.loading.load import ENCLOSING, in_loader
 from cacheservice.client.near_cache.reads import NearReads, read_collection
+from cacheservice.client.near_cache.store import ABSENT
 from cacheservice.client.telemetry import ClientTelemetry
 from cacheservice.client.values.arguments import (
     Duration,
@@ -174,6 +175,10 @@ class Commands(ABC, Generic[Value]):
         near = self._near
         if near is not None:
             cached_data: Any = near.copies.get(key)
+            if cached_data is ABSENT:
+                if self._telemetry.is_enabled:
+                    self._telemetry.count(Outcome.MISS)
+                return default
             if cached_data is not None:
                 if self._telemetry.is_enabled:
                     self._telemetry.count(Outcome.HIT)  # No span: it would take longer than this read.
@@ -339,7 +344,7 @@ class Commands(ABC, Generic[Value]):
             nearest = self._nearest if read_preference is None else is_nearest(read_preference)
             span.set_key_count(len(wanted) + len(errors))
             failed = errors if return_errors else None
-            if copies := self._peek_all(wanted):
+            if (copies := self._peek_all(wanted)) is not None:
                 read = copies
             else:
                 read = await self._command(lambda cache: cache._read_many(wanted, nearest, failed))

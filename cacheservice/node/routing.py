@@ -26,7 +26,7 @@ from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers, RequestBudget, attempt_ms
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Get, GetResult, Operation, Result, Transaction, Write
-from cacheservice.node.shard import writing
+from cacheservice.node.shard import reading, writing
 from cacheservice.node.shard.shard import Shard
 from cacheservice.ring import Ring
 
@@ -93,14 +93,38 @@ class Router:
                 return False
         return self._ownership.is_serving() and not self._ownership.has_too_few_members
 
+    def can_serve(self, read: Get) -> bool:
+        """Whether this node may answer a `nearest` read without granting a lease."""
+        if not self.can_read_locally((read.key,), read.known_version):
+            return False
+        return not (read.lease and reading.needs_lease(self._shard, read))
+
+    def draw_refreshes(self, operations: Sequence[Operation]) -> None:
+        """Decides which `nearest` reads go on to their primaries, for an early refresh."""
+        for each in operations:
+            if isinstance(each, Get) and self._is_leased_on_replica(each):
+                reading.draw_refresh(self._shard, each)
+
+    def for_this_node(self, operations: Sequence[Operation]) -> list[Operation]:
+        """Returns the operations that were routed here as they are applied: only a primary grants leases."""
+        return [
+            Get(each.key, each.known_version, True)
+            if isinstance(each, Get) and self._is_leased_on_replica(each)
+            else each
+            for each in operations
+        ]
+
+    def _is_leased_on_replica(self, read: Get) -> bool:
+        return read.nearest and read.lease > 0 and self._ownership.holders(read.key).primary != self.node_id
+
     def next_node(
         self, budget: RequestBudget, operation: Operation, unreachable: frozenset[str]
     ) -> str | None:
         """Returns the node to try next, or None if the operation must wait for a term or a read lease."""
         ownership = self._ownership
         holders = ownership.holders(operation.key)
-        if isinstance(operation, Get) and operation.nearest and not operation.lease:
-            if self.can_read_locally((operation.key,), operation.known_version):
+        if isinstance(operation, Get) and operation.nearest:
+            if self.can_serve(operation):
                 return self.node_id
             # A replica in this zone needs a hop left to reach the primary.
             if budget.hops_left == MAX_HOPS and self.node_id not in holders.in_sync:

@@ -115,7 +115,8 @@ class _ReadPreferenceEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ReadPr
     READ_PREFERENCE_NEAREST: _ReadPreference.ValueType  # 2
     """The called node if it owns the key, otherwise an owner in its zone. A replica that lacks the entry, or may have
     missed writes, asks the primary, so a MISS is as reliable as with OWNER. Very recent changes may not be visible
-    yet. Keys of strict namespaces are read as with OWNER.
+    yet. Keys of strict namespaces are read as with OWNER. With `lease`, a replica serves only a HIT or ABSENT that is
+    not due for an early refresh, and only if the lease is not exclusive, and the read has no ticket.
     """
 
 class ReadPreference(_ReadPreference, metaclass=_ReadPreferenceEnumTypeWrapper):
@@ -128,7 +129,8 @@ READ_PREFERENCE_OWNER: ReadPreference.ValueType  # 1
 READ_PREFERENCE_NEAREST: ReadPreference.ValueType  # 2
 """The called node if it owns the key, otherwise an owner in its zone. A replica that lacks the entry, or may have
 missed writes, asks the primary, so a MISS is as reliable as with OWNER. Very recent changes may not be visible
-yet. Keys of strict namespaces are read as with OWNER.
+yet. Keys of strict namespaces are read as with OWNER. With `lease`, a replica serves only a HIT or ABSENT that is
+not due for an early refresh, and only if the lease is not exclusive, and the read has no ticket.
 """
 Global___ReadPreference: _TypeAlias = ReadPreference  # noqa: Y015
 
@@ -361,6 +363,7 @@ class _FlatKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_FlatKind.Val
     FLAT_KIND_GET_OR_LEASE: _FlatKind.ValueType  # 3
     """As GET, and asks for the lease with `short_first` and `verifies`. If `first` is 1, a MISS with a lease is flat
     too: `value` is the token, `version` the ticket, `first` lease_ms, and `second` 1 for recently_changed.
+    If the request's `second` is 1, it has READ_PREFERENCE_NEAREST.
     """
     FLAT_KIND_SET: _FlatKind.ValueType  # 4
     """Writes `value` with `ttl_ms`; `first` is stale_ms -> `outcome` is a SetOutcome, `version`, `first` is replicas."""
@@ -409,6 +412,7 @@ FLAT_KIND_GET_NEAREST: FlatKind.ValueType  # 2
 FLAT_KIND_GET_OR_LEASE: FlatKind.ValueType  # 3
 """As GET, and asks for the lease with `short_first` and `verifies`. If `first` is 1, a MISS with a lease is flat
 too: `value` is the token, `version` the ticket, `first` lease_ms, and `second` 1 for recently_changed.
+If the request's `second` is 1, it has READ_PREFERENCE_NEAREST.
 """
 FLAT_KIND_SET: FlatKind.ValueType  # 4
 """Writes `value` with `ttl_ms`; `first` is stale_ms -> `outcome` is a SetOutcome, `version`, `first` is replicas."""
@@ -460,6 +464,7 @@ class LeaseOptions(_message.Message):
     QUERY_ID_FIELD_NUMBER: _builtins.int
     JOINS_QUERY_FIELD_NUMBER: _builtins.int
     UNBRAKED_FIELD_NUMBER: _builtins.int
+    REFRESH_DUE_FIELD_NUMBER: _builtins.int
     wait_ms: _builtins.int
     """How long to wait for another caller's load, 0 to 60,000 milliseconds. The call's deadline must allow for it. A
     node with too many waiting callers responds at once.
@@ -489,6 +494,8 @@ class LeaseOptions(_message.Message):
     """
     unbraked: _builtins.bool
     """True: the brake ignores this lease. That is for a caller that would not wait for it, or cannot report its end."""
+    refresh_due: _builtins.bool
+    """True: the caller has a copy, and has drawn its early refresh; see GetResponse.refresh_ms. The node does not draw again."""
     def __init__(
         self,
         *,
@@ -500,10 +507,11 @@ class LeaseOptions(_message.Message):
         query_id: _builtins.int = ...,
         joins_query: _builtins.bool = ...,
         unbraked: _builtins.bool = ...,
+        refresh_due: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["exclusive", b"exclusive", "joins_query", b"joins_query", "query_id", b"query_id", "short_first", b"short_first", "spares_origin", b"spares_origin", "unbraked", b"unbraked", "verifies", b"verifies", "wait_ms", b"wait_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["exclusive", b"exclusive", "joins_query", b"joins_query", "query_id", b"query_id", "refresh_due", b"refresh_due", "short_first", b"short_first", "spares_origin", b"spares_origin", "unbraked", b"unbraked", "verifies", b"verifies", "wait_ms", b"wait_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -624,6 +632,7 @@ class GetResponse(_message.Message):
     HOPS_FIELD_NUMBER: _builtins.int
     FROM_REPLICA_FIELD_NUMBER: _builtins.int
     HELD_BYTES_FIELD_NUMBER: _builtins.int
+    REFRESH_MS_FIELD_NUMBER: _builtins.int
     RING_EPOCH_FIELD_NUMBER: _builtins.int
     outcome: Global___GetOutcome.ValueType
     """The outcome. On a MISS, the fields that describe an entry are empty."""
@@ -671,6 +680,10 @@ class GetResponse(_message.Message):
     """Not 0: the value's compressed size in the serving node's memory, in bytes. Always 0 for a caller that may not
     read all keys.
     """
+    refresh_ms: _builtins.int
+    """On a HIT that requested the lease: the duration of the value's load times early_refresh, in milliseconds. Each read
+    is due for an early refresh with the probability exp(-time to live / this), and never if either is 0.
+    """
     ring_epoch: _builtins.int
     """The called node's ring epoch. In a batch, only the enclosing response has it."""
     @_builtins.property
@@ -698,11 +711,12 @@ class GetResponse(_message.Message):
         hops: _builtins.int = ...,
         from_replica: _builtins.bool = ...,
         held_bytes: _builtins.int = ...,
+        refresh_ms: _builtins.int = ...,
         ring_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["load_failure", b"load_failure"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_seconds", b"age_seconds", "awaited_load", b"awaited_load", "from_replica", b"from_replica", "held_bytes", b"held_bytes", "hops", b"hops", "lease_ms", b"lease_ms", "lease_token", b"lease_token", "load_failure", b"load_failure", "outcome", b"outcome", "recently_changed", b"recently_changed", "ring_epoch", b"ring_epoch", "served_by", b"served_by", "ticket", b"ticket", "ttl_seconds", b"ttl_seconds", "value", b"value", "verify", b"verify", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_seconds", b"age_seconds", "awaited_load", b"awaited_load", "from_replica", b"from_replica", "held_bytes", b"held_bytes", "hops", b"hops", "lease_ms", b"lease_ms", "lease_token", b"lease_token", "load_failure", b"load_failure", "outcome", b"outcome", "recently_changed", b"recently_changed", "refresh_ms", b"refresh_ms", "ring_epoch", b"ring_epoch", "served_by", b"served_by", "ticket", b"ticket", "ttl_seconds", b"ttl_seconds", "value", b"value", "verify", b"verify", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2264,6 +2278,7 @@ class GetResultColumns(_message.Message):
     LOAD_FAILURES_FIELD_NUMBER: _builtins.int
     COMPRESSED_FIELD_NUMBER: _builtins.int
     TICKETS_FIELD_NUMBER: _builtins.int
+    REFRESH_MS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def outcomes(self) -> _containers.RepeatedScalarFieldContainer[Global___GetOutcome.ValueType]:
         """GetOutcome of each key."""
@@ -2300,6 +2315,10 @@ class GetResultColumns(_message.Message):
     def tickets(self) -> _containers.RepeatedCompositeFieldContainer[Global___TicketAt]:
         """As `ticket` of GetResponse."""
 
+    @_builtins.property
+    def refresh_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """As in GetResponse; empty with values_only, and possibly when all are 0."""
+
     def __init__(
         self,
         *,
@@ -2312,10 +2331,11 @@ class GetResultColumns(_message.Message):
         load_failures: _abc.Iterable[Global___LoadFailureAt] | None = ...,
         compressed: _abc.Iterable[_builtins.int] | None = ...,
         tickets: _abc.Iterable[Global___TicketAt] | None = ...,
+        refresh_ms: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["compressed", b"compressed", "from_replica", b"from_replica", "leases", b"leases", "load_failures", b"load_failures", "outcomes", b"outcomes", "tickets", b"tickets", "ttl_ms", b"ttl_ms", "values", b"values", "versions", b"versions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compressed", b"compressed", "from_replica", b"from_replica", "leases", b"leases", "load_failures", b"load_failures", "outcomes", b"outcomes", "refresh_ms", b"refresh_ms", "tickets", b"tickets", "ttl_ms", b"ttl_ms", "values", b"values", "versions", b"versions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -85,9 +85,9 @@ class Get(Operation):
 class GetOrLease(Operation):
     """Its result is a LeasedRead."""
 
-    def __init__(self, key: str) -> None:
+    def __init__(self, key: str, nearest: bool) -> None:
         super().__init__("get", LookupBatch, flat.GET_OR_LEASE, key)
-        self.first = 1
+        self.first, self.second, self.nearest = 1, int(nearest), nearest
 
     def flat_result(self, response: FlatResponse) -> Any:
         if response.outcome != _MISS:
@@ -99,7 +99,9 @@ class GetOrLease(Operation):
         )
 
     def batch(self, future: Future[Any], deadlines: Deadlines, release_lease: ReleaseLease) -> Batch:
-        return LeasedReadBatch([self.key], LeasedSharedRows([[future]], release_lease), deadlines)
+        return LeasedReadBatch(
+            [self.key], LeasedSharedRows([[future]], release_lease), deadlines, self.nearest
+        )
 
 
 def _value_in(response: FlatResponse) -> bytes | None:
@@ -191,7 +193,7 @@ def only_operation(batch: Batch) -> Operation | None:
     operation: Operation
     if isinstance(batch, ReadBatch):
         if type(batch) is LeasedReadBatch:
-            return GetOrLease(key)
+            return GetOrLease(key, batch.nearest)
         return Get(key, batch.nearest) if type(batch) is ReadBatch else None
     if isinstance(batch, WriteBatch):
         operation = Set(key, batch.values[0], batch.ttl_ms[0], batch.stale_ms[0], False)

@@ -8,7 +8,14 @@ from typing import Any, Final
 
 from cacheservice.client.batching.batch import Deadlines, LeasedRead, Versioned, VersionedReadBatch
 from cacheservice.client.batching.router import Operations, Router
-from cacheservice.client.near_cache.store import NearCache, NearCacheStore, Ticket, cached_prefixes
+from cacheservice.client.near_cache.store import (
+    ABSENT,
+    NearCache,
+    NearCacheStore,
+    Ticket,
+    as_read,
+    cached_prefixes,
+)
 from cacheservice.client.near_cache.watch import NearWatch
 from cacheservice.errors import CacheServiceError
 from cacheservice.v1 import collections_pb2 as pb
@@ -20,7 +27,8 @@ class NearReads:
     Keys that it covers are read from their primary, even if a replica is nearer.
     """
 
-    def __init__(self, option: NearCache, *, is_direct: bool) -> None:
+    def __init__(self, option: NearCache, *, is_direct: bool, nearest: bool) -> None:
+        self._nearest = nearest
         self.copies = NearCacheStore(option.max_bytes)
         self._prefixes = cached_prefixes(option)
         self.watch = NearWatch(self.copies, option.prefixes, is_direct=is_direct)
@@ -41,10 +49,10 @@ class NearReads:
         uncached: list[str] = []
         for key in keys:
             value = self.copies.get(key)
-            if value is not None:
-                found[key] = value
-            else:
+            if value is None:
                 (near if self.covers(key) else uncached).append(key)
+            elif value is not ABSENT:
+                found[key] = value
         reads: list[Awaitable[dict[str, bytes]]] = []
         if uncached:
             reads.append(router.read_many(uncached, deadlines, nearest=nearest))
@@ -65,22 +73,37 @@ class NearReads:
 
     async def read_leased(self, router: Router, key: str) -> LeasedRead:
         """Returns the near cache's value, or reads the key from a node and asks for its lease on a miss."""
-        value = self.copies.get(key)
+        value = self.copies.get(key, may_load=True)
         if value is not None:
-            return LeasedRead(value, is_servable=True)
+            return as_read(value)
         ticket = self.copies.begin()
-        found = await router.read_leased(key)
+        if self.copies.take_refresh(key):
+            found = (await router.read_for_near_cache([], [key], []))[key]
+        elif self._nearest and self.covers(key):
+            found = (await router.read_for_near_cache([key], [], []))[key]
+        else:
+            found = await router.read_leased(key)
         self._keep(key, found, ticket)
         return found
 
     async def read_many_leased(self, router: Router, keys: list[str]) -> dict[str, LeasedRead]:
         """Reads distinct keys, from the near cache where possible, and asks for the leases of the misses."""
-        kept = {key: value for key in keys if (value := self.copies.get(key)) is not None}
-        found = {key: LeasedRead(value, is_servable=True) for key, value in kept.items()}
+        found: dict[str, LeasedRead] = {}
+        missing: list[str] = []
+        due: list[str] = []
+        uncovered: list[str] = []
+        for key in keys:
+            if (value := self.copies.get(key, may_load=True)) is not None:
+                found[key] = as_read(value)
+            elif self.copies.take_refresh(key):
+                due.append(key)
+            else:
+                (missing if self.covers(key) else uncovered).append(key)
+        if len(found) == len(keys):
+            return found
         ticket = self.copies.begin()
-        uncached = [key for key in keys if key not in kept]
         try:
-            reads = await router.read_many_leased(uncached) if uncached else {}
+            reads = await router.read_for_near_cache(missing, due, uncovered)
         except CacheServiceError as error:
             raise error.with_results(found | error.found, error.failed) from None
         for key, read in reads.items():
@@ -97,11 +120,14 @@ class NearReads:
         try:
             reads = await router.read_many(keys, deadlines, kind=VersionedReadBatch)
         except CacheServiceError as error:
-            values = {key: read.value for key, read in error.found.items()}
-            raise error.with_results(values, error.failed) from None
+            raise error.with_results(_values(error.found), error.failed) from None
         for key, found in reads.items():
             self.copies.offer(key, found, ticket)
-        return {key: found.value for key, found in reads.items()}
+        return _values(reads)
+
+
+def _values(reads: dict[str, Versioned]) -> dict[str, bytes]:
+    return {key: read.value for key, read in reads.items() if read.value is not None}
 
 
 _RESPONSES: Final[dict[type[Any], Any]] = {
@@ -134,8 +160,7 @@ async def read_collection(
     ticket = copies.begin()
     response = await send(key, request)
     if not response.size:
-        # Older responses would keep `get_or_load` from reloading the collection.
-        copies.forget(key)
+        copies.offer_empty(key, request_key, response.SerializeToString(), ticket)
     elif response.HasField("copy_terms"):
         options, data = response.copy_terms, response.SerializeToString()
         found = Versioned(data, response.version, options.ttl_ms, options.ring_epoch, is_cacheable=True)

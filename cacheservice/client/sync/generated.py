@@ -255,7 +255,7 @@ class SyncCommands(ABC, Generic[Value]):
             nearest = self._nearest if read_preference is None else is_nearest(read_preference)
             span.set_key_count(len(wanted) + len(errors))
             failed = errors if return_errors else None
-            if copies := self._peek_all(wanted):
+            if (copies := self._peek_all(wanted)) is not None:
                 read = copies
             else:
                 read = self._command(lambda cache: cache._read_many(wanted, nearest, failed))

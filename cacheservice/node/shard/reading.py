@@ -9,6 +9,7 @@ from cacheservice.node.collections.large import large_in
 from cacheservice.node.operations import (
     BLANK_TICKET,
     EXCLUSIVE,
+    REFRESH_DUE,
     SHORT_FIRST,
     TO_LOAD,
     VERIFIES,
@@ -73,6 +74,8 @@ def get(shard: Shard, operation: Get) -> GetResult:
         result = _result(shard, outcome, original, now, operation.known_version)
         if packed is not None and original is not packed:
             result.held_bytes = value_size(packed)
+        if operation.lease and outcome is GetOutcome.HIT:
+            result.refresh_ms = _refresh_ms(shard, operation.key, packed)
         _add_lease(shard, operation, result, granted)
     if operation.lease & VERIFIES and shard.verifier.is_on and result.lease is None:
         result.lease = _lease_to_verify(shard, operation.key, packed, operation.lease, now)
@@ -188,6 +191,8 @@ def _columns(
     if not values_only:
         reads.versions = versions_of(found)
         reads.ttl_ms = [0 if packed is None else ttl_of(packed, now) for packed in found]
+        if lease:
+            reads.refresh_ms = [_refresh_ms(shard, key, found[row]) for row, key in enumerate(keys)]
     if keep_compressed:
         reads.compressed = shard.compression.dictionaries_of(found)
     if omitted:
@@ -363,10 +368,8 @@ def _lease(
     prevents loading."""
     policy = shard.namespaces.of(key)
     is_early = packed is not None and outcome in (GetOutcome.HIT, GetOutcome.ABSENT)
-    if packed is not None and is_early:
-        load_ms, ttl_ms = load_ms_of(packed), ttl_of(packed, now)
-        if not (load_ms and ttl_ms and shard.leases.is_due_early(ttl_ms, load_ms, policy.early_refresh)):
-            return None
+    if packed is not None and is_early and not _is_due_early(shard, key, packed, now, wanted):
+        return None
     is_unsettled = shard.settling.window_end(key, (), now) is not None
     if is_early and is_unsettled:
         return None  # The new entry would not outlive the window.
@@ -378,6 +381,54 @@ def _lease(
         shard.leases.stats.early += isinstance(lease, Lease)
         return lease if isinstance(lease, Lease) else None
     return lease
+
+
+def _is_due_early(shard: Shard, key: str, packed: bytes, now: int, wanted: int) -> bool:
+    load_ms, ttl_ms = load_ms_of(packed), ttl_of(packed, now)
+    if not (load_ms and ttl_ms):
+        return False
+    beta = shard.namespaces.of(key).early_refresh
+    if wanted & REFRESH_DUE:  # The draw may have been for an entry that was refreshed since.
+        return ttl_ms <= EARLIEST_LOADS * load_ms * beta
+    return shard.leases.is_due_early(ttl_ms, load_ms, beta)
+
+
+def _refresh_ms(shard: Shard, key: str, packed: bytes | None) -> int:
+    load_ms = 0 if packed is None else load_ms_of(packed)
+    return int(load_ms * shard.namespaces.of(key).early_refresh) if load_ms else 0
+
+
+def _fresh_value(shard: Shard, key: str, now: int) -> bytes | None:
+    packed = shard.store.peek(key, now)
+    if packed is None or is_collection(packed):
+        return None
+    return packed if outcome_of(packed, now) in (GetOutcome.HIT, GetOutcome.ABSENT) else None
+
+
+def are_far_from_loads(shard: Shard, keys: list[str], wanted: int) -> bool:
+    """Whether reading the keys could not end in a lease, whatever is drawn."""
+    if wanted & EXCLUSIVE or (wanted & VERIFIES and shard.verifier.is_on):
+        return False
+    now = shard.clock.now_ms()
+    for key in keys:
+        packed = _fresh_value(shard, key, now)
+        if packed is None or _is_due_early(shard, key, packed, now, REFRESH_DUE):
+            return False
+    return True
+
+
+def draw_refresh(shard: Shard, operation: Get) -> None:
+    """On a replica, sets REFRESH_DUE as often as the primary would grant an early refresh."""
+    now = shard.clock.now_ms()
+    packed = _fresh_value(shard, operation.key, now)
+    if packed is not None and _is_due_early(shard, operation.key, packed, now, 0):
+        operation.lease |= REFRESH_DUE
+
+
+def needs_lease(shard: Shard, operation: Get) -> bool:
+    """Whether a replica must leave a read that asks for the lease to the primary."""
+    is_due = operation.lease & REFRESH_DUE > 0
+    return is_due or _fresh_value(shard, operation.key, shard.clock.now_ms()) is None
 
 
 def _lease_to_verify(shard: Shard, key: str, packed: bytes | None, wanted: int, now: int) -> Lease | None:

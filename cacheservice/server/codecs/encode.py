@@ -84,6 +84,8 @@ def fill_get(response: pb.GetResponse, result: GetResult, with_value: bool = Tru
         response.hops = result.hops
     if result.from_replica:
         response.from_replica = True
+    if result.refresh_ms:
+        response.refresh_ms = result.refresh_ms
     if result.held_bytes:
         response.held_bytes = result.held_bytes
     if result.lease is not None:

@@ -13,6 +13,7 @@ from cacheservice.node.operations import (
     EXCLUSIVE,
     JOINS_QUERY,
     QUERY_SHIFT,
+    REFRESH_DUE,
     SHORT_FIRST,
     TO_COPY,
     UNBRAKED,
@@ -162,6 +163,8 @@ def _fill_get(request: cache_pb2.GetRequest, operation: Get) -> None:
             request.lease.spares_origin = True
         if operation.lease & SHORT_FIRST:
             request.lease.short_first = True
+        if operation.lease & REFRESH_DUE:
+            request.lease.refresh_due = True
         if operation.lease & VERIFIES:
             request.lease.verifies = True
         if operation.lease & EXCLUSIVE:
@@ -374,6 +377,7 @@ def _get_from_proto(get: cache_pb2.GetResponse) -> GetResult:
         get.held_bytes,
         get.ticket,
         AwaitedLoad(get.awaited_load) if get.awaited_load else None,
+        get.refresh_ms,
     )
 
 

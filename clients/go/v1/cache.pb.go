@@ -137,7 +137,8 @@ const (
 	ReadPreference_READ_PREFERENCE_OWNER ReadPreference = 1
 	// The called node if it owns the key, otherwise an owner in its zone. A replica that lacks the entry, or may have
 	// missed writes, asks the primary, so a MISS is as reliable as with OWNER. Very recent changes may not be visible
-	// yet. Keys of strict namespaces are read as with OWNER.
+	// yet. Keys of strict namespaces are read as with OWNER. With `lease`, a replica serves only a HIT or ABSENT that is
+	// not due for an early refresh, and only if the lease is not exclusive, and the read has no ticket.
 	ReadPreference_READ_PREFERENCE_NEAREST ReadPreference = 2
 )
 
@@ -605,6 +606,7 @@ const (
 	FlatKind_FLAT_KIND_GET_NEAREST FlatKind = 2
 	// As GET, and asks for the lease with `short_first` and `verifies`. If `first` is 1, a MISS with a lease is flat
 	// too: `value` is the token, `version` the ticket, `first` lease_ms, and `second` 1 for recently_changed.
+	// If the request's `second` is 1, it has READ_PREFERENCE_NEAREST.
 	FlatKind_FLAT_KIND_GET_OR_LEASE FlatKind = 3
 	// Writes `value` with `ttl_ms`; `first` is stale_ms -> `outcome` is a SetOutcome, `version`, `first` is replicas.
 	FlatKind_FLAT_KIND_SET FlatKind = 4
@@ -725,7 +727,9 @@ type LeaseOptions struct {
 	// been counted, so this key is not held back.
 	JoinsQuery bool `protobuf:"varint,7,opt,name=joins_query,json=joinsQuery,proto3" json:"joins_query,omitempty"`
 	// True: the brake ignores this lease. That is for a caller that would not wait for it, or cannot report its end.
-	Unbraked      bool `protobuf:"varint,8,opt,name=unbraked,proto3" json:"unbraked,omitempty"`
+	Unbraked bool `protobuf:"varint,8,opt,name=unbraked,proto3" json:"unbraked,omitempty"`
+	// True: the caller has a copy, and has drawn its early refresh; see GetResponse.refresh_ms. The node does not draw again.
+	RefreshDue    bool `protobuf:"varint,9,opt,name=refresh_due,json=refreshDue,proto3" json:"refresh_due,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -812,6 +816,13 @@ func (x *LeaseOptions) GetJoinsQuery() bool {
 func (x *LeaseOptions) GetUnbraked() bool {
 	if x != nil {
 		return x.Unbraked
+	}
+	return false
+}
+
+func (x *LeaseOptions) GetRefreshDue() bool {
+	if x != nil {
+		return x.RefreshDue
 	}
 	return false
 }
@@ -1022,6 +1033,9 @@ type GetResponse struct {
 	// Not 0: the value's compressed size in the serving node's memory, in bytes. Always 0 for a caller that may not
 	// read all keys.
 	HeldBytes uint32 `protobuf:"varint,13,opt,name=held_bytes,json=heldBytes,proto3" json:"held_bytes,omitempty"`
+	// On a HIT that requested the lease: the duration of the value's load times early_refresh, in milliseconds. Each read
+	// is due for an early refresh with the probability exp(-time to live / this), and never if either is 0.
+	RefreshMs uint64 `protobuf:"varint,19,opt,name=refresh_ms,json=refreshMs,proto3" json:"refresh_ms,omitempty"`
 	// The called node's ring epoch. In a batch, only the enclosing response has it.
 	RingEpoch     uint64 `protobuf:"fixed64,15,opt,name=ring_epoch,json=ringEpoch,proto3" json:"ring_epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1166,6 +1180,13 @@ func (x *GetResponse) GetFromReplica() bool {
 func (x *GetResponse) GetHeldBytes() uint32 {
 	if x != nil {
 		return x.HeldBytes
+	}
+	return 0
+}
+
+func (x *GetResponse) GetRefreshMs() uint64 {
+	if x != nil {
+		return x.RefreshMs
 	}
 	return 0
 }
@@ -4229,7 +4250,9 @@ type GetResultColumns struct {
 	// Positions from 0 of the values that are compressed; see Dictionary. Empty unless the caller has asked for it.
 	Compressed []uint32 `protobuf:"varint,10,rep,packed,name=compressed,proto3" json:"compressed,omitempty"`
 	// As `ticket` of GetResponse.
-	Tickets       []*TicketAt `protobuf:"bytes,11,rep,name=tickets,proto3" json:"tickets,omitempty"`
+	Tickets []*TicketAt `protobuf:"bytes,11,rep,name=tickets,proto3" json:"tickets,omitempty"`
+	// As in GetResponse; empty with values_only, and possibly when all are 0.
+	RefreshMs     []uint64 `protobuf:"varint,12,rep,packed,name=refresh_ms,json=refreshMs,proto3" json:"refresh_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4323,6 +4346,13 @@ func (x *GetResultColumns) GetCompressed() []uint32 {
 func (x *GetResultColumns) GetTickets() []*TicketAt {
 	if x != nil {
 		return x.Tickets
+	}
+	return nil
+}
+
+func (x *GetResultColumns) GetRefreshMs() []uint64 {
+	if x != nil {
+		return x.RefreshMs
 	}
 	return nil
 }
@@ -7271,7 +7301,7 @@ var File_cacheservice_v1_cache_proto protoreflect.FileDescriptor
 
 const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\n" +
-	"\x1bcacheservice/v1/cache.proto\x12\x0fcacheservice.v1\x1a!cacheservice/v1/collections.proto\x1a\x17google/rpc/status.proto\"\xff\x01\n" +
+	"\x1bcacheservice/v1/cache.proto\x12\x0fcacheservice.v1\x1a!cacheservice/v1/collections.proto\x1a\x17google/rpc/status.proto\"\xa0\x02\n" +
 	"\fLeaseOptions\x12\x17\n" +
 	"\await_ms\x18\x01 \x01(\rR\x06waitMs\x12#\n" +
 	"\rspares_origin\x18\x02 \x01(\bR\fsparesOrigin\x12\x1f\n" +
@@ -7282,7 +7312,9 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\bquery_id\x18\x06 \x01(\aR\aqueryId\x12\x1f\n" +
 	"\vjoins_query\x18\a \x01(\bR\n" +
 	"joinsQuery\x12\x1a\n" +
-	"\bunbraked\x18\b \x01(\bR\bunbraked\"d\n" +
+	"\bunbraked\x18\b \x01(\bR\bunbraked\x12\x1f\n" +
+	"\vrefresh_due\x18\t \x01(\bR\n" +
+	"refreshDue\"d\n" +
 	"\vLoadFailure\x12\x14\n" +
 	"\x05error\x18\x01 \x01(\tR\x05error\x12$\n" +
 	"\x0eretry_after_ms\x18\x02 \x01(\rR\fretryAfterMs\x12\x19\n" +
@@ -7296,7 +7328,7 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\x06ticket\x18\x05 \x01(\x06R\x06ticket\x12\x1b\n" +
 	"\tin_loader\x18\x06 \x01(\bR\binLoaderB\b\n" +
 	"\x06_leaseB\x10\n" +
-	"\x0e_known_version\"\xef\x04\n" +
+	"\x0e_known_version\"\x8e\x05\n" +
 	"\vGetResponse\x125\n" +
 	"\aoutcome\x18\x01 \x01(\x0e2\x1b.cacheservice.v1.GetOutcomeR\aoutcome\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\x12\x18\n" +
@@ -7319,6 +7351,8 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\ffrom_replica\x18\t \x01(\bR\vfromReplica\x12\x1d\n" +
 	"\n" +
 	"held_bytes\x18\r \x01(\rR\theldBytes\x12\x1d\n" +
+	"\n" +
+	"refresh_ms\x18\x13 \x01(\x04R\trefreshMs\x12\x1d\n" +
 	"\n" +
 	"ring_epoch\x18\x0f \x01(\x06R\tringEpochJ\x04\b\f\x10\rR\x06hot_ms\"\xd2\x04\n" +
 	"\n" +
@@ -7587,7 +7621,7 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"deadlineMs\x122\n" +
 	"\aattempt\x18\r \x01(\v2\x18.cacheservice.v1.AttemptR\aattempt\x12'\n" +
 	"\x0frequest_offsets\x18\x0e \x03(\rR\x0erequestOffsetsB\a\n" +
-	"\x05batchJ\x04\b\a\x10\bR\fjoin_answers\"\x9e\x03\n" +
+	"\x05batchJ\x04\b\a\x10\bR\fjoin_answers\"\xbd\x03\n" +
 	"\x10GetResultColumns\x127\n" +
 	"\boutcomes\x18\x01 \x03(\x0e2\x1b.cacheservice.v1.GetOutcomeR\boutcomes\x12\x16\n" +
 	"\x06values\x18\x02 \x03(\fR\x06values\x12\x1a\n" +
@@ -7600,7 +7634,9 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"compressed\x18\n" +
 	" \x03(\rR\n" +
 	"compressed\x123\n" +
-	"\atickets\x18\v \x03(\v2\x19.cacheservice.v1.TicketAtR\aticketsJ\x04\b\b\x10\tJ\x04\b\t\x10\n" +
+	"\atickets\x18\v \x03(\v2\x19.cacheservice.v1.TicketAtR\atickets\x12\x1d\n" +
+	"\n" +
+	"refresh_ms\x18\f \x03(\x04R\trefreshMsJ\x04\b\b\x10\tJ\x04\b\t\x10\n" +
 	"R\x03hotR\x06hot_ms\"\x86\x01\n" +
 	"\n" +
 	"Dictionary\x12\x16\n" +

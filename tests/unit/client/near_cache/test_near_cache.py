@@ -205,7 +205,7 @@ async def test_a_response_that_a_change_overtook_is_not_kept(
     assert await cache.get("near:1") == await other.get("near:1")
 
 
-async def test_stale_and_absent_entries_are_not_kept(cluster: Cluster) -> None:
+async def test_an_absence_is_kept_but_no_stale_value(cluster: Cluster) -> None:
     await cluster.start("n1")
     other = await cluster.client()
     cache = await cluster.near()
@@ -223,7 +223,8 @@ async def test_stale_and_absent_entries_are_not_kept(cluster: Cluster) -> None:
     assert await other.get("near:2", b"default") == b"default"
     assert await other.get_many(["near:1", "near:2"]) == {"near:1": b"1"}
     assert (await other.lookup("near:2")).found is False
-    assert len(copies_of(cache)) == 0
+    assert len(copies_of(cache)) == 1
+    assert copies_of(cache).get("near:1") is None
 
 
 async def test_a_copy_goes_when_its_entry_expires(cluster: Cluster) -> None:

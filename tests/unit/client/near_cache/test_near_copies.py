@@ -376,6 +376,7 @@ class NearCacheBesideACluster(RuleBasedStateMachine):
             if value is not None:
                 overwritten = self.time.now - LIVE_SECONDS
                 least = [version for moment, version in self.written[key] if moment < overwritten]
+                assert isinstance(value, bytes)
                 assert int(value) >= max([self.own[key], *least])
 
 

@@ -115,7 +115,8 @@ def test_an_old_value_is_served_meanwhile(at: Fixture) -> None:
 
 def test_a_fresh_value_is_not_refreshed_early(at: Fixture) -> None:
     at.set(b"v", ttl_ms=100, load_ms=100)
-    assert at.read() == reading.get(at.shard, Get("a"))
+    found = at.read()
+    assert (found.value, found.lease, found.load_failure) == (b"v", None, None)
 
 
 def test_copies_from_elsewhere_are_not_limited(at: Fixture) -> None:

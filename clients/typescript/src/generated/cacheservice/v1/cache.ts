@@ -123,6 +123,7 @@ export interface LeaseOptions {
   queryId: number;
   joinsQuery: boolean;
   unbraked: boolean;
+  refreshDue: boolean;
 }
 
 export interface LoadFailure {
@@ -157,6 +158,7 @@ export interface GetResponse {
   hops: number;
   fromReplica: boolean;
   heldBytes: number;
+  refreshMs: bigint;
   ringEpoch: bigint;
 }
 
@@ -431,6 +433,7 @@ export interface GetResultColumns {
   loadFailures: LoadFailureAt[];
   compressed: number[];
   tickets: TicketAt[];
+  refreshMs: bigint[];
 }
 
 export interface Dictionary {
@@ -716,6 +719,7 @@ function createBaseLeaseOptions(): LeaseOptions {
     queryId: 0,
     joinsQuery: false,
     unbraked: false,
+    refreshDue: false,
   };
 }
 
@@ -744,6 +748,9 @@ export const LeaseOptions: MessageFns<LeaseOptions> = {
     }
     if (message.unbraked !== false) {
       writer.uint32(64).bool(message.unbraked);
+    }
+    if (message.refreshDue !== false) {
+      writer.uint32(72).bool(message.refreshDue);
     }
     return writer;
   },
@@ -825,6 +832,14 @@ export const LeaseOptions: MessageFns<LeaseOptions> = {
             message.unbraked = reader.bool();
             continue;
           }
+          case 9: {
+            if (tag !== 72) {
+              break;
+            }
+
+            message.refreshDue = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -850,6 +865,7 @@ export const LeaseOptions: MessageFns<LeaseOptions> = {
     message.queryId = object.queryId ?? 0;
     message.joinsQuery = object.joinsQuery ?? false;
     message.unbraked = object.unbraked ?? false;
+    message.refreshDue = object.refreshDue ?? false;
     return message;
   },
 };
@@ -1076,6 +1092,7 @@ function createBaseGetResponse(): GetResponse {
     hops: 0,
     fromReplica: false,
     heldBytes: 0,
+    refreshMs: 0n,
     ringEpoch: 0n,
   };
 }
@@ -1135,6 +1152,12 @@ export const GetResponse: MessageFns<GetResponse> = {
     }
     if (message.heldBytes !== 0) {
       writer.uint32(104).uint32(message.heldBytes);
+    }
+    if (message.refreshMs !== 0n) {
+      if (BigInt.asUintN(64, message.refreshMs) !== message.refreshMs) {
+        throw new globalThis.Error("value provided for field message.refreshMs of type uint64 too large");
+      }
+      writer.uint32(152).uint64(message.refreshMs);
     }
     if (message.ringEpoch !== 0n) {
       if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
@@ -1286,6 +1309,14 @@ export const GetResponse: MessageFns<GetResponse> = {
             message.heldBytes = reader.uint32();
             continue;
           }
+          case 19: {
+            if (tag !== 152) {
+              break;
+            }
+
+            message.refreshMs = reader.uint64() as bigint;
+            continue;
+          }
           case 15: {
             if (tag !== 121) {
               break;
@@ -1329,6 +1360,7 @@ export const GetResponse: MessageFns<GetResponse> = {
     message.hops = object.hops ?? 0;
     message.fromReplica = object.fromReplica ?? false;
     message.heldBytes = object.heldBytes ?? 0;
+    message.refreshMs = (object.refreshMs !== undefined && object.refreshMs !== null) ? BigInt(object.refreshMs) : 0n;
     message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
     return message;
   },
@@ -5078,6 +5110,7 @@ function createBaseGetResultColumns(): GetResultColumns {
     loadFailures: [],
     compressed: [],
     tickets: [],
+    refreshMs: [],
   };
 }
 
@@ -5135,6 +5168,16 @@ export const GetResultColumns: MessageFns<GetResultColumns> = {
     }
     for (const v of message.tickets) {
       TicketAt.encode(v!, writer.uint32(90).fork()).join();
+    }
+    if (message.refreshMs.length !== 0) {
+      writer.uint32(98).fork();
+      for (const v of message.refreshMs) {
+        if (BigInt.asUintN(64, v) !== v) {
+          throw new globalThis.Error("a value provided in array field refreshMs of type uint64 is too large");
+        }
+        writer.uint64(v);
+      }
+      writer.join();
     }
     return writer;
   },
@@ -5274,6 +5317,24 @@ export const GetResultColumns: MessageFns<GetResultColumns> = {
             message.tickets.push(TicketAt.decode(reader, reader.uint32()));
             continue;
           }
+          case 12: {
+            if (tag === 96) {
+              message.refreshMs.push(reader.uint64() as bigint);
+
+              continue;
+            }
+
+            if (tag === 98) {
+              const end2 = reader.uint32() + reader.pos;
+              while (reader.pos < end2) {
+                message.refreshMs.push(reader.uint64() as bigint);
+              }
+
+              continue;
+            }
+
+            break;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -5300,6 +5361,7 @@ export const GetResultColumns: MessageFns<GetResultColumns> = {
     message.loadFailures = object.loadFailures?.map((e) => LoadFailureAt.fromPartial(e)) || [];
     message.compressed = object.compressed?.map((e) => e) || [];
     message.tickets = object.tickets?.map((e) => TicketAt.fromPartial(e)) || [];
+    message.refreshMs = object.refreshMs?.map((e) => BigInt(e)) || [];
     return message;
   },
 };
