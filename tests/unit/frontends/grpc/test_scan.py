@@ -109,3 +109,20 @@ async def test_a_token_of_no_scan_is_refused(start_node: StartNode, token: str) 
     with pytest.raises(grpc.aio.AioRpcError, match="page_token") as caught:
         await page(await start_node(), token, Counter(), 50)
     assert caught.value.code() is grpc.StatusCode.INVALID_ARGUMENT
+
+
+async def test_patterns_find_entries_and_running_loads_on_all_nodes(
+    two: tuple[list[grpc.aio.Channel], str],
+) -> None:
+    stub = CacheServiceStub(two[0][0])
+    loading = [f"item:loading{number}" for number in range(20)]
+    await stub.BatchGet(pb.BatchGetRequest(keys=[*loading, "other:loading"], lease=pb.LeaseOptions()))
+    request, found = pb.ScanRequest(prefix="item:", patterns=["*7", "*load*"], page_size=5), set[str]()
+    while request.page_token or not found:
+        response = await stub.Scan(request)
+        found.update(entry.key for entry in response.entries)
+        request.page_token = response.next_page_token
+    assert found == {*loading, *KEYS[7::10]}
+    for invalid in (pb.ScanRequest(patterns=["*"] * 5), pb.ScanRequest(patterns=["*"], page_token="x")):
+        with pytest.raises(grpc.aio.AioRpcError, match="INVALID_ARGUMENT"):
+            await stub.Scan(invalid)
