@@ -71,7 +71,7 @@ class Workload:
         self.keys = [f"product:{n}" for n in range(2_000 if setting.zipf else 128)]
         weights = [(rank + 1) ** -0.9 for rank in range(len(self.keys))] if setting.zipf else None
         self.value = chance.randbytes(setting.value_bytes)
-        self.ttl = 3_600 if setting.zipf else 0
+        self.ttl = 3_600 if setting.zipf else None
         self.to_read = itertools.cycle(chance.choices(self.keys, weights, k=30_000))
         self.new_keys = (f"product:new{n}" for n in itertools.count())
         self.to_write = self.new_keys if setting.full else self.to_read
@@ -175,7 +175,7 @@ class System(ExitStack):
         return lambda: write(next(work.to_write)) if next(work.is_write) else read(next(work.to_read))
 
     def redis_mix(self, client) -> Callable:
-        return self.mixed(client.get, lambda key: client.set(key, self.work.value, ex=self.work.ttl or None))
+        return self.mixed(client.get, lambda key: client.set(key, self.work.value, ex=self.work.ttl))
 
     def fill(self) -> None:
         if self.setting.full:
@@ -341,14 +341,14 @@ class Valkey(System):
             for part in parts(keys):
                 pipeline = client.pipeline(transaction=False)
                 for key in part:
-                    pipeline.set(key, self.work.value, ex=self.work.ttl or None)
+                    pipeline.set(key, self.work.value, ex=self.work.ttl)
                 pipeline.execute()
 
     def evictions(self) -> int:
         return self.servers[0].info()["evicted_keys"]
 
     def caller(self, name: str, stack: ExitStack) -> Turn:
-        work, value, ttl = self.work, self.work.value, self.work.ttl or None
+        work, value, ttl = self.work, self.work.value, self.work.ttl
         if name == "tasks":
             runner = stack.enter_context(asyncio.Runner(loop_factory=uvloop.new_event_loop))
             shared = self.client(redis.asyncio)

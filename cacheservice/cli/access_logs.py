@@ -239,7 +239,7 @@ def warm(
                 partial(_call_loader, function),
                 rate=rate,
                 concurrency=concurrency,
-                ttl=ttl,
+                ttl=ttl or None,
                 on_progress=record_progress,
             )
 

@@ -105,7 +105,7 @@ def _print_value(key: str, found: Lookup, raw: bool, json: bool) -> None:
                 "bytes": found.size,
                 "held_bytes": found.held_size,
                 "version": str(found.version),
-                "ttl_seconds": found.ttl,
+                "ttl_seconds": found.ttl or 0.0,
                 "age_seconds": found.age,
                 "served_by": found.served_by,
                 "hops": found.hops,
@@ -202,7 +202,7 @@ def set_(
             return await client.set(
                 key,
                 content,
-                ttl,
+                ttl or None,
                 tags=tags or (),
                 if_absent=if_absent,
                 if_present=if_present,
@@ -288,7 +288,7 @@ def incr(
 
     async def work() -> int:
         async with open_client(split_targets(target)) as client:
-            return await client.incr(key, delta, initial=initial, ttl=ttl)
+            return await client.incr(key, delta, initial=initial, ttl=ttl or None)
 
     value = run(work())
     if json:
@@ -469,7 +469,7 @@ def _print_removed(done: Invalidated, over: float | None, json: bool) -> None:
 
 
 def _entry_line(entry: EntryInfo, content: bytes | Collection | None, tags: bool) -> str:
-    cells = [printable(entry.key), f"{entry.size}", f"{entry.ttl:.12g}", f"{entry.version}"]
+    cells = [printable(entry.key), f"{entry.size}", f"{entry.ttl or 0:.12g}", f"{entry.version}"]
     if tags:
         cells.append(",".join(map(printable, entry.tags)))
     if isinstance(content, Collection):
@@ -486,7 +486,7 @@ def _entry_json(entry: EntryInfo, content: bytes | Collection | None = None) -> 
         "key": entry.key,
         "bytes": entry.size,
         "held_bytes": entry.held_size,
-        "ttl_seconds": entry.ttl,
+        "ttl_seconds": entry.ttl or 0.0,
         "version": str(entry.version),
         "age_seconds": entry.age,
         "expired_seconds": entry.expired,

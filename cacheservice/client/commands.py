@@ -54,9 +54,9 @@ from cacheservice.client.telemetry import ClientTelemetry
 from cacheservice.client.values.arguments import (
     Duration,
     check_mapping,
-    checked_milliseconds,
     checked_seconds,
     checked_text,
+    checked_ttl,
     is_nearest,
 )
 from cacheservice.client.values.codecs import Value
@@ -232,7 +232,7 @@ class Commands(ABC, Generic[Value]):
         self,
         key: str,
         value: Value,
-        ttl: Duration = 0,
+        ttl: Duration = None,
         *,
         stale: Duration = 0,
         if_absent: bool = False,
@@ -241,7 +241,7 @@ class Commands(ABC, Generic[Value]):
         tags: Iterable[str] = (),
         min_replicas: int = 0,
     ) -> SetResult:
-        """Writes the value. It expires after `ttl` seconds. With 0, the namespace's default applies.
+        """Writes the value. It expires after `ttl` seconds. With None, the namespace's default applies.
 
         For `stale` more seconds it is still served as stale. At most one of the conditions `if_absent`,
         `if_present` and `if_version` may be given; the result shows whether the value was stored.
@@ -275,13 +275,13 @@ class Commands(ABC, Generic[Value]):
         return exists
 
     @overload
-    async def incr(self, key: str, delta: int = 1, *, initial: int = 0, ttl: Duration = 0) -> int: ...
+    async def incr(self, key: str, delta: int = 1, *, initial: int = 0, ttl: Duration = None) -> int: ...
 
     @overload
     async def incr(self, key: str, delta: int = 1, *, if_present: bool) -> int | None: ...
 
     async def incr(
-        self, key: str, delta: int = 1, *, initial: int = 0, ttl: Duration = 0, if_present: bool = False
+        self, key: str, delta: int = 1, *, initial: int = 0, ttl: Duration = None, if_present: bool = False
     ) -> int | None:
         """Adds `delta` to a counter and returns the result.
 
@@ -354,14 +354,14 @@ class Commands(ABC, Generic[Value]):
 
     @overload
     async def set_many(
-        self, values: Mapping[str, Value], ttl: Duration = 0, *, return_errors: Literal[False] = False
+        self, values: Mapping[str, Value], ttl: Duration = None, *, return_errors: Literal[False] = False
     ) -> None: ...
     @overload
     async def set_many(
-        self, values: Mapping[str, Value], ttl: Duration = 0, *, return_errors: Literal[True]
+        self, values: Mapping[str, Value], ttl: Duration = None, *, return_errors: Literal[True]
     ) -> dict[str, SetResult | CacheServiceError]: ...
     async def set_many(
-        self, values: Mapping[str, Value], ttl: Duration = 0, *, return_errors: bool = False
+        self, values: Mapping[str, Value], ttl: Duration = None, *, return_errors: bool = False
     ) -> Any:
         """Writes the values. Tries all of them, while there is time, before it raises the first error.
 
@@ -385,7 +385,7 @@ class Commands(ABC, Generic[Value]):
             else:
                 keys = checked_keys(values)
                 contents = dict(zip(keys, map(self._values.encode, keys, values.values()), strict=True))
-            ttl_ms = checked_milliseconds("ttl", ttl)
+            ttl_ms = checked_ttl("ttl", ttl)
             written = await self._command(lambda cache: cache._write_many(contents, ttl_ms, errors))
             return written | errors if return_errors else _raise_first(errors)
 
@@ -859,7 +859,7 @@ def _lookup(key: str, response: pb.GetResponse, values: Values[Value]) -> Lookup
         outcome,
         values.decode(key, data) if outcome.has_value else None,
         response.version,
-        response.ttl_seconds,
+        response.ttl_seconds or (0.0 if outcome is Outcome.STALE else None),
         response.age_seconds,
         response.served_by,
         response.hops,

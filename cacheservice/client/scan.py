@@ -53,7 +53,7 @@ class _Pages(Generic[Value]):
             entry.key,
             entry.value_bytes,
             entry.version,
-            entry.ttl_seconds,
+            entry.ttl_seconds or (0.0 if entry.expired_seconds else None),
             entry.age_seconds,
             entry.stale_seconds,
             entry.load_seconds,

@@ -113,7 +113,7 @@ class CacheLock:
         claim = self._claim("extend")
         if self.timeout is None:
             raise LockError("Cannot extend a lock with no timeout")
-        ttl = additional_time + (0 if replace_ttl else self._shared.client.lookup(self.name).ttl)
+        ttl = additional_time + (0 if replace_ttl else self._shared.client.lookup(self.name).ttl or 0)
         if not (self._host.run(lambda cache: claim.extend(cache, _ttl(ttl))) if ttl > 0 else self.owned()):
             raise LockNotOwnedError("Cannot extend a lock that's no longer owned")
         return True

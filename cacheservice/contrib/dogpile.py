@@ -74,7 +74,7 @@ class CacheServiceBackend(BytesBackend):
         options = {name: value for name, value in arguments.items() if name in _CLIENT_OPTIONS}
         options["raise_errors"] = arguments.get("raise_errors", False)
         self._shared = SharedClient.of(arguments.get("targets", "localhost:7700"), options)
-        self._ttl = arguments.get("ttl", 0)
+        self._ttl = arguments.get("ttl") or None
         self._namespace = arguments.get("namespace", "dogpile")
         self._has_mutex = arguments.get("distributed_lock", True)
 

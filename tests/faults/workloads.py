@@ -98,7 +98,7 @@ class Registers(Workload):
     async def write(self, client: int, key: str) -> bool:
         options = self.set_options(key)
         with self.record("set", key, client, next(_unique)) as op:
-            op.ttl = options.get("ttl", 0)
+            op.ttl = options.get("ttl") or 0
             await self.clients[client].set(key, encode(op.value), **options)
         return op.ok
 
@@ -121,7 +121,7 @@ class Expiry(Registers):
     interval_seconds = 0.08
 
     def set_options(self, key: str) -> dict[str, Any]:
-        return {"ttl": random.choice((0, 1, 3))}
+        return {"ttl": random.choice((None, 1, 3))}
 
     async def step(self, client: int) -> None:
         [call] = random.choices([self.write, self.read], [1, 3])

@@ -38,6 +38,7 @@ from cacheservice.client.values.arguments import (
     checked_seconds,
     checked_text,
     checked_texts,
+    checked_ttl,
     checked_uint32,
     checked_uint64,
 )
@@ -153,7 +154,7 @@ def set_operation(
     min_replicas: Any,
 ) -> Operation:
     """Returns the operation for the arguments of `Client.set`."""
-    ttl_ms, stale_ms = checked_milliseconds("ttl", ttl), checked_milliseconds("stale", stale)
+    ttl_ms, stale_ms = checked_ttl("ttl", ttl), checked_milliseconds("stale", stale)
     if not (if_present or if_version is not None or tags or min_replicas) and len(value) <= MAX_ON_STREAM:
         return Set(key, value, ttl_ms, stale_ms, bool(if_absent))
     if bool(if_absent) + bool(if_present) + (if_version is not None) > 1:
@@ -209,10 +210,7 @@ class Touch(Operation):
 
     def __init__(self, key: object, ttl: Any) -> None:
         super().__init__("touch", OperationBatch, flat.TOUCH, checked_key(key))
-        self.ttl_ms = checked_milliseconds("ttl", ttl)
-        if not self.ttl_ms and ttl is not None:
-            bound = "above 0, or None for the namespace's default, which may be no expiry"
-            raise InvalidArgument.of("ttl", bound, "0")
+        self.ttl_ms = checked_ttl("ttl", ttl)
 
     def flat_result(self, response: FlatResponse) -> Any:
         return response.outcome == _TOUCHED
@@ -231,7 +229,7 @@ class Increment(Operation):
     def __init__(self, key: object, delta: Any, initial: Any, ttl: Any, if_present: Any) -> None:
         super().__init__("incr", NonIdempotentBatch, flat.INCREMENT, checked_key(key))
         self.first, self.second = checked_int64("delta", delta), checked_int64("initial", initial)
-        self.ttl_ms, self.third = checked_milliseconds("ttl", ttl), 1 if if_present else 0
+        self.ttl_ms, self.third = checked_ttl("ttl", ttl), 1 if if_present else 0
         if self.third and (self.second or self.ttl_ms):
             raise ValueError("if_present creates no counter, so it takes neither initial nor ttl")
 
@@ -340,7 +338,7 @@ class HashSet(HashOperation):
 
     def expire(self, ttl: Any, renew: Any) -> None:
         """Takes the options of the hash's time to live."""
-        self.ttl_ms, self.third = checked_milliseconds("ttl", ttl), 1 if renew else 0
+        self.ttl_ms, self.third = checked_ttl("ttl", ttl), 1 if renew else 0
 
     def flat_result(self, response: FlatResponse) -> Any:
         is_done = response.outcome in (_DONE, _ALREADY_DONE)

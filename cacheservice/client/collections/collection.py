@@ -15,9 +15,9 @@ from cacheservice.client.loading.load import CachingOptions, in_loader
 from cacheservice.client.values.arguments import (
     Duration,
     checked_int64,
-    checked_milliseconds,
     checked_text,
     checked_texts,
+    checked_ttl,
     checked_uint64,
     checked_wait,
 )
@@ -290,23 +290,23 @@ def checked_count(count: int, limit: int = MAX_BATCH) -> int:
 
 
 def _load_options(
-    ttl: Duration = 0, tags: Iterable[str] = (), wait: Duration = None
+    ttl: Duration = None, tags: Iterable[str] = (), wait: Duration = None
 ) -> tuple[CachingOptions, float | None]:
-    ttl_ms = checked_milliseconds("ttl", ttl)
+    ttl_ms = checked_ttl("ttl", ttl)
     caching = CachingOptions(ttl_ms, absent_ttl_ms=ttl_ms, tags=checked_texts("tags", tags, "tag"))
     return caching, checked_wait(wait)
 
 
 def apply_write_options(
     terms: pb.CollectionTerms,
-    ttl: Duration = 0,
+    ttl: Duration = None,
     renew: bool = False,
     tags: Iterable[str] = (),
     if_version: int | None = None,
     if_present: bool = False,
     idempotency_key: bytes | str | None = None,
 ) -> None:
-    if ttl_ms := checked_milliseconds("ttl", ttl):
+    if ttl_ms := checked_ttl("ttl", ttl):
         terms.ttl_seconds = ttl_ms / 1_000
     if renew:
         terms.renews = True

@@ -23,9 +23,9 @@ from cacheservice.client.values.arguments import (
     Duration,
     check_mapping,
     checked_int64,
-    checked_milliseconds,
     checked_text,
     checked_texts,
+    checked_ttl,
 )
 from cacheservice.client.values.codecs import Value
 from cacheservice.v1 import collections_pb2 as pb
@@ -63,7 +63,7 @@ class Hash(Collection[Value]):
         self,
         fields: Mapping[str, Value],
         *,
-        field_ttl: Duration = 0,
+        field_ttl: Duration = None,
         if_absent: bool = False,
         **options: Unpack[WriteOptions],
     ) -> MembersWrite:
@@ -72,7 +72,7 @@ class Hash(Collection[Value]):
         With `field_ttl`, these fields alone are removed after that many seconds. `ttl` applies to the whole
         hash. In a strict namespace, `field_ttl` raises InvalidArgument.
         """
-        write = self._set(fields, "fields", checked_milliseconds("field_ttl", field_ttl), if_absent)
+        write = self._set(fields, "fields", checked_ttl("field_ttl", field_ttl), if_absent)
         if options:
             if not options.keys() <= {"ttl", "renew"}:
                 return added_by(await self._write(write.request, options))

@@ -289,5 +289,5 @@ def _reversal(pop: Pop, popped: pb.ListPopResponse) -> pb.ListPushRequest:
     """Returns the push that restores the elements, and the time to live and tags of an emptied list."""
     elements = [data for position, data in enumerate(popped.elements) if position not in pop.excluded]
     push = pb.ListPushRequest(key=pop.request.key, elements=elements[::-1], at_front=pop.request.at_front)
-    apply_write_options(push.terms, ttl=popped.ttl_seconds, tags=popped.tags)
+    apply_write_options(push.terms, ttl=popped.ttl_seconds or None, tags=popped.tags)
     return push

@@ -73,11 +73,11 @@ from cacheservice.client.values.arguments import (
     check_mapping,
     checked_int32,
     checked_int64,
-    checked_milliseconds,
     checked_score,
     checked_seconds,
     checked_text,
     checked_texts,
+    checked_ttl,
     checked_uint32,
     is_nearest,
 )
@@ -147,7 +147,7 @@ class SyncCommands(ABC, Generic[Value]):
         self,
         key: str,
         value: Value,
-        ttl: Duration = 0,
+        ttl: Duration = None,
         *,
         stale: Duration = 0,
         if_absent: bool = False,
@@ -156,7 +156,7 @@ class SyncCommands(ABC, Generic[Value]):
         tags: Iterable[str] = (),
         min_replicas: int = 0,
     ) -> SetResult:
-        """Writes the value. It expires after `ttl` seconds. With 0, the namespace's default applies.
+        """Writes the value. It expires after `ttl` seconds. With None, the namespace's default applies.
 
         For `stale` more seconds it is still served as stale. At most one of the conditions `if_absent`,
         `if_present` and `if_version` may be given; the result shows whether the value was stored.
@@ -188,13 +188,13 @@ class SyncCommands(ABC, Generic[Value]):
         return exists
 
     @overload
-    def incr(self, key: str, delta: int = 1, *, initial: int = 0, ttl: Duration = 0) -> int: ...
+    def incr(self, key: str, delta: int = 1, *, initial: int = 0, ttl: Duration = None) -> int: ...
 
     @overload
     def incr(self, key: str, delta: int = 1, *, if_present: bool) -> int | None: ...
 
     def incr(
-        self, key: str, delta: int = 1, *, initial: int = 0, ttl: Duration = 0, if_present: bool = False
+        self, key: str, delta: int = 1, *, initial: int = 0, ttl: Duration = None, if_present: bool = False
     ) -> int | None:
         """Adds `delta` to a counter and returns the result.
 
@@ -265,15 +265,17 @@ class SyncCommands(ABC, Generic[Value]):
 
     @overload
     def set_many(
-        self, values: Mapping[str, Value], ttl: Duration = 0, *, return_errors: Literal[False] = False
+        self, values: Mapping[str, Value], ttl: Duration = None, *, return_errors: Literal[False] = False
     ) -> None: ...
 
     @overload
     def set_many(
-        self, values: Mapping[str, Value], ttl: Duration = 0, *, return_errors: Literal[True]
+        self, values: Mapping[str, Value], ttl: Duration = None, *, return_errors: Literal[True]
     ) -> dict[str, SetResult | CacheServiceError]: ...
 
-    def set_many(self, values: Mapping[str, Value], ttl: Duration = 0, *, return_errors: bool = False) -> Any:
+    def set_many(
+        self, values: Mapping[str, Value], ttl: Duration = None, *, return_errors: bool = False
+    ) -> Any:
         """Writes the values. Tries all of them, while there is time, before it raises the first error.
 
         With `return_errors`, raises none and returns each key's SetResult or error. A value of a wrong type
@@ -296,7 +298,7 @@ class SyncCommands(ABC, Generic[Value]):
             else:
                 keys = checked_keys(values)
                 contents = dict(zip(keys, map(self._values.encode, keys, values.values()), strict=True))
-            ttl_ms = checked_milliseconds("ttl", ttl)
+            ttl_ms = checked_ttl("ttl", ttl)
             written = self._command(lambda cache: cache._write_many(contents, ttl_ms, errors))
             return written | errors if return_errors else _raise_first(errors)
 
@@ -744,7 +746,7 @@ class SyncHash(SyncCollection[Value]):
         self,
         fields: Mapping[str, Value],
         *,
-        field_ttl: Duration = 0,
+        field_ttl: Duration = None,
         if_absent: bool = False,
         **options: Unpack[WriteOptions],
     ) -> MembersWrite:
@@ -753,7 +755,7 @@ class SyncHash(SyncCollection[Value]):
         With `field_ttl`, these fields alone are removed after that many seconds. `ttl` applies to the whole
         hash. In a strict namespace, `field_ttl` raises InvalidArgument.
         """
-        write = self._set(fields, "fields", checked_milliseconds("field_ttl", field_ttl), if_absent)
+        write = self._set(fields, "fields", checked_ttl("field_ttl", field_ttl), if_absent)
         if options:
             if not options.keys() <= {"ttl", "renew"}:
                 return added_by(self._write(write.request, options))

@@ -35,7 +35,7 @@ def checked_text(name: str, text: Any) -> str:
 
 
 Duration: TypeAlias = float | timedelta | None
-"""Seconds, or a timedelta. None means that the option is not given, which is the same as 0."""
+"""Seconds, or a timedelta. None means that the option is not given. A `ttl` must not be 0."""
 
 
 def checked_seconds(name: str, duration: Any) -> float:
@@ -143,16 +143,24 @@ def _rounding_error(number: Any, nearest: float) -> int:
     return int(exact > number) - int(exact < number)
 
 
-def checked_milliseconds(name: str, duration: Any) -> int:
-    """Returns the duration in milliseconds, rounded, but at least 1 unless it is 0.
+def checked_ttl(name: str, ttl: Any) -> int:
+    """Returns a time to live in milliseconds, or 0 for None, which nodes take for the namespace's default.
 
-    A time to live of timedelta(0) is refused: it says that no time is left, while 0 may mean no expiry.
+    Refuses 0, as from `max(0, expires - now)`: it says that no time is left, and would mean no expiry.
     """
+    if ttl is None:
+        return 0
+    if ttl_ms := checked_milliseconds(name, ttl):
+        return ttl_ms
+    bound = "above 0, or None for the namespace's default, which may be no expiry"
+    raise InvalidArgument.of(name, bound, "0; to keep nothing, delete the key or do not cache it")
+
+
+def checked_milliseconds(name: str, duration: Any) -> int:
+    """Returns the duration in milliseconds, rounded, but at least 1 unless it is 0."""
     if type(duration) is int and 0 <= duration <= _MAX_WHOLE_SECONDS:
         return duration * 1_000
     seconds = checked_seconds(name, duration)
-    if not duration and name in ("ttl", "field_ttl") and isinstance(duration, timedelta):
-        raise InvalidArgument.of(name, "a timedelta above 0, or None for the default", "an empty one")
     if not duration:
         return 0
     if not 0 < seconds <= MAX_TTL_SECONDS:

@@ -34,8 +34,8 @@ class Lookup(Generic[Value]):
     value: Value | None
     """The decoded value; None if the outcome is MISS or ABSENT."""
     version: int
-    ttl: float
-    """Remaining time to live in seconds; 0 if the entry never expires."""
+    ttl: float | None
+    """Remaining time to live in seconds; None if the entry never expires or is missing, 0 if it is stale."""
     age: float
     """Seconds since the value was written."""
     served_by: str
@@ -120,8 +120,8 @@ class EntryInfo(Generic[Value]):
     size: int
     """Size of the value as it was sent to the node, or of a collection in its memory, in bytes."""
     version: int
-    ttl: float
-    """Remaining time to live in seconds; 0 if the entry never expires, or is already stale."""
+    ttl: float | None
+    """Remaining time to live in seconds; None if the entry never expires, 0 if it is stale."""
     age: float
     """Seconds since the value was written."""
     stale: float

@@ -295,14 +295,14 @@ class RequestRunner:
 
     async def fill(self, sizes: Mapping[str, int], ttl: float) -> None:
         """Writes a value of the given size for each key, unmeasured. Raises CacheServiceError."""
-        await self._client.set_many({key: self._content[:size] for key, size in sizes.items()}, ttl)
+        await self._client.set_many({key: self._content[:size] for key, size in sizes.items()}, ttl or None)
 
     async def _set(self, keys: list[str], size: int, ttl: float) -> None:
         value = self._content[:size]
         if len(keys) == 1:
-            await self._client.set(keys[0], value, ttl)
+            await self._client.set(keys[0], value, ttl or None)
         else:
-            await self._client.set_many(dict.fromkeys(keys, value), ttl)
+            await self._client.set_many(dict.fromkeys(keys, value), ttl or None)
 
     async def _get(self, keys: list[str], size: int, ttl: float) -> int:
         """Reads the keys, and returns the number of misses."""
@@ -329,7 +329,7 @@ class RequestRunner:
             return (await load([key]))[key]
 
         if len(keys) == 1:
-            await self._client.get_or_load(keys[0], load_one, ttl=ttl)
+            await self._client.get_or_load(keys[0], load_one, ttl=ttl or None)
         else:
-            await self._client.get_or_load_many(keys, load, ttl=ttl)
+            await self._client.get_or_load_many(keys, load, ttl=ttl or None)
         return sum(key in loaded for key in keys)

@@ -81,6 +81,13 @@ export function duration(field: string, ms = 0, min = 0, max = TEN_YEARS_MS): nu
   throw invalid(field, `${min} to ${max} milliseconds`, ms);
 }
 
+/** Returns a time to live, or 0 for the namespace's default. Refuses 0, which says that no time is left. */
+export function ttlMs(ms: number | null | undefined): number {
+  if (ms !== 0) return duration("ttlMs", ms ?? 0);
+  const bound = "above 0, or null for the namespace's default (to keep nothing, delete the key or do not cache it)";
+  throw invalid("ttlMs", bound, ms);
+}
+
 /** Checks a duration in milliseconds, and returns it in seconds. */
 export function seconds(field: string, ms?: number): number {
   return duration(field, ms) / 1000;

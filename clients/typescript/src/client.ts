@@ -34,8 +34,8 @@ export interface Entry<T> {
   value: T;
   /** Grows with every write of the key; see `ifVersion`. */
   version: bigint;
-  /** The remaining time to live; 0 if the entry is stale or never expires. */
-  ttlMs: number;
+  /** The remaining time to live; null if the entry never expires, and 0 if it is stale. */
+  ttlMs: number | null;
   stale: boolean;
 }
 
@@ -103,7 +103,8 @@ export class Cache<T = unknown> {
       if (!hasValue(found.outcome)) return found.outcome === pb.GetOutcome.ABSENT ? null : undefined;
       const value = this.#values.decode(found.value) as V;
       const stale = found.outcome === pb.GetOutcome.STALE;
-      return { value, version: found.version, ttlMs: Math.round(found.ttlSeconds * 1000), stale };
+      const ttlMs = Math.round(found.ttlSeconds * 1000) || (stale ? 0 : null);
+      return { value, version: found.version, ttlMs, stale };
     });
   }
 
@@ -130,7 +131,7 @@ export class Cache<T = unknown> {
         values: this.#values,
         scope,
         entry: {
-          ttlSeconds: check.seconds("ttlMs", options.ttlMs),
+          ttlSeconds: check.ttlMs(options.ttlMs) / 1000,
           staleSeconds: check.seconds("staleMs", options.staleMs),
           staleIfErrorSeconds: check.seconds("staleIfErrorMs", options.staleIfErrorMs),
           tags: check.tags(options.tags),
@@ -165,10 +166,10 @@ export class Cache<T = unknown> {
     await this.#execute("delete", request, Effect.Idempotent, {});
   }
 
-  /** Gives the entry a new time to live, counted from now. Returns whether it exists. */
-  touch(key: string, ttlMs: number, options: CallOptions = {}, ...surplus: []): Promise<boolean> {
+  /** Gives the entry a new time to live, counted from now; null for the default. Returns whether it exists. */
+  touch(key: string, ttlMs: number | null, options: CallOptions = {}, ...surplus: []): Promise<boolean> {
     return this.#call("touch", FIELDS.call, options, surplus, async (scope) => {
-      const request = pb.TouchRequest.create({ key, ttlSeconds: check.seconds("ttlMs", ttlMs ?? NaN) });
+      const request = pb.TouchRequest.create({ key, ttlSeconds: check.ttlMs(ttlMs === undefined ? NaN : ttlMs) / 1000 });
       return (await this.#execute("touch", request, Effect.Idempotent, scope)).outcome === pb.TouchOutcome.TOUCHED;
     });
   }
@@ -190,7 +191,7 @@ export class Cache<T = unknown> {
         key,
         delta: check.int64("delta", delta),
         initial: check.int64("initial", options.initial ?? 0),
-        ttlSeconds: check.seconds("ttlMs", options.ttlMs),
+        ttlSeconds: check.ttlMs(options.ttlMs) / 1000,
       });
       const { value } = await this.#execute("increment", request, Effect.Once, scope);
       if (typeof delta === "bigint") return value;
@@ -301,7 +302,7 @@ export class Cache<T = unknown> {
   }
 
   #set(key: string, value: Buffer, options: SetOptions, scope: Scope): Promise<bigint | undefined> {
-    const ttlMs = check.duration("ttlMs", options.ttlMs);
+    const ttlMs = check.ttlMs(options.ttlMs);
     const staleMs = check.duration("staleMs", options.staleMs);
     const ifVersion = check.version(options.ifVersion);
     const [ifAbsent, ifPresent] = [

@@ -51,7 +51,7 @@ export class KeyvStore extends EventEmitter {
   async set(key: string, value: string, ttlMs = 0): Promise<boolean> {
     const stored = this.#key(key);
     if (ttlMs < 0) await this.delete(key);
-    else await this.#failed.write([stored], () => this.#cache.set(stored, value, { ttlMs }));
+    else await this.#failed.write([stored], () => this.#cache.set(stored, value, { ttlMs: ttlMs || null }));
     return true;
   }
 

@@ -53,8 +53,8 @@ export interface InvalidateOptions extends CallOptions {
 
 /** Durations are 0 to ten years. */
 export interface WriteOptions extends CallOptions {
-  /** How long the entry is fresh. 0 or absent means the namespace's default, or else no expiry. */
-  ttlMs?: number;
+  /** How long the entry is fresh; above 0. Null or absent means the namespace's default, or else no expiry. */
+  ttlMs?: number | null;
   /** How long the entry is still served after `ttlMs`, while one caller of `getOrLoad` refreshes it. */
   staleMs?: number;
   /** Labels for `invalidateTag`: at most 16, each of 1 to 128 bytes. */
@@ -78,7 +78,7 @@ export interface IncrementOptions extends CallOptions {
   /** The value of a new counter before the addition; by default 0. */
   initial?: number | bigint;
   /** The time to live of a counter that has none yet. */
-  ttlMs?: number;
+  ttlMs?: number | null;
 }
 
 export interface LoadOptions extends WriteOptions {

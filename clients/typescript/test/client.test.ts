@@ -159,7 +159,8 @@ test("bad options throw at once", () => {
 test("entries have versions, and views have codecs", async () => {
   const cache = connect();
   const version = await cache.set(key, "Ada");
-  expect(await cache.getEntry(key)).toEqual({ value: "Ada", version, ttlMs: 0, stale: false });
+  expect(await cache.getEntry(key)).toEqual({ value: "Ada", version, ttlMs: null, stale: false });
+  await expect(cache.set(key, "Ada", { ttlMs: 0 })).rejects.toThrow("or null for the namespace's default");
   expect(await cache.typed(bytes).get(key)).toEqual(Buffer.from('"Ada"'));
   await expect(cache.typed(json((value) => new URL(`${value}`))).get(key)).rejects.toThrow(UndecodableValueError);
 });

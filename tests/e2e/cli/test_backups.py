@@ -174,7 +174,7 @@ def test_times_to_live_have_gone_on(single: ProcessCluster, cache: SyncClient, t
     found = {entry.key: entry for entry in cache.scan()}
     assert cache.lookup("stale").outcome is Outcome.STALE
     assert 300 < found["stale"].stale <= 600
-    assert 300 < found["absent"].ttl <= 600
+    assert 300 < (found["absent"].ttl or 0) <= 600
     assert found["absent"].absent
 
 

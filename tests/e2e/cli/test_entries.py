@@ -95,7 +95,7 @@ def test_tags_and_times_to_live(cache: SyncClient) -> None:
     key, *_, tags = cli("scan --tag b --show-tags").stdout.split("\t")
     assert (key, tags) == ("user:1", "a,b\n")
     assert cli("touch user:1 0").exit_code == 2
-    assert 5_000 < cache.lookup("user:1").ttl <= 5_400
+    assert 5_000 < (cache.lookup("user:1").ttl or 0) <= 5_400
     cli("touch user:1 --persist")
     assert "expires  never\n" in cli("inspect user:1").stdout
 

@@ -136,7 +136,7 @@ def test_a_file(node: NodeProcess, cache: SyncClient) -> None:
         "later": b"v",
     }
     # Longer than a cluster keeps anything.
-    assert EXPIRES_MS > 0 < cache.lookup("later").ttl <= 315_360_000
+    assert EXPIRES_MS > 0 < (cache.lookup("later").ttl or 0) <= 315_360_000
 
 
 def test_memcached(node: NodeProcess, cache: SyncClient) -> None:
@@ -151,7 +151,7 @@ def test_memcached(node: NodeProcess, cache: SyncClient) -> None:
             server.stop()
     assert (done.exit_code, done.stderr) == (0, "")
     assert "imported without their client flags" in done.stdout
-    assert {entry.key: 400 < entry.ttl <= 500 for entry in cache.scan()} == {"k0": True, "k1": True}
+    assert {entry.key: 400 < (entry.ttl or 0) <= 500 for entry in cache.scan()} == {"k0": True, "k1": True}
 
 
 def test_a_key_on_which_memcached_servers_disagree_is_named(node: NodeProcess, cache: SyncClient) -> None:
@@ -189,7 +189,7 @@ def test_every_entry_of_memcached(node: NodeProcess, cache: SyncClient) -> None:
     assert entries.keys() == items.keys()
     for key, (value, ttl) in items.items():
         assert entries[key].value == value
-        assert entries[key].ttl == pytest.approx(ttl, abs=120 if ttl else 0)
+        assert (entries[key].ttl or 0) == pytest.approx(ttl, abs=120 if ttl else 0)
 
 
 def test_a_django_site_finds_its_entries(node: NodeProcess, cache: SyncClient, server: RedisProcess) -> None:
@@ -203,7 +203,7 @@ def test_a_django_site_finds_its_entries(node: NodeProcess, cache: SyncClient, s
         assert backend.incr("visits") == 6
     finally:
         backend._shared.client.close()
-    assert 400 < cache.lookup("django:shop:1:visits").ttl <= 500
+    assert 400 < (cache.lookup("django:shop:1:visits").ttl or 0) <= 500
 
 
 def test_own_entries_are_kept_unless_told_otherwise(node: NodeProcess, cache: SyncClient) -> None:

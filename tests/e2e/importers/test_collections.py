@@ -190,7 +190,7 @@ def test_large_collections_come_in_pieces(
     client.expire("zset", 1_000)
     assert imported() == KeyTally(imported=4)
     assert in_cluster(cache) == in_server(client)
-    assert {entry.key for entry in cache.scan() if 900 < entry.ttl < 1_010} == {"zset"}
+    assert {entry.key for entry in cache.scan() if 900 < (entry.ttl or 0) < 1_010} == {"zset"}
     assert "cmdstat_dump" not in client.info("commandstats")
 
 

@@ -141,7 +141,7 @@ def test_overwriting(node: NodeProcess, cache: SyncClient) -> None:
     cache.set("there", b"own", ttl=100)
     assert imported(node, Pairs(values_of("there", "new")), overwrite=True) == KeyTally(imported=2)
     assert cache.get_many(["there", "new"]) == {"there": b"imported", "new": b"imported"}
-    assert cache.lookup("there").ttl == 0
+    assert cache.lookup("there").ttl is None
 
 
 def test_services_wait_for_the_import_instead_of_the_database(node: NodeProcess, cache: SyncClient) -> None:
@@ -221,9 +221,9 @@ def test_times_to_live_keep_running_during_the_import(node: NodeProcess, cache: 
         b"longer than ten years": SourceValue(b"v", now + 2 * 315_360_000_000),
     }
     assert imported(node, Pairs(values, 3, lambda: clock.advance(400_000)), clock=clock).imported == 3
-    assert 500 < cache.lookup("short").ttl <= 600
-    assert cache.lookup("never").ttl == 0
-    assert 315_359_000 < cache.lookup("longer than ten years").ttl <= 315_360_000
+    assert 500 < (cache.lookup("short").ttl or 0) <= 600
+    assert cache.lookup("never").ttl is None
+    assert 315_359_000 < (cache.lookup("longer than ten years").ttl or 0) <= 315_360_000
 
 
 def test_what_the_cluster_does_not_take_is_counted_and_the_rest_comes(

@@ -368,7 +368,7 @@ def _difference(expected: object, found: object) -> str:
 
 async def _write(cache: Client, pair: Pair) -> None:
     key, entry = pair.key, pair.entry
-    options: Any = {"ttl": entry.ttl * HOUR, "tags": entry.tags}
+    options: Any = {"ttl": entry.ttl * HOUR or None, "tags": entry.tags}
     match entry.type:
         case "hash":
             await cache.hash(key).set(entry.contents, **options)

@@ -25,12 +25,39 @@ async def test_durations(cache: Client, ttl: Any) -> None:
     assert await cache.touch("b", ttl)
     assert await cache.incr("c", ttl=ttl) == 1
     for key in "abc":
-        assert 30 < (await cache.lookup(key)).ttl <= 60
+        assert 30 < ((await cache.lookup(key)).ttl or 0) <= 60
+
+
+@pytest.mark.parametrize("ttl", [0, 0.0, timedelta(0)])
+async def test_a_time_to_live_that_has_run_out_is_refused(cache: Client, ttl: Any) -> None:
+    async def unused(*_: object) -> Any:
+        raise AssertionError
+
+    calls: list[Callable[[], Any]] = [
+        lambda: cache.set("a", b"1", ttl),
+        lambda: cache.set_many({"a": b"1"}, ttl),
+        lambda: cache.incr("a", ttl=ttl),
+        lambda: cache.get_or_load("a", unused, ttl=ttl),
+        lambda: cache.cached("a", ttl=ttl),
+        lambda: cache.write_through("a", b"1", unused, ttl=ttl),
+        lambda: cache.write_behind(unused, ttl=ttl),
+        lambda: cache.hash("a").set({"b": b"1"}, field_ttl=ttl),
+        lambda: cache.sorted_set("a").add({"b": 1}, ttl=ttl),
+    ]
+    for call in calls:
+        with pytest.raises(InvalidArgument, match=r"or None for the namespace's default.*delete the key"):
+            await call()
+
+
+async def test_the_time_to_live_of_a_result_can_be_passed_back(cache: Client) -> None:
+    await cache.set("a", b"1")
+    for found in (await cache.lookup("a"), await cache.lookup("missing"), await anext(cache.scan())):
+        assert await cache.set("b", b"1", found.ttl, stale=0)
 
 
 async def test_no_duration(cache: Client) -> None:
     await cache.set("a", b"1", ttl=None)
-    assert (await cache.lookup("a")).ttl == 0
+    assert (await cache.lookup("a")).ttl is None
 
 
 @pytest.mark.parametrize("name", ["ttl", "stale", "stale_if_error", "absent_ttl", "wait"])
@@ -180,4 +207,4 @@ def test_an_option_that_is_no_switch_is_named(kind: Any, name: str) -> None:
 async def test_none_removes_a_time_to_live(cache: Client) -> None:
     await cache.set("a", b"1", ttl=60)
     assert await cache.touch("a", None)
-    assert (await cache.lookup("a")).ttl == 0
+    assert (await cache.lookup("a")).ttl is None

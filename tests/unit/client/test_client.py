@@ -100,7 +100,7 @@ async def test_lookup(cache: Client) -> None:
     found = await cache.lookup("a")
     assert (found.outcome, found.found, found.stale, found.value) == (Outcome.HIT, True, False, b"v")
     assert (found.version, found.served_by, found.hops) == (stored.version, "n1", 0)
-    assert 30 < found.ttl <= 60
+    assert 30 < (found.ttl or 0) <= 60
     assert 0 <= found.age < 30
 
 
@@ -161,11 +161,11 @@ async def test_touch_and_incr(cache: Client) -> None:
     assert not await cache.touch("a", 60)
     await cache.set("a", b"v")
     assert await cache.touch("a", 60)
-    assert (await cache.lookup("a")).ttl > 0
+    assert ((await cache.lookup("a")).ttl or 0) > 0
     assert await cache.incr("c") == 1
     assert await cache.incr("c", 5) == 6
     assert await cache.incr("d", -1, initial=10, ttl=60) == 9
-    assert (await cache.lookup("d")).ttl > 30
+    assert ((await cache.lookup("d")).ttl or 0) > 30
     with pytest.raises(NotACounter):
         await cache.incr("a")
 

@@ -67,7 +67,7 @@ async def test_closing_waits_until_an_emptied_list_is_restored(
     await consumer.close()
     [entry] = [entry async for entry in cache.scan("jobs")]
     assert entry.version > first.version
-    assert 0 < entry.ttl <= 60
+    assert 0 < (entry.ttl or 0) <= 60
     assert entry.tags == ("t",)
     assert await cache.list("jobs").range() == [b"1"]
 

@@ -146,7 +146,7 @@ async def test_locks_are_forwarded_with_their_exact_ttl() -> None:
         for name in "abcd":
             async with cache.lock(name, ttl=3_600) as lock:
                 found = await cache.lookup(name)
-                assert (found.version, round(found.ttl + found.age)) == (lock.token, 3_600)
+                assert (found.version, round((found.ttl or 0) + found.age)) == (lock.token, 3_600)
         with pytest.raises(LockLost):
             async with cache.lock("a"):
                 await cache.set("a", b"another holder")

@@ -52,7 +52,7 @@ async def test_a_scan_describes_an_entry(cache: Client) -> None:
     stored = await cache.set("a", b"value", ttl=60, stale=5, tags=["t"])
     [entry] = [each async for each in cache.scan()]
     assert (entry.key, entry.size, entry.version, entry.tags) == ("a", 5, stored.version, ("t",))
-    assert 30 < entry.ttl <= 60
+    assert 30 < (entry.ttl or 0) <= 60
     assert 0 <= entry.age < 30
     assert (entry.stale, entry.load, entry.value) == (5, 0, None)
     assert [each.value async for each in cache.scan(values=True)] == [b"value"]

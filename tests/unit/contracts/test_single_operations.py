@@ -95,7 +95,7 @@ async def test_each_has_its_result(call: Call) -> None:
         assert stored
         assert not await call("set", key, b"2", if_absent=True)
         found = await call("lookup", key)
-        assert (found.value, found.version, found.ttl) == (b"1", stored.version, 0)
+        assert (found.value, found.version, found.ttl) == (b"1", stored.version, None)
         assert await call("touch", key, 60)
         assert 30 < (await call("lookup", key)).ttl <= 60
         assert (await call("set", key, b"3", tags=["t"], min_replicas=2)).replicas == 2
@@ -143,7 +143,7 @@ async def test_an_increment_if_present_gives_a_permanent_counter_no_time_to_live
     await call("incr", "permanent")
     assert await call("incr", "permanent", if_present=True) == 2
     found = await call("lookup", "permanent")
-    assert (found.value, found.ttl) == (b"2", 0)
+    assert (found.value, found.ttl) == (b"2", None)
 
 
 async def test_a_rate_limit_allows_its_burst_among_concurrent_callers(call: Call) -> None:

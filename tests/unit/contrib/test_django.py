@@ -81,14 +81,15 @@ def test_timeouts(node: str) -> None:
     cache.set("long", 1, 10**12)
     with SyncClient(node, timeout=10) as client:
         left = {
-            key: client.lookup(f"django:timeouts:1:{key}").ttl for key in ("default", "none", "half", "long")
+            key: client.lookup(f"django:timeouts:1:{key}").ttl or 0
+            for key in ("default", "none", "half", "long")
         }
     assert left["default"] == pytest.approx(600, abs=30)
     assert [left["none"], left["long"]] == pytest.approx([315_360_000] * 2, abs=30)
     assert left["half"] <= 0.5
     assert cache.incr("default") == 2
     with SyncClient(node, timeout=10) as client:
-        assert client.lookup("django:timeouts:1:default").ttl > 1
+        assert (client.lookup("django:timeouts:1:default").ttl or 0) > 1
 
 
 def test_durations_and_numbers_of_any_size(node: str) -> None:
@@ -149,7 +150,7 @@ async def test_a_change_of_version_loses_no_increment_and_keeps_the_timeout(node
     assert cache.incr_version("visits", 0, version=2) == 2
     assert cache.get("visits", version=2) == (0 if isinstance(total, ValueError) else 1)
     with SyncClient(node, timeout=10) as client:
-        assert client.lookup("django:moved:2:visits").ttl > 8_000
+        assert (client.lookup("django:moved:2:visits").ttl or 0) > 8_000
 
 
 @pytest.mark.parametrize("timeout", [60, 0])

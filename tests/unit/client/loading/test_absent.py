@@ -28,7 +28,7 @@ async def test_lookup_distinguishes_absent_from_missing(cache: Client) -> None:
     found = await cache.lookup("absent")
     assert (found.outcome, found.found, found.stale, found.value) == (Outcome.ABSENT, False, False, None)
     assert found.version == stored.version
-    assert 30 < found.ttl <= 60
+    assert 30 < (found.ttl or 0) <= 60
     assert (await cache.lookup("missing")).outcome is Outcome.MISS
 
 

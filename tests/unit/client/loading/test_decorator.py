@@ -139,13 +139,13 @@ async def test_none_is_cached_as_long_as_other_results(cache: Client) -> None:
     for _ in range(3):
         await find(1)
     assert calls == [1]
-    assert (await cache.lookup(find.key(1))).ttl > 30
+    assert ((await cache.lookup(find.key(1))).ttl or 0) > 30
 
     @cache.cached("brief:{number}", ttl=60, absent_ttl=5)
     async def find_briefly(number: int) -> None: ...
 
     await find_briefly(1)
-    assert (await cache.lookup(find_briefly.key(1))).ttl <= 5
+    assert ((await cache.lookup(find_briefly.key(1))).ttl or 0) <= 5
 
 
 def test_what_cannot_be_cached_is_reported_at_the_decorator() -> None:

@@ -39,7 +39,7 @@ async def test_what_is_missing_is_loaded_once_and_cached(cache: Client) -> None:
     assert origin.calls == [["a"]]
     found = await cache.lookup("a")
     assert found.value == b"1"
-    assert 30 < found.ttl <= 60
+    assert 30 < (found.ttl or 0) <= 60
 
 
 async def test_callers_in_one_process_share_a_load(cache: Client) -> None:

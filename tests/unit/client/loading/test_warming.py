@@ -25,7 +25,7 @@ async def test_loads_what_is_missing_in_the_order_of_the_keys(cache: Client) -> 
     assert done == Warmed(loaded=2, cached=1, absent=1, failed=0, errors={})
     assert origin.calls == [["c"], ["a"], ["none"]]
     assert await cache.get_many(["a", "b", "c"]) == {"a": b"1", "b": b"cached", "c": b"3"}
-    assert 30 < (await cache.lookup("a")).ttl <= 60
+    assert 30 < ((await cache.lookup("a")).ttl or 0) <= 60
     assert await cache.get_or_load("none", origin.load) is None
     assert len(origin.calls) == 3
 

@@ -172,7 +172,7 @@ async def test_a_backup_has_one_version_of_each_collection(loses_pins: bool, col
             await restore.run()
             assert restore.tally == expected
         assert await rows_of(target) == rows_after(loses_pins=loses_pins)
-        assert sum([300 < entry.ttl <= 660 async for entry in target.scan()]) == 4
+        assert sum([300 < (entry.ttl or 0) <= 660 async for entry in target.scan()]) == 4
 
 
 @pytest.mark.slow
