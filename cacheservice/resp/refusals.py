@@ -74,6 +74,7 @@ _REASONS: Final = [
     ("regions", re.compile(r'regions = "local"'), 'set regions = "local" for the namespace'),
     ("unsupported", re.compile(r"not supported|not allowed|DUMP payload"), NO_REMEDY),
     ("limit", re.compile(r"would divide it"), "send SELECT, KEYS and the like outside MULTI"),
+    ("limit", re.compile(r"CPU time|not enough memory"), "let each script or transaction do less at a time"),
 ]
 """Each reason, the errors that have it, and the remedy. The first match applies, or else "limit"."""
 
@@ -125,7 +126,7 @@ def refusal_of(args: list[bytes], text: str) -> tuple[str, str] | None:
         if pattern.search(shown):
             database = _DATABASE.search(text)
             return reason, f"{error}{TO_DO}{remedy.format(database[1] if database else 0)}"
-    return "limit", error
+    return "limit", f"{error}{TO_DO}change the call as the node's log says, or keep this program on Redis"
 
 
 def label_of(args: list[bytes], is_known: bool) -> str:

@@ -11,6 +11,7 @@ from cacheservice.clock import Clock
 from cacheservice.node.cluster.agreement import HEARTBEAT_MS
 from cacheservice.node.cluster.availability import (
     DEBOUNCE_MS,
+    EVICTED_HOURS,
     KINDS,
     NEARLY_FULL,
     Availability,
@@ -66,6 +67,11 @@ def facts_of(node: Node, starting: str | None = None, name_of: Callable[[str], s
             name for name, part in kept.items() if part.bytes > NEARLY_FULL * part.write_limit
         ),
         under_replicated=frozenset(name for name in kept if node.anti_entropy.under_replicated[name]),
+        evicted=frozenset(
+            name
+            for name, at in node.misses.permanent_evicted_at.items()
+            if node.now_ms() - at < EVICTED_HOURS * 3_600_000
+        ),
         braking=node.shard.leases.brakes.braking(node.now_ms()),
     )
 

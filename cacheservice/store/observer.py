@@ -9,5 +9,5 @@ class StoreObserver:
     def expired(self, key: str, packed: bytes) -> None:
         """Gets an entry that was removed because it may no longer be served."""
 
-    def evicted(self, key: str) -> None:
-        """Gets the key of an entry that was removed to make room."""
+    def evicted(self, key: str, packed: bytes | None) -> None:
+        """Gets an entry that was removed to make room; None if one was not even stored for lack of it."""

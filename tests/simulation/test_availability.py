@@ -81,10 +81,10 @@ def test_the_survivor_of_three_counts_down_and_then_warns() -> None:
         isolate(world, "n1")
         await asyncio.sleep(30)
         found = await check(world, "n1", NONE, NONE, NONE)
-        assert action(found) == "nothing: n1 will serve alone 15 s after a client's first request"
+        assert action(found) == "wait: n1 will serve alone 15 s after a client's first request"
         assert "`cacheservice forget n2 n3`" in action(found, Guarantee.STRICT)
         await asyncio.sleep(6)
-        assert action(await check(world, "n1", NONE, NONE, NONE)) == "nothing: n1 will serve alone in 9 s"
+        assert action(await check(world, "n1", NONE, NONE, NONE)) == "wait: n1 will serve alone in 9 s"
         await call(world, "n1", Increment("volatile:0", 1))
         found = await check(world, "n1", ALL, NONE, NONE)
         assert causes(found) == [Cause.MINORITY, Cause.MISSING_REPLICAS]
@@ -101,7 +101,7 @@ def test_half_of_the_nodes_serve_in_part_until_their_patience_ends() -> None:
     async def story(world: World) -> None:
         isolate(world, "n2")
         await asyncio.sleep(2)
-        assert action(await check(world, "n1", PARTLY)).startswith("nothing")
+        assert action(await check(world, "n1", PARTLY)).startswith("wait")
         await call(world, "n1", Increment("volatile:0", 1))
         assert Cause.MINORITY in causes(await check(world, "n1", ALL))
 
@@ -112,7 +112,7 @@ def test_keys_whose_holders_are_both_away_wait_only_if_they_are_journaled() -> N
     async def story(world: World) -> None:
         isolate(world, "n4", "n5")
         await asyncio.sleep(2)
-        assert action(await check(world, "n1", PARTLY, PARTLY, ALL)).startswith("nothing")
+        assert action(await check(world, "n1", PARTLY, PARTLY, ALL)).startswith("wait")
         await asyncio.sleep(15)
         found = await check(world, "n1", ALL, PARTLY, ALL)
         assert "`cacheservice forget n4 n5`" in action(found, Guarantee.DURABLE)
@@ -219,7 +219,7 @@ def test_all_nodes_of_a_smaller_side_know_that_it_has_no_majority() -> None:
         isolate(world, "n1", "n2")
         await asyncio.sleep(5)
         for name in ("n2", "n1"):
-            assert action(await check(world, name, NONE)).startswith("nothing: n1, n2 will serve alone")
+            assert action(await check(world, name, NONE)).startswith("wait: n1, n2 will serve alone")
 
     simulate(5, story)
 

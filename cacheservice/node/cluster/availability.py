@@ -22,6 +22,8 @@ DEBOUNCE_MS = 1_000
 """Time for which a problem must last before it is shown. Requests wait out an ordinary change of the term."""
 RECOMMENDED_NODES = 3
 NEARLY_FULL = 0.8
+EVICTED_HOURS = 24
+"""Time for which a colocated namespace's loss of entries is shown, so that one at night is seen."""
 KINDS = {Guarantee.VOLATILE: "default", Guarantee.DURABLE: "journaled", Guarantee.STRICT: "strict"}
 """What the documentation calls the keys of each guarantee."""
 
@@ -40,6 +42,7 @@ class Cause(StrEnum):
     EXCLUDED = "a-node-is-excluded"
     BRAKING = "the-brake-limits-loads"
     NAMESPACE_FULL = "a-namespace-is-full"
+    EVICTED = "a-database-has-lost-entries"
     NO_ROOM_FOR_COPIES = "replicas-have-no-room"
     MISSING_REPLICAS = "entries-have-too-few-copies"
     FEW_NODES = "fewer-than-three-nodes"
@@ -61,7 +64,7 @@ class Problem:
     cause: Cause
     reason: str
     action: str
-    """The one thing to do. It begins with "nothing" if the problem ends by itself."""
+    """The one thing to do. It begins with "wait" if the problem ends by itself."""
     unreachable: frozenset[str] = frozenset()
     """The nodes, or addresses of seeds, whose silence is the reason. They may run behind a partition."""
 
@@ -121,6 +124,8 @@ class Facts:
     """The namespaces that never evict, and have used NEARLY_FULL of what clients may write here."""
     under_replicated: frozenset[str] = frozenset()
     """The namespaces that never evict, and have entries here for which a replica has no room."""
+    evicted: frozenset[str] = frozenset()
+    """The colocated namespaces whose entries without a time to live were evicted within EVICTED_HOURS."""
     braking: frozenset[str] = frozenset()
     """The namespaces whose brake limits the loads here."""
 
@@ -208,7 +213,7 @@ def _no_route(facts: Facts, guarantee: Guarantee) -> Problem:
         return _no_quorum(facts, silent.intersection(name for name, _ in placed.voters[-1]) or silent)
     side = format_names(current.members - silent | {facts.node_id})
     reason = f"no majority: {_away(facts, silent)}"
-    return Problem(Cause.NO_MAJORITY, reason, f"nothing: {side} will serve alone {_when(facts)}", silent)
+    return Problem(Cause.NO_MAJORITY, reason, f"wait: {side} will serve alone {_when(facts)}", silent)
 
 
 def _when(facts: Facts) -> str:
@@ -276,7 +281,7 @@ def _partial_outage(facts: Facts, guarantee: Guarantee, placed: Placement) -> Pr
         return Problem(
             Cause.MISSING_DATA,
             f"some keys have no up-to-date copy in reach: {_away(facts, awaited)}",
-            f"nothing: these keys become misses within {OVERDUE_MS // 1_000} s",
+            f"wait: these keys become misses within {OVERDUE_MS // 1_000} s",
             facts.unreachable & awaited,
         )
     if awaited:
@@ -286,7 +291,7 @@ def _partial_outage(facts: Facts, guarantee: Guarantee, placed: Placement) -> Pr
         return Problem(
             Cause.NO_MAJORITY,
             f"exactly half of the nodes serve only reads and plain writes: {_away(facts, absent)}",
-            f"nothing: {format_names(current.members)} will serve everything {_when(facts)}",
+            f"wait: {format_names(current.members)} will serve everything {_when(facts)}",
             facts.unreachable & absent,
         )
     if guarantee is Guarantee.VOLATILE:
@@ -295,7 +300,7 @@ def _partial_outage(facts: Facts, guarantee: Guarantee, placed: Placement) -> Pr
         return Problem(
             Cause.MISSING_DATA,
             "a disk was lost, and the remaining copies of its keys are being merged",
-            "nothing: that takes as long as a handoff",
+            "wait: that takes as long as a handoff",
         )
     failing = facts.failing_disks & current.members
     return _failing_disks(failing) if failing else None
@@ -326,7 +331,7 @@ def _warnings(facts: Facts, blamed: set[str]) -> Iterator[Problem]:
         yield Problem(
             Cause.MERGE_FLUSH,
             "values may be outdated until a gradual flush ends: a minority could not list its writes",
-            "nothing: the flush takes ten minutes",
+            "wait: the flush takes ten minutes",
         )
     if unnamed := down - blamed:
         yield Problem(
@@ -354,12 +359,19 @@ def _warnings(facts: Facts, blamed: set[str]) -> Iterator[Problem]:
             f"{facts.node_id} is draining"
             if facts.node_id in view.active
             else f"{facts.node_id} has left the cluster",
-            f"nothing: {facts.node_id} can be stopped once it has left",
+            f"wait: {facts.node_id} can be stopped once it has left",
         )
 
 
 def _short_of_memory(facts: Facts) -> Iterator[Problem]:
     action = "delete entries, add nodes, or raise the namespace's share or max_memory"
+    if facts.evicted:
+        yield Problem(
+            Cause.EVICTED,
+            f"{_namespaces(facts.evicted)}: entries without a time to live were evicted in the last"
+            f" {EVICTED_HOURS} hours",
+            'raise max_memory; set policy = "noeviction" with a share where they are jobs or sessions',
+        )
     if facts.nearly_full:
         reason = (
             f"{_namespaces(facts.nearly_full)}: over {NEARLY_FULL:.0%} full, and writes are refused at 100%"

@@ -19,6 +19,7 @@ from cacheservice.limits import TTL_FACTOR
 from cacheservice.node.misses.gaps import Gaps
 from cacheservice.node.misses.removals import MAX_EXTRA, SLOT_BYTES, MissCause, Removal, Removals
 from cacheservice.node.operations import DeleteCause
+from cacheservice.node.shard.colocation import Colocation
 from cacheservice.node.shard.observer import Deleter, ShardObserver
 from cacheservice.node.shard.stats.traffic import CALLER, MAX_NAME_LENGTH
 from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone, plain_kind
@@ -99,13 +100,20 @@ class Explanation(NamedTuple):
 class MissCauses(ShardObserver):
     """Counts misses by namespace and cause."""
 
-    def __init__(self, store: Store | PartitionedStore, clock: Clock) -> None:
+    def __init__(
+        self, store: Store | PartitionedStore, clock: Clock, colocation: Colocation | None = None
+    ) -> None:
         slots = store.max_bytes // MEMORY_SHARE // SLOT_BYTES
         self.removals = Removals(min(max(slots, MIN_REMOVALS), MAX_REMOVALS))
         self.gaps = Gaps(clock)
         self.by_namespace: dict[str, MissCounts] = {}
         self.is_follower: Callable[[str], bool] = lambda caller: caller == FOLLOWER_NAMESPACE
         """Whether a caller's name is that of `cacheservice follow`."""
+        self.permanent_evictions = 0
+        """Evicted entries of colocated namespaces that had no time to live, as jobs have none."""
+        self.permanent_evicted_at: dict[str, int] = {}
+        """When each colocated namespace has last lost one."""
+        self._colocation = colocation
         self._store = store
         self._clock = clock
         self._notes: dict[tuple[str, str], int] = {}
@@ -118,8 +126,14 @@ class MissCauses(ShardObserver):
 
     # Removals.
 
-    def evicted(self, key: str) -> None:
-        self.removals.put(key, _EVICTED, self._clock.now_ms())
+    def evicted(self, key: str, packed: bytes | None) -> None:
+        now, colocation = self._clock.now_ms(), self._colocation
+        self.removals.put(key, _EVICTED, now)
+        if colocation is None or not colocation.names or packed is None or expires_at(packed):
+            return
+        if name := colocation.placed_in(key):
+            self.permanent_evictions += 1
+            self.permanent_evicted_at[name] = now
 
     def dropped(self, key: str) -> None:
         self.removals.put(key, _UNKNOWN, self._clock.now_ms())

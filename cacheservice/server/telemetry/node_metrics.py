@@ -186,6 +186,12 @@ class NodeMetrics:
             ),
         )
         series.counter(
+            "cacheservice.colocated.evictions",
+            "{entry}",
+            "Evicted entries of colocated namespaces that had no time to live.",
+            self._node.misses.permanent_evictions,
+        )
+        series.counter(
             "cacheservice.verified_hits",
             "{read}",
             "Hits that were compared with a new load, by verdict.",

@@ -36,7 +36,7 @@ def test_the_survivor_of_three_says_everywhere_that_it_refuses(tmp_path: Path) -
         assert done.stdout.splitlines()[2:6] == [
             "default keys are not served",
             "  why:   no majority: n2, n3 are away",
-            "  to do: nothing: n1 will serve alone 15 s after a client's first request",
+            "  to do: wait: n1 will serve alone 15 s after a client's first request",
             "  see:   docs/operations/runbook.md#no-majority",
         ]
         report = json.loads(cli("status --json", survivor).stdout)

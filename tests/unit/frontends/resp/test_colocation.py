@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from cacheservice.cli.stats import colocated_usage
+from cacheservice.cli.status import status_of_targets
 from cacheservice.client import Client
 from cacheservice.server.config import Settings
 from cacheservice.v1.admin_pb2 import NamespaceUsage, StatsResponse
@@ -106,3 +107,20 @@ def test_a_placement_that_contradicts_a_namespace_is_named_with_the_way_out() ->
     ):
         Settings(redis_placement="colocated", namespaces=namespaces)
     Settings(redis_placement="colocated", namespaces=namespaces | {"@db0": {"colocate": False}})
+
+
+async def test_the_status_tells_which_database_has_lost_entries_without_a_time_to_live(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("cacheservice.node.cluster.availability.DEBOUNCE_MS", 0)
+    namespaces = {"@db1": COLOCATED, "@db3": COLOCATED}
+    async with redis_cluster(1, max_memory="4MiB", namespaces=namespaces) as cluster:
+        redis = await cluster.connect("n1")
+        await redis.pipeline("SET spread 1", "SELECT 3", "RPUSH jobs 1", "SELECT 1")
+        for number in range(60):
+            await redis(f"SETEX chart:{number} 3600 {'x' * 100_000}")
+        assert (await redis.pipeline("SELECT 3", "LLEN jobs"))[-1] == 0
+        status = await status_of_targets(cluster.addresses)
+    assert status.warnings[0].reason.startswith(
+        "the namespace @db3: entries without a time to live were evicted"
+    )
