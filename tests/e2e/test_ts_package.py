@@ -11,7 +11,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from cacheservice.testing import ProcessCluster, free_port
+from cacheservice.testing import LocalCluster, ProcessCluster, free_port
 from tests.documents import ROOT, blocks_of
 from tests.e2e.ts_package import PACKAGE, build, run
 
@@ -26,7 +26,13 @@ def _built() -> None:
 
 
 def test_its_own_tests_and_the_suite_of_keyv(shared_cluster: ProcessCluster) -> None:
-    run("npm", "test", CACHESERVICE_TARGET=shared_cluster.addresses[0])
+    with LocalCluster(1, policy="noeviction") as sessions:
+        run(
+            "npm",
+            "test",
+            CACHESERVICE_TARGET=shared_cluster.addresses[0],
+            CACHESERVICE_NOEVICTION_TARGET=sessions.addresses[0],
+        )
 
 
 def test_the_lock_file_has_no_download_address() -> None:

@@ -169,7 +169,10 @@ export class Cache<T = unknown> {
   /** Gives the entry a new time to live, counted from now; null for the default. Returns whether it exists. */
   touch(key: string, ttlMs: number | null, options: CallOptions = {}, ...surplus: []): Promise<boolean> {
     return this.#call("touch", FIELDS.call, options, surplus, async (scope) => {
-      const request = pb.TouchRequest.create({ key, ttlSeconds: check.ttlMs(ttlMs === undefined ? NaN : ttlMs) / 1000 });
+      const request = pb.TouchRequest.create({
+        key,
+        ttlSeconds: check.ttlMs(ttlMs === undefined ? NaN : ttlMs) / 1000,
+      });
       return (await this.#execute("touch", request, Effect.Idempotent, scope)).outcome === pb.TouchOutcome.TOUCHED;
     });
   }

@@ -95,6 +95,12 @@ export class Cluster {
     return best[Math.floor(Math.random() * best.length)];
   }
 
+  /** Whether the key is journaled, strict or never evicted; undefined until a node has said. */
+  retains(key: string): boolean | undefined {
+    const keys = this.#topology?.retainedKeys;
+    return keys && keys.byDefault !== keys.exceptions.includes(key.slice(0, Math.max(0, key.indexOf(":"))));
+  }
+
   /** Whether a key with the prefix may be strict or journaled. */
   mayProtect(prefix: string): boolean {
     const keys = this.#topology?.protectedKeys;

@@ -1,7 +1,7 @@
 import { setTimeout } from "node:timers/promises";
 import { onAbort } from "./abort.js";
 import type { Client } from "./client.js";
-import { CacheError, InvalidArgumentError, PermissionDeniedError } from "./errors.js";
+import { CacheError, InvalidArgumentError, PermissionDeniedError, UnavailableError } from "./errors.js";
 
 /** Memory for keys: about 20,000 short ones. */
 const MAX_BYTES = 4 << 20;
@@ -20,6 +20,7 @@ export const ALL = "";
 /**
  * Removes the entries that are outdated because a write has failed, for a framework that hides such errors.
  * It retries for as long as there are any, because other processes read these entries too.
+ * In a journaled, strict or noeviction namespace, values may exist nowhere else, so it only reports the failure.
  */
 export class FailedWrites {
   readonly #pending = new Map<string, Failure>();
@@ -44,6 +45,10 @@ export class FailedWrites {
       while (keys.some((key) => this.covers(key))) await Promise.all([ALL, ...keys].map((key) => this.#remove(key)));
       return await work();
     } catch (error) {
+      if (this.#isRetained) {
+        if (error instanceof CacheError) this.client["core"].settings.onError(error);
+        throw error;
+      }
       for (const key of keys) this.#add(key);
       if (!this.#isRetrying) void this.#retry();
       throw error;
@@ -53,6 +58,10 @@ export class FailedWrites {
   /** Makes one attempt for each key. */
   async removeAll(): Promise<void> {
     await Promise.allSettled([...this.#pending.keys()].map((key) => this.#remove(key)));
+  }
+
+  get #isRetained(): boolean | undefined {
+    return this.client["core"].router.cluster.retains(this.scope());
   }
 
   #add(key: string): void {
@@ -88,7 +97,10 @@ export class FailedWrites {
   async #send(key: string, failure: Failure): Promise<void> {
     const { count } = failure;
     try {
-      await (key === ALL ? this.client.invalidatePrefix(this.scope()) : this.client.deleteUnstored(key));
+      if (this.#isRetained === undefined) await this.client.get(this.scope()); // A response brings the topology.
+      if (this.#isRetained === undefined) throw new UnavailableError("no node has described the cluster yet");
+      if (this.#isRetained) this.#report("their namespace is journaled, strict or noeviction");
+      else await (key === ALL ? this.client.invalidatePrefix(this.scope()) : this.client.deleteUnstored(key));
     } catch (error) {
       if (!(error instanceof InvalidArgumentError || error instanceof PermissionDeniedError)) throw error;
       this.#report(error.message);
@@ -100,8 +112,8 @@ export class FailedWrites {
     if (this.#hasReported) return;
     this.#hasReported = true;
     const message =
-      `writes have failed, and their old values may be served again (${why}): when the cache is back, ` +
-      `flush them with \`cacheservice invalidate --prefix ${JSON.stringify(this.scope())}\``;
+      `writes have failed, and their old values may be served again (${why}). If all that this cache holds can be ` +
+      `loaded again, flush it with \`cacheservice invalidate --prefix ${JSON.stringify(this.scope())}\``;
     this.client["core"].settings.onError(new CacheError(message, { reason: "WRITES_LOST" }));
   }
 }

@@ -17,7 +17,7 @@ async function run(options: ClientOptions): Promise<unknown[]> {
   const set = async (value: string, options = {}) => {
     const version = await cache.set(key, value, options);
     const entry = await cache.getEntry(key);
-    return [entry?.value, entry?.version === version, hours(entry?.ttlMs)];
+    return [entry?.value, entry?.version === version, hours(entry?.ttlMs ?? 0)];
   };
   const take = async () => {
     const taken = await cache.rateLimit(`${key}:bucket`, { limit: 1, periodMs: HOUR_MS, burst: 5, cost: 3 });

@@ -37,9 +37,9 @@ test("disconnect closes only the store's own client", async () => {
 });
 
 /** A Keyv whose client refuses all calls while `outage` runs, and a Keyv of another process. */
-function failing(namespace: string) {
+function failing(namespace: string, target = TARGET) {
   const errors: string[] = [];
-  const own = new Client(TARGET, { timeoutMs, onError: (error) => void errors.push(error.message) });
+  const own = new Client(target, { timeoutMs, onError: (error) => void errors.push(error.message) });
   vitest.onTestFinished(() => own.close());
   const settings = own["core"].router["settings"];
   async function outage(work: () => Promise<unknown>) {
@@ -65,6 +65,17 @@ test.each<[string, (keyv: Keyv) => Promise<unknown>]>([
   await expect.poll(() => other.get("a"), { timeout: timeoutMs }).toBeUndefined();
   await keyv.disconnect();
   expect([await keyv.get("b"), errors]).toEqual(["new", []]);
+});
+
+const RETAINED = process.env.CACHESERVICE_NOEVICTION_TARGET;
+
+test.runIf(RETAINED)("a failed set of a session is reported, and deletes nothing", async () => {
+  const { keyv, outage, errors } = failing("sessions", RETAINED);
+  await keyv.set("a", "old");
+  await outage(() => keyv.set("a", "lost"));
+  await expect.poll(() => errors, { timeout: timeoutMs }).toHaveLength(1);
+  await keyv.disconnect();
+  expect(await keyv.get("a")).toBe("old");
 });
 
 test("failed writes that cannot be made up for are reported with what to flush", async () => {
