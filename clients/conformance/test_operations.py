@@ -122,6 +122,35 @@ async def test_calls_go_to_the_primary(client: Adapter, cluster: LocalCluster, r
             break
 
 
+async def test_equal_reads_share_a_row(client: Adapter, cluster: LocalCluster, raw: Client, key: str) -> None:
+    async def hits() -> int:
+        calls = (raw.nodes.at(address).admin.Stats(StatsRequest()) for address in cluster.addresses)
+        return sum(stats.hits for stats in await asyncio.gather(*calls))
+
+    keys = [f"{{{key}}}:{name}" for name in ("a", "a", "hash", "missing", "b")]
+    await client("set_many", values={keys[0]: 1, keys[4]: 2})
+    await raw.hash(keys[2]).set({"field": b""})
+    async for _ in polling():  # On a busy machine, the calls may not meet.
+        before = await hits()
+        first = client("get", key=keys[0])
+        calls = [client("get", key=each) for each in keys * 40]
+        _, _, *found = await asyncio.gather(
+            first, client("cancel", call=first.id), *calls, return_exceptions=True
+        )
+        assert [str(each).partition(":")[0] for each in found] == ["1", "1", "WRONG_KIND", "None", "2"] * 40
+        if await hits() - before <= 60:
+            break
+
+
+async def test_a_read_joins_none_from_before_a_write(client: Adapter, raw: Client, key: str) -> None:
+    earlier = []
+    for number in range(10):
+        earlier += [client("get", key=key) for _ in range(10)]
+        await raw.set(key, b"%d" % number)
+        assert await client("get", key=key) == number
+    await asyncio.gather(*earlier)
+
+
 async def test_tls_and_tokens(adapter: Adapter, tmp_path: Path) -> None:
     tls, stranger = Authority().issue(tmp_path / "node"), Authority().issue(tmp_path / "stranger")
     access = tmp_path / "access.toml"

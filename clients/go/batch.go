@@ -57,6 +57,8 @@ type batch struct {
 	sealed       bool          // Rows can no longer be withdrawn.
 
 	done      chan struct{}
+	sentKeys  []string  // The keys in the request, where equal reads are one.
+	positions []int     // Of each row in sentKeys. Nil if they are the rows themselves.
 	expires   time.Time // When the node will no longer execute it. Zero if it certainly was not executed.
 	err       error
 	rowErrors map[int]error
@@ -160,7 +162,7 @@ func (q *queue) fail(err error) {
 
 // serve sends the queue's batches on one stream, one at a time, until the node is closed.
 func (n *node) serve(q *queue) {
-	s, wake := &stream{node: n}, make(chan struct{}, 1)
+	s, wake := &stream{node: n, seen: map[string]int{}}, make(chan struct{}, 1)
 	for b := q.take(n.life, wake); b != nil; b = q.take(n.life, wake) {
 		wasOpen := s.exchange != nil
 		err := s.roundTrip(b)
@@ -187,6 +189,7 @@ type stream struct {
 	cancel   context.CancelFunc
 	watchdog *time.Timer
 	clock    clock
+	seen     map[string]int // For shareReads, which would otherwise allocate it for each batch.
 }
 
 // roundTrip sends the batch and stores its results. If the stream fails, it is closed and the error is returned.
@@ -247,6 +250,7 @@ func (s *stream) send(b *batch, expires time.Time) error {
 		return nil
 	}
 	b.seal()
+	b.shareReads(s.seen)
 	request := b.request(expires, s.clock)
 	if err := s.exchange.Send(request); err == nil {
 		b.expires = expires
@@ -276,6 +280,36 @@ func (b *batch) seal() {
 	b.sealed = true
 }
 
+// shareReads sets sentKeys and positions. It gets and leaves seen empty.
+func (b *batch) shareReads(seen map[string]int) {
+	if b.sentKeys = b.keys; b.kind != getColumns || b.inLoader || len(b.keys) == 1 {
+		return
+	}
+	defer clear(seen)
+	for _, key := range b.keys {
+		seen[key] = -1
+	}
+	if len(seen) == len(b.keys) {
+		return
+	}
+	b.sentKeys, b.positions = make([]string, 0, len(seen)), make([]int, len(b.keys))
+	for row, key := range b.keys {
+		if seen[key] < 0 {
+			seen[key] = len(b.sentKeys)
+			b.sentKeys = append(b.sentKeys, key)
+		}
+		b.positions[row] = seen[key]
+	}
+}
+
+// position returns where the response has a row's result.
+func (b *batch) position(row int) int {
+	if b.positions == nil {
+		return row
+	}
+	return b.positions[row]
+}
+
 // withdraw reports whether it could keep an operation from being sent. A read takes its place, so that the other rows
 // keep their positions and request ids.
 func (b *batch) withdraw(row int) bool {
@@ -297,7 +331,7 @@ func (b *batch) request(expires time.Time, clock clock) *pb.ExchangeRequest {
 	request := &pb.ExchangeRequest{TimeoutMs: timeout, Traceparents: b.traceparents}
 	switch b.kind {
 	case getColumns, leasedGetColumns:
-		columns := &pb.GetColumns{Keys: b.keys, ValuesOnly: true, InLoader: b.inLoader}
+		columns := &pb.GetColumns{Keys: b.sentKeys, ValuesOnly: true, InLoader: b.inLoader}
 		if b.kind == leasedGetColumns {
 			columns.Lease = &pb.LeaseOptions{ShortFirst: true, Verifies: true}
 		}
@@ -331,8 +365,8 @@ func (b *batch) settle(response *pb.ExchangeResponse) {
 	switch {
 	case response.Refused != nil:
 		b.err, b.expires = fromStatus(status.FromProto(response.Refused)), time.Time{}
-	case rows != len(b.keys):
-		b.err = kind(codes.Internal, "INTERNAL", fmt.Sprintf("got %d results for %d keys", rows, len(b.keys)))
+	case rows != len(b.sentKeys):
+		b.err = kind(codes.Internal, "INTERNAL", fmt.Sprintf("got %d results for %d keys", rows, len(b.sentKeys)))
 	case len(response.Errors) > 0:
 		b.rowErrors = map[int]error{}
 	}
@@ -353,7 +387,7 @@ func (b *batch) errorAt(row int) error {
 	if b.err != nil {
 		return b.err
 	}
-	return b.rowErrors[row]
+	return b.rowErrors[b.position(row)]
 }
 
 // isInDoubt reports whether a row has failed, but may have been executed or may still be.

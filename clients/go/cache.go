@@ -1,6 +1,7 @@
 package cacheservice
 
 import (
+	"bytes"
 	"context"
 	"fmt"
 	"strings"
@@ -193,9 +194,13 @@ func (c Cache[T]) decode(data []byte) (value T, err error) {
 }
 
 func (c Cache[T]) decodeRow(read *call) (value T, err error) {
-	columns := read.batch.response.GetGet()
-	if err := missingValue(columns.Outcomes[read.row]); err != nil {
+	columns, position := read.batch.response.GetGet(), read.batch.position(read.row)
+	if err := missingValue(columns.Outcomes[position]); err != nil {
 		return value, err
 	}
-	return c.decode(columns.Values[read.row])
+	data := columns.Values[position]
+	if read.batch.positions != nil {
+		data = bytes.Clone(data) // A codec may keep it.
+	}
+	return c.decode(data)
 }

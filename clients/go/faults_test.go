@@ -127,6 +127,32 @@ func TestConcurrentCallsTravelTogether(t *testing.T) {
 	})
 }
 
+func TestEqualReadsShareARowButNeitherBytesNorDeadlines(t *testing.T) {
+	simulate(t, func(f fixture, n *network) {
+		must(f.client.Set(f.ctx, f.key, []byte("a")))
+		thaw := n.freeze()
+		var callers sync.WaitGroup
+		for i := range 10 {
+			callers.Go(func() {
+				if i == 2 { // The first that waits for a stream.
+					ctx, cancel := context.WithTimeout(f.ctx, time.Millisecond)
+					defer cancel()
+					f.is(errorOf(f.client.Get(ctx, f.key)), context.DeadlineExceeded)
+					return
+				}
+				value := must(f.client.Get(f.ctx, f.key))
+				f.equal(string(value), "a")
+				value[0]++
+			})
+			synctest.Wait()
+		}
+		time.Sleep(2 * time.Millisecond)
+		thaw()
+		callers.Wait()
+		f.equal(len(n.last.Load().GetGet().GetKeys()), 1)
+	})
+}
+
 func TestIncrementHappensOnceOrItsOutcomeIsUnknown(t *testing.T) {
 	simulate(t, func(f fixture, n *network) {
 		n.lostResponses.Store(2)

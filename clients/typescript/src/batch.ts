@@ -1,7 +1,7 @@
 // Converts calls to the batches of an Exchange stream, and responses to results.
 
 import { randomBytes } from "node:crypto";
-import { hasValue, leasedRead, type Call, type Request } from "./call.js";
+import { Effect, hasValue, leasedRead, type Call, type Request } from "./call.js";
 import { flatten, unflatten } from "./flat.js";
 import * as pb from "./generated/cacheservice/v1/cache.js";
 
@@ -18,6 +18,8 @@ export class Batch {
   isExpired = false;
   /** The kind of the flat request, if the batch was sent as one. */
   #flatKind?: pb.FlatKind;
+  /** The row of each call, if equal reads were sent as one. */
+  #rows?: number[];
 
   constructor(
     readonly calls: Call[],
@@ -30,16 +32,24 @@ export class Batch {
     for (const call of calls) call.inFlightUntil = this.expiresAt;
   }
 
-  /** Groups calls into batches. Retries stay apart, because they have less time left. */
+  /**
+   * Groups calls into batches. Retries stay apart, because they have less time left.
+   * Reads that follow a write of their key go last, so that they share no row with a read before it.
+   */
   static group(calls: Call[], now: number): Batch[] {
     const groups = new Map<string, Call[]>();
+    let written: Set<string> | undefined;
+    let last: Map<string, Call[]> | undefined;
+    const hasReads = calls.some((call) => call.request.kind === "get");
     for (const call of calls) {
+      if (hasReads && call.effect !== Effect.None) (written ??= new Set()).add(call.key);
+      const target = call.request.kind === "get" && written?.has(call.key) ? (last ??= new Map()) : groups;
       const name = call.request.kind + (call.inLoader ? " in a loader" : "") + (call.error ? " again" : "");
-      const group = groups.get(name);
+      const group = target.get(name);
       if (group) group.push(call);
-      else groups.set(name, [call]);
+      else target.set(name, [call]);
     }
-    return Array.from(groups.values(), (group) => new Batch(group, now));
+    return [...groups.values(), ...(last?.values() ?? [])].map((group) => new Batch(group, now));
   }
 
   /** Like `request`, but flat. Returns undefined unless the batch is one first attempt that has a flat form. */
@@ -61,7 +71,7 @@ export class Batch {
   request(batchId: bigint, deadlineMs: number): pb.ExchangeRequest {
     const { calls } = this;
     const { kind } = calls[0].request;
-    const keys = calls.map((call) => call.key);
+    let keys = calls.map((call) => call.key);
     const timeoutMs = this.#timeoutMs;
     const traces = new Set<string>();
     for (const { traceparent } of calls) if (traceparent && traces.size < MAX_TRACES) traces.add(traceparent);
@@ -69,6 +79,7 @@ export class Batch {
     if (kind === "get" || kind === "lease") {
       const lease = kind === "lease" ? pb.LeaseOptions.create({ shortFirst: true, verifies: true }) : undefined;
       const { inLoader } = calls[0];
+      if (kind === "get" && !inLoader) keys = this.#shareRows(keys);
       request.get = { keys, lease, inLoader, valuesOnly: true, readPreference: pb.ReadPreference.UNSPECIFIED };
       return request;
     }
@@ -82,6 +93,21 @@ export class Batch {
     request.attempt = { requestId: this.#identify(), retryWindowMs: 0, timeoutMs };
     request.deadlineMs = BigInt(deadlineMs);
     return request;
+  }
+
+  /** Returns the distinct keys, and notes each call's row among them. */
+  #shareRows(keys: string[]): string[] {
+    const distinct = new Set(keys);
+    if (distinct.size === keys.length) return keys;
+    const rows = new Map<string, number>();
+    for (const key of distinct) rows.set(key, rows.size);
+    this.#rows = keys.map((key) => rows.get(key)!);
+    return [...distinct];
+  }
+
+  /** Returns the row that the call at `index` has in the request and the response. */
+  rowOf(index: number): number {
+    return this.#rows?.[index] ?? index;
   }
 
   get #timeoutMs(): number {
@@ -125,8 +151,7 @@ export class Batch {
     // Retries of plain writes are sent as operations.
     if (kind === "set") results = set?.versions ?? operations?.results.map((result) => result.set?.version);
     else if (kind === "operation") results = operations?.results;
-    else if (kind === "get")
-      results = get?.values.map((value, row) => (hasValue(get.outcomes[row]) ? value : undefined));
+    else if (kind === "get") results = get && this.#values(get);
     else if (get) {
       const reads = (results = get.values.map((value, row) => leasedRead(get.outcomes[row], value)));
       for (const lease of get.leases) reads[lease.index].lease = lease;
@@ -135,6 +160,13 @@ export class Batch {
     }
     if (results?.length !== this.calls.length) throw new RangeError("the results do not match the batch");
     return results;
+  }
+
+  /** Returns each call's value. The calls of one row get the same buffer, and each decodes its own object. */
+  #values({ values, outcomes }: pb.GetResultColumns): (Buffer | undefined)[] | undefined {
+    const found = values.map((value, row) => (hasValue(outcomes[row]) ? value : undefined));
+    if (!this.#rows) return found;
+    return this.#rows.every((row) => row < found.length) ? this.#rows.map((row) => found[row]) : undefined;
   }
 }
 

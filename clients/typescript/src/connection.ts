@@ -229,10 +229,10 @@ export class Connection {
     }
     if (batch.isExpired) return;
     if (refusal) return this.#fail(batch.calls, refusal, false);
-    batch.calls.forEach((call, row) => {
-      const error = errors.get(row);
+    batch.calls.forEach((call, index) => {
+      const error = errors.get(batch.rowOf(index));
       if (error) this.#fail([call], error, INCONCLUSIVE.has(error.reason));
-      else this.#succeed(call, results[row]);
+      else this.#succeed(call, results[index]);
     });
   }
 

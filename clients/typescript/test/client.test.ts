@@ -44,6 +44,22 @@ test("only the nodes that calls need are connected", async () => {
   expect(opened.mock.calls.length).toBeLessThanOrEqual(2);
 });
 
+test("equal reads share no buffer, and none passes a write", async () => {
+  const cache = connect().typed(bytes);
+  await vi.waitFor(async () => {
+    // Until the client knows the ring, a node forwards the batches, in any order.
+    await cache.set(key, Buffer.from("old"));
+    const [first, second, , third] = await Promise.all([
+      cache.get(key),
+      cache.get(key),
+      cache.set(key, Buffer.from("new")),
+      cache.get(key),
+    ]);
+    first!.fill(0);
+    expect([`${second}`, `${third}`]).toEqual(["old", "new"]);
+  }, timeoutMs);
+});
+
 test("a bad argument rejects its own call, and names the field", async () => {
   const cache = connect({ maxValueBytes: 10 });
   const calls = {

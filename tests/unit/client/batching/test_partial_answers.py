@@ -179,3 +179,10 @@ async def test_without_any_node_each_key_has_an_error(stack: AsyncExitStack) -> 
         await cache.delete_many(KEYS, return_errors=True),
     ):
         assert list(map(type, outcomes.values())) == [Unavailable] * len(KEYS)
+
+
+async def test_each_caller_of_a_shared_row_gets_its_own_error(connect: Connect) -> None:
+    cache = await connect(InternalError("broken"))
+    found = await asyncio.gather(*map(cache.get, ["a", "a", "lost", "b", "lost"]), return_exceptions=True)
+    assert list(map(type, found)) == [bytes, bytes, InternalError, bytes, InternalError]
+    assert found[2] is not found[4]
