@@ -51,6 +51,8 @@ MAX_COMBINED: Final = 1_000
 """Maximum number of rows in a message that combines the requests of several callers."""
 MAX_COMBINED_BYTES: Final = 1024 * 1024
 """Maximum payload in bytes of a message that combines requests; its last request may exceed it."""
+BYTES_PER_TURN: Final = 1024 * 1024
+"""Size of the replies after which further ones wait for the next iteration of a node's event loop."""
 MAX_TRACES: Final = 16
 """Maximum number of traced calls in one batch for which a node records spans."""
 SLOW_SECONDS = 0.05

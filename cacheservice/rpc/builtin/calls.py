@@ -19,7 +19,7 @@ from cacheservice.errors import CacheServiceError
 from cacheservice.rpc.builtin import tasks
 from cacheservice.rpc.builtin.fair_queue import FairQueue
 from cacheservice.rpc.builtin.in_flight import InFlight
-from cacheservice.rpc.http2.connection import Stream
+from cacheservice.rpc.http2.connection import COPIED_BYTES, Stream
 from cacheservice.rpc.http2.dispatch import Handler
 from cacheservice.rpc.http2.headers import (
     CANCELLED,
@@ -338,6 +338,8 @@ class ServedCall:
             raise response_too_large()
         if not (self._is_response_reserved or self._stream.has_room_for(size)):
             raise no_room()
+        if size > COPIED_BYTES and self._queue is not None:
+            self._queue.count_reply(size)
         self._close()
         last = trailers(DONE, self._metadata)
         if parts and not self._compresses:

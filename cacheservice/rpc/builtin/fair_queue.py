@@ -12,6 +12,7 @@ from collections.abc import Callable
 from math import inf
 from typing import Final, Protocol
 
+from cacheservice.limits import BYTES_PER_TURN
 from cacheservice.rpc.timing import MARGIN
 
 CALLS_PER_TURN: Final = 32
@@ -96,6 +97,7 @@ class FairQueue:
         self._begun = float(CALLS_PER_TURN)
         self._seconds = INITIAL_COST * CALLS_PER_TURN
         """Decaying sum of the duration of event loop iterations; `_begun` sums the calls they started."""
+        self._reply_bytes = 0
         self._is_held = False
         self._reads_first = False
         """Whether the next event loop iteration only reads sockets, and starts no call; see PAUSE_SECONDS."""
@@ -145,6 +147,13 @@ class FairQueue:
                 return
         queue.append(call)
 
+    def count_reply(self, size: int) -> None:
+        """Ends the turn after BYTES_PER_TURN of replies. The average cost would notice them too late."""
+        self._reply_bytes += size
+        if self._reply_bytes >= BYTES_PER_TURN:
+            self._left_at_start -= self._left
+            self._left = 0
+
     def _turn(self) -> None:
         """Updates the estimated cost of a call, and starts the calls for one turn of the event loop."""
         now = self._now()
@@ -153,7 +162,7 @@ class FairQueue:
             self._seconds = _DECAY * self._seconds + now - self._turn_started
             self._cost = self._seconds / self._begun
             self._per_turn = min(CALLS_PER_TURN, max(1, int(TURN_SECONDS / self._cost)))
-        self._turn_started = now
+        self._turn_started, self._reply_bytes = now, 0
         if self._refusing and len(self._abandoned) < MAX_TRACKED:
             self._counted_since = now
         elif now - self._counted_since > QUIET_SECONDS:
@@ -167,7 +176,7 @@ class FairQueue:
         if self._reads_first:
             self._reads_first = False
             return
-        while self._left and self._queues:
+        while self._left > 0 and self._queues:
             connection = next(iter(self._queues))
             queue = self._queues[connection]
             self._serve(connection, queue, now)
@@ -188,6 +197,8 @@ class FairQueue:
                 self._left -= 1
             else:
                 self._abandoned[connection] = self._abandoned.get(connection, 0) + 1
+            if self._left <= 0:
+                break
         if connection in self._refusing and self._wait(queue) <= self._refusing[connection] / 2:
             del self._refusing[connection]
             call.stop_shedding()

@@ -29,7 +29,8 @@ REQUESTS_PER_TURN: Final = 32
 MAX_UNSENT_BYTES = 1024 * 1024
 """Maximum size of a stream's unsent responses. Above it, further requests wait."""
 LARGE_BYTES: Final = 64 * 1024
-"""Minimum size of a message that counts towards the memory budget until its last response."""
+"""Minimum size of a message that counts towards the memory budget until its last response, and of a response
+that counts towards the bytes of a turn."""
 
 _STILL_CHECKING: Final = object()
 
@@ -97,6 +98,8 @@ class PipelinedCall:
         """Whether large requests count towards the memory budget while they are in flight."""
         if pipeline.budget is not None:
             stream.budget.move(pipeline.budget)
+        self._step_queue = stream.budget.shared_budget.step_queue
+        self._was_reply_large = False
         self._messages: list[ReceivedMessage] = []
         """Messages with requests that have not been started. The stream is paused while there is one."""
         self._left_in_turn = REQUESTS_PER_TURN
@@ -128,7 +131,7 @@ class PipelinedCall:
         try:
             only = None if read is None else read(message)
             if only is not None:
-                if not (self._messages or self._is_paused or self._is_full() or self._left_in_turn <= 0):
+                if not (self._messages or self._is_paused or self._is_full() or self._must_yield()):
                     self._start(only, arrived, None, True)
                     return
                 requests = iter((only,))
@@ -182,7 +185,7 @@ class PipelinedCall:
                 if self._is_full():
                     self._pause()
                     return
-                if self._left_in_turn <= 0:
+                if self._must_yield():
                     self._pause()
                     self._end_turn()
                     return
@@ -208,6 +211,9 @@ class PipelinedCall:
     def _is_full(self) -> bool:
         return len(self._in_flight) >= MAX_IN_FLIGHT or self._stream.is_behind(MAX_UNSENT_BYTES)
 
+    def _must_yield(self) -> bool:
+        return self._left_in_turn <= 0 or self._step_queue.is_turn_full
+
     def _start(self, request: Any, arrived: float, large: LargeMessage | None, is_alone: bool) -> None:
         self._left_in_turn -= 1
         tracker, shed = self._tracker, self._pipeline.shed
@@ -218,6 +224,9 @@ class PipelinedCall:
         response = refusal or self._pipeline.begin(request)
         if isinstance(response, bytes):
             self._stream.send(response, is_alone)
+            self._was_reply_large = len(response) >= LARGE_BYTES
+            if self._was_reply_large and self._is_budgeted:  # Peers' replication must not wait.
+                self._step_queue.count_reply(len(response))
             if tracker is not None:
                 tracker.finish(request, arrived, waited)
             return
@@ -242,9 +251,11 @@ class PipelinedCall:
             self._behind_since = 0.0
 
     def _end_turn(self) -> None:
-        if self._left_in_turn == 0:
-            self._left_in_turn = -1
-            self._stream.budget.shared_budget.step_queue.wait(self._next_turn)
+        left, self._left_in_turn = self._left_in_turn, -1
+        if left > 0 and not self._was_reply_large:
+            self._step_queue.wait_for_room(self._next_turn)
+        elif left >= 0:
+            self._step_queue.wait(self._next_turn)
 
     def _next_turn(self) -> None:
         """Renews the stream's allowance of requests, after the other busy streams have had their turn."""

@@ -6,6 +6,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
+from cacheservice.limits import BYTES_PER_TURN
+
 LARGE_BYTES: Final = 1024 * 1024
 """Minimum size of a message that is delivered in an event loop iteration of its own."""
 
@@ -26,11 +28,26 @@ class StepQueue:
     def __init__(self, soon: Soon) -> None:
         self._soon = soon
         self._waiting: deque[Callable[[], None]] = deque()
+        self._light: deque[Callable[[], None]] = deque()
         self._is_scheduled = False
+        self._reply_bytes = 0
+        self.is_turn_full = False
+        """Whether this iteration's replies have cost as much as a step, so that requests should wait."""
+
+    def count_reply(self, size: int) -> None:
+        """Counts a reply of `size` bytes towards `is_turn_full`. A request does not show what it costs."""
+        self._reply_bytes += size
+        self.is_turn_full = self._reply_bytes >= BYTES_PER_TURN
+        self._schedule()
 
     def wait(self, step: Callable[[], None]) -> None:
         """Queues the step for a later iteration of the event loop."""
         self._waiting.append(step)
+        self._schedule()
+
+    def wait_for_room(self, step: Callable[[], None]) -> None:
+        """Queues a step that is probably cheap. It passes the others, as a sparse flow does in RFC 8290."""
+        self._light.append(step)
         self._schedule()
 
     def skip(self) -> None:
@@ -44,12 +61,17 @@ class StepQueue:
             self._soon(self._next)
 
     def _next(self) -> None:
-        self._is_scheduled = False
-        step = self._waiting.popleft()
+        self._is_scheduled = self.is_turn_full = False
+        self._reply_bytes = 0
         try:
-            step()
-        finally:
+            while self._light and not self.is_turn_full:
+                self._light.popleft()()
             if self._waiting:
+                self.is_turn_full = False  # Or the light steps could starve this one.
+                self._waiting.popleft()()
+        finally:
+            self.is_turn_full = self._reply_bytes >= BYTES_PER_TURN
+            if self._waiting or self._light:
                 self._schedule()
 
 

@@ -9,6 +9,7 @@ from itertools import groupby
 from hypothesis import given
 from hypothesis import strategies as st
 
+from cacheservice.limits import BYTES_PER_TURN
 from cacheservice.rpc.builtin.fair_queue import (
     CALLS_PER_TURN,
     CONNECTIONS_PER_TURN,
@@ -249,3 +250,18 @@ def test_a_call_that_was_cancelled_during_a_stall_does_not_begin() -> None:
     cancelled.is_open = False  # The end of the connection takes a second read.
     node.turn()
     assert node.begun == [wanted]
+
+
+def test_large_replies_end_a_turn() -> None:
+    node = Node(cost=0.00001)
+
+    class LargeRead(Call):
+        def begin(self) -> bool:
+            node.queue.count_reply(BYTES_PER_TURN // 2)
+            return super().begin()
+
+    for _ in range(6):
+        node.queue.add(LargeRead(node, "a", 1.0))
+    for begun in (2, 4, 6):
+        assert len(node.begun) == begun
+        node.turn()

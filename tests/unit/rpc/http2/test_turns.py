@@ -4,6 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
+from cacheservice.limits import BYTES_PER_TURN
 from cacheservice.rpc.http2.step_queue import StepQueue
 
 
@@ -64,3 +65,14 @@ def test_a_step_that_fails_holds_up_no_other() -> None:
     with pytest.raises(RuntimeError, match="closed"):
         steps.loop.turn()
     assert steps.after(1) == ["next"]
+
+
+def test_light_steps_pass_the_others_until_their_replies_fill_the_turn() -> None:
+    steps = Steps()
+    steps.wait("a")
+    steps.wait("b")
+    steps.step_queue.wait_for_room(lambda: steps.done.append("first"))
+    steps.step_queue.wait_for_room(lambda: steps.step_queue.count_reply(BYTES_PER_TURN))
+    steps.step_queue.wait_for_room(lambda: steps.done.append("last"))
+    assert (steps.after(1), steps.step_queue.is_turn_full) == (["first", "a"], True)
+    assert (steps.after(1), steps.step_queue.is_turn_full) == (["first", "a", "last", "b"], False)
