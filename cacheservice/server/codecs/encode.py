@@ -61,6 +61,18 @@ def get_result_in_parts(result: GetResult) -> SerializedParts:
     return [_RESULTS + varint(len(response) + size) + response, result.value]
 
 
+def forwarded_get_in_parts(result: GetResult) -> SerializedParts:
+    """Serialises a response to a peer with this one result in parts, without copying the value."""
+    head = _serialize_without_value(result)
+    for field in (
+        peer_pb2.OperationResult.GET_FIELD_NUMBER,
+        peer_pb2.ForwardResponse.RESULTS_FIELD_NUMBER,
+        peer_pb2.PeerServiceExchangeResponse.FORWARD_FIELD_NUMBER,
+    ):
+        head = tag(field) + varint(len(head) + len(result.value)) + head
+    return [head, result.value]
+
+
 def _serialize_without_value(result: GetResult, ring_epoch: int = 0) -> bytes:
     """Returns a serialised GetResponse with everything but the value's bytes, which come last."""
     others = pb.GetResponse(ring_epoch=ring_epoch)

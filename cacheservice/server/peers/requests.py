@@ -22,7 +22,7 @@ from cacheservice.errors import (
     ProtocolMismatch,
     Unavailable,
 )
-from cacheservice.limits import MAX_COMBINED, MAX_COMBINED_BYTES, MAX_TRACES, SLOW_SECONDS
+from cacheservice.limits import BYTES_PER_TURN, MAX_COMBINED, MAX_COMBINED_BYTES, MAX_TRACES, SLOW_SECONDS
 from cacheservice.membership import OLDEST_PROTOCOL, PROTOCOL
 from cacheservice.node.cluster.replies import PendingReply
 from cacheservice.node.cluster.transport import PeerUnreachable
@@ -47,6 +47,8 @@ CHECK_SECONDS = 0.1
 """Interval at which a connection with requests in flight is checked for an outage."""
 SILENT_SECONDS = 0.4
 """Time without any response after which a timeout moves new requests to a new connection."""
+TARGET_RESPONSE_BYTES: Final = 4 * 1024 * 1024
+"""Target for the size of the response to a combined message. The peer builds it in one step."""
 MAX_CACHED: Final = 1_000
 """Maximum number of cached headers. The cache is then cleared, as some of its nodes will have left."""
 
@@ -80,6 +82,23 @@ class PeerRequest(PendingReply[Any]):
         self.has_changes = has_changes
         self.deadline = 0.0
         """When the request times out, in seconds of the event loop's clock."""
+        self.positions: list[int] | None = None
+        """Where its rows are in the message, if any reads of that message share a row."""
+
+    def read_ids(self, _rows: list[Any], /) -> list[Any] | None:
+        """Returns for each row of a message what equal plain reads have in common, or None for other rows.
+
+        Returns None instead if no two rows can be equal reads.
+        """
+        return None
+
+    def own_copy(self, row: Any, /) -> Any:
+        """Returns the response to a shared row as an object that the caller may change."""
+        return row
+
+    def value_bytes(self, _row: Any, /) -> int:
+        """Returns the size of the value in the response to a row, if that is a read."""
+        return 0
 
     def to_request(self, rows: list[Any]) -> peer_pb2.PeerServiceExchangeRequest:
         """Creates the message from the rows of all requests in it."""
@@ -215,6 +234,8 @@ class RequestBatcher:
         self._expires_at = inf
         self._compressor: ReplicaCompressor | None = None
         """Set once the peer has announced on this stream that it accepts compressed values."""
+        self._max_rows = MAX_COMBINED
+        """Number of rows up to which requests are combined; lower after a large response."""
         self._last_id = 0
         self._is_scheduled = False
         self._was_idle = False
@@ -353,7 +374,7 @@ class RequestBatcher:
 
     def _serialize(self, requests: list[PeerRequest], call: OpenCall) -> bytes:
         first = requests[0]
-        message = self._message(first, [row for each in requests for row in each.rows])
+        message = self._message(first, _message_rows(requests))
         timeout_ms, deadline = 0, inf
         for each in requests:
             each.was_sent = True
@@ -392,7 +413,7 @@ class RequestBatcher:
                 joins = (
                     bool(kind)
                     and request.kind == kind
-                    and rows <= MAX_COMBINED
+                    and rows <= self._max_rows
                     and size < MAX_COMBINED_BYTES
                     and _may_share_deadline(requests[0], request)
                 )
@@ -426,6 +447,12 @@ class RequestBatcher:
             self._compressor = None
         elif self._compressor is None and response.takes_compressed:
             self._compressor = ReplicaCompressor()
+        if len(message) > TARGET_RESPONSE_BYTES // 2 and requests and requests[0].kind:
+            count = sum([len(request.rows) for request in requests])
+            self._max_rows = min(self._max_rows, 1 + count * TARGET_RESPONSE_BYTES // len(message))
+        if rows and requests[0].positions is not None:
+            self._fan_out(requests, rows)
+            return
         start = 0
         for request in requests:
             end = start + len(request.rows) if request.kind else len(rows)
@@ -435,10 +462,28 @@ class RequestBatcher:
                 request.future.set_result(request.result_of(rows[start:end]))
             start = end
 
+    def _fan_out(self, requests: list[PeerRequest], rows: list[Any]) -> None:
+        """Delivers a response with shared rows, about BYTES_PER_TURN in each iteration of the event loop.
+
+        Each caller copies its value into a reply, so the response's size does not bound their work.
+        """
+        size = 0
+        for index, request in enumerate(requests):
+            if size >= BYTES_PER_TURN:
+                self._loop.call_soon(self._fan_out, requests[index:], rows)
+                return
+            if request.positions is not None and not request.done():
+                own = [request.own_copy(rows[position]) for position in request.positions]
+                for row in own:
+                    size += request.value_bytes(row)
+                request.future.set_result(request.result_of(own))
+
     def _end(self, request_id: int, clock_ms: int) -> list[PeerRequest]:
         """Records the response to a message, and returns its requests."""
         requests = self._in_flight.pop(request_id, [])
         self._unblock(request_id)
+        if self._max_rows < MAX_COMBINED:
+            self._max_rows = min(2 * self._max_rows, MAX_COMBINED)
         self._silent_since = self._loop.time() if self._in_flight else inf
         if self._call is not None:
             self._call.clock.observe(clock_ms)
@@ -475,6 +520,32 @@ class RequestBatcher:
             request.fail(
                 StreamEnded(reason, was_sent=request.was_sent and maybe_executed, is_refused=is_refused)
             )
+
+
+def _message_rows(requests: list[PeerRequest]) -> list[Any]:
+    """Returns the rows of the requests' message, in which equal reads are one row, and sets `positions`."""
+    rows = [row for request in requests for row in request.rows]
+    ids = requests[0].read_ids(rows) if len(rows) > 1 else None
+    if ids is None:
+        return rows
+    sent: list[Any] = []
+    reads: dict[Any, int] = {}
+    positions: list[int] = []
+    for index, read_id in enumerate(ids):
+        position = len(sent)
+        if read_id is None:
+            reads.clear()  # No read may pass this operation.
+        else:
+            position = reads.setdefault(read_id, position)
+        if position == len(sent):
+            sent.append(rows[index])
+        positions.append(position)
+    if len(sent) < len(rows):
+        start = 0
+        for request in requests:
+            request.positions = positions[start : start + len(request.rows)]
+            start += len(request.rows)
+    return sent
 
 
 def _may_share_deadline(first: PeerRequest, other: PeerRequest) -> bool:
