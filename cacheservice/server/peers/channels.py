@@ -114,11 +114,14 @@ class PeerStreams(dict[tuple[str, str, str], PeerStream]):
     def __init__(self, opener: Callable[[str, str], OpenStream]) -> None:
         super().__init__()
         self._opener = opener
+        self.on_shared: Callable[[str, int], None] | None = None
+        """The `RequestBatcher.on_shared` of each new stream."""
         self.retired: dict[PeerStream, asyncio.Task[None]] = {}
         """Streams that get no new requests, each with the task that closes it."""
 
     def __missing__(self, key: tuple[str, str, str]) -> PeerStream:
         stream: PeerStream = PeerStream(self._opener(key[0], key[1]), lambda: self._retire(key, stream))
+        stream.requests.on_shared = self.on_shared
         self[key] = stream
         return stream
 

@@ -209,6 +209,8 @@ class RequestBatcher:
     """
 
     def __init__(self, connect: Callable[[], None], on_silence: Callable[[], None] | None = None) -> None:
+        self.on_shared: Callable[[str, int], None] | None = None
+        """Gets a key, and how many of its reads the peer does not see, because they share another's row."""
         self._on_silence = on_silence
         self._silent_since = inf
         """Since when messages have been in flight without any response."""
@@ -374,7 +376,7 @@ class RequestBatcher:
 
     def _serialize(self, requests: list[PeerRequest], call: OpenCall) -> bytes:
         first = requests[0]
-        message = self._message(first, _message_rows(requests))
+        message = self._message(first, _message_rows(requests, self.on_shared))
         timeout_ms, deadline = 0, inf
         for each in requests:
             each.was_sent = True
@@ -522,7 +524,7 @@ class RequestBatcher:
             )
 
 
-def _message_rows(requests: list[PeerRequest]) -> list[Any]:
+def _message_rows(requests: list[PeerRequest], on_shared: Callable[[str, int], None] | None) -> list[Any]:
     """Returns the rows of the requests' message, in which equal reads are one row, and sets `positions`."""
     rows = [row for request in requests for row in request.rows]
     ids = requests[0].read_ids(rows) if len(rows) > 1 else None
@@ -531,6 +533,7 @@ def _message_rows(requests: list[PeerRequest]) -> list[Any]:
     sent: list[Any] = []
     reads: dict[Any, int] = {}
     positions: list[int] = []
+    shared: dict[int, int] = {}
     for index, read_id in enumerate(ids):
         position = len(sent)
         if read_id is None:
@@ -539,7 +542,13 @@ def _message_rows(requests: list[PeerRequest]) -> list[Any]:
             position = reads.setdefault(read_id, position)
         if position == len(sent):
             sent.append(rows[index])
+        else:
+            shared[position] = shared.get(position, 0) + 1
         positions.append(position)
+    if on_shared is not None:
+        for position, count in shared.items():
+            read = sent[position]
+            on_shared(read if isinstance(read, str) else read.key, count)
     if len(sent) < len(rows):
         start = 0
         for request in requests:

@@ -44,3 +44,12 @@ async def test_each_command_counts_once_for_each_key(
     counts = {hot.key[3:]: round(hot.operations_per_second * 5) for hot in recent}
     assert counts == {"value": 5, "counter": 6, "hash": 8, "union": 2, "missing": 2}
     assert {hot.key[3:]: hot.reads for hot in hourly} == {"value": 3, "hash": 6, "missing": 2}
+
+
+async def test_reads_that_share_a_row_between_nodes_are_all_counted() -> None:
+    async with redis_cluster(2) as cluster, Client(cluster.addresses, timeout=20) as cache:
+        for node in ("n1", "n2"):
+            await (await cluster.connect(node)).pipeline(*["GET a"] * 10)
+        request = HotKeysRequest(hour=1)
+        found = [await cache.nodes.at(address).admin.HotKeys(request) for address in cluster.addresses]
+    assert sum(hot.reads for each in found for hot in each.keys) == 20
