@@ -336,6 +336,11 @@ def format_names(names: Iterable[str], limit: int = 10) -> str:
     )
 
 
+def value_too_large(size: int, max_value_bytes: int) -> InvalidArgument:
+    bound = f"at most {max_value_bytes} bytes (max_value_bytes of the nodes)"
+    return InvalidArgument.of("value", bound, str(size))
+
+
 def format_key(key: str) -> str:
     """Returns the key for an error message; shortened, because gRPC limits the size of errors."""
     return repr(key if len(key) <= _SHOWN_CHARACTERS else key[:_SHOWN_CHARACTERS] + "...")

@@ -69,7 +69,14 @@ from cacheservice.client.values.results import (
     SetResult,
 )
 from cacheservice.client.values.values import Values
-from cacheservice.errors import CacheServiceError, DeadlineExceeded, InvalidArgument, Overloaded, Unavailable
+from cacheservice.errors import (
+    CacheServiceError,
+    DeadlineExceeded,
+    InvalidArgument,
+    Overloaded,
+    ResourceExhausted,
+    Unavailable,
+)
 from cacheservice.rpc.channel import CallFailed
 from cacheservice.util.interruptions import raise_if_interrupted
 from cacheservice.v1 import admin_pb2, cluster_pb2, topics_pb2
@@ -775,6 +782,16 @@ class Commands(ABC, Generic[Value]):
         return await self._call(rpc, idempotent=True, first=self._primary(key), extra_seconds=extra_seconds)
 
     async def _execute_unary(self, operation: RequestOperation, extra_seconds: float) -> Any:
+        try:
+            return await self._send_unary(operation, extra_seconds)
+        except ResourceExhausted as error:
+            # A node removes the old value itself, but not if the message is too large to be read.
+            is_replacement = isinstance(operation, SetRpc) and operation.batch_type is OperationBatch
+            if is_replacement and is_too_large(error):
+                await delete_unstored(self, {operation.key: error})
+            raise
+
+    async def _send_unary(self, operation: RequestOperation, extra_seconds: float) -> Any:
         key, kind = operation.key, operation.batch_type
         first = self._inspect(lambda router: router.stream(key).address) or ""
         if kind not in (LookupBatch, UpkeepBatch):

@@ -181,6 +181,10 @@ def format_double(number: float) -> bytes:
     return format(decimal, "f" if is_plain else "e").encode()
 
 
+class CommandTooLarge(ProtocolError):
+    """A command announces more than `Parser.max_bytes`, though Redis would take it."""
+
+
 class Parser:
     """Splits a stream into commands, in linear time however it is fragmented.
 
@@ -231,6 +235,10 @@ class Parser:
     def has_more_slices(self) -> bool:
         """Whether the slice that `next_command` has just returned is not the last."""
         return self._missing > 0
+
+    def unfinished(self) -> tuple[list[bytes], int]:
+        """Returns the arguments that were read of the current command, and how many it still lacks."""
+        return self._arguments, self._missing
 
     def feed(self, data: bytes) -> None:
         if not self._data and not self._later_bytes:
@@ -357,8 +365,9 @@ class Parser:
             byte = data[at]
             if byte == ord("\r") and data[at + 1] == ord("\n") and at > first:
                 if number > limit:
-                    is_valid = number <= _MAX_LENGTH_IN_REDIS
-                    raise ProtocolError(f"{problem}: the command is too large" if is_valid else problem)
+                    if number <= _MAX_LENGTH_IN_REDIS:
+                        raise CommandTooLarge(f"{problem}: the command is too large")
+                    raise ProtocolError(problem)
                 self._at = at + 2
                 return number
             number = number * 10 + byte - ord("0")

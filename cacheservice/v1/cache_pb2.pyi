@@ -271,7 +271,9 @@ class _DeleteCauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_DeleteCau
     DELETE_CAUSE_UNSPECIFIED: _DeleteCause.ValueType  # 0
     """The application has asked for it."""
     DELETE_CAUSE_TOO_LARGE: _DeleteCause.ValueType  # 1
-    """The key's new value is too large to be stored."""
+    """The key's new value is too large to be stored. In a journaled, strict or noeviction namespace, the old one stays,
+    and the outcome is CONFLICT.
+    """
     DELETE_CAUSE_UNSTORED_WRITE: _DeleteCause.ValueType  # 2
     """The application has made a write that is not stored for another reason, or not yet."""
     DELETE_CAUSE_UNDECODABLE: _DeleteCause.ValueType  # 3
@@ -285,7 +287,9 @@ class DeleteCause(_DeleteCause, metaclass=_DeleteCauseEnumTypeWrapper):
 DELETE_CAUSE_UNSPECIFIED: DeleteCause.ValueType  # 0
 """The application has asked for it."""
 DELETE_CAUSE_TOO_LARGE: DeleteCause.ValueType  # 1
-"""The key's new value is too large to be stored."""
+"""The key's new value is too large to be stored. In a journaled, strict or noeviction namespace, the old one stays,
+and the outcome is CONFLICT.
+"""
 DELETE_CAUSE_UNSTORED_WRITE: DeleteCause.ValueType  # 2
 """The application has made a write that is not stored for another reason, or not yet."""
 DELETE_CAUSE_UNDECODABLE: DeleteCause.ValueType  # 3
@@ -748,7 +752,9 @@ class SetRequest(_message.Message):
     key: _builtins.str
     """The key, 1 to 3,072 bytes."""
     value: _builtins.bytes
-    """The value, 0 bytes to max_value_bytes."""
+    """The value, 0 bytes to max_value_bytes. A larger one is an error. Without a condition or a lease_token, it also
+    removes the old value, as a deletion with DELETE_CAUSE_TOO_LARGE does.
+    """
     ttl_seconds: _builtins.float
     """Seconds that the entry is fresh, to the millisecond; 0 means no expiry, unless the namespace's
     settings give a default. Finite, not negative, at most 315,360,000 (ten years).

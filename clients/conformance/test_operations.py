@@ -7,6 +7,7 @@ import hashlib
 import random
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -263,3 +264,22 @@ async def test_a_cancelled_call_leaves_no_lock(client: Adapter, key: str) -> Non
             await client("unlock", key=key)
     assert await client("lock", key=key, ttl_ms=HOUR_MS, wait=True)
     await client("unlock", key=key)
+
+
+@pytest.mark.parametrize("size", [2_000, 9 << 20], ids=["for a value", "for a message"])
+async def test_a_value_that_is_too_large_removes_the_old_one(adapter: Adapter, size: int) -> None:
+    limits: dict[str, Any] = {"max_value_bytes": 1_000, "max_message_bytes": 1 << 20}
+    namespaces = {"session": {"policy": "noeviction", "share": 0.5}}
+    async with (
+        LocalCluster(1, namespaces=namespaces, **limits) as small,
+        adapter.opened(small.addresses[0], compress_above=1 << 30),
+    ):
+        for key, condition, left in (
+            ("a", {}, None),
+            ("b", {"if_present": True}, "old"),
+            ("session:1", {}, "old"),
+        ):
+            await adapter("set", key=key, value="old")
+            with pytest.raises(CallError):
+                await adapter("set", key=key, value="x" * size, **condition)
+            assert await adapter("get", key=key) == left

@@ -159,6 +159,7 @@ func (c Cache[T]) executeMany(ctx context.Context, calls []*call, collect func(*
 			collect(call)
 		}
 		if call.err != nil {
+			c.client.cluster.discardOutdated(ctx, call)
 			failed[call.key] = call.err
 		}
 	}

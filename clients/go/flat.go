@@ -63,7 +63,7 @@ func (f *flatRequest) setOperation(operation *pb.KeyOperation) bool {
 		f.kind, f.value = pb.FlatKind_FLAT_KIND_SET_IF_ABSENT, r.Value
 		f.ttlMs, f.first = milliseconds(r.TtlSeconds), int64(milliseconds(r.StaleSeconds))
 	case *pb.KeyOperation_Delete:
-		if o.Delete.IfVersion != nil {
+		if o.Delete.IfVersion != nil || o.Delete.Cause != pb.DeleteCause_DELETE_CAUSE_UNSPECIFIED {
 			return f.setRPC(operation)
 		}
 		f.kind = pb.FlatKind_FLAT_KIND_DELETE

@@ -2,6 +2,7 @@ package cacheservice
 
 import (
 	"context"
+	"errors"
 	"strings"
 
 	pb "cacheservice/v1"
@@ -58,7 +59,18 @@ func (c *call) storedVersion() (uint64, error) {
 func (c *cluster) set(ctx context.Context, request *pb.SetRequest) (uint64, error) {
 	call := setCall(request)
 	c.execute(ctx, call)
+	c.discardOutdated(ctx, call)
 	return call.storedVersion()
+}
+
+// discardOutdated removes the old value after an unconditional write whose message was too large for a node to read.
+func (c *cluster) discardOutdated(ctx context.Context, write *call) {
+	isLarge := len(write.operation.GetSet().GetValue()) > maxBatchBytes
+	if isLarge && !write.once && isTooLarge(write.err) && !errors.Is(write.err, ErrInvalidArgument) {
+		call := deleteCall(write.key, nil)
+		call.operation.GetDelete().Cause = pb.DeleteCause_DELETE_CAUSE_TOO_LARGE
+		c.execute(ctx, call)
+	}
 }
 
 func deleteCall(key string, version *uint64) *call {

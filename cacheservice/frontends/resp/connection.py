@@ -12,6 +12,7 @@ from time import monotonic
 from types import CoroutineType
 from typing import Any, Final, Protocol, TypeVar
 
+from cacheservice.errors import value_too_large
 from cacheservice.frontends.resp.batches import (
     COMMANDS_PER_STEP,
     FREE_BYTES,
@@ -28,10 +29,11 @@ from cacheservice.frontends.resp.long_commands import finish_window, run_to_end
 from cacheservice.frontends.resp.many_keys import SLICED, Tally
 from cacheservice.frontends.resp.multi_state import MultiState
 from cacheservice.frontends.resp.output import Output
+from cacheservice.frontends.resp.oversized import discard, outdated_by_unread, outdated_names
 from cacheservice.frontends.resp.registry import LOCAL_NAMES, Handler, find_local
 from cacheservice.frontends.resp.requests import Request, request_of
 from cacheservice.frontends.resp.turns import TurnQueue
-from cacheservice.resp.protocol import Encoded, Error, Parser, ProtocolError, Reply, encode
+from cacheservice.resp.protocol import CommandTooLarge, Encoded, Error, Parser, ProtocolError, Reply, encode
 from cacheservice.resp.slices import any_unfinished
 from cacheservice.resp.table import COMMANDS
 from cacheservice.rpc.server import ConnectionBudget, internal_error
@@ -336,7 +338,7 @@ class Connection(Client):
                 self.is_busy = True
                 self.port.batcher.submit(self._window)
             elif self._next is None:
-                return not self._parser.is_paused
+                return not (self._parser.is_paused or self.is_busy)
             elif self._is_scheduled:
                 break
             elif not left or (until and monotonic() > until):
@@ -398,15 +400,10 @@ class Connection(Client):
             name = args[0].lower()
             if name in LOCAL_NAMES or (self.tracking is not None and self.tracking.must_run_alone(args)):
                 break
+            if self._outdated_by(args):
+                break
             try:
-                request = request_of(
-                    name,
-                    args,
-                    self.version,
-                    self.database,
-                    self.port.max_value_bytes,
-                    colocation,
-                )
+                request = request_of(name, args, self.version, self.database, colocation)
             except Exception:
                 break  # Run alone, the command is split across hash tags, or gets its error reply.
             if colocation.names and colocation.namespace_of(request.keys[0]):
@@ -439,7 +436,12 @@ class Connection(Client):
             if may_reply:  # Otherwise the parser raises it again after the earlier commands.
                 self.port.stats.dropped["protocol"] += 1
                 self._alone, self.tally = [b""], None
-                self._reply(Error(f"ERR Protocol error: {error}"))
+                reply = Error(f"ERR Protocol error: {error}")
+                is_write = (
+                    isinstance(error, CommandTooLarge) and self.account is not None and not self.intercept
+                )
+                names = outdated_by_unread(*self._parser.unfinished()) if is_write else []
+                self._reply(discard(self, names, reply) if names else reply)
                 self.quit()
             return None
 
@@ -502,7 +504,16 @@ class Connection(Client):
         self._reply(reply)
 
     def _dispatch(self, args: list[bytes]) -> Reply:
-        return self.execute(args) if self.intercept is None else self.intercept(self, args)
+        if self.intercept is not None:
+            return self.intercept(self, args)
+        if names := self._outdated_by(args):
+            error = value_too_large(max(map(len, args)), self.port.max_value_bytes)
+            return discard(self, names, error_reply(error))
+        return self.execute(args)
+
+    def _outdated_by(self, args: list[bytes]) -> list[bytes] | None:
+        limit = self.port.max_value_bytes
+        return outdated_names(args, limit) if self._parser.command_bytes > limit else None
 
     def _reply(self, reply: object) -> None:
         if isinstance(reply, CoroutineType):

@@ -26,6 +26,7 @@ from cacheservice.server.gateway import (
     Caller,
     Deferred,
     Delete,
+    DeleteCause,
     DeleteOutcome,
     DeleteResult,
     Gateway,
@@ -90,7 +91,7 @@ async def run_slices(context: CommandContext, slices: Iterable[list[bytes]]) -> 
     for args in slices:
         try:
             if args[0].lower() in DELETIONS:
-                tally.add(await _delete(context, args[1:]))
+                tally.add(await delete_names(context, args[1:]))
             else:
                 [reply] = await _run_split(
                     context, Split([args], context.database, context.gateway.colocation)
@@ -103,14 +104,14 @@ async def run_slices(context: CommandContext, slices: Iterable[list[bytes]]) -> 
     return tally.reply
 
 
-async def _delete(context: CommandContext, names: list[bytes]) -> int:
+async def delete_names(context: CommandContext, names: list[bytes], cause: DeleteCause | None = None) -> int:
     """Unlike a transaction, a `Delete` has no completion record: after a failover, the count may be low."""
     deletes: list[Delete] = []
     for index, name in enumerate(names):
         if index % COMMANDS_PER_STEP == 0:
             await context.gateway.scheduler.pause("command")
         with suppress(Error):  # A key that is too long is missing.
-            deletes.append(Delete(key_of(context.database, name)))
+            deletes.append(Delete(key_of(context.database, name), 0, cause))
             deletes[-1].request_id = next_request_id()
     count = 0
     for result in await resolve(context.gateway.execute(context.caller, deletes, None)) if deletes else []:

@@ -9,7 +9,7 @@ from typing import Final
 from xxhash import xxh3_64_intdigest
 
 from cacheservice.clock import Clock
-from cacheservice.errors import CollectionTooLarge, InvalidArgument, format_key
+from cacheservice.errors import CollectionTooLarge, InvalidArgument, format_key, value_too_large
 from cacheservice.limits import MAX_ELEMENTS_AT_ONCE, MAX_TTL_SECONDS
 from cacheservice.node.collections.edit import Edit, Part, composed, edit_to
 from cacheservice.node.collections.encoding import (
@@ -165,8 +165,7 @@ class Keyspace:
         """Raises InvalidArgument if a value of `size` bytes would be too large."""
         if size > self.max_value_bytes:
             self._shard.observer.refused(key)
-            bound = f"at most {self.max_value_bytes} bytes (max_value_bytes of the nodes)"
-            raise InvalidArgument.of("value", bound, str(size))
+            raise value_too_large(size, self.max_value_bytes)
 
     def delete(self, key: str) -> bool:
         """Removes the entry, and returns whether there was one. Voids the key's lease in any case."""

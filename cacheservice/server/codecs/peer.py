@@ -251,7 +251,7 @@ def forwarded_batch(forward: peer_pb2.ForwardRequest, bounds: Bounds) -> decode.
         decode.batch_size("operations", items)
     batch = decode.Decoded(items, lambda item: operation_from_proto(item, bounds))
     if not items:
-        sets, batch.refused = columns.sets(forward.sets, bounds)
+        sets, batch.refused = columns.sets(forward.sets)
         batch.operations.extend(sets)
     ids: list[int] = columns.listed(forward.request_ids)
     if ids:

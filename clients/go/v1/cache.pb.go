@@ -427,7 +427,8 @@ type DeleteCause int32
 const (
 	// The application has asked for it.
 	DeleteCause_DELETE_CAUSE_UNSPECIFIED DeleteCause = 0
-	// The key's new value is too large to be stored.
+	// The key's new value is too large to be stored. In a journaled, strict or noeviction namespace, the old one stays,
+	// and the outcome is CONFLICT.
 	DeleteCause_DELETE_CAUSE_TOO_LARGE DeleteCause = 1
 	// The application has made a write that is not stored for another reason, or not yet.
 	DeleteCause_DELETE_CAUSE_UNSTORED_WRITE DeleteCause = 2
@@ -1203,7 +1204,8 @@ type SetRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The key, 1 to 3,072 bytes.
 	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	// The value, 0 bytes to max_value_bytes.
+	// The value, 0 bytes to max_value_bytes. A larger one is an error. Without a condition or a lease_token, it also
+	// removes the old value, as a deletion with DELETE_CAUSE_TOO_LARGE does.
 	Value []byte `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
 	// Seconds that the entry is fresh, to the millisecond; 0 means no expiry, unless the namespace's
 	// settings give a default. Finite, not negative, at most 315,360,000 (ten years).

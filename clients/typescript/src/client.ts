@@ -149,7 +149,7 @@ export class Cache<T = unknown> {
   /** Stores the value. Returns its version, which is never 0, or undefined if the condition does not hold. */
   set(key: string, value: T, options: SetOptions = {}, ...surplus: []): Promise<bigint | undefined> {
     return this.#call("set", FIELDS.set, options, surplus, (scope) =>
-      this.#set(check.text("key", key), this.#encode(value), options, scope),
+      this.#set(check.text("key", key), this.#values.encode(value), options, scope),
     );
   }
 
@@ -218,7 +218,7 @@ export class Cache<T = unknown> {
   /** Stores pairs of key and value, such as a Map. Not atomic: after an error, some may be stored. */
   setMany(entries: Iterable<readonly [string, T]>, options: WriteOptions = {}, ...surplus: []): Promise<void> {
     return this.#call("set_many", FIELDS.write, options, surplus, async (scope) => {
-      const encoded = Array.from(check.entries(entries), ([key, value]) => [key, this.#encode(value)] as const);
+      const encoded = Array.from(check.entries(entries), ([key, value]) => [key, this.#values.encode(value)] as const);
       await allEnded(encoded.map(([key, value]) => this.#set(key, value, options, scope)));
     });
   }
@@ -294,10 +294,6 @@ export class Cache<T = unknown> {
     }
   }
 
-  #encode(value: T): Buffer {
-    return this.#values.bounded(this.#values.encode(value));
-  }
-
   #get(key: string, scope: Scope): Promise<T | undefined> {
     return this.core.router
       .submit<Buffer | undefined>(key, { kind: "get", inLoader: isInLoader() }, Effect.None, scope)
@@ -314,6 +310,14 @@ export class Cache<T = unknown> {
     ];
     const conditions = Number(ifAbsent) + Number(ifPresent) + (ifVersion ? 1 : 0);
     if (conditions > 1) throw check.invalid("condition", "one of ifAbsent, ifPresent and ifVersion", "several");
+    try {
+      this.#values.bounded(value);
+    } catch (error) {
+      // No node sees this write, so none would remove the value that it was to replace.
+      const removal = pb.DeleteRequest.create({ key, cause: pb.DeleteCause.TOO_LARGE });
+      const removed = conditions ? Promise.resolve() : this.#execute("delete", removal, Effect.Idempotent, scope);
+      return removed.then(() => Promise.reject(error));
+    }
     if (!conditions && !options.tags) {
       return this.core.router.submit(key, { kind: "set", value, ttlMs, staleMs }, Effect.Idempotent, scope);
     }

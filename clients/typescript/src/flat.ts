@@ -38,7 +38,7 @@ function fieldsOf(operation: pb.KeyOperation): pb.FlatRequest | undefined {
     return { kind: pb.FlatKind.SET_IF_ABSENT, value, ttlMs: ms(ttlSeconds), first: ms(staleSeconds) };
   }
   if (deletion) {
-    return deletion.ifVersion === undefined
+    return deletion.ifVersion === undefined && !deletion.cause
       ? { kind: pb.FlatKind.DELETE }
       : rpc(DELETE_FIELD, pb.DeleteRequest, deletion);
   }
