@@ -149,6 +149,7 @@ nav:
       - Performance: benchmarks/performance.md
       - Faults: benchmarks/faults.md
       - Accidents: benchmarks/accidents.md
+      - Storms: benchmarks/storms.md
       - Cache stampedes: benchmarks/stampede.md
       - Hit ratio: benchmarks/hit-ratio.md
       - Memory of an old node: benchmarks/memory.md

@@ -16,7 +16,7 @@ BENCHMARKS = {
     " follow_race full_pods job_queues leaderboard leaderboard_faults"
     " membership production proxies regions sql strict tail transports",
     "persistence": "imports snapshots",
-    "demos": "django_stampede feed feed_cluster flush fresh fresh_race loading restart staleness stampede",
+    "demos": "django_stampede feed feed_cluster flush fresh fresh_race loading restart staleness storms",
 }
 """By folder. The other modules in these folders, and those in `harness`, are their parts."""
 MODULES = {

@@ -23,7 +23,6 @@ from random import Random
 import uvloop
 from matplotlib import pyplot
 
-from benchmarks.demos.stampede_plot import LATENCY_COLOUR, QUERIES_COLOUR
 from benchmarks.harness.steady_load import print_table
 from cacheservice import Client
 from cacheservice.testing import ProcessCluster
@@ -86,7 +85,7 @@ async def run_both(clusters: list[ProcessCluster], options: argparse.Namespace) 
 def draw_picture(sides: dict[str, Side], options: argparse.Namespace) -> None:
     figure, panel = pyplot.subplots(figsize=(8, 3.8), layout="constrained")
     seconds = range(-BEFORE_SECONDS, floor(AFTER * options.over) - 1)
-    for (name, side), colour in zip(sides.items(), (QUERIES_COLOUR, LATENCY_COLOUR), strict=True):
+    for (name, side), colour in zip(sides.items(), ("#d55e00", "#0072b2"), strict=True):
         loads, label = side.queries, f"{name}: at most {side.busiest():,} a second"
         panel.plot(seconds, [loads[each] for each in seconds], color=colour, linewidth=1, label=label)
     panel.set_title(f"{options.rate:,.0f} reads a second of {options.keys:,} keys (Zipf {options.alpha})")

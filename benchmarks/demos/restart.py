@@ -1,11 +1,10 @@
 """What users and the origin notice when all nodes of a cluster are killed at once, and start again.
 
-    python -m benchmarks restart [--rate 8000] [--keys 5000] [--alpha 0.99] [--only NAME] [--picture FILE]
+    python -m benchmarks restart [--rate 8000] [--keys 5000] [--alpha 0.99] [--only NAME]
 
 Three nodes are read 8,000 times a second, in front of an origin that dies at a tenth of that. They come back
-empty; empty, with a limit of the loads a second; warmed from the readers' access log; and with their
-snapshots. Prints and plots the result (docs/images/restart.png). The last two pass if the hit ratio is back
-at 99 % of before within ten seconds of all nodes being ready.
+empty, with a limit of the loads a second; warmed from the readers' access log; and with their snapshots.
+The last two pass if the hit ratio is back at 99 % of before within ten seconds of all nodes being ready.
 """
 
 from __future__ import annotations
@@ -18,7 +17,6 @@ from tempfile import TemporaryDirectory
 
 import uvloop
 
-from benchmarks.demos.restart_plot import PICTURE, draw
 from benchmarks.demos.restart_run import GOAL_SECONDS, RESTARTS, Recovery, Restart, SteadyLoad, run
 from benchmarks.harness.steady_load import print_table, say
 
@@ -47,7 +45,6 @@ def main() -> None:
     parser.add_argument("--keys", type=int, default=SteadyLoad.keys, help="keys that are read")
     parser.add_argument("--alpha", type=float, default=SteadyLoad.alpha, help="exponent of Zipf's law")
     parser.add_argument("--only", choices=[restart.name for restart in RESTARTS], help="one way to start")
-    parser.add_argument("--picture", type=Path, default=PICTURE, help="where to draw it")
     options = parser.parse_args()
     if options.rate < 1_000:
         parser.error("--rate must be at least 1000, at which the database has one worker")
@@ -60,7 +57,6 @@ def main() -> None:
                     results[restart.name] = runner.run(run(restart, load, Path(folder)))
                 say(f"{restart.name}: done, load average {os.getloadavg()[0]:.1f} on {os.cpu_count()} cores")
     print_table({each.name: rows(each, results[each.name]) for each in RESTARTS if each.name in results})
-    draw(results, load.capacity, options.picture)
 
 
 if __name__ == "__main__":

@@ -25,7 +25,7 @@ from pathlib import Path
 
 import uvloop
 
-from benchmarks.demos.stampede_origin import PRODUCTS, OriginClient
+from benchmarks.demos.restart_origin import OriginClient
 from cacheservice import Client
 from cacheservice.tools.loadgen.loops import OpenLoop, SystemPacingClock
 from cacheservice.tools.loadgen.plan import LoadOperation, Plan, Share, operations
@@ -75,7 +75,7 @@ class ReaderOptions:
 async def load(key: str) -> bytes:
     """Asks the origin; also what `cacheservice warm` calls."""
     origin = await _opened()
-    return await origin.query(int(key.removeprefix(PREFIX)) % PRODUCTS)
+    return await origin.query(int(key.removeprefix(PREFIX)))
 
 
 @cache

@@ -13,9 +13,9 @@ from contextlib import AsyncExitStack
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from benchmarks.demos.restart_origin import QUERY_SECONDS
 from benchmarks.demos.restart_readers import PREFIX, SOCKET, WINDOW_SECONDS, ReaderOptions
-from benchmarks.demos.stampede_origin import QUERY_SECONDS
-from benchmarks.demos.stampede_run import Program
+from benchmarks.harness.program import Program
 from cacheservice import Client
 from cacheservice.testing import ProcessCluster
 
@@ -39,20 +39,17 @@ class Restart:
     """What the cluster has against being empty."""
 
     name: str
-    is_limited: bool = True
-    """Whether the nodes limit the loads a second to what the origin bears."""
     is_warmed: bool = False
     """Whether `cacheservice warm` loads the keys in the readers' access log."""
     has_snapshots: bool = False
 
     @property
     def has_goal(self) -> bool:
-        """Whether GOAL_SECONDS applies. Cold starts are there for comparison."""
+        """Whether GOAL_SECONDS applies. The cold start is there for comparison."""
         return self.is_warmed or self.has_snapshots
 
 
 RESTARTS = (
-    Restart("cold", is_limited=False),
     Restart("cold, loads limited"),
     Restart("warmed from the log", is_warmed=True),
     Restart("snapshots", has_snapshots=True),
@@ -156,7 +153,7 @@ async def run(restart: Restart, load: SteadyLoad, folder: Path) -> Recovery:
     log = folder / "access.log"
     async with AsyncExitStack() as stack:
         origin = await stack.enter_async_context(
-            Program("benchmarks.demos.stampede_origin", socket, *(f"{number:.0f}" for number in numbers))
+            Program("benchmarks.demos.restart_origin", socket, *(f"{number:.0f}" for number in numbers))
         )
         await origin.ready()
         nodes = stack.enter_context(ProcessCluster(NODES, *_flags(restart, load, folder), folder=folder))
@@ -195,8 +192,7 @@ async def run(restart: Restart, load: SteadyLoad, folder: Path) -> Recovery:
 def _flags(restart: Restart, load: SteadyLoad, folder: Path) -> list[str]:
     # Users give up after a second. If one of them was about to load, others can after this time.
     flags = ["--lease-seconds", f"{_LEASE_SECONDS}"]
-    if restart.is_limited:
-        flags += ["--max-loads-per-second", f"{load.capacity}"]
+    flags += ["--max-loads-per-second", f"{load.capacity}"]
     if restart.has_snapshots:
         flags += ["--data-dir", str(folder / "data"), "--snapshot-seconds", f"{_SNAPSHOT_SECONDS}"]
     return flags

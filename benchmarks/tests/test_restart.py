@@ -15,7 +15,7 @@ LOAD = SteadyLoad(rate=1_000.0, keys=300, before=6.0, after=40.0)
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("restart", RESTARTS[2:4], ids=lambda restart: restart.name)
+@pytest.mark.parametrize("restart", RESTARTS[1:], ids=lambda restart: restart.name)
 async def test_a_cluster_that_was_killed_does_not_flood_its_origin(restart: Restart, tmp_path: Path) -> None:
     seen = await run(restart, LOAD, tmp_path)
 

@@ -1,19 +1,16 @@
-"""The origin of the stampede: SQLite behind a server with a limited number of workers.
+"""The origin of benchmarks.demos.restart: a server with a limited number of workers.
 
-    python -m benchmarks.demos.stampede_origin SOCKET [WORKERS MAX_QUEUED DOWN_SECONDS]
+    python -m benchmarks.demos.restart_origin SOCKET WORKERS MAX_QUEUED DOWN_SECONDS
 
 prints a line once it serves at the unix socket, and when its input ends, as JSON, the times of
-time.monotonic at which queries came. Each query keeps one of 50 workers busy for 10 ms, whatever SQLite needs
-of that: 5,000 queries a second. What comes while all are busy waits in a queue, so that more load means more
-latency. When the queue is full, queries are refused. With DOWN_SECONDS the origin then breaks down, and
-refuses everything for so long, also what is in the queue.
+time.monotonic at which queries came. Each query keeps a worker busy for 10 ms. What comes while all are busy
+waits in a queue. When that is full, the origin breaks down, and refuses everything for DOWN_SECONDS.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
-import sqlite3
 import sys
 import time
 from array import array
@@ -21,20 +18,9 @@ from itertools import count, cycle
 
 import uvloop
 
-WORKERS = 50
 QUERY_SECONDS = 0.01
-CAPACITY = round(WORKERS / QUERY_SECONDS)
-"""Queries a second."""
-MAX_QUEUED = 50_000
-"""Queries that wait for a worker; more are refused."""
-PRODUCTS = 1_000
-REVIEWS_EACH = 100
 CONNECTIONS = 4
 """Of each reader process; queries share them."""
-
-_TABLE = "CREATE TABLE reviews (product INTEGER, stars INTEGER, text TEXT)"
-_INDEX = "CREATE INDEX by_product ON reviews (product)"
-_QUERY = "SELECT count(*), avg(stars), sum(length(text)) FROM reviews WHERE product = ?"
 
 
 class Refused(Exception):
@@ -44,16 +30,12 @@ class Refused(Exception):
 class Origin:
     """The server, at work within `serve`."""
 
-    def __init__(
-        self, workers: int = WORKERS, max_queued: int = MAX_QUEUED, down_seconds: float = 0.0
-    ) -> None:
+    def __init__(self, workers: int, max_queued: int, down_seconds: float) -> None:
         self.arrivals = array("d")
         self._workers = workers
         self._down_seconds = down_seconds
         self._is_down_until = 0.0
         self._queue: asyncio.Queue[tuple[int, int, asyncio.StreamWriter]] = asyncio.Queue(max_queued)
-        self._database = sqlite3.connect(":memory:", isolation_level=None)
-        self._fill()
 
     async def serve(self, path: str) -> None:
         """Answers until standard input ends."""
@@ -65,7 +47,6 @@ class Origin:
         for worker in workers:
             worker.cancel()
         await asyncio.wait(workers)
-        self._database.close()
 
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         while line := await reader.readline():
@@ -82,32 +63,16 @@ class Origin:
         writer.close()
 
     def _break_down(self) -> None:
-        if self._down_seconds:
-            self._is_down_until = time.monotonic() + self._down_seconds
-            while not self._queue.empty():
-                number, _, writer = self._queue.get_nowait()
-                _refuse(number, writer)
+        self._is_down_until = time.monotonic() + self._down_seconds
+        while not self._queue.empty():
+            number, _, writer = self._queue.get_nowait()
+            _refuse(number, writer)
 
     async def _work(self) -> None:
         while True:
             number, product, writer = await self._queue.get()
-            until = time.monotonic() + QUERY_SECONDS
-            reviews, stars, length = self._database.execute(_QUERY, (product,)).fetchone()
-            await asyncio.sleep(until - time.monotonic())
-            writer.write(f"{number} {reviews} reviews, {stars:.2f} stars, {length} characters\n".encode())
-
-    def _fill(self) -> None:
-        database = self._database
-        database.execute(_TABLE)
-        rows = (
-            (product, (product + review) % 5 + 1, f"review {review}" * 5)
-            for product in range(PRODUCTS)
-            for review in range(REVIEWS_EACH)
-        )
-        database.execute("BEGIN")
-        database.executemany("INSERT INTO reviews VALUES (?, ?, ?)", rows)
-        database.execute(_INDEX)
-        database.execute("COMMIT")
+            await asyncio.sleep(QUERY_SECONDS)
+            writer.write(f"{number} the reviews of product {product}\n".encode())
 
 
 def _refuse(number: int, writer: asyncio.StreamWriter) -> None:
@@ -137,13 +102,6 @@ class OriginClient:
         self._waiting[number] = future
         next(self._turns).write(f"{number} {product}\n".encode())
         return await future
-
-    async def close(self) -> None:
-        for reader in self._readers:
-            reader.cancel()
-        await asyncio.wait(self._readers)
-        for writer in self._writers:
-            writer.close()
 
     async def _receive(self, reader: asyncio.StreamReader) -> None:
         while line := await reader.readline():
