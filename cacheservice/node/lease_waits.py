@@ -83,7 +83,7 @@ class LeaseWaits:
 
         async def wait(row: int, read: Get, result: GetResult) -> None:
             poll = _next_read(read, result, 0)
-            last = await self.wait(poll, wait_ms, deadline - self._clock.now_ms()) or result
+            last = await self.wait(poll, wait_ms, deadline - self._clock.now_ms(), result) or result
             if isinstance(last, GetResult) and _goes_on(poll, last):
                 result.load_failure = last.load_failure  # `last` may have the ticket of an earlier caller.
             else:
@@ -120,11 +120,14 @@ class LeaseWaits:
             for row, each in zip(joining, found, strict=True):
                 results[row] = each
 
-    async def wait(self, read: Get, wait_ms: int, timeout_ms: int) -> Result | None:
+    async def wait(
+        self, read: Get, wait_ms: int, timeout_ms: int, first: Result | None = None
+    ) -> Result | None:
         """Repeats a read that wants the lease, until the value, the lease or a failure is returned.
 
         After `wait_ms`, or shortly before `timeout_ms` have passed, returns the last result, which says what
         the caller is waiting for. Returns None at once if the key's account has no room for a wait.
+        `first` is the result of the caller's own read.
         """
         account = self._shard.budgets.accounts.of(read.key)
         if self._budget.room(account) < WAITER_BYTES:
@@ -132,16 +135,18 @@ class LeaseWaits:
         self.waiting += 1
         try:
             with self._budget.taken(account, WAITER_BYTES), WaitingFor(LOAD):
-                return await self._wait(read, self._clock.now_ms() + min(wait_ms, timeout_ms - MARGIN_MS))
+                return await self._wait(
+                    read, self._clock.now_ms() + min(wait_ms, timeout_ms - MARGIN_MS), first
+                )
         finally:
             self.waiting -= 1
 
-    async def _wait(self, read: Get, deadline: int) -> Result | None:
+    async def _wait(self, read: Get, deadline: int, first: Result | None) -> Result | None:
         latest = None
         while (left_ms := deadline - self._clock.now_ms()) > 0:
             poll = self._polls.get(_name_of(read))
             if poll is None:
-                return await self._poll(read, deadline)
+                return await self._poll(read, deadline, first)
             earlier_reads = poll.reads  # These may return a value that was removed before this caller came.
             try:
                 async with asyncio.timeout(left_ms / 1_000):
@@ -156,11 +161,11 @@ class LeaseWaits:
             latest = poll.latest
         return latest
 
-    async def _poll(self, read: Get, deadline: int) -> Result | None:
+    async def _poll(self, read: Get, deadline: int, first: Result | None) -> Result | None:
         poll = self._polls[_name_of(read)] = _Poll()
         shared = None
         try:
-            result = await self._until_loaded(read, deadline, poll)
+            result = await self._until_loaded(read, deadline, poll, first)
             if not (_goes_on(read, result) or (isinstance(result, GetResult) and result.lease)):
                 shared = result
             return result
@@ -168,13 +173,15 @@ class LeaseWaits:
             del self._polls[_name_of(read)]
             poll.done.set_result(shared)
 
-    async def _until_loaded(self, read: Get, deadline: int, poll: _Poll) -> Result | None:
+    async def _until_loaded(
+        self, read: Get, deadline: int, poll: _Poll, first: Result | None
+    ) -> Result | None:
         # Jitter: under a load limit, only one of several simultaneous polls would get a lease.
         self._polls_started += 1
         pause_ms = FIRST_POLL_MS * BACKOFF_FACTOR ** (self._polls_started * GOLDEN_RATIO % 1)
         while (left_ms := deadline - self._clock.now_ms()) > 0:
             if not await self._lease_ended(read, min(left_ms, LONGEST_SLEEP_MS)):
-                await asyncio.sleep(min(pause_ms, left_ms) / 1_000)
+                await asyncio.sleep(min(_retry_after_ms(poll.latest or first) + pause_ms, left_ms) / 1_000)
                 pause_ms = min(pause_ms * BACKOFF_FACTOR, MAX_POLL_MS)
             poll.reads += 1
             [result] = await self._execute([read], max(1, left_ms) + MARGIN_MS)
@@ -210,6 +217,11 @@ def _awaited(reads: Sequence[Operation], results: list[Result]) -> list[tuple[in
 def _next_read(read: Get, result: GetResult, flags: int) -> Get:
     ticket = result.ticket if read.ticket > BLANK_TICKET else BLANK_TICKET
     return Get(read.key, lease=read.lease | flags, ticket=ticket, in_loader=read.in_loader)
+
+
+def _retry_after_ms(result: Result | None) -> int:
+    failure = result.load_failure if isinstance(result, GetResult) else None
+    return 0 if failure is None else failure.retry_after_ms
 
 
 def _name_of(read: Get) -> tuple[str, int, int, bool]:

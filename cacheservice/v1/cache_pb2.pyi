@@ -954,7 +954,7 @@ class ReleaseLeaseRequest(_message.Message):
     not_cacheable: _builtins.str
     """Not empty: the value was loaded, but is not cached for this other reason, 1 to 1,024 bytes, which Explain shows."""
     waited_ms: _builtins.int
-    """With `error`: milliseconds for which the loader has waited for other loads. They do not make a failure slow."""
+    """Milliseconds for which the loader has waited for other loads. They do not make a failure or a cancellation slow."""
     still_loading: _builtins.bool
     """True: the loader was told to stop, but has not returned yet. The lease ends, and the load keeps its place under
     the brake. Release it again, without this field, when the loader has returned.

@@ -54,8 +54,12 @@ LEASE_BYTES = 540
 LOAD_BYTES = 300
 TEXT_BYTES = 80
 TOO_MANY_LOADS = "too many other values are being loaded (max_loads_per_second)"
-BRAKE_RETRY_MS: Final = 50
-"""Time after which a caller that the brake has held back is told to ask again."""
+MIN_RETRY_MS: Final = 20
+MAX_RETRY_MS: Final = 1_000
+"""A caller that the brake holds back is told to ask again after about as long as its key has waited.
+
+So free places mostly go to new callers, which still have the time to finish a load.
+"""
 FIRST_PAUSE_MS = 250
 """Time after a first failed load in which callers get the old value, if there is one, instead of a lease."""
 EARLIEST_LOADS = 37
@@ -213,8 +217,10 @@ class Leases:
         self._shared: BudgetedTable[str, _SharedValue] = BudgetedTable(
             budgets, "loaded values", MAX_SHARED_BYTES
         )
-        self._delayed: BudgetedTable[str, int] = BudgetedTable(budgets, "delayed loads", MAX_FAILURE_BYTES)
-        """Keys whose load is held back, and when that last happened, so that each is counted once."""
+        self._delayed: BudgetedTable[str, tuple[int, int]] = BudgetedTable(
+            budgets, "delayed loads", MAX_FAILURE_BYTES
+        )
+        """Keys whose load is held back, and when that has first and last happened."""
         self._extra: list[_Load] = []
         self._first_number: int = BLANK_TICKET + 1 + random.getrandbits(61)
         """Random, so that the ticket of another node, or from before a restart, is not taken for ours."""
@@ -294,9 +300,10 @@ class Leases:
 
     def _hold_back(self, key: str, wanted: int, limit: LoadLimit | None, now: int) -> LoadFailure | None:
         """Returns why a load has to wait; or else counts it towards `limit`."""
-        query = wanted >> QUERY_SHIFT
+        query, since = wanted >> QUERY_SHIFT, self._delayed.rows.get(key, (now, now))[0]
         if not (wanted & _WITHOUT_PLACE or self.brakes.admits(key, query, now)):
-            failure = LoadFailure(BRAKING, BRAKE_RETRY_MS, may_wait=True)
+            pause_ms = min(MIN_RETRY_MS + now - since, MAX_RETRY_MS)
+            failure = LoadFailure(BRAKING, self._random.randint(pause_ms // 2, pause_ms), may_wait=True)
         elif limit is not None and not wanted & JOINS_QUERY and (wait_ms := limit.wait_ms(now, query)):
             failure = LoadFailure(TOO_MANY_LOADS, wait_ms, may_wait=True)
         else:
@@ -304,7 +311,7 @@ class Leases:
             return None
         if key not in self._delayed.rows:
             self.stats.delayed += 1
-        self._delayed.put(key, now, key, LEASE_BYTES + text_bytes(key))
+        self._delayed.put(key, (since, now), key, LEASE_BYTES + text_bytes(key))
         self._delayed.trim()
         return failure
 
@@ -517,7 +524,7 @@ class Leases:
                 self._forget(key)
             elif unstored and _is_over(unstored[key := next(iter(unstored))], now):
                 self._unstored.remove(key)
-            elif delayed and delayed[key := next(iter(delayed))] + SHARED_MS <= now:
+            elif delayed and delayed[key := next(iter(delayed))][1] + SHARED_MS <= now:
                 self._delayed.remove(key)
             elif not self.brakes.drop_unused(now):
                 return False

@@ -1624,7 +1624,7 @@ type ReleaseLeaseRequest struct {
 	NotCacheable string `protobuf:"bytes,6,opt,name=not_cacheable,json=notCacheable,proto3" json:"not_cacheable,omitempty"`
 	// With `error`: the tags that the value would have had, as in SetRequest. Invalidating one ends the pause.
 	Tags []string `protobuf:"bytes,7,rep,name=tags,proto3" json:"tags,omitempty"`
-	// With `error`: milliseconds for which the loader has waited for other loads. They do not make a failure slow.
+	// Milliseconds for which the loader has waited for other loads. They do not make a failure or a cancellation slow.
 	WaitedMs uint32 `protobuf:"varint,8,opt,name=waited_ms,json=waitedMs,proto3" json:"waited_ms,omitempty"`
 	// True: the loader was told to stop, but has not returned yet. The lease ends, and the load keeps its place under
 	// the brake. Release it again, without this field, when the loader has returned.
