@@ -316,7 +316,8 @@ def release(shard: Shard, operation: Release) -> ReleaseResult:
 def _end_load(shard: Shard, operation: Release) -> bool:
     key, token, leases = operation.key, operation.lease_token, shard.leases
     reason = "the value is too large" if operation.too_large else operation.not_cacheable
-    if not operation.still_loading:
+    # An overdue load has no place to keep, and only its lease still knows it.
+    if not operation.still_loading or leases.brakes.place_of(key, token) is None:
         leases.loader_ended(key, token, bool(reason) and not operation.error, operation.waited_ms)
     # A failed verification must not keep a load from being tried that is needed.
     if shard.verifier.has_granted(key, token) or not (operation.error or reason):
