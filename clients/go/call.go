@@ -41,6 +41,13 @@ type call struct {
 	tried   []*node
 	retry   *retry    // Set once an attempt of a write may have been executed.
 	expires time.Time // When the last attempt without a response expires.
+	resumes time.Time // When to ask again, if an overloaded node has refused an attempt.
+}
+
+// isPaused reports whether the call waits for an overloaded node. An attempt just before the deadline would time out,
+// and make that node look unreachable.
+func (c *call) isPaused(now, deadline time.Time) bool {
+	return !c.resumes.IsZero() && (now.Before(c.resumes) || deadline.Sub(now) < minAttempt)
 }
 
 func (c *call) result() *pb.KeyResult { return c.batch.response.GetOperations().Results[c.row] }
@@ -83,7 +90,7 @@ func (c *cluster) execute(ctx context.Context, calls ...*call) error {
 	for round, now := 0, time.Now(); c.interrupted(ctx) == nil; round, now = round+1, time.Now() {
 		timeout := c.attemptTimeout(now.Sub(began), deadline.Sub(now))
 		for _, call := range calls {
-			if !call.finished {
+			if !call.finished && !call.isPaused(now, deadline) {
 				if err := c.pick(call.key, call.tried).enqueue(call, timeout, deadline, parent); err != nil {
 					call.err = err
 				}
@@ -141,6 +148,9 @@ func (c *cluster) evaluate(call *call, enqueued time.Time) {
 	inDoubt := call.once && call.retry != nil
 	switch {
 	case isResend(call.err), errors.Is(call.err, errAnswerTooLarge) && len(b.keys) > 1:
+	case errors.Is(call.err, ErrOverloaded) && call.attempt == nil && call.operation.GetSet() == nil:
+		pause := retryAfter(call.err) // The caller of a read would otherwise query the origin.
+		call.resumes = time.Now().Add(pause + rand.N(pause/2+1))
 	case isTransient(call.err), inDoubt && (b.err != nil || errors.Is(call.err, ErrOverloaded)):
 		call.tried = append(call.tried, b.node)
 		call.finished = !inDoubt && c.isDown() && c.life.Err() == nil

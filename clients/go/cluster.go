@@ -49,7 +49,8 @@ type view struct {
 	nodes []*node // The ring's members in their order, then the seeds and the members that are said to be dead.
 
 	protected     *pb.ProtectedKeys // Nil if unknown.
-	lacksMajority bool              // The topology is from a node without a majority.
+	unbraked      *pb.KeySet
+	lacksMajority bool // The topology is from a node without a majority.
 }
 
 // node is the connection to one address.
@@ -186,7 +187,7 @@ func (c *cluster) adopt(topology *pb.Topology) error {
 	if topology != nil && len(next.ring.Members) == 0 {
 		return errNotReady
 	}
-	next.protected, next.lacksMajority = topology.GetProtectedKeys(), topology.GetLacksMajority()
+	next.protected, next.unbraked, next.lacksMajority = topology.GetProtectedKeys(), topology.GetUnbrakedKeys(), topology.GetLacksMajority()
 	var addresses []string
 	for _, member := range next.ring.Members {
 		addresses = append(addresses, member.Address)

@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strconv"
+	"time"
 
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc/codes"
@@ -41,7 +43,8 @@ var (
 	ErrUnavailable      = kind(codes.Unavailable, "", "unavailable")
 	// ErrOutcomeUnknown means that an increment, rate limit or conditional write may have been executed.
 	ErrOutcomeUnknown = kind(codes.Unavailable, "OUTCOME_UNKNOWN", "the write may have been executed")
-	// ErrLoadFailed means that other callers' loads of the value have failed slowly, twice in a row.
+	// ErrLoadFailed means that other callers' loads of the value have failed slowly, twice in a row, or that
+	// max_loads_per_second has held back a load within a loader.
 	ErrLoadFailed = kind(codes.Aborted, "LOAD_FAILED", "load failed")
 )
 
@@ -52,7 +55,6 @@ var (
 	errNotReady       = kind(codes.Unavailable, "NOT_READY", "the node is about to stop")
 	errNoOwner        = kind(codes.Unavailable, "NO_OWNER_REACHABLE", "no owner is reachable")
 	errTooFewMembers  = kind(codes.Unavailable, "TOO_FEW_MEMBERS", "too few members")
-	errThrottled      = kind(codes.Aborted, "LOAD_FAILED", "loads are throttled, and no node has granted this one")
 	errOtherCluster   = kind(codes.FailedPrecondition, "CLUSTER_ID_MISMATCH", "node of another cluster")
 )
 
@@ -127,6 +129,16 @@ func isResend(err error) (resend bool) {
 		_, resend = e.Metadata["resend"]
 	}
 	return resend
+}
+
+// retryAfter returns the pause that an overloaded node has asked for, or a default.
+func retryAfter(err error) time.Duration {
+	if e, ok := err.(*Error); ok {
+		if ms, err := strconv.ParseUint(e.Metadata["retry_after_ms"], 10, 32); err == nil {
+			return time.Duration(ms) * time.Millisecond
+		}
+	}
+	return 100 * time.Millisecond
 }
 
 // isCutOff reports whether the node that responded with err should be avoided.

@@ -280,10 +280,12 @@ func TestOutage(t *testing.T) {
 	simulate(t, func(f fixture, n *network) {
 		n.SetDown(true)
 		f.is(errorOf(f.cache.Get(f.ctx, f.key)), ErrUnavailable)
-		f.cache.GetOrLoad(f.cancelledSoon(), f.key, after(time.Second, "shared", nil), InBackground())
+		go f.cache.GetOrLoad(f.ctx, f.key, after(time.Second, "shared", nil))
+		synctest.Wait()
 		f.equal(must(f.cache.GetOrLoad(f.ctx, f.key, f.never)), "shared")
 
-		f.cache.GetOrLoad(f.cancelledSoon(), f.key, after(time.Second, "old", nil), InBackground())
+		go f.cache.GetOrLoad(f.ctx, f.key, after(time.Second, "old", nil))
+		synctest.Wait()
 		f.is(errorOf(f.cache.Delete(f.ctx, f.key)), ErrUnavailable)
 		f.equal(must(f.cache.GetOrLoad(f.ctx, f.key, returning("new", nil))), "new")
 
@@ -298,7 +300,8 @@ func TestLoadFromAnOutageIsNotSharedAfterIt(t *testing.T) {
 	simulate(t, func(f fixture, n *network) {
 		n.SetDown(true)
 		f.is(errorOf(f.cache.Get(f.ctx, f.key)), ErrUnavailable)
-		f.cache.GetOrLoad(f.cancelledSoon(), f.key, after(5*time.Second, "old", nil), InBackground())
+		go f.cache.GetOrLoad(f.ctx, f.key, after(5*time.Second, "old", nil))
+		synctest.Wait()
 		n.SetDown(false)
 		time.Sleep(3 * time.Second)
 		must(f.other.Delete(f.ctx, f.key))

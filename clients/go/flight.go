@@ -2,6 +2,7 @@ package cacheservice
 
 import (
 	"bytes"
+	"container/list"
 	"context"
 	"errors"
 	"fmt"
@@ -13,14 +14,13 @@ import (
 
 	"google.golang.org/grpc/codes"
 
+	"cacheservice/internal/brake"
 	pb "cacheservice/v1"
 )
 
 const (
-	maxLeaseWaits = 64               // Requests that nodes hold at a time. Further keys are polled in batches.
-	maxRefreshes  = 1_000            // In the background. Further stale values are returned without a refresh.
-	throttledFor  = 10 * time.Second // After a node has throttled a load, none runs without the cache.
-	overdueAfter  = 10 * time.Second // The nodes' default lease_seconds, for loads without a lease.
+	maxLeaseWaits = 64    // Requests that nodes hold at a time. Further keys are polled in batches.
+	maxRefreshes  = 1_000 // In the background. Further stale values are returned without a refresh.
 )
 
 // loads has what a client's callers of GetOrLoad share.
@@ -32,7 +32,7 @@ type loads struct {
 	cancel    context.CancelFunc
 	waits     semaphore
 	refreshes semaphore
-	throttled atomic.Pointer[time.Time]
+	brakes    outageBrakes
 	running   sync.WaitGroup
 	clock     atomic.Uint64 // Logical, since two times can be equal. A call that read a lower value began before the event.
 	mutex     sync.Mutex
@@ -49,6 +49,9 @@ type flight struct {
 	extraLoads int
 	done       chan struct{} // The outcome may be read once it is closed.
 	isFinished bool
+	callers    int             // Those that have joined it, and not left.
+	wanted     context.Context // Without a lease, it ends when the last of them leaves.
+	cancel     context.CancelFunc
 	outcome
 }
 
@@ -57,12 +60,19 @@ type outcome struct {
 	err          error
 	storedAt     uint64 // When the Set was sent that has stored it, by loads.clock.
 	isAbandoned  bool   // The loader's caller has left.
+	isBraked     bool   // The client's brake has let no loader run.
 	refutesEntry bool   // It is from a verification that has shown the cached entry to be stale.
 }
 
 // isLoaded reports whether the outcome is a value or an absence. No other is shared.
 func (o outcome) isLoaded() bool {
 	return !o.isAbandoned && (o.err == nil || errors.Is(o.err, ErrNotFound))
+}
+
+// hasReturned reports whether the loader has succeeded, even with a value that cannot be encoded.
+func (o outcome) hasReturned() bool {
+	_, isUnencodable := o.err.(*unencodable)
+	return isUnencodable || o.isLoaded()
 }
 
 // shared returns another caller's copy of a loaded outcome.
@@ -114,6 +124,7 @@ func newLoads(c *cluster, timeout time.Duration) *loads {
 	l := &loads{cluster: c, timeout: timeout, flights: map[string]*flight{}}
 	l.tooSlow = kind(codes.DeadlineExceeded, "", fmt.Sprintf("the loader took over %v (Config.LoadTimeout)", timeout))
 	l.waits, l.refreshes = make(semaphore, maxLeaseWaits), make(semaphore, maxRefreshes)
+	l.brakes = outageBrakes{cluster: c, byName: map[string]*list.Element{}}
 	l.life, l.cancel = context.WithCancel(c.life)
 	return l
 }
@@ -137,24 +148,45 @@ func (l *loads) start(key string) *flight {
 
 func (l *loads) add(key string, hasLease bool) *flight {
 	now := time.Now()
-	l.flights[key] = &flight{began: now, beganAt: l.clock.Add(1), hasLease: hasLease, overdue: now.Add(overdueAfter), done: make(chan struct{})}
+	l.flights[key] = &flight{began: now, beganAt: l.clock.Add(1), hasLease: hasLease, overdue: now.Add(brake.OverdueAfter), done: make(chan struct{})}
 	return l.flights[key]
 }
 
 // join returns the flight for a caller without a lease, and how long to wait for it. With 0, the caller must load.
-func (l *loads) join(key string, calledAt uint64, isInOutage bool) (*flight, time.Duration) {
+// It returns nil if there is none to wait for and admit refuses a load. Otherwise the caller must leave the flight.
+func (l *loads) join(key string, calledAt uint64, isInOutage bool, admit func() bool) (*flight, time.Duration) {
 	l.mutex.Lock()
 	defer l.mutex.Unlock()
 	f := l.flights[key]
 	if f == nil || f.beganAt <= calledAt && (f.hasLease || !isInOutage) {
-		return l.add(key, false), 0
+		if !admit() {
+			return nil, 0
+		}
+		f = l.add(key, false)
+		f.wanted, f.cancel = context.WithCancel(context.Background())
+		f.callers++
+		return f, 0
 	}
+	f.callers++
 	if left := time.Until(f.overdue); left > 0 {
 		return f, left
+	} else if !admit() {
+		return f, leaseWait
 	}
 	f.extraLoads++
-	f.overdue = time.Now().Add(overdueAfter << f.extraLoads)
+	f.overdue = time.Now().Add(brake.OverdueAfter << f.extraLoads)
 	return f, 0
+}
+
+// leave undoes a join. A flight without a lease stores nothing, so it ends with its last caller.
+func (l *loads) leave(key string, f *flight) {
+	l.mutex.Lock()
+	defer l.mutex.Unlock()
+	if f.callers--; f.callers == 0 && !f.hasLease {
+		if f.cancel(); l.flights[key] == f {
+			delete(l.flights, key)
+		}
+	}
 }
 
 // finish ends the flight with the outcome, unless it is nil or has ended.
@@ -181,17 +213,6 @@ func (l *loads) forgetPrefix(prefix string) {
 	l.mutex.Lock()
 	defer l.mutex.Unlock()
 	maps.DeleteFunc(l.flights, func(key string, _ *flight) bool { return strings.HasPrefix(key, prefix) })
-}
-
-func (l *loads) noteThrottling(failure *pb.LoadFailure) {
-	if failure.GetMayWait() {
-		l.throttled.Store(new(time.Now()))
-	}
-}
-
-func (l *loads) isThrottled() bool {
-	at := l.throttled.Load()
-	return at != nil && time.Since(*at) < throttledFor
 }
 
 // spawn starts a goroutine that close waits for. It returns false if the client is closed.

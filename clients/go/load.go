@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"runtime/debug"
 	"strconv"
 	"strings"
@@ -14,6 +15,7 @@ import (
 	"go.opentelemetry.io/otel/trace"
 	"google.golang.org/grpc/codes"
 
+	"cacheservice/internal/brake"
 	pb "cacheservice/v1"
 )
 
@@ -22,7 +24,7 @@ const (
 	maxFailureBytes = 1_024
 
 	firstRenewal  = 250 * time.Millisecond // A quarter of a short lease. Faster loads send no renewal.
-	slowFailure   = 500 * time.Millisecond // The nodes' default slow_failure_seconds, for loads without a lease.
+	firstPause    = 20 * time.Millisecond  // Of a caller that the client's brake holds back. It doubles up to leaseWait.
 	minPatience   = 20 * time.Millisecond  // Or else requests that are almost late would all go to the origin.
 	maxNestedWait = 10 * time.Second       // Of a loader for another load, which may be waiting for it in turn.
 )
@@ -52,7 +54,10 @@ type recentlyChanged struct{}
 // gets the cached value whatever happens, unless it proves stale. It is then logged and deleted.
 //
 // If the cluster fails, or does not respond within half of the caller's time, each process loads for itself, and stores
-// nothing.
+// nothing. An overloaded node is first asked again for all of Config.Timeout.
+//
+// While nearly all loads of a namespace fail slowly, a brake lets fewer run at a time, also without the cluster. A caller
+// that is held back waits for its turn. If it gives up, its error says why, and still matches that of its context.
 //
 // A loader's error goes only to its own caller, unless [StaleIfError] applies. After two slow failures in a row, the
 // others get [ErrLoadFailed]. A wait for others ends after Config.LoadTimeout.
@@ -79,7 +84,7 @@ func (c Cache[T]) GetOrLoad(ctx context.Context, key string, loader Loader[T], o
 		if round < 2 {
 			result = job.get(ctx)
 		} else { // The writer of the undecodable value is still active, for instance the previous version of this service.
-			result = job.alone(ctx)
+			result = job.lead(ctx, nil, nil)
 		}
 		if own, ok := result.err.(*unencodable); ok {
 			return *own.value.(*T), nil
@@ -144,14 +149,16 @@ func isInLoader(ctx context.Context) bool { return ctx.Value(loading{}) != nil }
 // load is one call of GetOrLoad, on encoded values.
 type load struct {
 	*loads
-	key      string
-	options  *options
-	loader   Loader[[]byte]
-	values   comparer
-	inLoader bool
-	calledAt uint64 // By loads.clock.
-	waitEnds time.Time
-	waited   *waitTime
+	key       string
+	options   *options
+	loader    Loader[[]byte]
+	values    comparer
+	inLoader  bool
+	calledAt  uint64 // By loads.clock.
+	waitEnds  time.Time
+	waited    *waitTime
+	heldBack  string    // Why nobody may load the key yet, if that is so.
+	freePlace freePlace // Set if its load has a place under the client's brake.
 
 	verification *pb.Verification // Under a lease for that, the loader fills it in.
 }
@@ -171,15 +178,28 @@ func (r reading) mustWait() bool {
 		r.awaited == pb.AwaitedLoad_AWAITED_LOAD_UNSPECIFIED && (r.failure == nil || r.failure.MayWait)
 }
 
-// get follows the table in docs/reference/client-protocol.md#leases.
+// get tries the cache again for as long as the client's brake holds the load back.
 func (l load) get(ctx context.Context) outcome {
 	l.calledAt, l.waitEnds = l.clock.Load(), time.Now().Add(l.timeout)
 	if l.inLoader {
 		l.waitEnds = time.Now().Add(min(l.timeout, maxNestedWait))
 	}
+	for pause := firstPause; ; pause = min(2*pause, leaseWait) {
+		if result := l.try(ctx); !result.isBraked {
+			return result
+		}
+		l.heldBack = braking
+		if l.await(ctx, l.life.Done(), pause/2+rand.N(pause/2)); !l.mayWait(ctx) {
+			return l.stopWaiting(ctx)
+		}
+	}
+}
+
+// try follows the table in docs/reference/client-protocol.md#leases.
+func (l load) try(ctx context.Context) outcome {
 	found, err := l.read(ctx)
 	for round, began := 0, time.Now(); err == nil && found.mustWait(); round++ {
-		l.noteThrottling(found.failure)
+		l.heldBack = found.failure.GetError()
 		// All who wait for a flight ask the node at the same moments, and so share that read.
 		if f := l.leased(l.key); f != nil && l.await(ctx, f.done, leaseWait-time.Since(f.began)%leaseWait) &&
 			f.isLoaded() && (l.calledAt < f.beganAt || l.calledAt < f.storedAt && !l.inLoader) {
@@ -189,14 +209,14 @@ func (l load) get(ctx context.Context) outcome {
 		if !l.mayWait(ctx) {
 			return l.stopWaiting(ctx)
 		}
-		found, err = l.poll(ctx, found.ticket, round)
+		found, err = l.poll(ctx, found, round)
 		l.waited.outer.add(began)
 	}
-	switch l.noteThrottling(found.failure); {
+	switch {
+	case err != nil && l.heldBack != "" && hasEnded(ctx):
+		return l.stopWaiting(ctx)
 	case err != nil && (ctx.Err() != nil || !isOutage(err)):
 		return outcome{err: err}
-	case err != nil && l.isThrottled():
-		return outcome{err: errThrottled}
 	case err != nil:
 		return l.withoutLease(ctx, true)
 	case found.lease.GetVerify():
@@ -222,10 +242,8 @@ func (l load) read(ctx context.Context) (reading, error) {
 	if l.cluster.isDown() && ctx.Err() == nil {
 		return reading{}, ErrUnavailable
 	}
-	ctx, cancel := context.WithTimeout(ctx, l.cluster.patience(ctx))
-	defer cancel()
 	read := call{key: l.key, kind: leasedGetColumns, inLoader: l.inLoader}
-	if err := l.cluster.execute(ctx, &read); err != nil {
+	if err := l.execute(ctx, l.cluster.patience(ctx), &read); err != nil {
 		return reading{}, err
 	}
 	columns, row := read.batch.response.GetGet(), read.row
@@ -235,8 +253,24 @@ func (l load) read(ctx context.Context) (reading, error) {
 	}, nil
 }
 
-// poll asks the node again, in one read for the callers with this ticket.
-func (l load) poll(ctx context.Context, ticket uint64, round int) (reading, error) {
+// execute gives a read the time patience, or the client's whole timeout if its node is only overloaded.
+func (l load) execute(caller context.Context, patience time.Duration, read *call) error {
+	began := time.Now()
+	ctx, cancel := context.WithTimeout(caller, patience)
+	defer cancel()
+	err := l.cluster.execute(ctx, read)
+	if patience >= l.cluster.timeout || !errors.Is(err, ErrOverloaded) {
+		return err
+	}
+	ctx, cancel = context.WithDeadline(caller, began.Add(l.cluster.timeout))
+	defer cancel()
+	read.batch = nil // An attempt in flight was given up, and its lease will be released.
+	return l.cluster.execute(ctx, read)
+}
+
+// poll asks the node again, in one read for the callers with this ticket. It returns last if it learns nothing new.
+func (l load) poll(ctx context.Context, last reading, round int) (reading, error) {
+	ticket := last.ticket
 	key := pollKey{l.key, ticket, l.inLoader}
 	entry, isShared := l.polls.LoadOrStore(key, &poll{sentAt: l.clock.Add(1), done: make(chan struct{})})
 	p := entry.(*poll)
@@ -252,7 +286,9 @@ func (l load) poll(ctx context.Context, ticket uint64, round int) (reading, erro
 		p.isAbandoned = hasEnded(ctx)
 		l.polls.Delete(key)
 		close(p.done)
-	case !l.await(ctx, p.done, l.timeout) || p.isAbandoned || p.found.lease != nil || p.err == nil && p.sentAt <= l.calledAt:
+	case !l.await(ctx, p.done, l.timeout) || p.isAbandoned || p.err == nil && p.sentAt <= l.calledAt:
+		return last, nil
+	case p.found.lease != nil:
 		return reading{outcome: pb.GetOutcome_GET_OUTCOME_MISS, ticket: ticket}, nil
 	case p.found.awaited == pb.AwaitedLoad_AWAITED_LOAD_FAILED:
 		return l.ask(ctx, ticket, 0) // Each load counts towards max_loads_per_second.
@@ -266,19 +302,31 @@ func (l load) poll(ctx context.Context, ticket uint64, round int) (reading, erro
 func (l load) ask(ctx context.Context, ticket uint64, wait time.Duration) (_ reading, err error) {
 	patience := max(l.cluster.patience(ctx), minAttempt)
 	wait = max(0, min(wait, patience/2))
-	ctx, cancel := context.WithTimeout(ctx, wait+patience)
-	defer cancel()
+	if deadline, ok := ctx.Deadline(); ok && time.Until(deadline) < wait+minAttempt {
+		wait = 0 // The deadline would end the unary call, which counts against the node.
+	}
+	if l.heldBack != "" {
+		patience = max(patience, l.cluster.timeout) // A late response must not let this caller pass.
+	}
 	request := &pb.GetRequest{Key: l.key, Lease: &pb.LeaseOptions{ShortFirst: true}, Ticket: ticket, InLoader: l.inLoader}
 	var r *pb.GetResponse
-	if wait > 0 && l.waits.tryAcquire() { // Thousands of unary calls would overload the node, which looks like an outage.
+	isUnary := wait > 0 && l.waits.tryAcquire() // Thousands of unary calls would overload the node.
+	if isUnary {
 		defer l.waits.release()
+		ctx, cancel := context.WithTimeout(ctx, wait+patience)
+		defer cancel()
 		request.Lease.WaitMs = uint32(wait.Milliseconds())
 		err = l.cluster.unary(ctx, l.key, wait, func(ctx context.Context, n *node) (err error) {
 			r, err = pb.NewCacheServiceClient(n.conn).Get(ctx, request)
 			return err
 		})
-	} else {
-		r, err = l.cluster.lookup(ctx, request)
+	}
+	if !isUnary || errors.Is(err, ErrOverloaded) { // In a batch, it is repeated until the timeout.
+		request.Lease.WaitMs = 0
+		read := call{key: l.key, operation: getOperation(request)}
+		if err = l.execute(ctx, wait+patience, &read); err == nil {
+			r = read.result().GetGet()
+		}
 	}
 	found := reading{r.GetOutcome(), r.GetValue(), nil, r.GetLoadFailure(), r.GetTicket(), r.GetAwaitedLoad()}
 	if len(r.GetLeaseToken()) > 0 {
@@ -293,11 +341,26 @@ func (l load) withoutLease(ctx context.Context, isInOutage bool) outcome {
 	if isInOutage {
 		awaited = 0
 	}
-	for awaited < 2 {
-		switch f, wait := l.join(l.key, l.calledAt, isInOutage); {
-		case wait == 0:
+	l.heldBack = ""
+	admit := func() (ok bool) {
+		if !isInOutage || l.inLoader {
+			return true
+		}
+		l.freePlace, ok = l.brakes.admit(l.key)
+		return ok
+	}
+	for began := time.Now(); awaited < 2; {
+		f, wait := l.join(l.key, l.calledAt, isInOutage, admit)
+		if f == nil {
+			return outcome{isBraked: true}
+		}
+		defer l.leave(l.key, f) // Not earlier, because the next round may wait for the same flight.
+		if wait == 0 {
 			return l.lead(ctx, nil, f)
-		case !l.await(ctx, f.done, wait) || f.isAbandoned:
+		}
+		isDone := l.await(ctx, f.done, wait)
+		switch l.waited.outer.add(began); {
+		case !isDone || f.isAbandoned:
 			if !l.mayWait(ctx) {
 				return l.stopWaiting(ctx)
 			}
@@ -305,12 +368,15 @@ func (l load) withoutLease(ctx context.Context, isInOutage bool) outcome {
 			return f.shared()
 		default:
 			awaited++
-			if _, ok := f.err.(*unencodable); !ok && time.Since(f.began) >= slowFailure {
+			if _, ok := f.err.(*unencodable); !ok && time.Since(f.began) >= brake.SlowFailure {
 				if slowFailures++; slowFailures == 2 {
 					return loadFailed(describe(f.err), 0)
 				}
 			}
 		}
+	}
+	if !admit() {
+		return outcome{isBraked: true}
 	}
 	return l.lead(ctx, nil, nil)
 }
@@ -327,20 +393,20 @@ func (l load) mayWait(ctx context.Context) bool {
 }
 
 func (l load) stopWaiting(ctx context.Context) outcome {
-	if err := l.interrupted(ctx); err != nil {
-		return outcome{err: err}
-	} else if l.inLoader {
-		return l.alone(ctx)
+	err := l.interrupted(ctx)
+	switch {
+	case err != nil:
+	case !l.inLoader:
+		err = kind(codes.DeadlineExceeded, "", fmt.Sprintf("no value was loaded within %v (Config.LoadTimeout)", l.timeout))
+	case l.heldBack == "":
+		return l.lead(ctx, nil, nil)
+	default:
+		err = ErrLoadFailed
 	}
-	return outcome{err: kind(codes.DeadlineExceeded, "", fmt.Sprintf("no value was loaded within %v (Config.LoadTimeout)", l.timeout))}
-}
-
-// alone loads a value for this caller only, unless the nodes have been protecting the origin.
-func (l load) alone(ctx context.Context) outcome {
-	if l.isThrottled() {
-		return outcome{err: errThrottled}
+	if l.heldBack != "" {
+		err = fmt.Errorf("%w (the key's load was held back: %s)", err, l.heldBack)
 	}
-	return l.lead(ctx, nil, nil)
+	return outcome{err: err}
 }
 
 // refresh returns a new value if this caller has the lease and can load one, and otherwise the cached one.
@@ -354,7 +420,7 @@ func (l load) refresh(ctx context.Context, lease *pb.LeaseAt, cached outcome) ou
 		if ctx.Err() == context.Canceled {
 			return outcome{err: ctx.Err()}
 		}
-		if _, ok := result.err.(*unencodable); ok || result.isLoaded() {
+		if result.hasReturned() {
 			return result
 		}
 	}
@@ -378,8 +444,15 @@ func (l load) lead(ctx context.Context, lease *pb.LeaseAt, f *flight) outcome {
 	if !l.options.inBackground {
 		return l.runLoader(ctx, lease, f)
 	}
-	ended := make(chan outcome, 1)
-	go func(ctx context.Context) { ended <- l.runLoader(ctx, lease, f) }(detached(ctx))
+	background, ended := detached(ctx), make(chan outcome, 1)
+	if f != nil && !f.hasLease {
+		background = trace.ContextWithSpan(f.wanted, trace.SpanFromContext(ctx))
+	} else if lease == nil { // Its value is not stored, so it ends with this call.
+		var cancel context.CancelFunc
+		background, cancel = context.WithCancel(background)
+		defer cancel()
+	}
+	go func() { ended <- l.runLoader(background, lease, f) }()
 	select {
 	case result := <-ended:
 		return result
@@ -395,15 +468,24 @@ func (l load) runLoader(caller context.Context, lease *pb.LeaseAt, f *flight) (r
 	ctx, cancel := l.loaderContext(caller, lease)
 	defer cancel()
 	traced, loaded, ended := detached(caller), make(chan outcome), make(chan outcome, 1)
+	running, markReturned := context.WithCancel(l.life) // A closed client could not report the loader's end.
+	defer markReturned()
 	if !l.spawn(func() {
-		result := l.supervise(ctx, traced, lease, loaded)
+		result, stillLoading := l.supervise(ctx, running, traced, lease, loaded)
 		l.finish(l.key, f, result)
-		ended <- result
+		if ended <- result; stillLoading {
+			<-running.Done()
+			l.cluster.sendRelease(traced, l.releaseRequest(lease, false))
+		}
 	}) {
 		l.finish(l.key, f, outcome{isAbandoned: true})
 		return outcome{err: ErrClosed}
 	}
-	if result.data, result.err = l.callLoader(ctx); hasEnded(ctx) || !send(ctx, loaded, result) {
+	result.data, result.err = l.callLoader(ctx)
+	if markReturned(); l.freePlace != nil {
+		l.freePlace(time.Duration(l.waited.total.Load()), result.hasReturned() && !hasEnded(ctx))
+	}
+	if hasEnded(ctx) || !send(ctx, loaded, result) {
 		if err := l.interrupted(caller); err != nil {
 			return outcome{err: err}
 		}
@@ -438,11 +520,12 @@ func (l load) loaderContext(ctx context.Context, lease *pb.LeaseAt) (context.Con
 	return ctx, func() { stop(); cancel() }
 }
 
-// supervise renews the lease until the loader has returned or its context has ended. It then fills or releases it.
+// supervise renews the lease until the loader has returned or its context has ended. It then fills or releases it,
+// and reports whether it has told the node that the loader is still running.
 //
 // Renewals go on after a refusal, which may only mean that the key's primary was unreachable. The pauses double, and
 // no renewal waits for an earlier one, so a short lease survives the loss of the first.
-func (l load) supervise(loaderContext, ctx context.Context, lease *pb.LeaseAt, loaded <-chan outcome) outcome {
+func (l load) supervise(loaderContext, running, ctx context.Context, lease *pb.LeaseAt, loaded <-chan outcome) (outcome, bool) {
 	began, longest := time.Now(), time.Duration(max(lease.GetLeaseMs(), 3))*time.Millisecond/3
 	for age, pause := time.Duration(0), min(firstRenewal, longest); ; pause = min(age, longest) {
 		var renewal <-chan time.Time
@@ -455,16 +538,36 @@ func (l load) supervise(loaderContext, ctx context.Context, lease *pb.LeaseAt, l
 			operation := &pb.KeyOperation{Operation: &pb.KeyOperation_Renew{Renew: &pb.HeldLease{Key: l.key, LeaseToken: lease.Token}}}
 			go l.cluster.execute(ctx, &call{key: l.key, operation: operation})
 		case result := <-loaded:
-			return l.end(ctx, lease, result, time.Since(began))
+			return l.end(ctx, lease, result, time.Since(began)), false
 		case <-loaderContext.Done():
-			if context.Cause(loaderContext) == l.tooSlow {
-				return l.end(ctx, lease, outcome{err: l.tooSlow}, l.timeout)
-			} else if lease != nil {
-				l.cluster.release(ctx, l.key, lease.Token)
+			result, stillLoading := outcome{err: l.tooSlow}, running.Err() == nil
+			if context.Cause(loaderContext) != l.tooSlow {
+				result = outcome{err: loaderContext.Err(), isAbandoned: true}
 			}
-			return outcome{err: loaderContext.Err(), isAbandoned: true}
+			if lease == nil {
+				return result, false
+			}
+			return l.release(ctx, lease, result, stillLoading), stillLoading
 		}
 	}
+}
+
+func (l load) releaseRequest(lease *pb.LeaseAt, stillLoading bool) *pb.ReleaseLeaseRequest {
+	waited := time.Duration(l.waited.total.Load())
+	return &pb.ReleaseLeaseRequest{Key: l.key, LeaseToken: lease.Token, WaitedMs: uint32(waited.Milliseconds()), StillLoading: stillLoading}
+}
+
+// release ends the lease of a load that has failed or was abandoned. After a failure, the node may offer an old value.
+func (l load) release(ctx context.Context, lease *pb.LeaseAt, result outcome, stillLoading bool) outcome {
+	request := l.releaseRequest(lease, stillLoading)
+	if !result.isAbandoned {
+		l.cluster.log.WarnContext(ctx, "cacheservice: a loader failed", "error", result.err)
+		request.Error, request.Tags = describe(result.err), l.options.tags
+	}
+	if old := l.cluster.sendRelease(ctx, request).GetFallback(); old != nil && !result.isAbandoned {
+		return outcomeOf(old.Outcome, old.Value)
+	}
+	return result
 }
 
 // end stores the loader's result, or reports its failure or its verification.
@@ -477,13 +580,7 @@ func (l load) end(ctx context.Context, lease *pb.LeaseAt, result outcome, took t
 		l.notStored(ctx, lease, result.err, false)
 		return result
 	case !result.isLoaded():
-		l.cluster.log.WarnContext(ctx, "cacheservice: a loader failed", "error", result.err)
-		failure := &pb.ReleaseLeaseRequest{Key: l.key, LeaseToken: lease.Token, Error: describe(result.err), Tags: l.options.tags}
-		failure.WaitedMs = uint32(time.Duration(l.waited.total.Load()).Milliseconds())
-		if old := l.cluster.sendRelease(ctx, failure).GetFallback(); old != nil {
-			return outcomeOf(old.Outcome, old.Value)
-		}
-		return result
+		return l.release(ctx, lease, result, false)
 	case lease.Verify:
 		return l.report(ctx, lease, result)
 	case result.err != nil:

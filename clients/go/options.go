@@ -47,8 +47,8 @@ func Tags(tags ...string) Option {
 }
 
 // InBackground lets the loader of a GetOrLoad outlive its call, in a goroutine of its own. No caller then waits for a
-// refresh, and a load goes on if its caller gives up. The loader must use nothing that belongs to the request, and
-// its context has none of the caller's values but the trace.
+// refresh, and a load goes on if its caller gives up, unless it cannot be stored and no other caller waits for it. The
+// loader must use nothing that belongs to the request, and its context has none of the caller's values but the trace.
 func InBackground() Option { return func(o *options) { o.inBackground = true } }
 
 // IfAbsent makes Set fail with [ErrConflict] if the key has an entry.

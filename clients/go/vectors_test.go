@@ -1,15 +1,18 @@
 package cacheservice_test
 
 import (
+	"cmp"
 	"encoding/hex"
 	"encoding/json"
 	"os"
 	"testing"
+	"time"
 
 	"google.golang.org/protobuf/encoding/protojson"
 
 	. "cacheservice"
 	"cacheservice/cachetest"
+	"cacheservice/internal/brake"
 	"cacheservice/internal/ring"
 	pb "cacheservice/v1"
 )
@@ -75,5 +78,39 @@ func TestValueVectors(t *testing.T) {
 	for _, v := range vectors.JSON {
 		write(raw, v.Stored)
 		f.equal(must(Typed[any](f.client).Get(f.ctx, f.key)), v.Value)
+	}
+}
+
+func TestBrakeVectors(t *testing.T) {
+	var vectors struct {
+		Stories []struct {
+			Name  string
+			Steps []struct {
+				Do                    string
+				At, Limit             float64
+				First, Last, Admitted int
+			}
+		}
+	}
+	f := fixture{T: t}
+	f.is(json.Unmarshal(must(os.ReadFile("../conformance/vectors/brake.json")), &vectors), nil)
+	f.equal(len(vectors.Stories) > 0, true)
+	for _, story := range vectors.Stories {
+		b, places := brake.New(time.UnixMilli(0)), map[int]*brake.Place{}
+		for _, step := range story.Steps {
+			now, admitted := time.UnixMilli(int64(step.At*1_000)), 0
+			for load := step.First; load <= step.Last; load++ {
+				if step.Do == "begin" {
+					if places[load] = b.Begin(now); places[load] != nil {
+						admitted++
+					}
+				} else if places[load] != nil {
+					b.End(places[load], now, 0, step.Do == "return")
+				}
+			}
+			if admitted != step.Admitted || b.Limit(now) != cmp.Or(step.Limit, brake.Unlimited) {
+				t.Errorf("%s: admitted %d with the limit %v, want %+v", story.Name, admitted, b.Limit(now), step)
+			}
+		}
 	}
 }

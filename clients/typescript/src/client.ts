@@ -113,6 +113,7 @@ export class Cache<T = unknown> {
    * processes, one runs its loader and the others wait; if its signal aborts, one of them loads instead. One caller
    * refreshes a stale value, and the others get it meanwhile. While no node responds, each process loads for itself.
    * In a namespace with the setting `verify`, the loader also runs for a share of the hits, to find stale values.
+   * While nearly all loads of a namespace fail slowly, a brake lets fewer run at a time, and the other callers wait.
    *
    * Rejects with its own loader's error, with a LoadFailedError after two slow failures of others, or with a
    * DeadlineExceededError after `waitMs`. A value that cannot be cached is returned, and reported to `onError`.

@@ -78,6 +78,10 @@ export class Cluster {
     return this.connections.every((connection) => connection.isDown);
   }
 
+  get unbrakedKeys(): Topology["unbrakedKeys"] {
+    return this.#topology?.unbrakedKeys;
+  }
+
   /** Returns the key's primary if it is healthy, or else the best open connection: any node forwards any key. */
   choose(key: string, tried: Set<string> | undefined, now: number): Connection | undefined {
     const primary = this.#connections.get(this.#ring?.primary(key)?.address ?? "");

@@ -82,8 +82,13 @@ export class Connection {
     return this.isOpen && !this.#isSilent;
   }
 
+  /** Whether the node is up, but has no room for the stream. */
+  get isRefused(): boolean {
+    return !this.isOpen && this.error?.reason === "OVERLOADED";
+  }
+
   get isDown(): boolean {
-    return !this.isOpen && this.#failures >= FAILURES_UNTIL_DOWN;
+    return !this.isOpen && !this.isRefused && this.#failures >= FAILURES_UNTIL_DOWN;
   }
 
   get isIdle(): boolean {

@@ -60,7 +60,7 @@ export class DeadlineExceededError extends CacheError {
   static override readonly reason = "DEADLINE_EXCEEDED";
 }
 
-/** Two loads of other callers failed slowly, or the namespace throttles loads. See `metadata.retry_after_ms`. */
+/** Two loads of other callers failed slowly, or a load within a loader was held back. See `metadata.retry_after_ms`. */
 export class LoadFailedError extends CacheError {
   static override readonly reason = "LOAD_FAILED";
 }

@@ -5,6 +5,7 @@ import { performance } from "node:perf_hooks";
 import { clearTimeout, setImmediate, setTimeout } from "node:timers";
 import { inspect } from "node:util";
 import { abortable, backoff, onAbort, sleep, within } from "./abort.js";
+import { OutageBrakes, OVERDUE_MS, SLOW_FAILURE_MS, type FreePlace } from "./brake.js";
 import { Effect, hasValue, leasedRead, type Lease, type LeasedRead, type Scope } from "./call.js";
 import { invalid } from "./checks.js";
 import {
@@ -24,9 +25,6 @@ import { verify } from "./verify.js";
 const MAX_LONG_POLLS = 64;
 const MAX_POLL_MS = 1000;
 const MAX_POLL_PAUSE_MS = 500;
-/** The nodes' default slow_failure_seconds and lease_seconds, for loads without a lease. */
-const [SLOW_FAILURE_MS, OVERDUE_MS] = [500, 10_000];
-const MAX_THROTTLED_MS = 10_000;
 /** The longest wait of a loader for another load, which may be waiting for it in turn. It then loads that value too. */
 const MAX_NESTED_WAIT_MS = 10_000;
 /** With this many loads in progress, stale values are not refreshed in the background. */
@@ -34,6 +32,10 @@ const MAX_LOADS_FOR_REFRESH = 1000;
 /** A quarter of a short lease. Faster loads send no renewal. */
 const FIRST_RENEWAL_MS = 250;
 const MAX_ERROR_BYTES = 1024;
+const BRAKING =
+  "the cache does not respond, and loads of its namespace keep failing slowly, so the brake lets fewer run at a time";
+/** The result of a caller that the client's brake has not let load. */
+const BRAKED = Symbol();
 
 /**
  * Loads a value from its origin; null or undefined means that there is none. The signal aborts with the caller's,
@@ -69,6 +71,14 @@ export interface Job<T> {
   began: number;
   /** How long its loader has waited for other loads, and until when. */
   waited?: { ms: number; until: number };
+  /** Why nobody may load the key yet, if that is so. */
+  heldBack?: string;
+  /** Set if its load has a place under the client's brake. */
+  freePlace?: FreePlace;
+  /** Aborts when nobody wants its load any more. */
+  unwanted?: AbortSignal;
+  /** Set while its loader runs, even after it was told to stop. Resolves when it has ended. */
+  loading?: Promise<void>;
   /** The loader's result, from before it is stored. */
   loaded?: Loaded;
   /** The cached entry, if the load only verifies it. No other caller shares such a load. */
@@ -89,10 +99,16 @@ class Flight {
   readonly began = performance.now();
   overdueAt = this.began + OVERDUE_MS;
   extraLoads = 0;
+  /** The callers without a lease that run it or wait for it. */
+  callers = 0;
+  /** Without a lease it stores nothing, so this aborts when the last of them has gone. */
+  readonly unwanted?: AbortController;
   end!: (outcome: { shared?: Loaded; error?: string; isAbandoned?: boolean }) => void;
   readonly ended = new Promise<Parameters<Flight["end"]>[0]>((resolve) => (this.end = resolve));
 
-  constructor(readonly hasLease: boolean) {}
+  constructor(readonly hasLease: boolean) {
+    if (!hasLease) this.unwanted = new AbortController();
+  }
 }
 
 /** The jobs of any client within whose loaders the present code runs, as far as they are in `calling`. */
@@ -122,7 +138,10 @@ export class Loads {
   readonly #latest = new Map<string, Flight>();
   readonly #running = new Set<Promise<Loaded>>();
   readonly #polls = new Map<string, Promise<{ sentAt: number; read?: LeasedRead }>>();
-  #throttledUntil = 0;
+  readonly #brakes = new OutageBrakes((namespace) => {
+    const why = "the cache does not respond, and loads keep failing slowly";
+    this.onError(new LoadFailedError(`braking the namespace ${inspect(namespace)}: ${why}`));
+  });
 
   constructor(
     private readonly router: Router,
@@ -133,13 +152,29 @@ export class Loads {
   }
 
   async get<T>(job: Job<T>): Promise<T | undefined> {
-    const { key, values } = job;
-    if (job.inLoader && enclosingJobs().some((each) => each.key === key && calling.get(each) === this)) {
+    if (job.inLoader && enclosingJobs().some((each) => each.key === job.key && calling.get(each) === this)) {
       throw new FailedPreconditionError("a loader reads the key that it is loading", { reason: "RECURSIVE_LOAD" });
     }
+    try {
+      for (let round = 1; ; round++) {
+        const result = await this.#try(job);
+        if (result !== BRAKED) return result;
+        job.heldBack = BRAKING;
+        const pauseMs = Math.max(0, Math.min(backoff(round, MAX_POLL_MS), waitLeft(job)));
+        await abortable(sleep(pauseMs, this.closed), job.scope.signal);
+        if (waitLeft(job) <= 0) return await this.#stopWaiting(job);
+      }
+    } catch (error) {
+      throw explained(job, error);
+    }
+  }
+
+  async #try<T>(job: Job<T>): Promise<T | undefined | typeof BRAKED> {
+    const { key, values } = job;
     let hasRemoved = false;
     let read = await this.#read(job); // Undefined while the cache cannot be used.
     for (let round = 0; read; round++) {
+      job.heldBack = mustWait(read) ? read.failure?.error : undefined;
       const lease = claim(read);
       const value = values.tryDecode(read.data);
       if (read.found && (value !== undefined || !read.data)) {
@@ -157,7 +192,7 @@ export class Loads {
       else if (read.awaited) return this.#withoutLease(job, false);
       else if (!mustWait(read)) throw loadFailed(read.failure!);
       else if (waitLeft(job) <= 0) return this.#stopWaiting(job);
-      else read = await asWait(this.#waitForOthers(job, read.ticket, round));
+      else read = await asWait(this.#waitForOthers(job, read, round));
     }
     return this.#withoutLease(job, true);
   }
@@ -175,25 +210,15 @@ export class Loads {
 
   #read({ key, scope, inLoader }: Job<unknown>): Promise<LeasedRead | undefined> {
     const read = this.router.submit<LeasedRead>(key, { kind: "lease", inLoader }, Effect.None, scope);
-    return read.then(this.#noteThrottling, this.#bypass);
+    return read.catch(this.#bypass);
   }
 
-  readonly #noteThrottling = (read: LeasedRead): LeasedRead => {
-    if (read.failure?.mayWait) this.#throttledUntil = performance.now() + MAX_THROTTLED_MS;
-    return read;
-  };
-
-  /** Lets a caller load without the cache after an outage, unless the nodes have been protecting the origin. */
+  /** Lets a caller load without the cache after an outage. */
   readonly #bypass = (cause: unknown): undefined => {
     this.closed.throwIfAborted();
     if (!isOutage(cause)) throw cause;
-    this.#refuseIfThrottled(cause);
     this.onError(new UnavailableError(`loading without the cache: ${cause.message}`, { cause }));
   };
-
-  #refuseIfThrottled(cause?: unknown): void {
-    if (performance.now() < this.#throttledUntil) throw new LoadFailedError("loads are throttled", { cause });
-  }
 
   #addFlight(key: string, hasLease: boolean): Flight {
     const flight = new Flight(hasLease);
@@ -202,7 +227,8 @@ export class Loads {
   }
 
   /** Waits for about a second at most: for a load in this process, or else in a read. */
-  async #waitForOthers(job: Job<unknown>, ticket: bigint | undefined, round: number): Promise<LeasedRead | undefined> {
+  async #waitForOthers(job: Job<unknown>, last: LeasedRead, round: number): Promise<LeasedRead | undefined> {
+    const { ticket } = last;
     const flight = this.#latest.get(job.key);
     if (flight?.hasLease) {
       // All who wait for it ask the node at the same moments, and so share that read.
@@ -216,7 +242,7 @@ export class Loads {
     const poll = joined ?? this.#poll(job, ticket, round).finally(() => this.#polls.delete(name));
     this.#polls.set(name, poll);
     const polled = await waitFor(job, poll);
-    if (!polled || (polled.read && polled.sentAt <= job.began)) return { found: false, ticket };
+    if (!polled || (polled.read && polled.sentAt <= job.began)) return last;
     // After a failure, each caller's load counts towards max_loads_per_second.
     const asksAgain = joined && polled.read?.awaited === pb.AwaitedLoad.FAILED;
     return asksAgain ? abortable(this.#ask(job, ticket, false), job.scope.signal) : polled.read;
@@ -235,13 +261,16 @@ export class Loads {
   async #ask(job: Job<unknown>, ticket: bigint | undefined, isLong: boolean): Promise<LeasedRead | undefined> {
     const [{ key, inLoader }, scope] = [job, { traceparent: job.scope.traceparent }];
     const get = pb.GetRequest.create({ key, ticket, inLoader, lease: { shortFirst: true } });
+    const inBatch = () => this.router.operation(key, { get }, Effect.None, scope).then((result) => result.get);
     const asked = isLong
-      ? this.router.unary<pb.GetResponse>(key, Effect.None, scope, (stub, ...rest) => {
-          const waitMs = Math.min(MAX_POLL_MS, waitLeft(job), (rest[1].deadline - Date.now()) / 2);
-          get.lease!.waitMs = Math.max(0, Math.ceil(waitMs));
-          stub.get(get, ...rest);
-        })
-      : this.router.operation(key, { get }, Effect.None, scope).then((result) => result.get);
+      ? this.router
+          .unary<pb.GetResponse>(key, Effect.None, scope, (stub, ...rest) => {
+            const waitMs = Math.min(MAX_POLL_MS, waitLeft(job), (rest[1].deadline - Date.now()) / 2);
+            stub.get({ ...get, lease: { ...get.lease!, waitMs: Math.max(0, Math.ceil(waitMs)) } }, ...rest);
+          })
+          // In a batch, it is repeated until the timeout.
+          .catch((error: CacheError) => (error.reason === "OVERLOADED" ? inBatch() : Promise.reject(error)))
+      : inBatch();
     const response = await asked.catch(this.#bypass);
     if (!response) return undefined;
     const { loadFailure: failure, awaitedLoad: awaited, leaseToken: token, leaseMs, recentlyChanged } = response;
@@ -249,22 +278,48 @@ export class Loads {
     const read = { ...leasedRead(response.outcome, response.value), failure, awaited, lease, ticket: response.ticket };
     // By then a caller has claimed the lease, unless all have left.
     if (lease) setImmediate(() => claim(read) && this.router.onUnwantedLease(key, token));
-    return this.#noteThrottling(read);
+    return read;
   }
 
   /** Applies the nodes' rules to the callers in this process. Outside an outage, they have waited for a load already. */
-  async #withoutLease<T>(job: Job<T>, isInOutage: boolean): Promise<T | undefined> {
+  async #withoutLease<T>(job: Job<T>, isInOutage: boolean): Promise<T | undefined | typeof BRAKED> {
+    const joined = new Set<Flight>();
+    job.heldBack = undefined;
+    try {
+      return await this.#shareLoads(job, isInOutage, (flight) => {
+        if (!joined.has(flight)) flight.callers++;
+        joined.add(flight);
+        return flight;
+      });
+    } finally {
+      for (const flight of joined) {
+        if (--flight.callers || !flight.unwanted) continue;
+        if (this.#latest.get(job.key) === flight) this.#latest.delete(job.key);
+        flight.unwanted.abort(job.scope.signal?.reason);
+      }
+    }
+  }
+
+  async #shareLoads<T>(
+    job: Job<T>,
+    isInOutage: boolean,
+    join: (flight: Flight) => Flight,
+  ): Promise<T | undefined | typeof BRAKED> {
+    const admit = () =>
+      !isInOutage || job.inLoader || (job.freePlace = this.#brakes.admit(job.key, this.router.cluster.unbrakedKeys));
     for (let awaited = isInOutage ? 0 : 1, slowFailures = 0; awaited < 2;) {
       const [flight, now] = [this.#latest.get(job.key), performance.now()];
       if (!flight || (flight.began <= job.began && (flight.hasLease || !isInOutage))) {
-        return this.#lead(job, undefined, this.#addFlight(job.key, false));
+        return admit() ? this.#lead(job, undefined, join(this.#addFlight(job.key, false))) : BRAKED;
       }
-      if (now >= flight.overdueAt) {
+      join(flight);
+      const isOverdue = now >= flight.overdueAt;
+      if (isOverdue && admit()) {
         flight.overdueAt = now + OVERDUE_MS * 2 ** ++flight.extraLoads;
         return this.#lead(job, undefined, flight);
       }
       if (waitLeft(job) <= 0) return this.#stopWaiting(job);
-      const outcome = await waitFor(job, flight.ended, flight.overdueAt - now);
+      const outcome = await asWait(waitFor(job, flight.ended, isOverdue ? MAX_POLL_MS : flight.overdueAt - now));
       if (!outcome || outcome.isAbandoned) continue;
       const { shared, error } = outcome;
       const value = job.values.tryDecode(shared?.data);
@@ -274,14 +329,14 @@ export class Loads {
       }
       awaited++;
     }
-    return this.#lead(job);
+    return admit() ? this.#lead(job) : BRAKED;
   }
 
   #stopWaiting<T>(job: Job<T>): Promise<T | undefined> {
     if (!job.inLoader || job.waitMs < MAX_NESTED_WAIT_MS) {
-      throw new DeadlineExceededError(`no value was loaded within waitMs, ${job.waitMs}`);
+      throw new DeadlineExceededError(`no value was loaded within waitMs, ${job.waitMs}${whyHeldBack(job)}`);
     }
-    this.#refuseIfThrottled();
+    if (job.heldBack) throw new LoadFailedError(`no value was loaded${whyHeldBack(job)}`);
     return this.#lead(job);
   }
 
@@ -324,6 +379,8 @@ export class Loads {
 
   #start<T>(job: Job<T>, lease?: Lease, flight?: Flight): Promise<Loaded> {
     const { key } = job;
+    if (!job.background) job.unwanted = job.scope.signal;
+    else if (!lease) job.unwanted = flight?.unwanted?.signal ?? job.scope.signal;
     const stopRenewing = lease && this.#keepRenewing(key, lease);
     const load = this.#load(job, lease).finally(() => {
       stopRenewing?.();
@@ -339,8 +396,8 @@ export class Loads {
   }
 
   /** Whether the loader may have failed only because its caller is gone. The next caller then loads. */
-  #isAbandoned({ scope, background }: Job<unknown>): boolean {
-    return this.closed.aborted || (!background && scope.signal?.aborted === true);
+  #isAbandoned({ unwanted }: Job<unknown>): boolean {
+    return this.closed.aborted || unwanted?.aborted === true;
   }
 
   /** The pauses double, so a short lease survives the loss of the first renewal. Returns a function that stops. */
@@ -382,16 +439,27 @@ export class Loads {
     const { loader, loadTimeoutMs } = job;
     const controller = new AbortController();
     const { signal } = controller;
-    const causes = job.scope.signal && !job.background ? [this.closed, job.scope.signal] : [this.closed];
+    const causes = job.unwanted ? [this.closed, job.unwanted] : [this.closed];
     const subscriptions = causes.map((cause) => onAbort(cause, () => controller.abort(cause.reason)));
     const expire = () => controller.abort(new DeadlineExceededError(`the loader took over ${loadTimeoutMs} ms`));
     const timer = setTimeout(expire, loadTimeoutMs);
     const jobs = [...enclosingJobs(), job];
     calling.set(job, this);
+    const end = (hasReturned: boolean) => {
+      job.loading = undefined;
+      job.freePlace?.(job.waited?.ms ?? 0, hasReturned && !signal.aborted);
+    };
+    let result;
     try {
       signal.throwIfAborted();
-      return await abortable(Promise.resolve(enclosing.run(jobs, loader, signal, context)), signal);
+      result = Promise.resolve(enclosing.run(jobs, loader, signal, context));
+      job.loading = result.then(
+        () => end(true),
+        () => end(false),
+      );
+      return await abortable(result, signal);
     } finally {
+      if (!result) end(false);
       clearTimeout(timer);
       for (const unsubscribe of subscriptions) unsubscribe();
       calling.delete(job);
@@ -427,24 +495,31 @@ export class Loads {
 
   /** Ends a failed load. Returns a stale entry if the node offers one, and otherwise throws the loader's error. */
   async #release(job: Job<unknown>, lease: Lease | undefined, error: unknown): Promise<Loaded> {
-    const { key, scope, values, verified } = job;
-    if (lease && this.#isAbandoned(job)) this.router.onUnwantedLease(key, lease.token);
+    const { scope, values, verified } = job;
+    if (lease && this.#isAbandoned(job)) void this.#sendRelease(job, lease);
     else if (lease) {
-      const { tags } = job.entry;
-      const release = pb.ReleaseLeaseRequest.create({ key, leaseToken: lease.token, error: describe(error), tags });
-      release.waitedMs = Math.floor(job.waited?.ms ?? 0);
-      const result = await this.router.operation(key, { release }, Effect.None).catch(() => undefined);
-      const fallback = verified ? undefined : result?.release?.fallback;
+      const response = await this.#sendRelease(job, lease, { error: describe(error), tags: job.entry.tags });
+      const fallback = verified ? undefined : response?.fallback;
       const read = fallback && leasedRead(fallback.outcome, fallback.value);
       if (read?.found && (!read.data || values.tryDecode(read.data) !== undefined)) {
         this.#report("serving a stale value, because its loader failed", error);
         return read;
       }
     }
-    if (scope.signal?.aborted && error !== scope.signal.reason) {
+    if (scope.signal?.aborted && error !== scope.signal.reason && error !== job.unwanted?.reason) {
       this.#report("a loader failed after its caller had left", error);
     }
     throw error;
+  }
+
+  /** Releases a lease. If its loader is still running, it does so again later, which frees its place on the node. */
+  async #sendRelease({ key, loading, waited }: Job<unknown>, lease: Lease, failure?: Partial<pb.ReleaseLeaseRequest>) {
+    const stillLoading = loading && !this.closed.aborted; // A closed client could not report the loader's end.
+    const waitedMs = Math.floor(waited?.ms ?? 0);
+    const release = pb.ReleaseLeaseRequest.create({ key, leaseToken: lease.token, waitedMs, stillLoading, ...failure });
+    const result = await this.router.operation(key, { release }, Effect.None).catch(() => undefined);
+    if (stillLoading) void loading.then(() => this.router.onUnwantedLease(key, lease.token, { waitedMs }));
+    return result?.release;
   }
 
   #report(message: string, cause: unknown): void {
@@ -474,6 +549,19 @@ function waitLeft({ began, waitMs, inLoader }: Job<unknown>): number {
 /** Returns undefined after `maxMs`, or at the end of the job's wait. */
 function waitFor<T>(job: Job<unknown>, promise: Promise<T>, maxMs = Infinity): Promise<T | undefined> {
   return abortable(within(promise, Math.min(maxMs, waitLeft(job))), job.scope.signal);
+}
+
+function whyHeldBack({ heldBack }: Job<unknown>): string {
+  return heldBack ? ` (the key's load was held back: ${heldBack})` : "";
+}
+
+/**
+ * Returns a copy of a signal's standard reason that says why the caller was held back. Other calls may share the
+ * reason itself. One that the application has chosen stays as it is, because it may be compared.
+ */
+function explained(job: Job<unknown>, cause: unknown): unknown {
+  if (!job.heldBack || !(cause instanceof DOMException)) return cause;
+  return Object.assign(new DOMException(cause.message + whyHeldBack(job), cause.name), { cause });
 }
 
 function hasTimedOut({ scope }: Job<unknown>): boolean {

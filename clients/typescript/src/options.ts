@@ -91,7 +91,8 @@ export interface LoadOptions extends WriteOptions {
   /** How long to wait for other callers' loads: up to a day, by default a minute. */
   waitMs?: number;
   /**
-   * Lets the loader outlive this call. No caller then waits for a refresh, and a load goes on if `signal` aborts.
+   * Lets the loader outlive this call. No caller then waits for a refresh, and a load goes on if `signal` aborts,
+   * unless it cannot be stored and no other caller waits for it.
    * The loader must use nothing that belongs to the request, such as its transaction.
    */
   background?: boolean;

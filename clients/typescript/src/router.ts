@@ -14,6 +14,10 @@ import { INCONCLUSIVE, isOutage, RETRYABLE } from "./status.js";
 /** The interval at which deadlines are checked while there are calls. It saves a timer for each call. */
 const CHECK_MS = 20;
 const MAX_RETRY_PAUSE_MS = 200;
+/** The pause before a read is repeated, if an overloaded node names none. */
+const RETRY_AFTER_MS = 100;
+/** With less time, a repeated read would expire, and make an overloaded node look unreachable. */
+const MIN_ATTEMPT_MS = 100;
 
 export interface RouterSettings extends ClusterSettings {
   maxPendingBytes: number;
@@ -118,7 +122,12 @@ export class Router implements Listener {
     if (call instanceof Repeat) return call.reject(error);
     if (error.metadata.clock_id) call.isDryRun = false;
     const isResend = error.metadata.resend || error.metadata.clock_id || error.reason === "ANSWER_TOO_LARGE";
-    if (!isResend) {
+    if (error.reason === "OVERLOADED" && call.effect === Effect.None && call.request.kind !== "unary") {
+      // The caller of a read would otherwise query the origin.
+      const pauseMs = Number(error.metadata.retry_after_ms) || RETRY_AFTER_MS;
+      const resumesAt = performance.now() + pauseMs * (1 + Math.random() / 2);
+      call.pausedUntil = resumesAt < call.deadline - MIN_ATTEMPT_MS ? resumesAt : call.deadline;
+    } else if (!isResend) {
       if (!RETRYABLE.has(error.reason) && !(call.isInDoubt && error.reason === "OVERLOADED")) {
         return this.#fail(call, error);
       }
@@ -141,7 +150,7 @@ export class Router implements Listener {
     this.#route(call, performance.now());
   }
 
-  onUnwantedLease(key: string, leaseToken: Buffer, why?: { tooLarge: boolean; notCacheable: string }): void {
+  onUnwantedLease(key: string, leaseToken: Buffer, why?: Partial<pb.ReleaseLeaseRequest>): void {
     const release = pb.ReleaseLeaseRequest.create({ key, leaseToken, ...why });
     this.operation(key, { release }, Effect.None).catch(() => {}); // If this fails, the lease expires.
   }
@@ -200,8 +209,9 @@ export class Router implements Listener {
     const isHeldBack = !this.#repeats.isEmpty && this.#abandoned.blocks(call);
     const why = isHeldBack ? "an invalidation of unknown outcome must be repeated first" : cause?.message;
     const message = `no node has served the call within ${this.settings.timeoutMs} ms${why ? `: ${why}` : ""}`;
-    const error = call.refusal ?? call.error ?? new errors.DeadlineExceededError(message, { cause });
-    if (isSilent) this.#outage = error;
+    const refusal = call.refusal ?? (isSilent ? connections.find((each) => each.isRefused)?.error : undefined);
+    const error = refusal ?? call.error ?? new errors.DeadlineExceededError(message, { cause });
+    if (isSilent && error.reason !== "OVERLOADED") this.#outage = error;
     return error;
   }
 

@@ -102,7 +102,7 @@ async function execute(request: Message, signal: AbortSignal): Promise<unknown> 
     case "mistaken_set":
       return cache.set(key, 1, 60_000 as never);
     case "get_or_load":
-      options.waitMs = waitMs;
+      options.waitMs = request.wait_ms ?? waitMs;
       return cache.getOrLoad(key, (stop, { recentlyChanged }) => load(request.id, stop, recentlyChanged), options);
     case "loaded":
       return loaders.get(request.call)?.(request);

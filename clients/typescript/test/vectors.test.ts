@@ -1,5 +1,6 @@
 import { readFileSync } from "node:fs";
 import { beforeAll, expect, test } from "vitest";
+import { Brake, type Place } from "../src/brake.js";
 import { MemberPhase, MemberState, Topology } from "../src/generated/cacheservice/v1/cluster.js";
 import { position, prepareHash, Ring } from "../src/ring.js";
 import { compress, decompress, json } from "../src/values.js";
@@ -38,4 +39,17 @@ test.each(values.undecodable)("undecodable: $name", ({ stored }) => {
 
 test.each(values.json)("JSON: $stored", ({ value, stored }) => {
   expect(json().decode(hex(stored))).toEqual(value);
+});
+
+test.each(read("brake").stories)("brake: $name", ({ steps }) => {
+  const [brake, places] = [new Brake(0), new Map<number, Place>()];
+  for (const step of steps) {
+    const [now, before] = [step.at * 1000, places.size];
+    for (let load = step.first; load <= step.last; load++) {
+      const place = step.do === "begin" && brake.begin(now);
+      if (place) places.set(load, place);
+      else if (places.has(load)) brake.end(places.get(load)!, now, 0, step.do === "return");
+    }
+    expect([places.size - before, brake.limit(now)]).toEqual([step.admitted, step.limit ?? Infinity]);
+  }
 });

@@ -49,6 +49,11 @@ type request struct {
 
 type loaderError struct{ error }
 
+// hiddenDeadline ends a wait, but does not make the client less patient with a slow node.
+type hiddenDeadline struct{ context.Context }
+
+func (hiddenDeadline) Deadline() (time.Time, bool) { return time.Time{}, false }
+
 type adapter struct {
 	client                  atomic.Pointer[cacheservice.Client]
 	cancels, loaders, locks sync.Map
@@ -158,10 +163,13 @@ func (a *adapter) execute(ctx context.Context, r request) (any, error) {
 	case "mistaken_set":
 		return cache.Set(ctx, r.Key, json.RawMessage("1"), cacheservice.TTL(3600))
 	case "get_or_load":
-		if r.Deadline > 0 {
+		if limit := cmp.Or(r.Deadline, r.LoadTimeout); limit > 0 { // Only its context limits the wait of one call.
 			var cancel context.CancelFunc
-			ctx, cancel = context.WithTimeout(ctx, ms(r.Deadline))
+			ctx, cancel = context.WithTimeout(ctx, ms(limit))
 			defer cancel()
+		}
+		if r.LoadTimeout > 0 {
+			ctx = hiddenDeadline{ctx}
 		}
 		value, err := cache.GetOrLoad(ctx, r.Key, func(ctx context.Context) (json.RawMessage, error) { return a.load(ctx, cache, r.ID) }, r.options()...)
 		if err == nil && !json.Valid(value) {
@@ -264,6 +272,8 @@ func reason(err error) string {
 		return "CANCELLED"
 	case errors.Is(err, cacheservice.ErrOutcomeUnknown):
 		return "OUTCOME_UNKNOWN"
+	case errors.Is(err, cacheservice.ErrOverloaded):
+		return "OVERLOADED"
 	case errors.Is(err, context.DeadlineExceeded):
 		return "DEADLINE_EXCEEDED"
 	case errors.As(err, &failure):
