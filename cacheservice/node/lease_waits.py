@@ -181,7 +181,7 @@ class LeaseWaits:
         pause_ms = FIRST_POLL_MS * BACKOFF_FACTOR ** (self._polls_started * GOLDEN_RATIO % 1)
         while (left_ms := deadline - self._clock.now_ms()) > 0:
             if not await self._lease_ended(read, min(left_ms, LONGEST_SLEEP_MS)):
-                await asyncio.sleep(min(_retry_after_ms(poll.latest or first) + pause_ms, left_ms) / 1_000)
+                await asyncio.sleep(min(_pause_after(poll.latest or first, pause_ms), left_ms) / 1_000)
                 pause_ms = min(pause_ms * BACKOFF_FACTOR, MAX_POLL_MS)
             poll.reads += 1
             [result] = await self._execute([read], max(1, left_ms) + MARGIN_MS)
@@ -219,9 +219,10 @@ def _next_read(read: Get, result: GetResult, flags: int) -> Get:
     return Get(read.key, lease=read.lease | flags, ticket=ticket, in_loader=read.in_loader)
 
 
-def _retry_after_ms(result: Result | None) -> int:
+def _pause_after(result: Result | None, usual_ms: float) -> float:
+    """Follows the primary's advice only if that is long. Otherwise all callers would ask at the same time."""
     failure = result.load_failure if isinstance(result, GetResult) else None
-    return 0 if failure is None else failure.retry_after_ms
+    return float(failure.retry_after_ms) if failure and failure.retry_after_ms > MAX_POLL_MS else usual_ms
 
 
 def _name_of(read: Get) -> tuple[str, int, int, bool]:
