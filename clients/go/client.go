@@ -98,6 +98,7 @@ func New(config Config) (*Client, error) {
 	c.close = sync.OnceFunc(func() {
 		nodes.loads.close()
 		disconnect()
+		nodes.releases.close()
 	})
 	return c, nil
 }
@@ -154,7 +155,8 @@ func (b bearer) GetRequestMetadata(ctx context.Context, _ ...string) (map[string
 }
 
 // Close cancels the contexts of running loaders, releases their leases, and disconnects. Calls in flight and later ones
-// fail with [ErrClosed]. Locks that are still held are lost, and their entries expire. The error is always nil.
+// fail with [ErrClosed]. Locks that are still held are lost, and their entries expire. Releases that are still
+// being repeated are logged as errors. The error is always nil.
 func (c *Client) Close() error {
 	c.close()
 	return nil

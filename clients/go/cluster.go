@@ -39,6 +39,7 @@ type cluster struct {
 	abandoned abandoned
 	repeats   sync.Map // By pattern, a function that waits for the running repeat.
 	loads     *loads
+	releases  releases
 }
 
 // view is an immutable snapshot of the topology.

@@ -5,8 +5,10 @@ import (
 	"context"
 	"crypto/rand"
 	"errors"
+	"log/slog"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	pb "cacheservice/v1"
@@ -16,6 +18,9 @@ const (
 	minLockTTL    = 100 * time.Millisecond
 	maxLockOutage = 15 * time.Second // Then a waiting caller gets the error of a cluster that keeps failing.
 	maxLockWrites = 3                // In a row, while earlier writes with an unknown outcome change the version.
+
+	maxRepeatedReleases = 1000 // At a time. Failed acquisitions may take half of it.
+	releasePause        = 500 * time.Millisecond
 )
 
 // Lock is a held distributed lock: a lease with a fencing token (Gray and Cheriton, SOSP 1989; Burrows, OSDI 2006).
@@ -70,7 +75,7 @@ func (c *Client) acquire(caller context.Context, key string, ttl time.Duration, 
 	}
 	if err != nil {
 		if l.inDoubt || l.version != 0 {
-			go l.remove(c.cluster.life)
+			go l.release(c.cluster.life)
 		}
 		return nil, err
 	}
@@ -88,8 +93,8 @@ func (l *Lock) Token() uint64 { return l.token }
 // the values of the context that acquired the lock, but not its deadline.
 func (l *Lock) Context() context.Context { return l.held }
 
-// Unlock releases the lock, even if ctx has ended. It returns [ErrLockLost] if the lock was not held until now. After
-// any other error, the lock expires.
+// Unlock releases the lock, even if ctx has ended. It returns [ErrLockLost] if the lock was not held until now. If the
+// cluster fails, it returns that error, and repeats the release in the background until the lock has expired.
 func (l *Lock) Unlock(ctx context.Context) (err error) {
 	ctx, span := startSpan(context.WithoutCancel(ctx), "unlock")
 	defer span.end(&err)
@@ -97,7 +102,7 @@ func (l *Lock) Unlock(ctx context.Context) (err error) {
 	l.mutex.Lock()
 	defer l.mutex.Unlock()
 	lost := context.Cause(l.held) == ErrLockLost || time.Now().After(l.validUntil)
-	if err := l.remove(ctx); !lost {
+	if err := l.release(ctx); !lost {
 		return err
 	}
 	return ErrLockLost
@@ -154,6 +159,82 @@ func (l *Lock) write(ctx context.Context) error {
 		}
 	}
 	return ErrOutcomeUnknown
+}
+
+// release removes the entry, and returns the error of the first attempt.
+func (l *Lock) release(ctx context.Context) error {
+	err := l.remove(ctx)
+	if l.mayRepeat(err) {
+		l.cluster.releases.start(l)
+	} else if l.token != 0 {
+		l.reportUnreleased(err)
+	}
+	return err
+}
+
+func (l *Lock) mayRepeat(err error) bool {
+	return (isOutage(err) || errors.Is(err, ErrOutcomeUnknown)) && l.cluster.life.Err() == nil
+}
+
+// repeatRelease returns nil if the entry was removed, or has expired.
+func (l *Lock) repeatRelease() error {
+	for expiry := time.Now().Add(l.ttl); time.Now().Before(expiry); {
+		if !sleep(l.cluster.life, releasePause) {
+			return ErrClosed
+		}
+		l.mutex.Lock()
+		err := l.remove(l.cluster.life)
+		if l.mutex.Unlock(); !l.mayRepeat(err) {
+			return err
+		}
+	}
+	return nil
+}
+
+func (l *Lock) reportUnreleased(err error) {
+	if err == nil || err == ErrLockLost {
+		return
+	}
+	level := slog.LevelError
+	if l.token == 0 {
+		level = slog.LevelWarn
+	}
+	const message = "cacheservice: a lock was not released, and may stay until it expires or its key is deleted"
+	l.cluster.log.Log(context.Background(), level, message, "key", l.key, "error", err)
+}
+
+// releases runs the repeats of a client's failed releases.
+type releases struct {
+	mutex   sync.Mutex
+	closed  bool
+	count   atomic.Int32
+	running sync.WaitGroup
+}
+
+func (r *releases) start(l *Lock) {
+	r.mutex.Lock()
+	defer r.mutex.Unlock()
+	if r.closed {
+		l.reportUnreleased(ErrClosed)
+		return
+	}
+	if count := r.count.Load(); count >= maxRepeatedReleases || l.token == 0 && count >= maxRepeatedReleases/2 {
+		l.reportUnreleased(errors.New("too many releases have failed"))
+		return
+	}
+	r.count.Add(1)
+	r.running.Go(func() {
+		defer r.count.Add(-1)
+		l.reportUnreleased(l.repeatRelease())
+	})
+}
+
+// close waits until the repeats of a disconnected client are reported, because the process may end next.
+func (r *releases) close() {
+	r.mutex.Lock()
+	r.closed = true
+	r.mutex.Unlock()
+	r.running.Wait()
 }
 
 func (l *Lock) remove(ctx context.Context) error {

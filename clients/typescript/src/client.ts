@@ -361,7 +361,8 @@ export class Cache<T = unknown> {
   #lock(key: string, options: LockOptions, surplus: [], wait: boolean): Promise<Lock | undefined> {
     return this.#call("lock", FIELDS.lock, options, surplus, (scope) => {
       const ttlMs = check.duration("ttlMs", options.ttlMs ?? 30_000, 100, DAY_MS);
-      return new Claim(this.core.router, this.core.closed, check.text("key", key), ttlMs).acquire(wait, scope);
+      const { router, closed, settings } = this.core;
+      return new Claim(router, closed, settings.onError, check.text("key", key), ttlMs).acquire(wait, scope);
     });
   }
 }
@@ -447,6 +448,8 @@ function settingsOf(targets: string | readonly string[], options: ClientOptions)
 function throttledWarnings(): (error: CacheError) => void {
   const quietUntil = new Map<string, number>();
   return (error) => {
+    // Each of these names a lock to delete. They may come at exit, when a warning would no longer be printed.
+    if (error.reason === "LOCK_NOT_RELEASED") return console.error(`cacheservice: ${error.message}`);
     if (performance.now() < (quietUntil.get(error.reason) ?? 0)) return;
     quietUntil.set(error.reason, performance.now() + MINUTE_MS);
     process.emitWarning(error.message, "CacheServiceWarning", error.reason);

@@ -4,9 +4,10 @@
 import { randomBytes } from "node:crypto";
 import { performance } from "node:perf_hooks";
 import { clearTimeout, setTimeout } from "node:timers";
+import { setTimeout as delay } from "node:timers/promises";
 import { backoff, onAbort, sleep } from "./abort.js";
 import { Effect, type Scope } from "./call.js";
-import { DeadlineExceededError, FailedPreconditionError } from "./errors.js";
+import { CacheError, DeadlineExceededError, FailedPreconditionError } from "./errors.js";
 import * as pb from "./generated/cacheservice/v1/cache.js";
 import type { Router } from "./router.js";
 import { isOutage } from "./status.js";
@@ -16,6 +17,13 @@ const MAX_DRIFT = 0.02;
 const MAX_PAUSE_MS = 200;
 /** The time after which a waiting caller gets the error of a cluster that keeps failing. */
 const MAX_OUTAGE_MS = 15_000;
+/** The number of failed releases that a process repeats at a time. Failed acquisitions may take half of it. */
+const MAX_REPEATED_RELEASES = 1_000;
+const RELEASE_PAUSE_MS = 500;
+
+/** For each release that is being repeated, the function that gives it up. */
+const repeated = new Set<(cause: unknown) => void>();
+const giveUpAll = () => repeated.forEach((giveUp) => giveUp("the process ends"));
 
 /** An acquired lock. It is renewed in the background until it is released. */
 export interface Lock extends AsyncDisposable {
@@ -25,7 +33,7 @@ export interface Lock extends AsyncDisposable {
   readonly held: boolean;
   /** Aborts when the lock is lost or released, or the client closes. */
   readonly signal: AbortSignal;
-  /** Releases the lock, and returns false if it had been lost. If the cluster fails, the lock is left to expire. */
+  /** Releases the lock, and returns false if it had been lost. A failed release is repeated in the background. */
   release(): Promise<boolean>;
   /** Releases the lock. Throws a FailedPreconditionError with the reason LOCK_LOST if it had been lost. */
   [Symbol.asyncDispose](): Promise<void>;
@@ -49,6 +57,7 @@ export class Claim implements Lock {
   constructor(
     private readonly router: Router,
     private readonly closed: AbortSignal,
+    private readonly onError: (error: CacheError) => void,
     private readonly key: string,
     private readonly ttlMs: number,
   ) {}
@@ -72,7 +81,7 @@ export class Claim implements Lock {
         await sleep(backoff(round, MAX_PAUSE_MS), scope.signal);
       }
     } catch (error) {
-      void this.#delete();
+      void this.#release();
       throw error;
     }
     this.token = this.#version!;
@@ -84,7 +93,7 @@ export class Claim implements Lock {
   release(): Promise<boolean> {
     const { held } = this;
     this.#end();
-    return (this.#released ??= this.#delete().then((wasOwn) => held && wasOwn));
+    return (this.#released ??= this.#release().then((wasOwn) => held && wasOwn));
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
@@ -143,23 +152,53 @@ export class Claim implements Lock {
     return false;
   }
 
+  /** Returns after the first attempt: false if the node says that the entry is not this holder's. */
+  #release(): Promise<boolean> {
+    return this.#delete().catch((error) => {
+      if (isOutage(error)) void this.#repeatRelease();
+      else this.#reportUnreleased(error);
+      return true;
+    });
+  }
+
+  async #repeatRelease(): Promise<void> {
+    if (repeated.size >= MAX_REPEATED_RELEASES / (this.token ? 1 : 2)) {
+      return this.#reportUnreleased("too many releases have failed");
+    }
+    const end = (cause?: unknown) => {
+      if (repeated.delete(end) && cause) this.#reportUnreleased(cause);
+      if (!repeated.size) process.off("exit", giveUpAll);
+    };
+    if (!repeated.size) process.on("exit", giveUpAll);
+    repeated.add(end);
+    const unsubscribe = onAbort(this.closed, () => end(this.closed.reason));
+    for (const expiry = performance.now() + this.ttlMs; repeated.has(end) && performance.now() < expiry; ) {
+      await delay(RELEASE_PAUSE_MS, undefined, { ref: false });
+      await this.#delete().then(
+        () => end(),
+        (error) => isOutage(error) || end(error),
+      );
+    }
+    end();
+    unsubscribe();
+  }
+
+  #reportUnreleased(cause: unknown): void {
+    if (!this.token) return; // The acquisition has thrown its error.
+    const message = `the lock ${this.key} was not released, and may stay until it expires or its key is deleted`;
+    this.onError(new CacheError(`${message}: ${cause}`, { reason: "LOCK_NOT_RELEASED", cause }));
+  }
+
   /** Deletes the entry if it is this holder's. Returns false if the node says that it is not. */
   async #delete(): Promise<boolean> {
     const { key } = this;
-    try {
-      // No entry has version 1. Unlike a read, the deletion waits for a cancelled write of the lock.
-      for (let ifVersion: bigint | undefined = this.#version ?? 1n; ifVersion; ifVersion = await this.#ownVersion({})) {
-        const result = await this.router.operation(
-          key,
-          { delete: pb.DeleteRequest.create({ key, ifVersion }) },
-          Effect.Once,
-        );
-        if (result.delete!.outcome === pb.DeleteOutcome.DELETED) return true;
-      }
-      return false;
-    } catch {
-      return true;
+    // No entry has version 1. Unlike a read, the deletion waits for a cancelled write of the lock.
+    for (let ifVersion: bigint | undefined = this.#version ?? 1n; ifVersion; ifVersion = await this.#ownVersion({})) {
+      const deletion = pb.DeleteRequest.create({ key, ifVersion });
+      const result = await this.router.operation(key, { delete: deletion }, Effect.Once);
+      if (result.delete!.outcome === pb.DeleteOutcome.DELETED) return true;
     }
+    return false;
   }
 
   async #ownVersion(scope: Scope): Promise<bigint | undefined> {
