@@ -31,10 +31,12 @@ from cacheservice.errors import (
     LockLost,
     OutcomeUnknown,
     Overloaded,
+    ResourceExhausted,
     Unavailable,
     format_key,
 )
 from cacheservice.rpc.channel import real_time
+from cacheservice.util import exits
 from cacheservice.util.futures import running_loop
 from cacheservice.v1 import cache_pb2 as pb
 
@@ -47,23 +49,40 @@ MAX_DRIFT = 0.02
 """Fraction of the time to live that a holder gives up, because a node's clock may run faster than its own."""
 MAX_OUTAGE_SECONDS = 15.0
 """Time after which a waiting caller gets the error of a cluster that keeps failing."""
+MAX_REPEATED_RELEASES = 1_000
+"""Number of failed releases that a process repeats at a time. Failed acquisitions may take half of it."""
+RELEASE_PAUSE_SECONDS = 0.5
+"""Pause before a failed release is repeated."""
+PROCESS_ENDS = "the process ends"
 
 _FIRST_PAUSE_SECONDS = 0.005
 _LONGEST_PAUSE_SECONDS = 0.2
 _MAX_WRITES = 3
 """Attempts in a row at a write whose outcome is unknown."""
 
+_repeated: dict[Claim, tuple[object, Callable[[], object]]] = {}
+"""The claims whose release is being repeated, each with its owner and its callback for the process's end."""
+
+
+def repeated_releases(owner: object) -> list[Claim]:
+    return [
+        claim for claim, (its, _) in _repeated.copy().items() if its is owner and claim.process == os.getpid()
+    ]
+
 
 class Claim:
     """One acquisition of a lock, until its release. Lock and SyncLock run its steps, one at a time."""
 
-    def __init__(self, key: str, ttl: float, wait: float, holder: bytes | None = None) -> None:
+    def __init__(self, key: str, ttl: float, wait: float, label: bytes = b"") -> None:
         self.token = 0
         self.is_lost = False
         self.process = os.getpid()
         self._key = key
         self._ttl = ttl
-        self.holder = holder or secrets.token_hex(16).encode()
+        self.holder = label + secrets.token_hex(16).encode()
+        """Unique even among equal labels, or a repeated release could end a later acquisition."""
+        self._longest_ttl = ttl
+        self._release_until = math.inf
         self._version = 0
         self._unanswered_writes = 0
         self._valid_until = -math.inf
@@ -112,25 +131,66 @@ class Claim:
 
     async def extend(self, cache: KeyHost, ttl: float) -> bool:
         """Gives the acquired lock another time to live. Returns False if it is lost."""
-        self._ttl = ttl
+        self._ttl, self._longest_ttl = ttl, max(ttl, self._longest_ttl)
         self.is_lost = not (self._version and await self._write(cache))
         return not self.is_lost
 
+    @property
+    def needs_release(self) -> bool:
+        """Whether the lock's entry may still be this caller's, and has not been given up."""
+        return bool(self._version or self._unanswered_writes) and real_time() < self._release_until
+
     async def release(self, cache: KeyHost) -> None:
-        """Deletes the lock's entry if this caller holds it. If the cluster fails, it is left to expire."""
-        if not (self._version or self._unanswered_writes):
-            return
+        """Tries to delete the lock's entry if this caller holds it. `needs_release` stays after an outage."""
+        is_repeat = self in _repeated
         try:
             for _ in range(_MAX_WRITES):
-                if self._version and await cache.delete(self._key, if_version=self._version):
-                    return
+                if not self.needs_release or (
+                    (version := self._version) and await cache.delete(self._key, if_version=version)
+                ):
+                    break
                 self._version = await self._own_version(cache)
                 if not self._version:
-                    self.is_lost = True
-                    return
+                    self.is_lost |= not is_repeat  # Or else an earlier attempt may have deleted it.
+                    break
+            else:
+                return
+        except (Unavailable, DeadlineExceeded, ResourceExhausted) as error:
+            _log.debug("could not release the lock %s: %r", format_key(self._key), error)
+            return
         except CacheServiceError as error:
-            level = logging.WARNING if self.token else logging.DEBUG
-            _log.log(level, "the lock %s may stay until it expires: %s", format_key(self._key), error)
+            if self.token:  # Otherwise the acquisition has raised its error.
+                self.give_up(error)
+        self._end_release()
+
+    def begin_repeats(self, owner: object, at_exit: Callable[[], object]) -> bool:
+        """Returns whether the caller is to repeat the release while `needs_release`, and then `give_up`."""
+        if not self.needs_release:
+            return False
+        count = sum(each.process == self.process for each in _repeated.copy())
+        if count >= MAX_REPEATED_RELEASES // (1 if self.token else 2):
+            self.give_up("too many releases have failed")
+            return False
+        self._release_until = real_time() + self._longest_ttl
+        _repeated[self] = owner, at_exit
+        exits.register(at_exit)
+        return True
+
+    def give_up(self, reason: object) -> None:
+        """Ends the attempts to release the lock, and logs if it may still exist."""
+        if self.needs_release:
+            _log.log(
+                logging.ERROR if self.token else logging.WARNING,
+                "the lock %s was not released, and may stay until it expires or its key is deleted: %s",
+                format_key(self._key),
+                reason,
+            )
+        self._end_release()
+
+    def _end_release(self) -> None:
+        self._release_until = -math.inf
+        if repeated := _repeated.pop(self, None):
+            exits.unregister(repeated[1])
 
     async def _write(self, cache: KeyHost) -> bool:
         """Creates or renews the lock's entry. Returns False if this caller does not hold the lock.
@@ -275,15 +335,39 @@ class Lock(BaseLock):
                 self._renewals = asyncio.create_task(self._renew(claim))
             else:
                 self._claim = None
-                self._cache.spawn(claim.release(self._cache))
+                self._start_release(claim)
         return claim.token > 0
 
     async def release(self) -> bool:
-        """Releases the lock, even if this call is cancelled. Returns False if it had been lost."""
+        """Releases the lock, even if this call is cancelled. Returns False if it had been lost.
+
+        If the cluster fails, the release is repeated in the background until the lock has expired.
+        """
         claim = self._end_claim()
         self._renewals.cancel()
-        await asyncio.wait([self._cache.spawn(claim.release(self._cache))])
+        await asyncio.wait([self._start_release(claim)])
         return not claim.is_lost
+
+    def _start_release(self, claim: Claim) -> asyncio.Task[None]:
+        """Returns the task of the first attempt."""
+
+        def follow_up(attempt: asyncio.Task[None]) -> None:
+            if attempt.cancelled():
+                give_up(attempt)
+            elif claim.begin_repeats(self, lambda: claim.give_up(PROCESS_ENDS)):
+                self._cache.spawn(self._repeat_release(claim)).add_done_callback(give_up)
+
+        def give_up(_: object) -> None:
+            claim.give_up("the client or its event loop is closed")
+
+        first = self._cache.spawn(claim.release(self._cache))
+        first.add_done_callback(follow_up)
+        return first
+
+    async def _repeat_release(self, claim: Claim) -> None:
+        while claim.needs_release and not self._cache.nodes.is_closed:
+            await asyncio.sleep(RELEASE_PAUSE_SECONDS)
+            await claim.release(self._cache)
 
     async def _renew(self, claim: Claim) -> None:
         while claim.remaining():

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import math
-import secrets
+import os
 import threading
 import time
 from types import SimpleNamespace, TracebackType
-from typing import TYPE_CHECKING, Final, Self
+from typing import TYPE_CHECKING, Any, Final, Self
 
 from cacheservice.client.locks import MIN_TTL_SECONDS, Claim
 from cacheservice.client.sync.client import SyncClientHost
+from cacheservice.client.sync.locks import release_claim
 from cacheservice.contrib.shared_client import SharedClient
 from cacheservice.limits import MAX_TTL_SECONDS
 
@@ -35,7 +36,8 @@ HOLDER_MARK: Final = b"\xfflock:"
 class CacheLock:
     """A lock that expires after `timeout` seconds, or never. Unlike a `SyncLock`, it is not renewed.
 
-    If the cache is down, every method but `release` raises its error, whatever `raise_errors` says.
+    If the cache is down, every method but `release` raises its error, whatever `raise_errors` says. A release
+    is repeated in the background.
     """
 
     def __init__(
@@ -54,7 +56,13 @@ class CacheLock:
         self.blocking_timeout = blocking_timeout
         self._shared = shared
         self._host = SyncClientHost(shared.client)
-        self._local = threading.local() if thread_local else SimpleNamespace()
+        self._is_thread_local = thread_local
+
+    @property
+    def _local(self) -> Any:
+        """Has the `claim`. It is created at the first call, which may follow gevent's patching."""
+        new = threading.local if self._is_thread_local else SimpleNamespace
+        return vars(self).get("_state") or vars(self).setdefault("_state", new())
 
     def __enter__(self) -> Self:
         if not self.acquire():
@@ -77,15 +85,14 @@ class CacheLock:
         wait = self.blocking_timeout if blocking_timeout is None else blocking_timeout
         if not (self.blocking if blocking is None else blocking):
             wait = 0
-        token = token or secrets.token_hex(16)
-        holder = HOLDER_MARK + (token.encode() if isinstance(token, str) else token)
-        claim = Claim(self.name, _ttl(self.timeout), math.inf if wait is None else wait, holder)
+        label = HOLDER_MARK + (token.encode() if isinstance(token, str) else token or b"")
+        claim = Claim(self.name, _ttl(self.timeout), math.inf if wait is None else wait, label)
         self._shared.failed_writes.settle([self.name])
         try:
             while pause := self._host.run(claim.attempt):
                 time.sleep(pause)
         except BaseException:
-            self._host.run(claim.release)
+            release_claim(self._host, claim)
             raise
         if claim.token:
             self._local.claim = claim
@@ -94,8 +101,8 @@ class CacheLock:
     def release(self) -> None:
         """Raises LockError unless the lock was acquired, and LockNotOwnedError if it has been lost since."""
         claim = self._claim("release")
-        self._local.claim = None
-        self._host.run(claim.release)
+        self._local.claim, claim.process = None, os.getpid()  # As in redis-py, a forked child may release it.
+        release_claim(self._host, claim)
         if claim.is_lost:
             raise LockNotOwnedError("Cannot release a lock that's no longer owned")
 

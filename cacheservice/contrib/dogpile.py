@@ -5,9 +5,10 @@ from __future__ import annotations
 import inspect
 import logging
 import math
+import os
 import pickle
+import threading
 import time
-from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
@@ -21,16 +22,20 @@ from dogpile.cache.api import (
     SerializedReturnType,
 )
 
-from cacheservice import SyncClient
-from cacheservice.client.loading.load import Load, enter_loads, next_tick
-from cacheservice.client.loading.waiting import LoadCall
+from cacheservice.client import SyncClient, SyncLock
+from cacheservice.client.cluster.channel import Backoff
+from cacheservice.client.loading.load import Load, enter_loads
+from cacheservice.client.locks import MAX_OUTAGE_SECONDS
 from cacheservice.client.spelling import shorten
 from cacheservice.client.sync.client import SyncClientHost
 from cacheservice.contrib.shared_client import SharedClient
-from cacheservice.errors import CacheServiceError
+from cacheservice.errors import CacheServiceError, DeadlineExceeded, LockBusy, Overloaded, Unavailable
 from cacheservice.util.interruptions import raise_if_interrupted
 
 _log = logging.getLogger(__name__)
+
+LOCK_TTL_SECONDS = 10.0
+"""How long a dead holder blocks others. Requests wait meanwhile, so it is shorter than the default."""
 
 _CLIENT_OPTIONS = inspect.signature(SyncClient).parameters.keys() - {"targets", "codec"}
 
@@ -76,10 +81,10 @@ class CacheServiceBackend(BytesBackend):
         self._shared = SharedClient.of(arguments.get("targets", "localhost:7700"), options)
         self._ttl = arguments.get("ttl") or None
         self._namespace = arguments.get("namespace", "dogpile")
-        self._has_mutex = arguments.get("distributed_lock", True)
+        self._locks = _Locks(self._shared) if arguments.get("distributed_lock", True) else None
 
     def get_mutex(self, key: KeyType) -> CacheMutex | None:
-        return LeaseMutex(self._shared, self._cache_key(f"lock:{key}")) if self._has_mutex else None
+        return _Mutex(self._locks, self._cache_key(f"_dogpile_lock:{key}")) if self._locks else None
 
     def get_serialized(self, key: KeyType) -> SerializedReturnType:
         stored = self._cache_key(key)
@@ -109,56 +114,95 @@ class CacheServiceBackend(BytesBackend):
         return shorten(f"{self._namespace}:{key}")
 
 
-class LeaseMutex(CacheMutex):
-    """A distributed lock, built on the lease that a node grants for loading a key.
+class _Locks:
+    """Acquires the locks of a backend, and decides when callers go on without one."""
 
-    It is renewed while its holder lives, and expires within seconds of the holder's death. Waiters use long
-    polling. While the cache is unreachable, it locks only within this process.
+    def __init__(self, shared: SharedClient) -> None:
+        self._shared = shared
+        self.loads = SyncClientHost(shared.client).loads
+        self._is_down = False
+        self._failing_since = math.inf
+
+    def try_acquire(self, key: str) -> SyncLock | bool:
+        """Returns the acquired lock, or else whether the caller may go on without it.
+
+        During a failover it may not, because a replica may have another caller's lock.
+        """
+        shared, began = self._shared, time.monotonic()
+        if shared.is_failing and (self._is_down or not shared.any_node_responds()):
+            self._is_down = True
+            return True
+        result: SyncLock | bool
+        try:
+            # Unlike with `acquire`, the renewals end if the holder drops the lock.
+            result = shared.client.lock(key, LOCK_TTL_SECONDS, wait=0).__enter__()
+        except LockBusy:
+            result = False
+        except CacheServiceError as error:
+            if isinstance(error, Unavailable | DeadlineExceeded | Overloaded) and self._is_failover(began):
+                return False
+            shared.failed(error, began)
+            return True
+        except RuntimeError as error:  # No thread can renew the lock, as at exit.
+            raise_if_interrupted(error)
+            _log.warning("creating a value without the lock: %s", error)
+            return True
+        self._is_down, self._failing_since = False, math.inf
+        return result
+
+    def _is_failover(self, failed_at: float) -> bool:
+        self._failing_since = min(self._failing_since, failed_at)
+        is_overdue = failed_at >= self._failing_since + MAX_OUTAGE_SECONDS
+        self._is_down = is_overdue or not self._shared.any_node_responds()
+        return not self._is_down
+
+
+class _Mutex(CacheMutex):
+    """A `SyncLock` that the threads of a process share. One at a time asks for it; any may release it.
+
+    While the cache is down, it locks only within this process.
     """
 
-    def __init__(self, shared: SharedClient, key: str) -> None:
-        self._shared = shared
-        self._host = SyncClientHost(shared.client)
+    def __init__(self, locks: _Locks, key: str) -> None:
+        self._locks = locks
         self._key = key
-        self._holds: deque[Load | None] = deque()
-        """One element for each successful `acquire`; None for a caller that went on without the lease.
-
-        The threads of a process share this object, and any of them may release it. The current lease is
-        rightmost, so it is released last.
-        """
+        self._turns: dict[int, threading.Lock] = {}
+        """By process, since a fork may leave one locked."""
+        self._held: tuple[threading.Lock, SyncLock | bool, list[Load]] | None = None
 
     def acquire(self, wait: bool = True) -> bool:
-        """Returns whether the caller may proceed: it holds the lock, or the cache has returned an error."""
-        host, began = self._host, time.monotonic()
-        call = LoadCall(host.loads, host.values, next_tick(), math.inf, is_mutex=True)
+        """Returns whether the caller may proceed: it holds the lock, or the cache is down or refuses it."""
+        turn, pauses = self._turns.setdefault(os.getpid(), threading.Lock()), Backoff(0.01, 0.1)
+        loads: list[Load] = []
+        held = None
+        if not turn.acquire(wait):
+            return False
         try:
-            host.load(call.try_lock(self._key))
-            if call.awaited and not wait:
-                return False
-            host.load(call.wait())  # When the holder releases the lock or dies, one waiter inherits it.
-            call.result()
-            enter_loads(call.due)  # The region's creator is a loader.
-        except CacheServiceError as error:
-            self._shared.failed(error, began)
-        except BaseException:
-            host.loads.abandon(call.due)
-            raise
-        if call.due:
-            self._holds.append(call.due.pop())
-        else:
-            self._holds.appendleft(None)
-        return True
+            while not (lock := self._locks.try_acquire(self._key)):
+                if not wait:
+                    return False
+                time.sleep(pauses.next())
+            self._locks.loads.begin(self._key, loads)
+            enter_loads(loads)  # The region's creator is a loader, whose reads must not get outdated values.
+            self._held = held = turn, lock, loads
+            return True
+        finally:
+            if held is None:
+                turn.release()
 
     def release(self) -> None:
-        try:
-            load = self._holds.popleft()
-        except IndexError:
+        if self._held is None:
             return
-        if load is not None:
-            self._host.load(self._host.loads.release_load(load))
+        (turn, lock, loads), self._held = self._held, None
+        try:
+            self._locks.loads.abandon(loads)
+            if isinstance(lock, SyncLock):
+                lock.release()
+        finally:
+            turn.release()
 
     def locked(self) -> bool:
-        if not self._holds and self.acquire(wait=False):
+        if self.acquire(wait=False):
             self.release()
             return False
         return True

@@ -6,8 +6,8 @@ cannot remove, it logs as an error.
 
 from __future__ import annotations
 
-import atexit
 import logging
+import mmap
 import os
 import shlex
 import sys
@@ -21,7 +21,6 @@ from cacheservice import SyncClient
 from cacheservice.client.cluster.placement import is_among
 from cacheservice.client.commands import delete_unstored, parts
 from cacheservice.client.loading.circuit_breaker import CircuitBreaker
-from cacheservice.client.sync import forking
 from cacheservice.client.sync.client import SyncClientHost
 from cacheservice.contrib.key_patterns import MAX_PATTERNS, key_pattern
 from cacheservice.contrib.retention import Retention
@@ -32,6 +31,8 @@ from cacheservice.errors import (
     PermissionDenied,
 )
 from cacheservice.limits import MAX_INVALIDATED_TAGS
+from cacheservice.util import exits, uwsgi
+from cacheservice.util.greenlets import is_patched
 from cacheservice.util.threads import try_start_thread
 
 Kind = Literal["prefix", "pattern", "tag", "key"]
@@ -56,7 +57,7 @@ class FailedWrites:
     """The keys, prefixes, patterns and tags whose entries are still to be removed. Thread-safe.
 
     A thread retries for as long as there are any, because other processes read these entries too. A forked
-    child inherits them, since its parent may exit.
+    child inherits them, since its parent may exit. uWSGI's master leaves them to its workers.
     """
 
     def __init__(self, client: SyncClient, circuit: CircuitBreaker, retention: Retention) -> None:
@@ -65,7 +66,9 @@ class FailedWrites:
         self._bytes = 0
         self._reported: set[str] = set()
         self._failed_attempts = 0
-        self._process = 0
+        self._removed_by_worker: mmap.mmap | None = None
+        """A flag that uWSGI's master shares with its workers, lest each new one repeat its removals."""
+        self._process = 0, False
         self._detect_fork()
 
     def __bool__(self) -> bool:
@@ -118,9 +121,16 @@ class FailedWrites:
         """Ends the thread, makes a last attempt, and logs what is left. It is called at exit."""
         self._detect_fork()
         self._closing.set()
-        if (thread := self._thread) is not None:
-            thread.join()
-        self._remove_all()
+        try:
+            if (thread := self._thread) is not None:
+                thread.join()
+            if uwsgi.is_master():
+                self._forget_if_removed()
+            self._remove_all()
+        finally:
+            self._give_up()
+
+    def _give_up(self) -> None:
         with self._lock:
             for pending in self._pending.values():
                 while pending:
@@ -128,24 +138,35 @@ class FailedWrites:
             self._bytes = 0
 
     def _detect_fork(self) -> None:
-        """Replaces what the parent's threads may hold. uWSGI forks without Python's hooks."""
-        if self._process != os.getpid():
+        """Replaces what the parent's threads may hold, and what gevent has patched since.
+
+        uWSGI forks without Python's hooks.
+        """
+        if self._process != (process := (os.getpid(), is_patched())):
             self._lock = threading.RLock()
             """Guards the state. Reentrant, because signal handlers may use the cache."""
             self._removing = threading.RLock()
             """Held during a removal, so that no write of its keys overtakes it."""
             self._closing = threading.Event()
             self._thread: threading.Thread | None = None
-            self._process = os.getpid()
+            self._forget_if_removed()
+            self._process = process
+
+    def _forget_if_removed(self) -> None:
+        if self._removed_by_worker is not None and self._removed_by_worker[0]:
+            self._removed_by_worker, self._bytes = None, 0
+            for pending in self._pending.values():
+                pending.clear()
 
     def _start(self) -> None:
         self._detect_fork()
         with self._lock:
             if self and (self._thread is None or not self._thread.is_alive()):
-                atexit.unregister(self.close)
-                atexit.register(self.close)
+                exits.register(self.close)
                 self._thread = try_start_thread(self._retry, "cacheservice failed writes")
-                forking.warn_if_uwsgi_will_fork()
+                uwsgi.require_threads("the deletions that make up for failed writes")
+                if uwsgi.is_master() and self._removed_by_worker is None:
+                    self._removed_by_worker = mmap.mmap(-1, 1)
 
     def _retry(self) -> None:
         while not self._closing.wait(RETRY_SECONDS):
@@ -182,6 +203,9 @@ class FailedWrites:
                     if pending.get(name) is due[name]:
                         del pending[name]
                         self._bytes -= _size(name)
+                if not self and self._removed_by_worker is not None:
+                    self._removed_by_worker[0] = 1
+                    self._removed_by_worker = None
             if error is not None:
                 self._failed_attempts += 1
                 if not self._circuit.is_open:  # Retries must not keep postponing the probes of other keys.

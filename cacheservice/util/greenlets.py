@@ -114,7 +114,7 @@ class RealThread:
 def thread_starter() -> Callable[[Callable[[], object]], object]:
     """Returns a function by which any thread can start a thread for this one; under gevent, a greenlet."""
     if not is_patched():
-        return partial(try_start_thread, name="cacheservice callback")
+        return partial(try_start_thread, name="cacheservice callback", in_master=True)
     gevent = import_module("gevent")
     return partial(gevent.get_hub().loop.run_callback_threadsafe, gevent.spawn)
 

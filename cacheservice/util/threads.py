@@ -6,13 +6,18 @@ import sys
 import threading
 from collections.abc import Callable
 
+from cacheservice.util import uwsgi
 
-def try_start_thread(work: Callable[[], object], name: str) -> threading.Thread | None:
+
+def try_start_thread(
+    work: Callable[[], object], name: str, *, in_master: bool = False
+) -> threading.Thread | None:
     """Runs `work` in a daemon thread. Returns None if Python starts none, so that the caller has to do it.
 
     Python 3.12 refuses threads in `atexit` handlers. No version runs them while it destroys the modules.
+    uWSGI's master gets one only with `in_master`, by which the caller undertakes to end it before the fork.
     """
-    if sys.is_finalizing():
+    if sys.is_finalizing() or (uwsgi.is_master() and not in_master):
         return None
     thread = threading.Thread(target=work, name=name, daemon=True)
     try:

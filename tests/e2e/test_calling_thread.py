@@ -406,9 +406,9 @@ for call in (
     call()
     print(threading.active_count(), end="")
 
-from cacheservice.client.sync import forking
+from cacheservice.util import uwsgi
 
-upkeep.IDLE_SECONDS, forking.uwsgi_will_fork = 3_600, lambda: True
+upkeep.IDLE_SECONDS, uwsgi.forks_without_hooks = 3_600, lambda: True
 cache.get_or_load("alone:b", lambda _: b"miss", ttl=60)
 print(threading.active_count(), end="")
 """

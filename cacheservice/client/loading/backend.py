@@ -99,7 +99,6 @@ class ValueBackend:
         seconds: float,
         *,
         in_loader: bool,
-        exclusive: bool = False,
         joins_query: bool = False,
     ) -> list[LeasedRead | CacheServiceError]:
         """Reads keys again that the caller is waiting for, each with its ticket. Returns a result for each.
@@ -109,7 +108,6 @@ class ValueBackend:
         """
         lease = pb.LeaseOptions(
             short_first=True,
-            exclusive=exclusive,
             query_id=new_query_id(len(tickets)),
             joins_query=joins_query,
         )

@@ -18,6 +18,7 @@ from cacheservice.client.values.keys import checked_key
 from cacheservice.client.values.results import SetResult
 from cacheservice.client.values.values import Values
 from cacheservice.errors import CacheServiceError, DeadlineExceeded, OutcomeUnknown, Unavailable
+from cacheservice.util import exits
 from cacheservice.util.error_copies import copy_error
 from cacheservice.util.futures import running_loop
 
@@ -193,6 +194,18 @@ class WriteBehind:
         self._waiting[key] = _Queued(value, version, replaced.position if replaced else self._last_position)
         if self._task is None or self._task.done():
             self._task = asyncio.create_task(self._write_all())
+            self._task.add_done_callback(self._writing_ended)
+            exits.register(self._report_unsaved)
+
+    def _writing_ended(self, task: asyncio.Task[None]) -> None:
+        if task is self._task:
+            exits.unregister(self._report_unsaved)
+            if task.cancelled():  # As at the end of `asyncio.run`.
+                self._report_unsaved()
+
+    def _report_unsaved(self) -> None:
+        if count := len(self.pending):
+            _log.error("write_behind ends with %d values that are not saved", count, exc_info=self._failure)
 
     async def _until_written(self) -> None:
         """Waits until the values that are pending now have been written. Needs the lock of `_changed`."""

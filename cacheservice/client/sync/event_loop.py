@@ -9,6 +9,7 @@ from concurrent.futures import Future
 from typing import Any
 
 from cacheservice.rpc.channel import real_time
+from cacheservice.util import uwsgi
 from cacheservice.util.greenlets import is_patched, new_poll
 from cacheservice.util.threads import try_start_thread
 
@@ -51,6 +52,11 @@ class _StandardLoop(asyncio.SelectorEventLoop):
 
 
 try:
-    from uvloop import new_event_loop
+    from uvloop import new_event_loop as _fastest_loop
 except ModuleNotFoundError:
-    new_event_loop = _StandardLoop  # type: ignore[assignment]
+    _fastest_loop = _StandardLoop  # type: ignore[assignment]
+
+
+def new_event_loop() -> asyncio.AbstractEventLoop:
+    # The threads in which uvloop looks names up never end.
+    return _StandardLoop() if uwsgi.is_master() else _fastest_loop()

@@ -10,10 +10,9 @@ import atexit
 import os
 import sys
 import threading
-import warnings
-from typing import Any, Protocol
+from typing import Protocol
 
-_FORK_HOOKS = "py-call-uwsgi-fork-hooks"
+from cacheservice.util import exits
 
 
 class Connected(Protocol):
@@ -61,27 +60,6 @@ def refuse_if_finalizing() -> None:
         )
 
 
-def uwsgi_will_fork() -> bool:
-    """Whether this is a process that uWSGI will fork without the hooks of os.fork."""
-    uwsgi: Any = sys.modules.get("uwsgi")  # Only uWSGI has this module, and loads it before the application.
-    if not hasattr(uwsgi, "worker_id") or uwsgi.worker_id() or uwsgi.mule_id():
-        return False
-    if uwsgi.masterpid() != os.getpid() and (uwsgi.masterpid() or uwsgi.numproc == 1):
-        return False  # A spooler, or a single process without a master.
-    return uwsgi.opt.get(_FORK_HOOKS, b"false") in (b"false", b"off", b"no", b"0")
-
-
-def warn_if_uwsgi_will_fork() -> None:
-    """Warns of a thread that stays in such a process."""
-    if uwsgi_will_fork():
-        warnings.warn(
-            "a cache thread runs before uWSGI forks its workers, which can then hang at their start: set the"
-            f" uWSGI option `{_FORK_HOOKS} = true` or `lazy-apps = true`, or do not use the cache at import",
-            RuntimeWarning,
-            stacklevel=1,  # Python then shows it once per process.
-        )
-
-
 def _close_all() -> None:
     """Closes the connections of all blocking clients in this process."""
     while _connected:
@@ -110,6 +88,7 @@ def _after_fork_in_child() -> None:
 
 
 def _at_exit() -> None:
+    exits.run()  # For what the application's own exit handlers have left.
     with gate:
         _close_all()
 

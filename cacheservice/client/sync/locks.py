@@ -12,9 +12,10 @@ from typing import Any, Protocol, Self, TypeVar
 from weakref import ref
 
 from cacheservice.client.loading.upkeep import Job, Upkeep
-from cacheservice.client.locks import BaseLock, Claim
+from cacheservice.client.locks import PROCESS_ENDS, RELEASE_PAUSE_SECONDS, BaseLock, Claim, repeated_releases
 from cacheservice.client.sync.forking import refuse_if_finalizing
 from cacheservice.client.values.arguments import Duration
+from cacheservice.util import uwsgi
 from cacheservice.util.greenlets import thread_starter
 
 T = TypeVar("T")
@@ -88,7 +89,7 @@ class SyncLock(BaseLock):
         except BaseException:
             self._renewed = self._claim = None
             self._host.upkeep.jobs.pop(claim, None)
-            self._host.run(claim.release)
+            release_claim(self._host, claim)
             raise
         self._claim = None
         return False
@@ -100,10 +101,7 @@ class SyncLock(BaseLock):
         if claim.process != os.getpid():
             return False
         self._host.upkeep.jobs.pop(claim, None)
-        if (renewal := self._renewal) is None:
-            self._host.run(claim.release)
-        else:
-            self._host.run(partial(_release_after, renewal, claim), in_background=True)
+        release_claim(self._host, claim, self._renewal)
         return not claim.is_lost
 
     # ruff: disable[SLF001]
@@ -125,6 +123,45 @@ class SyncLock(BaseLock):
             lock._renewal = None
 
     # ruff: enable[SLF001]
+
+
+def release_claim(host: LockHost, claim: Claim, renewal: asyncio.Task[Any] | None = None) -> None:
+    """Releases a lock, after its renewal. If that fails or is interrupted, the background thread goes on."""
+
+    async def repeat(cache: Any) -> None:
+        try:
+            await claim.release(cache)
+        finally:  # Even if a fork cancels this attempt.
+            if claim.needs_release:
+                host.upkeep.schedule((claim, "release"), RELEASE_PAUSE_SECONDS, repeat, cache)
+            else:
+                claim.give_up("it has expired")
+
+    try:
+        if renewal is None:
+            host.run(claim.release)
+        else:
+            host.run(partial(_release_after, renewal, claim), in_background=True)
+    finally:
+        if uwsgi.is_master():
+            claim.give_up("uWSGI's master cannot repeat the release; set `lazy-apps = true`")
+        elif claim.begin_repeats(host.upkeep, partial(finish_releases, host, PROCESS_ENDS)):
+            uwsgi.require_threads("failed releases of locks")
+            host.schedule((claim, "release"), RELEASE_PAUSE_SECONDS, repeat)
+
+
+def finish_releases(host: LockHost, reason: str) -> None:
+    """Makes a last attempt at a client's failed releases, up to the first that fails. Logs what is left."""
+    claims = repeated_releases(host.upkeep)
+    try:
+        for claim in claims:
+            host.run(claim.release)
+            if claim.needs_release:
+                break
+    finally:
+        for claim in claims:
+            claim.give_up(reason)
+            host.upkeep.jobs.pop((claim, "release"), None)
 
 
 async def _release_after(renewal: asyncio.Task[Any], claim: Claim, host: Any) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import atexit
+import logging
 import os
 import sys
 import threading
@@ -17,10 +18,17 @@ from types import TracebackType
 from typing import Any
 
 from cacheservice.client.loading.write_behind import CacheAccess, WriteBehind
-from cacheservice.client.sync.forking import refuse_if_finalizing, warn_if_uwsgi_will_fork
+from cacheservice.client.sync.forking import refuse_if_finalizing
 from cacheservice.client.values.arguments import Duration
 from cacheservice.client.values.functions import WrongFunction, call_sync
+from cacheservice.errors import DeadlineExceeded
+from cacheservice.util import exits, uwsgi
 from cacheservice.util.greenlets import is_patched
+
+EXIT_PATIENCE_SECONDS = 2.0
+"""Time after which a process that ends reports its unsaved values, since it may be killed while it waits."""
+
+_log = logging.getLogger(__name__)
 
 
 class _Stopped(RuntimeError):
@@ -83,10 +91,12 @@ class SyncWriteBehind:
         self._is_stopped = False
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._work, name="cacheservice write-behind", daemon=True)
-        warn_if_uwsgi_will_fork()
+        uwsgi.warn_of_fork()
+        uwsgi.require_threads("the values of write_behind")
         self._worker.start()
         self._thread.start()
-        atexit.register(self.close)
+        exits.register(self._close_at_exit)
+        atexit.register(self._close_at_exit)  # Precedes the handlers of what the writer was built from.
 
     def __enter__(self) -> SyncWriteBehind:
         return self
@@ -129,8 +139,20 @@ class SyncWriteBehind:
             raise
         self._stop()
 
+    def _close_at_exit(self) -> None:
+        exits.unregister(self._close_at_exit)
+        if self.is_running:
+            self._loop.call_soon_threadsafe(self._loop.call_later, EXIT_PATIENCE_SECONDS, self._report_delay)
+            with suppress(DeadlineExceeded, WrongFunction):  # The WriteBehind logs what is lost.
+                self.close()
+
+    def _report_delay(self) -> None:
+        if count := len(self.pending):
+            _log.error("the process ends, and loses %d values of write_behind if it is killed now", count)
+
     def _stop(self) -> None:
-        atexit.unregister(self.close)
+        exits.unregister(self._close_at_exit)
+        atexit.unregister(self._close_at_exit)
         with self._submitting:
             if not self._is_stopped:
                 self._is_stopped = True

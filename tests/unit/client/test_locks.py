@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from random import Random
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -35,6 +36,7 @@ class Network:
         self.faults: list[type[Exception] | None] = []
         self.delay: Callable[[], float] = lambda: 0.01
         self.lost = asyncio.Event()
+        self.nodes = SimpleNamespace(is_closed=False)
 
     def lock(self, wait: float | None = 0, ttl: float = TTL) -> Lock:
         return Lock(cast(Any, self), "a", ttl, wait, self.lost.set)
@@ -106,6 +108,14 @@ async def test_cancelled_calls_leave_no_lock(network: Network) -> None:
             await asyncio.wait_for(call(), seconds)
         await asyncio.sleep(0.1)
         assert await lock.acquire()
+
+
+@simulated
+async def test_a_release_is_repeated_only_until_the_lock_has_expired(network: Network) -> None:
+    async with network.lock():
+        network.faults = [DeadlineExceeded] * 100
+    await asyncio.sleep(100 * TTL)
+    assert 90 < len(network.faults) < 98
 
 
 @simulated
@@ -203,7 +213,7 @@ def test_a_lock_is_refused_while_no_thread_can_renew_it(monkeypatch: pytest.Monk
     lost = threading.Event()
     with LocalCluster() as cluster, SyncClient(cluster.addresses, timeout=60) as cache:
         with monkeypatch.context() as patch:
-            patch.setattr("cacheservice.client.sync.background.try_start_thread", lambda *_: None)
+            patch.setattr("cacheservice.client.sync.background.try_start_thread", lambda *_, **__: None)
             with pytest.raises(RuntimeError, match="refused to start the thread"):
                 cache.lock("a", 3_600).acquire()
         assert cache.lock("a", 3_600, wait=0, on_lost=lost.set).acquire()

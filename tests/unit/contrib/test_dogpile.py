@@ -43,7 +43,7 @@ def test_a_holder_that_lost_its_lock_does_not_release_the_next_one(node: str) ->
     mutex: Any = backend.get_mutex("a")
     elsewhere: Any = region_at(node, namespace="lost", timeout=9).backend.get_mutex("a")
     assert mutex.acquire()
-    backend.delete("lock:a")  # Ends the lease, as the restart of a node does.
+    backend.delete("_dogpile_lock:a")
     assert not mutex.acquire(wait=False)
     assert elsewhere.acquire(wait=False)
     mutex.release()
@@ -52,9 +52,9 @@ def test_a_holder_that_lost_its_lock_does_not_release_the_next_one(node: str) ->
     assert not elsewhere.locked()
 
 
-def test_a_lock_that_nobody_can_get_is_not_waited_for(node: str) -> None:
+def test_a_key_of_the_application_is_not_taken_for_a_lock(node: str) -> None:
     region = region_at(node, namespace="taken")
-    region.set("lock:a", "a value under the key of the lock")
+    region.set("lock:a", "a value")
     assert region.get_or_create("a", lambda: "made") == "made"
 
 
@@ -92,7 +92,9 @@ def test_a_value_that_cannot_be_read_is_made_again(node: str, monkeypatch: pytes
 DIES = """
 import os, sys
 from dogpile.cache import make_region
+from cacheservice.contrib import dogpile
 
+dogpile.LOCK_TTL_SECONDS = 1
 arguments = {"targets": sys.argv[1], "timeout": 10, "namespace": "short"}
 region = make_region().configure("cacheservice", arguments=arguments)
 assert region.backend.get_mutex("dies").acquire()
