@@ -64,7 +64,7 @@ class Relay:
         self.follow({}, 0)
 
     async def _follow(self, node_id: str, address: str) -> None:
-        while True:
+        while address:  # A peer that gossip does not know yet keeps its gap.
             try:
                 await self._listen(node_id, address)
             except CallFailed as failure:
@@ -128,7 +128,7 @@ class Watches:
         self._closed = False
 
     def follow(self, peers: Mapping[str, str]) -> None:
-        """Sets the other nodes in the ring (addresses by node id). Must be called after each change."""
+        """Sets the other nodes to watch (addresses by node id). Must be called for each ring and term."""
         self._peers = dict(peers)
         for relay, backlog in self._relays.items():
             self._announce(relay, backlog)

@@ -24,11 +24,11 @@ MAX_RECENT = 512
 class ClusterFeed:
     """Calls `on_change` with each changed key that the request selects, and the node that reports it.
 
-    Calls `on_flush` if any key may have changed: after a gap, a new ring, or an invalidation of very many
-    keys, and repeatedly while a node is silent or has another ring. Calls `on_heartbeat` twice a second.
+    Calls `on_flush` if any key may have changed: after a gap, a new ring, a new term (which may change
+    primaries), or an invalidation of very many keys, and repeatedly while a node is silent, or has another
+    ring or a later term. Calls `on_heartbeat` twice a second.
 
     With `heartbeats_only`, it vouches only for the keys of which this node is the primary.
-    Those change with the term, so a new term calls `on_flush`.
     """
 
     def __init__(
@@ -75,17 +75,15 @@ class ClusterFeed:
 
     async def receive(self, message: WatchResponse) -> None:
         self._strict.update(message.strict_namespaces)
-        term = message.term if self._request.heartbeats_only else 0
-        until = message.moment_ms + SILENCE_MS
-        if message.node == self._node_id or not term:
+        epoch, term, until = message.ring_epoch, message.term, message.moment_ms + SILENCE_MS
+        if message.node == self._node_id or not (term and self._request.heartbeats_only):
             until -= message.unconfirmed_ms
         if message.node == self._node_id:
-            self._must_flush |= term != self._term
             self._has_heartbeat |= message.HasField("heartbeat")
-            self._now_ms, self._term = message.moment_ms, term
-            if message.ring_epoch != self._ring_epoch:  # A message for each other node follows.
-                self._ring_epoch, self._confirmed, self._must_flush = message.ring_epoch, {}, True
-        self._confirmed[message.node] = 0 if message.HasField("gap") else until, message.ring_epoch, term
+            self._now_ms = message.moment_ms
+            if epoch != self._ring_epoch or term != self._term:  # A message for each other node follows.
+                self._ring_epoch, self._term, self._confirmed, self._must_flush = epoch, term, {}, True
+        self._confirmed[message.node] = 0 if message.HasField("gap") else until, epoch, term
         if message.invalidation.HasField("key"):
             self._changed(message.invalidation.key, message.invalidation.version, message.node)
         elif not message.HasField("heartbeat"):

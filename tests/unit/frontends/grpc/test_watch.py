@@ -197,6 +197,8 @@ async def test_nodes_that_come_and_go_are_followed(nodes: Nodes) -> None:
     await nodes.cluster.wait_converged()
     epochs = {before, changed.ring_epoch, 0}
     await watch.until(lambda message: message.node == "n1" and message.ring_epoch not in epochs)
+    term = nodes.servers["n1"]._node.ownership.term  # Until a term without it, n2 may be a primary.
+    await watch.until(lambda message: message.node == "n1" and message.term >= term)
     start = len(watch.seen)
     await watch.hears("n1", "n3")
     await watch.hears("n1", "n3")

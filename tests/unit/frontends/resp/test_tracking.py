@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from cacheservice.client import Client
 from cacheservice.frontends.resp import tracking
 from cacheservice.server.tracking import feed as change_feed
 from cacheservice.v1.cache_pb2 import WatchRequest, WatchResponse
@@ -42,6 +43,44 @@ async def test_a_read_that_races_with_a_write_on_another_node_is_new_or_invalida
         await cluster.remove("n3")
         while await reader.receive() != FLUSH:
             pass
+
+
+@pytest.mark.slow
+async def test_a_primary_that_drains_is_heard_and_is_not_missed_afterwards(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def keep_copy(reader: RedisClient, mode: str) -> None:
+        """Reads the key until no invalidation follows."""
+        while True:
+            reader.send(*["CLIENT CACHING YES"] * (mode == "OPTIN"), f"GET {key}", "PING")
+            last = None
+            while (reply := await reader.receive()) != b"PONG":
+                last = reply
+            if not isinstance(last, list):
+                return
+
+    async with redis_cluster(2, replication_factor=1) as cluster, asyncio.timeout(20):
+        staying, leaving = cluster.servers["n1"]._node, cluster.servers["n2"]._node
+        key = next(filter(leaving.ownership.is_primary, map(str, range(100))))
+        writer = await cluster.connect()
+        await writer(f"SET {key} old")
+        # This holds up the handoff.
+        monkeypatch.setattr(type(leaving), "is_restoring", property(lambda node: node is leaving))
+        await cluster.servers["n2"]._gossip.leave(final=False)
+        while not (staying.ownership.configuration.is_moving and len(staying.peers.view.ring.members) == 1):
+            await writer("PING")
+        readers = {mode: await tracked(cluster, mode) for mode in ("", "BCAST", "OPTIN")}
+        for mode, reader in readers.items():
+            await keep_copy(reader, mode)
+        async with Client(cluster.addresses[:1]) as cache:
+            await cache.invalidate_prefix(key)
+        for reader in readers.values():
+            assert await reader.receive() in (invalidation(key), FLUSH)
+        assert leaving.ownership.is_primary(key)
+        await cluster.remove("n2")
+        await cluster.wait_converged()
+        for mode, reader in readers.items():
+            await keep_copy(reader, mode)
 
 
 async def test_a_client_hears_of_its_own_write_before_its_next_reply(cluster: RedisCluster) -> None:
@@ -121,11 +160,12 @@ async def test_keys_that_cannot_be_tracked_are_invalidated(monkeypatch: pytest.M
     ],
     ids=["gap", "another ring", "a later term", "cut off", "silent"],
 )
-async def test_the_feed_flushes_when_a_doubt_begins_and_ends(doubt: dict[str, Any]) -> None:
+@pytest.mark.parametrize("is_direct", [True, False])
+async def test_the_feed_flushes_when_a_doubt_begins_and_ends(doubt: dict[str, Any], is_direct: bool) -> None:
     flushes: list[bool] = []
     feed = change_feed.ClusterFeed(
         "n1",
-        WatchRequest(heartbeats_only=True),
+        WatchRequest(heartbeats_only=is_direct),
         print,
         lambda: flushes.append(feed.covers("k")),
         lambda: None,
