@@ -19,7 +19,6 @@ from cacheservice.frontends.resp.batches import (
     INITIAL_TRANSACTIONS,
     TURN_SECONDS,
     Batcher,
-    Order,
     Window,
 )
 from cacheservice.frontends.resp.clients import LARGE_BYTES, Client, Clients
@@ -142,8 +141,6 @@ class Connection(Client):
         self._alone: list[bytes] | None = None
         """The command that runs alone, until it has its reply."""
         self._window: Window | None = None
-        self._order: Order | None = None
-        """The order of the requests on colocated keys in the window that is being filled."""
         self._max_transactions = INITIAL_TRANSACTIONS
         self._window_done = self._on_window_done
         self._replies: list[bytes] = []
@@ -406,11 +403,8 @@ class Connection(Client):
                 request = request_of(name, args, self.version, self.database, colocation)
             except Exception:
                 break  # Run alone, the command is split across hash tags, or gets its error reply.
-            if colocation.names and colocation.namespace_of(request.keys[0]):
-                if self._order is None:
-                    self._order = Order(request)
-                elif not self._order.add(request):
-                    break
+            if colocation.names:
+                request.colocated_in = colocation.namespace_of(request.keys[0])
             request.name = name
             if window is None:
                 window = self._window = Window(
@@ -426,7 +420,6 @@ class Connection(Client):
             if not window.add(request, self._parser.command_bytes):
                 break
             self._consume_next(name)
-        self._order = None
         return True
 
     def _parse(self, may_reply: bool) -> list[bytes] | None:

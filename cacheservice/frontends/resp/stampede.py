@@ -64,22 +64,27 @@ class StampedeGuard:
                 missed[row] = key
         if not missed:
             return Encoded(b"".join(replies))
-        return self._read_with_leases(connection, missed, replies, may_wait=len(requests) == 1)
+        return self._read_with_leases(connection, missed, requests, replies)
 
     async def _read_with_leases(
-        self, connection: Connection, missed: dict[int, str], replies: list[bytes], *, may_wait: bool
+        self, connection: Connection, missed: dict[int, str], requests: list[Request], replies: list[bytes]
     ) -> Reply:
         size = sum(map(len, replies))
         connection.budget.hold(size)
         try:
             results = await self._read(connection, list(missed.values()), 0)
-            if may_wait and results and _is_awaited(results[0]):
+            if len(requests) == 1 and results and _is_awaited(results[0]):
                 results = await self._wait(connection, missed[0]) or results
         finally:
             connection.budget.free(size)
         for (row, key), result in zip(missed.items(), results, strict=False):
             if isinstance(result, GetResult):
-                replies[row] = encode(self._value(connection, key, result), connection.version)
+                # A value that was written since the miss is newer than the replies behind it.
+                is_new = result.outcome is GetOutcome.HIT and result.lease is None
+                if is_new and requests[row].colocated_in and row < len(replies) - 1:
+                    self._port.stats.protected_misses["unprotected"] += 1
+                else:
+                    replies[row] = encode(self._value(connection, key, result), connection.version)
         return Encoded(b"".join(replies))
 
     async def _read(self, connection: Connection, keys: list[str], wait_ms: int) -> list[Result]:
