@@ -121,9 +121,9 @@ async def test_a_client_reads_its_own_writes_and_loads_without_events(
     assert await kept(cluster, partial(recent.get_or_load, load)) == [b"x", b"y", b"z"]
 
 
-@pytest.mark.parametrize(("ttl", "field_ttl"), [(600, 0), (0, 600), (600, 6_000), (6_000, 600)])
+@pytest.mark.parametrize(("ttl", "field_ttl"), [(600, None), (None, 600), (600, 6_000), (6_000, 600)])
 async def test_a_response_outlives_neither_the_hash_nor_a_field(
-    cluster: Cluster, ttl: int, field_ttl: int
+    cluster: Cluster, ttl: int | None, field_ttl: int | None
 ) -> None:
     cache = await cluster.near()
     fields, copies = cache.hash(KEY), copies_of(cache)
