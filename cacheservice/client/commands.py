@@ -557,21 +557,11 @@ class Commands(ABC, Generic[Value]):
     async def _page(
         self, rpc: Callable[[NodeStubs, float], Awaitable[Response]], node_id: str = ""
     ) -> Response:
-        deadline = self.nodes.time() + EXPORT_SECONDS
-        while True:
-            placement = self.placement
-            try:
-                return await self._call(
-                    rpc,
-                    idempotent=True,
-                    first=placement.address_of(node_id) if placement else None,
-                    extra_seconds=max(0, deadline - self.nodes.time()),
-                )
-            except Overloaded as error:
-                pause = max(0.05, float(error.metadata.get("retry_after_ms", 0)) / 1_000)
-                if self.nodes.time() + pause > deadline:
-                    raise
-            await self.nodes.channel_type.sleep(pause)
+        def fetch(extra_seconds: float) -> Awaitable[Response]:
+            first = self.placement.address_of(node_id) if self.placement else None
+            return self._call(rpc, idempotent=True, first=first, extra_seconds=extra_seconds)
+
+        return await outwait_overload(self.nodes, fetch)
 
     # Messages
 
@@ -839,6 +829,19 @@ class Commands(ABC, Generic[Value]):
     def _invalidated(self, *, is_everywhere: bool = False) -> None:
         if self._near is not None:
             self._near.watch.invalidated(is_everywhere=is_everywhere)
+
+
+async def outwait_overload(nodes: Nodes, step: Callable[[float], Awaitable[T]]) -> T:
+    """Repeats a step of a long job while it is refused, for EXPORT_SECONDS. It gets the seconds left."""
+    deadline = nodes.time() + EXPORT_SECONDS
+    while True:
+        try:
+            return await step(max(0, deadline - nodes.time()))
+        except Overloaded as error:
+            pause = max(0.05, float(error.metadata.get("retry_after_ms", 0)) / 1_000)
+            if nodes.time() + pause > deadline:
+                raise
+        await nodes.channel_type.sleep(pause)
 
 
 async def delete_unstored(

@@ -26,9 +26,9 @@ from cacheservice.contrib.key_patterns import MAX_PATTERNS, key_pattern
 from cacheservice.contrib.retention import Retention
 from cacheservice.errors import (
     CacheServiceError,
-    FailedPrecondition,
     InvalidArgument,
     PermissionDenied,
+    format_key,
 )
 from cacheservice.limits import MAX_INVALIDATED_TAGS
 from cacheservice.util import exits, uwsgi
@@ -194,7 +194,7 @@ class FailedWrites:
             results = self._send(kind, due) if due else {}
             with self._lock:
                 for name, result in results.items():
-                    if isinstance(result, InvalidArgument | PermissionDenied | FailedPrecondition):
+                    if isinstance(result, InvalidArgument | PermissionDenied):
                         self._report(due[name].scope, result)
                     elif isinstance(result, CacheServiceError):
                         error = result
@@ -218,10 +218,15 @@ class FailedWrites:
             # When the write failed, no node may have said yet which keys are retained.
             retained = self._retention.ask()
             names = [name for name, failure in due.items() if not is_among(failure.scope, retained)]
-            kept = FailedPrecondition("their namespace is journaled, strict or noeviction")
-            return {**dict.fromkeys(due, kept), **(self._delete(kind, names) if names else {})}
+            results = self._delete(kind, names) if names else {}
         except CacheServiceError as error:
             return dict.fromkeys(due, error)
+        if kept := sorted(due.keys() - results.keys()):
+            _log.error(
+                "writes of journaled, strict or noeviction keys have failed, and their old values stay: %s",
+                ", ".join(map(format_key, kept)),
+            )
+        return {**dict.fromkeys(kept), **results}
 
     def _delete(self, kind: Kind, names: list[str]) -> Mapping[str, object]:
         command, results = SyncClientHost(self._client).command, dict.fromkeys(names)

@@ -7,16 +7,17 @@ import re
 from functools import lru_cache
 from typing import Final
 
-from cacheservice.client.commands import Commands
-from cacheservice.client.scan import PAGE_SIZE
+from cacheservice.client.commands import Commands, outwait_overload
 from cacheservice.client.spelling import shorten
-from cacheservice.errors import NotReady, format_key, format_names
+from cacheservice.errors import CacheServiceError, NotReady, format_key, format_names
 from cacheservice.limits import MAX_KEY_BYTES
 from cacheservice.resp.glob import Glob
 from cacheservice.v1.cache_pb2 import ScanRequest
 
 MAX_PATTERNS: Final = 256
 """Maximum number of patterns that are kept compiled."""
+_PAGE_SIZE: Final = 100
+"""Small, because under a rate limit the application's other calls wait for a whole page."""
 _SCANNED_PREFIX: Final = 200
 """Characters of a pattern that narrow a scan. Even a shortened key has that many."""
 _SHORTENED: Final = "*#" + "?" * 64
@@ -60,12 +61,12 @@ class KeyPattern:
 
         Raises the errors of the cache, after which some may have been deleted.
         """
-        request = ScanRequest(prefix=self.prefix, patterns=[self.text, _SHORTENED], page_size=PAGE_SIZE)
+        request = ScanRequest(prefix=self.prefix, patterns=[self.text, _SHORTENED], page_size=_PAGE_SIZE)
         deleted, undecided, unlisted = 0, 0, set[str]()
         while True:
             page = await cache.scan_page(request)
             verdicts = {entry.key: self.matches(entry.key) for entry in page.entries}
-            deleted += await cache.delete_many([key for key, verdict in verdicts.items() if verdict])
+            deleted += await _delete(cache, [key for key, verdict in verdicts.items() if verdict])
             undecided += sum(verdict is None for verdict in verdicts.values())
             unlisted.update(page.unreachable)
             request.page_token = page.next_page_token
@@ -81,6 +82,21 @@ class KeyPattern:
                 format_key(self.text),
             )
         return deleted
+
+
+async def _delete(cache: Commands[bytes], keys: list[str]) -> int:
+    """Returns how many had a value. The scan may just have used up the caller's rate limit."""
+    results: dict[str, bool | CacheServiceError] = {}
+
+    async def attempt(_seconds: float) -> None:
+        left = [key for key in keys if not isinstance(results.get(key), bool)]
+        results.update(await cache.delete_many(left, return_errors=True))
+        for result in results.values():
+            if isinstance(result, CacheServiceError):
+                raise result
+
+    await outwait_overload(cache.nodes, attempt)
+    return sum(result is True for result in results.values())
 
 
 key_pattern: Final = lru_cache(MAX_PATTERNS)(KeyPattern)

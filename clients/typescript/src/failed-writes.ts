@@ -99,7 +99,7 @@ export class FailedWrites {
     try {
       if (this.#isRetained === undefined) await this.client.get(this.scope()); // A response brings the topology.
       if (this.#isRetained === undefined) throw new UnavailableError("no node has described the cluster yet");
-      if (this.#isRetained) this.#report("their namespace is journaled, strict or noeviction");
+      if (this.#isRetained) this.#lost(`a write has failed, and the old value of ${key || `${this.scope()}*`} stays`);
       else await (key === ALL ? this.client.invalidatePrefix(this.scope()) : this.client.deleteUnstored(key));
     } catch (error) {
       if (!(error instanceof InvalidArgumentError || error instanceof PermissionDeniedError)) throw error;
@@ -114,6 +114,10 @@ export class FailedWrites {
     const message =
       `writes have failed, and their old values may be served again (${why}). If all that this cache holds can be ` +
       `loaded again, flush it with \`cacheservice invalidate --prefix ${JSON.stringify(this.scope())}\``;
+    this.#lost(message);
+  }
+
+  #lost(message: string): void {
     this.client["core"].settings.onError(new CacheError(message, { reason: "WRITES_LOST" }));
   }
 }

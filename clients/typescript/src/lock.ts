@@ -172,7 +172,7 @@ export class Claim implements Lock {
     if (!repeated.size) process.on("exit", giveUpAll);
     repeated.add(end);
     const unsubscribe = onAbort(this.closed, () => end(this.closed.reason));
-    for (const expiry = performance.now() + this.ttlMs; repeated.has(end) && performance.now() < expiry; ) {
+    for (const expiry = performance.now() + this.ttlMs; repeated.has(end) && performance.now() < expiry;) {
       await delay(RELEASE_PAUSE_MS, undefined, { ref: false });
       await this.#delete().then(
         () => end(),

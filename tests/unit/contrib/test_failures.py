@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from functools import partial
+from itertools import cycle
 from typing import Any, NamedTuple
 
 import pytest
@@ -151,6 +152,21 @@ def test_a_failure_harms_no_other_key_and_leaves_no_old_value(
             if is_retained and not write.deletes:
                 assert found["page"] is not None, to.scope
         assert direct.get_many([f"retained:incr_version:{version}:page" for version in (1, 2)])
+
+
+def test_a_pattern_is_deleted_although_every_other_request_is_refused(
+    cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cache, turns = CacheServiceCache(cluster.addresses, {"OPTIONS": {"timeout": 20}}), cycle([False, True])
+    cache.set_many(dict.fromkeys(map(str, range(300)), 1))
+
+    def limit(*_: object) -> None:
+        if next(turns):
+            raise Overloaded("busy")
+
+    monkeypatch.setattr("cacheservice.client.commands.EXPORT_SECONDS", 20)
+    monkeypatch.setattr(Admission, "check", limit)
+    assert cache.delete_pattern("*") == 300
 
 
 def has_learned(shared: shared_client.SharedClient) -> bool:
