@@ -54,6 +54,8 @@ class Brake:
         self._succeeded = 0
         self._held_back_at = now
         self._succeeded_at = now
+        self._lost_at = -inf
+        self._longest_loss = 0.0
 
     def limit(self, now: float) -> float:
         """Returns the limit that the running loads must be below for another to begin; inf if there is none.
@@ -74,6 +76,13 @@ class Brake:
         self._held_back_at = now
         return False
 
+    def is_futile(self, since: float, now: float) -> bool:
+        """Whether a wait for a place has lasted as long as a lost load, and loads are still being lost.
+
+        Its caller must fail then. It would have failed by now without the brake, and may be holding a thread.
+        """
+        return self._lost_at > since and now >= since + self._longest_loss
+
     def begin(self, name: object, now: float) -> Place:
         place = Place(now)
         if len(self.places) < MAX_PLACES:
@@ -89,6 +98,7 @@ class Brake:
             self._limit = limit + 1 / SUCCESSES_PER_PLACE
         elif is_slow:
             self._lost += 1
+            self._lost_at, self._longest_loss = now, max(self._longest_loss, seconds)
         if has_returned and not is_slow:  # There is no standing queue (CoDel: Nichols and Jacobson, 2012).
             self._begin_window(now)
         elif self._lost + self._succeeded >= WINDOW_LOADS and now >= self._window_began + WINDOW_SECONDS:
@@ -108,6 +118,8 @@ class Brake:
 
     def _begin_window(self, now: float) -> None:
         self._window_began, self._lost, self._succeeded = now, 0, 0
+        if self._limit == inf:
+            self._longest_loss = 0.0
 
     def _free_overdue(self, now: float) -> None:
         while self.places:

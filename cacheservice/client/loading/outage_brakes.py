@@ -41,6 +41,11 @@ class OutageBrakes:
         brake.begin(flight.tick, now)
         return True
 
+    def is_futile(self, key: str, since: float) -> bool:
+        """Whether a caller that has been held back `since` that `real_time` is to fail."""
+        now = real_time()
+        return self._of(namespace_of(key), now).is_futile(since, now)
+
     def _of(self, namespace: str, now: float) -> Brake:
         if self._process != os.getpid():
             self._brakes, self._process = OrderedDict(), os.getpid()

@@ -49,6 +49,11 @@ class Brakes:
         self._limited.add(namespace)
         return False
 
+    def is_futile(self, key: str, since: int, now: int) -> bool:
+        """Whether the callers of a key that has been held back `since` then are to fail."""
+        row = self._table.rows.get(namespace_of(key))
+        return row is not None and row.brake.is_futile(since / 1_000, now / 1_000)
+
     def begin(self, key: str, token: bytes, query: int, now: int) -> Place | None:
         """Gives an admitted load its place. Returns None if it needs none."""
         row = self._row(key, now)

@@ -303,7 +303,8 @@ class Leases:
         query, since = wanted >> QUERY_SHIFT, self._delayed.rows.get(key, (now, now))[0]
         if not (wanted & _WITHOUT_PLACE or self.brakes.admits(key, query, now)):
             pause_ms = min(MIN_RETRY_MS + now - since, MAX_RETRY_MS)
-            failure = LoadFailure(BRAKING, self._random.randint(pause_ms // 2, pause_ms), may_wait=True)
+            may_wait = not self.brakes.is_futile(key, since, now)
+            failure = LoadFailure(BRAKING, self._random.randint(pause_ms // 2, pause_ms), may_wait)
         elif limit is not None and not wanted & JOINS_QUERY and (wait_ms := limit.wait_ms(now, query)):
             failure = LoadFailure(TOO_MANY_LOADS, wait_ms, may_wait=True)
         else:

@@ -103,6 +103,16 @@ def test_a_caller_that_is_held_back_gets_the_old_value_or_the_reason(braked: Fix
     assert missing.load_failure.error == BRAKING
 
 
+def test_a_wait_ends_as_soon_as_a_load_would_have_if_loads_are_still_lost(braked: Fixture) -> None:
+    token, ticket = braked.token("post:a"), braked.read("post:b").ticket
+    braked.clock.advance(1_000)
+    braked.do(Release("post:a", token, "timeout"))
+    braked.token("post:c")
+    assert [braked.read(key).is_awaited for key in ("post:b", "post:later")] == [True, True]
+    braked.clock.advance(2_000)
+    assert [braked.read(key, ticket).is_awaited for key in ("post:b", "post:later")] == [False, True]
+
+
 @pytest.mark.parametrize("event", ["left", "written", "deleted"])
 def test_a_place_is_held_until_its_loader_ends(braked: Fixture, event: str) -> None:
     key, token = "post:a", braked.token("post:a")
