@@ -17,8 +17,10 @@ from struct import Struct
 from sys import byteorder
 from typing import Final
 
+from librt.strings import BytesWriter, read_i32_le, write_i32_le
+
 from cacheservice.node.collections.edit import Cut, Part, spliced
-from cacheservice.node.collections.numbers import uint32_at
+from cacheservice.node.collections.numbers import IS_LITTLE_ENDIAN, uint32_at
 
 _pack_uint32: Final = Struct("=I").pack
 _ZERO: Final = bytes(4)
@@ -28,6 +30,8 @@ _LANES: Final = 4096
 _LANES_BYTES: Final = _OFFSET_BYTES * _LANES
 _ONES: Final = int.from_bytes((1).to_bytes(_OFFSET_BYTES, byteorder) * _LANES, byteorder)
 """A column of ones as a single number. n times this number adds n to each offset of a column at once."""
+_HAS_FAST_LOOPS: Final = IS_LITTLE_ENDIAN and not hasattr(uint32_at, "__code__")
+"""Compiled, a loop over the offsets is several times faster than that sum; interpreted, it is much slower."""
 
 BULK_LOOKUP_THRESHOLD: Final = 64
 """For this many lookups or more, it is faster to unpack all strings first."""
@@ -101,7 +105,7 @@ class PackedStrings:
     def spliced(self, cuts: list[Cut], new: list[bytes]) -> list[Part]:
         """Replaces row ranges by the `new` strings; returns the edit's parts. At least one must remain.
 
-        If the lengths differ, it takes 8 ns for each string behind the first cut, to move its offset.
+        If the lengths differ, it has to move the offset of each string behind the first cut.
         """
         width = self._width if self._count else len(new[0])
         if width and not [string for string in new if len(string) != width]:
@@ -163,6 +167,11 @@ def _shift_offsets(column: bytes, number: int) -> bytes:
     """Adds the number to each offset of a column."""
     if not number:
         return column
+    if _HAS_FAST_LOOPS:
+        shifted = BytesWriter()
+        for row in range(len(column) // _OFFSET_BYTES):
+            write_i32_le(shifted, read_i32_le(column, _OFFSET_BYTES * row) + number)
+        return shifted.getvalue()
     parts = []
     for start in range(0, len(column), _LANES_BYTES):
         lanes = column[start : start + _LANES_BYTES]
