@@ -568,8 +568,8 @@ class Commands(ABC, Generic[Value]):
     async def publish(self, topic: str, value: Value) -> int:
         """Sends a message to the topic's subscribers, and returns their number.
 
-        Messages are not kept, and have at most 1 MiB. Raises OutcomeUnknown if the message may or may not
-        have been sent; it is never sent twice. A node has half of the timeout to respond.
+        Messages are not kept, and may be as large as values. Raises OutcomeUnknown if the message may or may
+        not have been sent; it is never sent twice. A node has half of the timeout to respond.
         """
         with self._telemetry.span("publish"):
             topic = checked_text("topic", topic)

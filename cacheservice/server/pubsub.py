@@ -52,6 +52,7 @@ class PubSub:
             round(settings.forward_timeout_seconds * 1_000),
             node.shard.budgets,
             _compile_glob,
+            int(settings.max_value_bytes),
         )
         self._peers = node.peers
         self._transport = transport

@@ -37,7 +37,7 @@ class PublishRequest(_message.Message):
     topic: _builtins.str
     """The topic, 1 to 3,072 bytes."""
     value: _builtins.bytes
-    """The message, 0 bytes to 1 MiB."""
+    """The message, 0 bytes to the nodes' max_value_bytes."""
     def __init__(
         self,
         *,

@@ -213,10 +213,11 @@ class Connection(Client):
         if self.is_closed:
             return
         data = encode(message, self.version)
+        limit, behind = self.port.clients.budget.per_connection, self.budget.unsent + self._push_bytes
         self._pushes.extend(data)
         self._push_bytes += len(data)
         self._schedule()
-        if self.budget.unsent + self._push_bytes > self.port.clients.budget.per_connection:
+        if behind + min(len(data), limit // 2) > limit:  # One large message is no lag.
             self.port.clients.drop(self, "memory")
         else:
             self.regulate()

@@ -19,10 +19,8 @@ from cacheservice.resp.glob import Glob
 from cacheservice.resp.protocol import Encoded, Error, Push, Reply
 from cacheservice.resp.refusals import KEYSPACE_EVENTS
 from cacheservice.resp.table import lookup, wrong_arity
-from cacheservice.server.codecs import topics
 from cacheservice.server.codecs.decode import key_
 from cacheservice.server.gateway import resolve
-from cacheservice.v1.topics_pb2 import PublishRequest
 
 _log = logging.getLogger(__name__)
 
@@ -168,11 +166,10 @@ def unsubscribe(connection: Connection, args: list[bytes]) -> Reply:
     return _NO_REPLY
 
 
-@command("publish", 3, "At most 1 MiB.")
+@command("publish", 3, "At most `max_value_bytes`.")
 @command("spublish", 3, _SHARED)
 def publish(connection: Connection, args: list[bytes]) -> Reply:
-    topic, value = topics.message(PublishRequest(topic=_topic(args[1]), value=args[2]))
-    return connection.gateway.publish(connection.caller, topic, value, None, connection.publisher)
+    return connection.gateway.publish(connection.caller, _topic(args[1]), args[2], None, connection.publisher)
 
 
 @command("pubsub|channels", -2)

@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final, NamedTuple, TypeAlias
 
+from cacheservice.limits import MAX_COMBINED_BYTES
 from cacheservice.node.budgets import UNRESTRICTED, Budgets, text_bytes
 
 MAX_WAITING_BYTES: Final = 64 * 1024 * 1024
@@ -86,7 +87,8 @@ class DeliveryQueue:
     """The deliveries that wait for one reader. If there are too many, the oldest become a gap.
 
     A queue may be as large as the room that its account has left. So a single slow reader gets half of that,
-    and ten leave an eleventh to the account's other readers; see `Budget.room`.
+    and ten leave an eleventh to the account's other readers; see `Budget.room`. The message for which a
+    reader already waits only has to fit.
     """
 
     def __init__(
@@ -97,15 +99,21 @@ class DeliveryQueue:
         self._memory = memory
         self._waiting: deque[Delivery] = deque()
         self._size = 0
+        self._is_awaited = False
+        """Whether the reader has found the queue empty, and so is not slow."""
         self._lost: dict[Source, Delivery] = {}
         """By topic, the gap that replaces its dropped deliveries. Gaps are delivered first."""
 
     def add(self, delivery: Delivery) -> None:
         self._waiting.append(delivery)
         self._resize(_size(delivery))
-        while self._size > self._memory.budget.room(self._account) and self._waiting:
+        self._on_ready()  # A reader that takes it at once needs no room.
+        while self._waiting and self._is_too_large():
             self._drop()
-        self._on_ready()
+
+    def _is_too_large(self) -> bool:
+        about_to_leave = _size(self._waiting[0]) if self._is_awaited else 0
+        return self._size - about_to_leave > self._memory.budget.room(self._account)
 
     def take(self, max_bytes: int, max_count: int = 1_000) -> list[Delivery]:
         """Removes and returns the next deliveries: up to `max_count`, of about `max_bytes` in total.
@@ -121,6 +129,7 @@ class DeliveryQueue:
             max_count -= 1
             taken.append(delivery)
         self._resize(-size)
+        self._is_awaited = not taken
         return taken
 
     def clear(self) -> None:
@@ -158,8 +167,14 @@ class SessionQueue:
         self._accounts = memory.budgets.accounts
         self._queues: dict[str, DeliveryQueue] = {}
         """Queues by account, in round-robin order."""
+        self._next: Delivery | None = None
+        """A delivery that fills the next request alone. Like a request on its way, it needs no room."""
 
     def add(self, delivery: Delivery) -> None:
+        if not self._queues and self._next is None and _size(delivery) > MAX_COMBINED_BYTES:
+            self._next = delivery
+            self._on_ready()
+            return
         if not self._queues:
             # Only now can a topic move to another account without overtaking its own messages.
             self._accounts = self._memory.budgets.accounts
@@ -171,6 +186,9 @@ class SessionQueue:
 
     def take(self, max_bytes: int, max_count: int) -> list[Delivery]:
         """Removes and returns deliveries from the next non-empty queue, within the given limits."""
+        if self._next is not None:
+            taken, self._next = [self._next], None
+            return taken
         for account in list(self._queues):
             queue = self._queues.pop(account)
             taken = queue.take(max_bytes, max_count)
@@ -183,6 +201,7 @@ class SessionQueue:
         for queue in self._queues.values():
             queue.clear()
         self._queues.clear()
+        self._next = None
 
 
 def _size(delivery: Delivery) -> int:

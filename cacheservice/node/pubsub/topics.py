@@ -10,11 +10,24 @@ from random import Random
 from typing import Any
 
 from cacheservice.clock import Clock
-from cacheservice.errors import DeadlineExceeded, NoOwnerReachable, OutcomeUnknown, WrongOwner, format_key
+from cacheservice.errors import (
+    DeadlineExceeded,
+    NoOwnerReachable,
+    OutcomeUnknown,
+    WrongOwner,
+    format_key,
+    value_too_large,
+)
 from cacheservice.node.budgets import UNRESTRICTED, Budgets
 from cacheservice.node.cluster.peers import Peers, attempt_ms
 from cacheservice.node.cluster.transport import PeerUnreachable
-from cacheservice.node.pubsub.backlog import DeliveryMemory, MessagePosition, Source, source_bytes
+from cacheservice.node.pubsub.backlog import (
+    MAX_WAITING_BYTES,
+    DeliveryMemory,
+    MessagePosition,
+    Source,
+    source_bytes,
+)
 from cacheservice.node.pubsub.listening import Listening, TopicListener
 from cacheservice.node.pubsub.moves import MOVE_MS, POLL_SECONDS, Moves
 from cacheservice.node.pubsub.primary import CompileGlob, TopicPrimary
@@ -22,6 +35,8 @@ from cacheservice.node.pubsub.subscriptions import Subscriber, Subscriptions
 from cacheservice.node.pubsub.transport import Interest, Step, TopicTransport
 from cacheservice.ring import Ring
 
+LARGEST_MESSAGES = 8
+"""MAX_WAITING_BYTES grows to hold so many messages of max_value_bytes."""
 SUBSCRIBER_BYTES = 8 * 1024
 """Approximate size of a subscriber with its stream, and the least that it is charged."""
 MAX_SUBSCRIBER_BYTES = 10_000 * SUBSCRIBER_BYTES
@@ -66,18 +81,22 @@ class Topics:
         forward_timeout_ms: int = 1_000,
         budgets: Budgets | None = None,
         compile_glob: CompileGlob = lambda _: bool,
+        max_value_bytes: int = MAX_WAITING_BYTES // LARGEST_MESSAGES,
     ) -> None:
         """Without `compile_glob`, a pattern matches all topics with its prefix."""
         self._peers = peers
         self._transport = transport
         self._clock = clock
         self._forward_timeout_ms = forward_timeout_ms
+        self._max_value_bytes = max_value_bytes
         self._tasks: asyncio.TaskGroup | None = None
         self.moves = Moves(peers, transport, clock)
         self._listenings: dict[Listening, None] = {}
         budgets = budgets or Budgets()
         self._subscribers = budgets.add_held("subscribers", MAX_SUBSCRIBER_BYTES)
-        self.memory = memory = DeliveryMemory(budgets)
+        self.memory = memory = DeliveryMemory(
+            budgets, max(MAX_WAITING_BYTES, LARGEST_MESSAGES * max_value_bytes)
+        )
         self.subscriptions = Subscriptions(
             peers, self.moves, clock, memory, self._subscribe, self._spawn, random.getrandbits(32)
         )
@@ -167,7 +186,23 @@ class Topics:
         Raises OutcomeUnknown if the owner did not respond, so that subscribers may or may not get it.
         The attempt has expired by then, and cannot follow the caller's next request.
         """
+        if len(value) > self._max_value_bytes:
+            raise value_too_large(len(value), self._max_value_bytes)
         return self._publish(topic, value, self._clock.now_ms() + timeout_ms, publisher or Publisher())
+
+    def publish_now(self, topic: str, value: bytes, publisher: Publisher) -> int | None:
+        """Like `publish`, without the cost of a task. Returns None if the message needs `publish`."""
+        owner = self._owner(topic, set())
+        is_flushed = publisher.unflushed in (None, (owner, topic))
+        if owner != self._peers.node_id or not is_flushed or len(value) > self._max_value_bytes:
+            return None
+        try:
+            subscribers = self.primary.publish(topic, value)
+        except WrongOwner:
+            return None
+        if subscribers:
+            publisher.unflushed = owner, topic
+        return subscribers
 
     async def _publish(self, topic: str, value: bytes, deadline: int, publisher: Publisher) -> int:
         unreachable: set[str] = set()

@@ -13,17 +13,12 @@ from cacheservice.v1 import peer_pb2
 from cacheservice.v1 import topics_pb2 as pb
 from cacheservice.wire.format import ViewedMessage
 
-MAX_MESSAGE_BYTES: Final = 1024 * 1024
-"""Maximum size of the value of a message."""
 MAX_SEEN: Final = 100
 
 
 def message(request: pb.PublishRequest | ViewedMessage) -> tuple[str, bytes]:
-    """Checks and returns the topic and the value of a message."""
-    value = bytes(request.value)
-    if len(value) > MAX_MESSAGE_BYTES:
-        raise InvalidArgument.of("value", f"at most {MAX_MESSAGE_BYTES} bytes", f"{len(value)} bytes")
-    return key_(request.topic, "topic"), value
+    """Returns the topic, which it checks, and the value of a message."""
+    return key_(request.topic, "topic"), bytes(request.value)
 
 
 def subscription(request: pb.SubscribeRequest) -> tuple[str, list[MessagePosition]]:

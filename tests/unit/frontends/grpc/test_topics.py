@@ -157,10 +157,10 @@ async def test_a_slow_reader_loses_the_oldest_and_is_told_how_many(stack: AsyncE
 
 @pytest.mark.slow
 async def test_bounds(nodes: Callers) -> None:
-    most = 1024 * 1024
+    large, most = 2 << 20, 8 << 20  # By default, a stub receives at most 4 MiB.
     subscription = await nodes[0].subscribe("t" * 3_072)
-    assert await nodes[1].publish("t" * 3_072, b"v" * most) == 1
-    assert await subscription.values(1) == [b"v" * most]
+    assert await nodes[1].publish("t" * 3_072, b"v" * large) == 1
+    assert await subscription.values(1) == [b"v" * large]
     for topic, value, field in (
         ("", b"", "topic"),
         ("t" * 3_073, b"", "topic"),

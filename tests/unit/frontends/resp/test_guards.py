@@ -225,7 +225,7 @@ async def test_subscribers_and_broadcasts_have_the_callers_rights(
     while await shop("GET shop:a") is None:
         pass
     shop.send("PUBLISH shop:a v")
-    assert await shop.until_closed() == []
+    assert await shop.until_closed() == [1]  # The reply, but not the message.
 
 
 async def test_reads_fail_together_when_the_budget_is_overdrawn(

@@ -111,3 +111,21 @@ async def test_subscriptions_outlast_a_node_that_joins_and_stops(
             assert await publisher(f"PUBLISH {channel} hello") == 2
             assert await redis.receive() == [b"pmessage", b"room:*", channel.encode(), b"hello"]
             assert await by_name.receive() == [b"message", channel.encode(), b"hello"]
+
+
+@pytest.mark.slow
+async def test_a_message_may_be_as_large_as_a_value() -> None:
+    value = bytes(4 << 20)  # More than half of what such small nodes have for waiting messages.
+    async with (
+        redis_cluster(2, max_memory="16MiB", max_value_bytes=len(value)) as cluster,
+        Client(cluster.addresses, timeout=60) as grpc,
+        grpc.subscribe("results") as messages,
+    ):
+        writer, *readers = [await cluster.connect(node) for node in ("n1", "n1", "n2")]
+        for reader in readers:
+            await reader("SUBSCRIBE results")
+        await writer(["PUBLISH", "results", value])
+        for reader in readers:
+            assert await reader.receive() == [b"message", b"results", value]
+        assert isinstance(await anext(messages), TopicMessage)
+        assert "max_value_bytes" in await writer(["PUBLISH", "results", value + b"x"])
