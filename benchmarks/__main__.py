@@ -11,7 +11,7 @@ BENCHMARKS = {
     "store": "all_figures churn compression compression_hits hit_ratio memory miss_causes plot policies"
     " speed",
     "client": "adapters builds forwarding frameworks go near_cache operations peers reconnects"
-    " redis_protocol stubs typescript",
+    " redis_protocol scripts stubs typescript",
     "cluster": "abuse failover fleet follow follow_backfill follow_migrations"
     " follow_race full_pods job_queues leaderboard leaderboard_faults"
     " membership production proxies regions sql strict tail transports",

@@ -7,7 +7,7 @@ namespace "@dbN". A name in database 0 that begins with "@db" is escaped, to kee
 from __future__ import annotations
 
 from random import Random
-from time import thread_time
+from time import perf_counter, thread_time
 from typing import Final
 
 from cacheservice.errors import (
@@ -21,6 +21,7 @@ from cacheservice.errors import (
     Unavailable,
     WrongKind,
     format_key,
+    value_too_large,
 )
 from cacheservice.keys import (
     DATABASE_MARK,
@@ -52,6 +53,8 @@ _ALWAYS_FITS: Final = MAX_KEY_BYTES // 4
 """Number of characters up to which no key is too long in UTF-8."""
 _LOOKUPS_PER_CHECK: Final = 8
 """Reading the CPU time is a system call, which a command on one key does not need."""
+_CHECKS: Final = 1_000
+"""How often lookups read it at most within CPU_SECONDS."""
 
 
 def key_of(number: int, name: bytes) -> str:
@@ -150,7 +153,11 @@ class Database:
         """CPU time of the transaction's scripts in Lua's process, for which the node waits."""
         self._message_bytes = 0
         self._began = 0.0
+        self._checked_at = 0.0
         self._lookups = 0
+        self._name: bytes | None = None
+        self._key = ""
+        """The last result of `key`, for `_name`. A command asks for it several times."""
         self._is_alone = is_alone
         self._depth = 0
         self._last: Command | None = None
@@ -172,13 +179,16 @@ class Database:
                 "commands, keys or elements, a pipeline without MULTI, or HSCAN, SSCAN and ZSCAN"
             )
 
-    def call(self, args: list[bytes]) -> Reply:
-        """Runs a command. If it raises, undoes its writes and messages, and returns the error."""
+    def call(self, args: list[bytes], found: Command | None = None) -> Reply:
+        """Runs a command. If it raises, undoes its writes and messages, and returns the error.
+
+        `found` is the result of `lookup`, if the caller has it.
+        """
         savepoint, published = self.keyspace.savepoint(), len(self.messages)
         self._depth += 1
-        found: Command | None = None
         try:
-            found = lookup(args)
+            if found is None:
+                found = lookup(args)
             reply = found.run(self, args)
             return self._continue(args, reply) if self._done else reply
         except (Error, CacheServiceError) as error:
@@ -240,16 +250,22 @@ class Database:
 
     def key(self, name: bytes) -> str:
         self._count_lookup()
-        return key_of(self.number, name)
+        if name is not self._name:
+            self._key = key_of(self.number, name)
+            self._name = name
+        return self._key
 
     def sought(self, name: bytes) -> str:
         self._count_lookup()
-        return sought_key(self.number, name)
+        return self._key if name is self._name else sought_key(self.number, name)
 
     def _count_lookup(self) -> None:
         self._lookups += 1
         if self._lookups % _LOOKUPS_PER_CHECK == 0:
-            self.check_time()
+            now = perf_counter()
+            if now - self._checked_at > CPU_SECONDS / _CHECKS:
+                self.check_time()
+                self._checked_at = now
 
     def kind(self, name: bytes) -> str:
         return self.keyspace.kind(self.sought(name))
@@ -284,6 +300,8 @@ class Database:
 
     def publish(self, channel: bytes, message: bytes) -> None:
         """Has a message published once the transaction has committed."""
+        if len(message) > self.keyspace.max_value_bytes:
+            raise value_too_large(len(message), self.keyspace.max_value_bytes)
         self._message_bytes += len(channel) + len(message) + 2 * ARGUMENT_OVERHEAD
         self.keyspace.check_size(self._message_bytes)
         self.messages += [channel, message]

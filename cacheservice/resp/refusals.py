@@ -57,7 +57,7 @@ _REASONS: Final = [
         re.compile(r"^CROSSSLOT"),
         'set colocate = true in [namespaces."@db{}"] on every node, or give the keys one hash tag',
     ),
-    ("scripts_disabled", re.compile(r"redis_scripts|package lupa"), "set redis_scripts = true on every node"),
+    ("scripts_disabled", re.compile(r"redis_scripts"), "set redis_scripts = true on every node"),
     ("key_size", re.compile(r"(key|field|channel) must be (at most|1 to) \d"), "use a hash of a long name"),
     ("value_size", re.compile(r"max_value_bytes"), "raise max_value_bytes"),
     (

@@ -5,7 +5,6 @@ from __future__ import annotations
 import atexit
 import re
 from collections.abc import Iterator
-from functools import partial
 from time import thread_time
 from typing import Any, Final
 
@@ -15,7 +14,7 @@ from cacheservice.resp.database import Database, cross_slot, error_reply, how_to
 from cacheservice.resp.glob import Glob
 from cacheservice.resp.keys import TYPE_NAMES
 from cacheservice.resp.lua import interpreter
-from cacheservice.resp.lua.interpreter import Call, Interpreter, outcome_of
+from cacheservice.resp.lua.interpreter import Interpreter, outcome_of
 from cacheservice.resp.members import check_cursor
 from cacheservice.resp.protocol import (
     Encoded,
@@ -32,9 +31,9 @@ from cacheservice.resp.table import (
     COMMANDS,
     SYNTAX,
     Command,
+    check_arity,
     command,
     integer,
-    lookup,
     names_in,
     shown,
     wrong_arity,
@@ -78,12 +77,7 @@ def eval_(db: Database, args: list[bytes]) -> Reply:
     try:
         return Encoded(
             INTERPRETER.run(
-                args[1],
-                keys,
-                args[3 + len(keys) :],
-                db.version,
-                partial(_reported, db, calls.call),
-                db.keyspace.account(),
+                args[1], keys, args[3 + len(keys) :], db.version, calls.call, db.keyspace.account()
             )
         )
     except Error as error:
@@ -95,14 +89,6 @@ def eval_(db: Database, args: list[bytes]) -> Reply:
         RUNS["error" if calls.refusal else outcome] += 1
         if calls.refusal:
             raise Error(calls.refusal)
-
-
-def _reported(db: Database, call: Call, args: list[bytes], version: int) -> Any:
-    """Calls a command for a script, and reports its error, which `redis.pcall` could swallow."""
-    reply = call(args, version)
-    if args and isinstance(reply, dict) and b"err" in reply:
-        db.keyspace.report_script_error(args, reply[b"err"].decode(errors="replace"))
-    return reply
 
 
 # Only scripts get to the next three: the front end has its own commands of these names.
@@ -159,35 +145,52 @@ class _Calls:
         self._may_write = may_write
         self.refusal = ""
         """Why the script could not use or list keys. It then fails even if it catches the error."""
+        self._readable: set[bytes] = set()
+        self._writable: set[bytes] = set()
+        """The names that have passed `_use` for each right."""
 
     def call(self, args: list[bytes], version: int) -> Any:
         db = self._db
         connection_version, db.version = db.version, version
         try:
-            return _to_lua(self._execute(args), version)
+            reply = self._execute(args)
         except Error as error:
-            return _to_lua(error, version)
-        except CacheServiceError as error:
-            return _to_lua(self._refuse(error_reply(error).text), version)
+            reply = Error(error.text)
+        except CacheServiceError as failure:
+            reply = self._refuse(error_reply(failure).text)
         finally:
             db.version = connection_version
+        if args and isinstance(reply, Error):  # `redis.pcall` could swallow it.
+            text = reply.text.encode("utf-8", "surrogateescape").decode(errors="replace")
+            self._keyspace.report_script_error(args, text)
+        return _to_lua(reply, version)
 
     def _execute(self, args: list[bytes]) -> Reply:
-        if args and args[0].lower() in (b"keys", b"scan"):
-            return self._keys(args) if args[0].lower() == b"keys" else self._scan(args)
-        found = _checked_command(args, self._may_write)
-        reads, writes = (
-            dict.fromkeys(names_in(args, found.reads)),
-            dict.fromkeys(names_in(args, found.writes)),
-        )
-        for name in reads | writes:
-            key = self._db.key(name)
-            if not self._keyspace.has_same_owners(key):
-                raise self._refuse(self._out_of_reach(key))
-            self._keyspace.use(key, reads=name in reads, writes=name in writes, may_write=self._may_write)
-        reply = self._db.call(args)
+        if not args:
+            raise Error("ERR Please specify at least one argument for this call")
+        lowered = args[0].lower()
+        if lowered == b"keys":
+            return self._keys(args)
+        if lowered == b"scan":
+            return self._scan(args)
+        found = _checked_command(lowered, args, self._may_write)
+        for name in names_in(args, found.writes):
+            if name not in self._writable:
+                self._use(name, writes=True)
+                self._writable.add(name)
+        for name in names_in(args, found.reads):
+            if name not in self._readable:
+                self._use(name, writes=False)
+                self._readable.add(name)
+        reply = self._db.call(args, found)
         self._db.count(args)
         return reply
+
+    def _use(self, name: bytes, *, writes: bool) -> None:
+        key = self._db.key(name)
+        if not self._keyspace.has_same_owners(key):
+            raise self._refuse(self._out_of_reach(key))
+        self._keyspace.use(key, writes=writes, may_write=self._may_write)
 
     def _refuse(self, text: str) -> Error:
         self.refusal = self.refusal or text
@@ -256,17 +259,15 @@ class _Calls:
                     yield position, name
 
 
-def _checked_command(args: list[bytes], may_write: bool) -> Command:
-    """Raises Error if the script may not call the command."""
-    if not args:
-        raise Error("ERR Please specify at least one argument for this call")
-    name = args[0].lower()
+def _checked_command(name: bytes, args: list[bytes], may_write: bool) -> Command:
+    """Raises Error if the script may not call the command, whose `name` is in lower case."""
     if name in SCRIPT_COMMANDS:
         raise Error("ERR This Redis command is not allowed from script")
-    if name not in COMMANDS:
+    found = COMMANDS.get(name)
+    if found is None:
         raise Error("ERR Unknown command called from script")
     try:
-        found = lookup(args)
+        check_arity(found, args)
     except Error:
         raise Error(_WRONG_ARITY) from None
     if not may_write and (name in (b"publish", b"spublish") or names_in(args, found.writes)):
@@ -276,24 +277,23 @@ def _checked_command(args: list[bytes], may_write: bool) -> Command:
 
 def _to_lua(reply: Reply, version: int) -> Any:
     """Converts a reply by Redis's rules. Lists and dicts become tables."""
-    match reply:
-        case bytes():
-            return reply
-        case str():
-            return reply.encode()
-        case int():
-            return float(reply)
-        case None | NullArray():
-            return None if version == 3 else False
-        case Status() | Error():
-            return {
-                b"ok" if isinstance(reply, Status) else b"err": reply.text.encode("utf-8", "surrogateescape")
-            }
-        case float():
-            return {b"double": reply} if version == 3 else format_double(reply)
-        case list():
-            return [_to_lua(each, version) for each in reply]
-    assert isinstance(reply, Map | Pairs | Set)
+    if isinstance(reply, bytes):
+        return reply
+    if isinstance(reply, int):
+        return float(reply)
+    if reply is None or isinstance(reply, NullArray):
+        return None if version == 3 else False
+    if isinstance(reply, Status):
+        return {b"ok": reply.text.encode()}
+    if isinstance(reply, Error):
+        return {b"err": reply.text.encode("utf-8", "surrogateescape")}
+    if isinstance(reply, str):
+        return reply.encode()
+    if isinstance(reply, float):
+        return {b"double": reply} if version == 3 else format_double(reply)
+    if isinstance(reply, list):
+        return [_to_lua(each, version) for each in reply]
+    assert isinstance(reply, (Map, Pairs, Set))
     items = [_to_lua(each, version) for each in reply.items]
     if version == 2:
         return items

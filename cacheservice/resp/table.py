@@ -76,10 +76,14 @@ def lookup(args: list[bytes]) -> Command:
             if len(rest) < _SHOWN_BYTES:
                 rest += f"'{shown(arg[: _SHOWN_BYTES - len(rest)])}' "
         raise Error(f"ERR unknown command '{shown(args[0])}', with args beginning with: {rest}")
+    check_arity(found, args)
+    return found
+
+
+def check_arity(found: Command, args: list[bytes]) -> None:
     if len(args) != found.arity and not 0 < -found.arity <= len(args):
         raise wrong_arity(found.name)
     check_length(args, MAX_ARGUMENTS)
-    return found
 
 
 def check_length(args: list[bytes], limit: int) -> None:
@@ -88,6 +92,10 @@ def check_length(args: list[bytes], limit: int) -> None:
 
 
 def names_in(args: list[bytes], keys: Keys) -> list[bytes]:
+    if keys is NONE:  # Compiled, the two usual cases are cheaper without a slice.
+        return []
+    if keys is FIRST and len(args) > 1:
+        return [args[1]]
     return args[keys] if isinstance(keys, slice) else keys(args)
 
 

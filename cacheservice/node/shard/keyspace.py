@@ -204,8 +204,8 @@ class Keyspace:
             self._stage(key, _MISSING)
             return
         data = Edit(item.data, parts, edit.large).value()
-        is_packed = stored.large is None and edit.large is None
-        delta = composed(item.parts, parts) if is_packed and item.parts is not None else None
+        may_patch = stored.large is None and edit.large is None and len(self._operation.keys) == 1
+        delta = composed(item.parts, parts) if may_patch and item.parts is not None else None
         self._stage(key, Item(self._kind_of(data, 0), self._next_head(key, True), data, 0, delta))
 
     def dump(self, key: str, *, is_portable: bool = False) -> Entry | None:

@@ -42,24 +42,24 @@ class OpenKeyspace(Keyspace):
         operation.keys = list(undeclared_keys.writes | undeclared_keys.reads)
         self.first_key = operation.key
         self.has_placeholder = bool(undeclared_keys.placeholder)
+        self._tag = shard.colocation.tag_of(operation.key)
         self._undeclared_keys = undeclared_keys
         self._drop_stale = drop_stale
 
     def has_same_owners(self, key: str) -> bool:
-        return self._shard.colocation.first_apart(self.first_key, [key]) is None
+        return key in self._operation.reads or self._shard.colocation.tag_of(key) == self._tag
 
-    def use(self, key: str, *, reads: bool, writes: bool, may_write: bool) -> None:
-        """Declares a key, for a command that needs these rights.
+    def use(self, key: str, *, writes: bool, may_write: bool) -> None:
+        """Declares a key that `has_same_owners`, for a command that `writes` it or else reads it.
 
         A script that `may_write` is replicated together with the keys that it has only read, since its writes
         may derive from them. Raises PermissionDenied and InvalidArgument.
         """
         is_writable = key.startswith(self._undeclared_keys.writable)
-        if (writes and not is_writable) or (reads and not key.startswith(self._undeclared_keys.readable)):
-            right = "write" if writes and not is_writable else "read"
+        if not (is_writable if writes else key.startswith(self._undeclared_keys.readable)):
+            right = "write" if writes else "read"
             raise PermissionDenied(f"the script's caller may not {right} {format_key(key)}", right=right)
         if key not in self._operation.reads:
-            self._shard.colocation.check_together(self.first_key, [key])
             self._shard.namespaces.check_same_guarantee(self.first_key, [key])
         self._declare(key, may_write and is_writable)
 

@@ -11,31 +11,42 @@ import marshal
 import os
 import signal
 import socket
+import struct
 import subprocess
 import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
 from cacheservice.resp.protocol import Error, Parser, ProtocolError
 
-CPU_SECONDS = 0.1
+CPU_SECONDS = 0.25
 """CPU time of a script, and separately of its commands. A node that pauses for half a second is excluded."""
+TOTAL_RATIO = 1.2
+"""Both together get so many times CPU_SECONDS, which is as much as any other transaction."""
 FAST_SECONDS = 0.002
 """CPU time of each script that does not count towards SLOW_SHARE."""
 SLOW_SHARE = 0.25
 """Share of the time that slow scripts may take together, so that a pipeline of them cannot stall the node.
 
 The accounts that run them get equal parts of it."""
-WAIT_SECONDS = 10.0
+BURST_SCRIPTS = 5
+"""How many times CPU_SECONDS an account may be ahead of its part, as when a job queue works off a backlog.
+
+`TimeShare` lets other work run between them. A script that has to be killed ends the burst."""
+WAIT_SECONDS = 10
 """Time after which a child that neither computes nor responds is replaced."""
 MAX_MESSAGE_BYTES = 16 << 20
 """Maximum size of a script's result, and of each command that it calls."""
+MISSING_LUA = "redis_scripts needs the package lupa: pip install 'cacheservice[lua]'"
 
+_CHECK_SECONDS = 0.001
+"""Interval at which a running script's CPU time is read, which is a system call."""
+_REPLIES_BEFORE_PINNING = 12
 _BUSY = "BUSY slow scripts have used up their share of the node's time; try again"
 _TOO_LARGE = f"ERR a script's result or command exceeds {MAX_MESSAGE_BYTES} bytes"
 
@@ -74,9 +85,9 @@ class Interpreter:
     ) -> bytes:
         """Returns the result in RESP `version`; only compiles if `keys` is None. Raises Error."""
         with self._lock, _without_collections():
-            if (self._repaid_at.get(account, 0.0) - self._timer()) * SLOW_SHARE > CPU_SECONDS:
+            if (self._repaid_at.get(account, 0.0) - self._timer()) * SLOW_SHARE > BURST_SCRIPTS * CPU_SECONDS:
                 raise Error(_BUSY)
-            began, script_seconds = time.thread_time(), CPU_SECONDS
+            began, script_seconds = time.thread_time(), 0.0
             try:
                 outcome, text, nanoseconds = self._converse(
                     (CPU_SECONDS, source, keys, arguments, version), call
@@ -84,6 +95,8 @@ class Interpreter:
                 script_seconds = int(nanoseconds) / 1e9
             except BaseException:
                 self.close()
+                script_seconds = max(0.0, began + CPU_SECONDS - time.thread_time())
+                self._end_burst(account)
                 raise
             finally:
                 self.used_seconds += script_seconds
@@ -91,6 +104,10 @@ class Interpreter:
         if outcome != b"RETURN":
             raise Error(text.decode("utf-8", "replace"))
         return text
+
+    def _end_burst(self, account: str) -> None:
+        earliest = self._timer() + (BURST_SCRIPTS - 1) * CPU_SECONDS / SLOW_SHARE
+        self._repaid_at[account] = max(self._repaid_at.get(account, 0.0), earliest)
 
     def _charge(self, account: str, seconds: float) -> None:
         if seconds > 0:
@@ -114,19 +131,76 @@ class Interpreter:
         """Executes the script's commands, and returns the child's last message."""
         try:
             child = self._running_child()
-            deadline = time.thread_time() + CPU_SECONDS
-            message = child.exchange(request)
-            while message[0] == b"CALL":
-                if time.thread_time() > deadline:
-                    raise _out_of_time()
-                message = child.exchange(call(message[2:], int(message[1])))
-            return message
+            child.send(request)
+            with ExitStack() as run:
+                return _serve(child, call, run)
         except ProtocolError:
             raise Error(_TOO_LARGE) from None
+        except BlockingIOError:
+            raise Error("ERR the Lua interpreter failed: timed out") from None
         except OSError as error:
             if self._child is not None and self._child.close() == -signal.SIGPROF:
                 raise _out_of_time() from None
             raise Error(f"ERR the Lua interpreter failed: {error}") from None
+
+
+def _serve(child: _Child, call: Call, run: ExitStack) -> list[bytes]:
+    """Handles the messages that worker.py describes, and returns the last one."""
+    began, lua_seconds, check_at = time.thread_time(), 0.0, 0.0
+    failure: tuple[bytes, int] | None = None
+    replies = 0
+    while True:
+        message = child.receive()
+        head = message.pop(0)
+        if head.isdigit():
+            if (now := time.perf_counter()) > check_at:
+                check_at = now + _CHECK_SECONDS
+                _time_left(began, lua_seconds)
+            line, version = divmod(int(head), 10)
+            reply = failure or call(message, version)
+            if not line:
+                if (replies := replies + 1) == _REPLIES_BEFORE_PINNING:
+                    _pin_to_one_core(child.process.pid, run)
+                child.send(reply)
+            elif type(reply) is dict and b"err" in reply:
+                failure = reply[b"err"], line
+        elif head == b"USED":
+            lua_seconds = max(lua_seconds, int(message[0]) / 1e9)
+            child.send(_time_left(began, lua_seconds))
+        else:
+            return [head, *message]
+
+
+def _pin_to_one_core(child: int, run: ExitStack) -> None:
+    """Keeps this thread and the child on the present core until the run ends, if the system allows it.
+
+    The two only take turns. In a virtual machine, waking another core for each turn doubles its cost.
+    """
+    if sys.platform == "linux":
+
+        def allow(cores: set[int]) -> None:
+            with suppress(OSError):
+                os.sched_setaffinity(0, cores)
+                os.sched_setaffinity(child, cores)
+
+        with suppress(OSError), open("/proc/thread-self/stat", "rb", buffering=0) as status:
+            run.callback(allow, os.sched_getaffinity(0))
+            allow({int(status.read(4096).rpartition(b")")[2].split()[36])})  # "processor" in proc(5)
+
+
+def _time_left(began: float, lua_seconds: float) -> float:
+    """Returns the CPU time that a script has left in Lua. Raises Error if it has exceeded a limit."""
+    command_seconds = time.thread_time() - began
+    left = min(CPU_SECONDS, TOTAL_RATIO * CPU_SECONDS - command_seconds) - lua_seconds
+    if left <= 0 or command_seconds > CPU_SECONDS:
+        raise _out_of_time()
+    return left
+
+
+def lupa_folder() -> Path | None:
+    """Returns the folder from which the package lupa is imported, if it is installed."""
+    lupa = find_spec("lupa")
+    return None if lupa is None or lupa.origin is None else Path(lupa.origin).parents[1]
 
 
 @contextmanager
@@ -156,16 +230,17 @@ def _out_of_time() -> Error:
 
 class _Child:
     def __init__(self) -> None:
-        lupa = find_spec("lupa")
-        if lupa is None or lupa.origin is None:
-            raise Error("ERR scripts need the package lupa: install cacheservice[lua] on every node")
-        environment = {"PYTHONPATH": str(Path(lupa.origin).parents[1])}  # The node's own may hold secrets.
+        if (folder := lupa_folder()) is None:
+            raise Error(f"ERR {MISSING_LUA}")
+        environment = {"PYTHONPATH": str(folder)}  # The node's own may hold secrets.
         environment |= {
             name: os.environ[name] for name in os.environ.keys() & {"LD_LIBRARY_PATH", "PYTHONHOME"}
         }
         self._parser = Parser(MAX_MESSAGE_BYTES)
         self._socket, other_end = socket.socketpair()
-        self._socket.settimeout(WAIT_SECONDS)
+        self._socket.setblocking(True)
+        for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):  # `settimeout` would poll before each call.
+            self._socket.setsockopt(socket.SOL_SOCKET, option, struct.pack("ll", WAIT_SECONDS, 0))
         with other_end:
             self.process = subprocess.Popen(
                 [sys.executable, "-PS", Path(__file__).with_name("worker.py")],
@@ -176,9 +251,8 @@ class _Child:
                 start_new_session=True,
             )
 
-    def exchange(self, message: Any) -> list[bytes]:
+    def send(self, message: Any) -> None:
         self._socket.sendall(marshal.dumps(message, 2))  # Later versions share equal objects.
-        return self.receive()
 
     def receive(self) -> list[bytes]:
         while (message := self._parser.next_command()) is None:

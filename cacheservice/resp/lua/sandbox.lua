@@ -1,8 +1,17 @@
 -- The environment of scripts. Takes the worker's Python functions, and returns the function that runs a script.
 -- Scripts get only what is listed here, and no table that outlives the run.
-local python_libraries, call_command = ...
+local python_libraries, call_node, statement_lines = ...
 
 local GARBAGE_KIB = 4096
+-- Larger commands are encoded in Python, so that their copies take none of the script's memory.
+local MAX_SHORT_ARGUMENTS, MAX_SHORT_BYTES = 16, 512
+local MAX_QUEUED, MAX_REMEMBERED = 64, 128
+-- The first commands of a run are not queued, so that a short script is never analysed.
+local UNQUEUED = 16
+local NO_MEMORY = "not enough memory, or too many arguments"
+
+local pcall, select, type = pcall, select, type
+local concat, dump, format, getinfo = table.concat, string.dump, string.format, debug.getinfo
 
 local function copy(source)
   local result = {}
@@ -11,7 +20,7 @@ local function copy(source)
 end
 
 local function results(returned, succeeded, ...)
-  if not returned then error("not enough memory, or too many arguments", 0) end
+  if not returned then error(NO_MEMORY, 0) end
   if not succeeded then error(..., 0) end
   return ...
 end
@@ -33,18 +42,109 @@ end
 
 string.dump = nil
 getmetatable("").__metatable = false
-call_command = hide(call_command)
 
-local version
-local redis = {LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3}
+local array_heads, bulk_heads = {}, {}
+for count = 0, MAX_SHORT_ARGUMENTS do array_heads[count] = "*" .. count + 1 end
+for size = 0, MAX_SHORT_BYTES do bulk_heads[size] = "\r\n$" .. size .. "\r\n" end
 
-function redis.pcall(...)
-  return call_command(version, ...)
+local is_short, remembered, bulks
+
+-- The metatable of `bulks`, which has arguments in RESP. It keeps a run's first ones, since most of them recur.
+local encoding = {}
+
+function encoding.__index(known, argument)
+  local text, kind = argument, type(argument)
+  if kind == "number" and argument % 1 == 0 and argument < 2^53 and argument > -2^53 then
+    text = format("%d", argument)
+  elseif kind ~= "string" or #argument > MAX_SHORT_BYTES then
+    is_short = false
+    return ""
+  end
+  text = bulk_heads[#text] .. text
+  if remembered < MAX_REMEMBERED then known[argument], remembered = text, remembered + 1 end
+  return text
 end
 
+-- Appends `count` arguments to the text. It takes several at a time, because each new string is costly.
+local function append(text, count, a, b, c, d, e, ...)
+  if count == 1 then return text .. bulks[a] .. "\r\n" end
+  if count == 2 then return text .. bulks[a] .. bulks[b] .. "\r\n" end
+  if count == 3 then return text .. bulks[a] .. bulks[b] .. bulks[c] .. "\r\n" end
+  if count == 4 then return text .. bulks[a] .. bulks[b] .. bulks[c] .. bulks[d] .. "\r\n" end
+  text = text .. bulks[a] .. bulks[b] .. bulks[c] .. bulks[d] .. bulks[e] .. (count == 5 and "\r\n" or "")
+  return count == 5 and text or append(text, count - 5, ...)
+end
+
+-- Returns a command as a message to the node; false unless it has only a few short strings and integers.
+local function encode(head, ...)
+  local count = select("#", ...)
+  is_short = count <= MAX_SHORT_ARGUMENTS
+  local text = is_short and append(array_heads[count], count + 1, head, ...)
+  return is_short and text
+end
+
+local function are_valid(...)
+  local arguments = {...}
+  for index = 1, select("#", ...) do
+    if type(arguments[index]) ~= "string" and type(arguments[index]) ~= "number" then return false end
+  end
+  return true
+end
+
+-- A round trip to the node costs more than most commands. So a redis.call whose reply is discarded is queued, and
+-- travels with the next command. The script cannot tell: if the command fails, the node runs no later one, and the
+-- run ends with its error and line. That requires that the script cannot catch errors, so pcall ends the queueing.
+local queue, queued, may_queue, failure, failed_line
+local script, calls, version
+
+local statements = setmetatable({}, {
+  __mode = "k",
+  __index = function(known, chunk)
+    local returned, lines = pcall(statement_lines, dump(chunk))
+    known[chunk] = returned and lines or {}
+    return known[chunk]
+  end,
+})
+
+-- Sends the queue and a command, which is either `encoded` or the other arguments. Returns the reply.
+local function send(encoded, ...)
+  if queued > 0 then encoded, queued = concat(queue, "", 1, queued) .. encoded, 0 end
+  local returned, reply, line = pcall(call_node, encoded, ...)
+  if not returned then error(NO_MEMORY, 0) end
+  if line then
+    failure, failed_line = reply, line
+    error(failure, 0)
+  end
+  return reply == true and {ok = "OK"} or reply
+end
+
+local function call_command(...)
+  local encoded = encode(version, ...)
+  if encoded then return send(encoded) end
+  if are_valid(...) then return send("", version, ...) end
+  return {err = "ERR Command arguments must be strings or integers"}
+end
+
+local function end_queueing()
+  may_queue = false
+  if queued > 0 then call_command("ping") end
+end
+
+local redis = {LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3, pcall = call_command}
+
 function redis.call(...)
-  local reply = call_command(version, ...)
-  if error_text(reply) then error(reply) end
+  calls = calls + 1
+  if may_queue and calls > UNQUEUED and queued < MAX_QUEUED then
+    local line = getinfo(2, "l").currentline -- It is -1 for a tail call, and for a caller such as gsub.
+    local encoded = statements[script][line] and encode(line * 10 + version, ...)
+    if encoded then
+      queue[queued + 1] = encoded
+      queued = queued + 1
+      return
+    end
+  end
+  local reply = call_command(...)
+  if type(reply) == "table" and error_text(reply) then error(reply) end
   return reply
 end
 
@@ -83,6 +183,7 @@ local protection = {__metatable = false}
 function protection.__index(environment, name)
   local value = globals[name]
   if not value then error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2) end
+  if name == "pcall" or name == "xpcall" then end_queueing() end
   if type(value) == "table" then value = copy(value) end
   rawset(environment, name, value)
   return value
@@ -96,7 +197,7 @@ local line
 
 local function describe(problem)
   for level = 2, 10 do
-    local frame = debug.getinfo(level, "Sl")
+    local frame = getinfo(level, "Sl")
     if frame and frame.source == "@user_script" then line = frame.currentline break end
   end
   return error_text(problem) or "ERR " .. (type(problem) == "table" and "unknown error" or tostring(problem))
@@ -112,8 +213,8 @@ local function compile(source)
   end
   if compiled[source] then return end
   if source:byte() == 27 then return "user_script:1: bytecode is not allowed" end
-  local script, problem = loadstring(source:sub(1, 2) == "#!" and "--" .. source or source, "@user_script")
-  compiled[source] = script
+  local chunk, problem = loadstring(source:sub(1, 2) == "#!" and "--" .. source or source, "@user_script")
+  compiled[source] = chunk
   return problem
 end
 
@@ -121,9 +222,15 @@ end
 local function run(source, keys, arguments, seed)
   local environment = {KEYS = keys, ARGV = arguments}
   environment._G = environment
-  version, line = 2, nil
+  script, calls, version, line = compiled[source], 0, 2, nil
+  queue, queued, may_queue, failure = {}, 0, true, nil
+  bulks, remembered = setmetatable({}, encoding), 0
   math.randomseed(seed)
-  local succeeded, result = xpcall(setfenv(compiled[source], setmetatable(environment, protection)), describe)
+  local succeeded, result = xpcall(setfenv(script, setmetatable(environment, protection)), describe)
+  local is_sent = pcall(end_queueing)
+  script, queue, bulks = nil, nil, nil -- They hold memory that the next script may need.
+  if failure then return false, failure, failed_line end
+  if not is_sent then return false, "ERR not enough memory", nil end
   if not succeeded and result == "not enough memory" then result = "ERR not enough memory" end
   return succeeded, result, line
 end

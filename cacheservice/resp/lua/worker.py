@@ -1,7 +1,13 @@
 """The child process that runs scripts. It imports nothing of this package, so that it starts quickly.
 
 Standard input is a socket to the node. The node sends `marshal` data. It does not trust this process, which
-therefore sends RESP arrays: CALL for each `redis.call`, and then RETURN or FAIL.
+therefore sends RESP arrays. Their first element is one of these:
+
+- The RESP version, before a command. The node sends the reply.
+- The script's line and the version as one number, before a queued command (see sandbox.lua). The node sends
+  nothing. If it fails, the node runs no more commands, and each later reply is a tuple of the error and line.
+- USED, before the script's CPU time so far. The node sends the time that is left.
+- RETURN or FAIL, before the result and the CPU time.
 """
 
 from __future__ import annotations
@@ -33,12 +39,19 @@ MAX_DEPTH = 100
 MAX_ERROR_BYTES = 4096
 MAX_MSGPACK_DEPTH = 16
 """Nesting from which cmsgpack encodes tables as nil, as in Redis."""
+REPORT_SECONDS = 0.005
+"""Interval at which a script that calls commands settles its CPU time with the node."""
+
+_OK = {b"ok": b"OK"}
+_TABLES = {list, dict}
+_OP_CALL, _OP_TAILCALL, _OP_TFORLOOP = 28, 29, 33
 
 
 class Worker:
     def __init__(self) -> None:
-        self._input = sys.stdin.buffer
-        self._output = os.fdopen(0, "wb", closefd=False)
+        self._input = io.BufferedReader(io.FileIO(0))
+        self._began = 0
+        self._report_at = 0.0
         self._lua: Any = LuaRuntime(
             encoding=None,
             register_eval=False,
@@ -65,27 +78,40 @@ class Worker:
         }
         with open(os.path.join(os.path.dirname(__file__), "sandbox.lua"), "rb") as file:
             self._compile, self._run, self._null = self._lua.execute(
-                file.read(), self._to_lua(guarded), partial(_guarded, self._call)
+                file.read(), self._to_lua(guarded), self._call, self._statement_lines
             )
 
     def serve(self) -> None:
         """Runs scripts until the node closes the socket, or SIGPROF ends the process at the time limit."""
         message = [b"READY"]
         while True:
-            seconds, *request = self._exchange(message)
-            began = time.thread_time_ns()
+            seconds, *request = self._exchange(_array(message))
+            self._began, self._report_at = time.thread_time_ns(), time.perf_counter() + REPORT_SECONDS
             signal.setitimer(signal.ITIMER_PROF, seconds)
             try:
                 outcome, text = self._evaluate(*request)
             except (MemoryError, LuaMemoryError):
                 outcome, text = b"FAIL", b"ERR not enough memory"
-            message = [outcome, text, b"%d" % (time.thread_time_ns() - began)]
+            message = [outcome, text, self._used()]
 
-    def _exchange(self, message: list[bytes]) -> Any:
+    def _used(self) -> bytes:
+        return b"%d" % (time.thread_time_ns() - self._began)
+
+    def _report(self) -> None:
+        signal.setitimer(signal.ITIMER_PROF, self._exchange(_array([b"USED", self._used()])))
+        self._report_at = time.perf_counter() + REPORT_SECONDS
+
+    def _exchange(self, messages: bytes) -> Any:
         try:
-            self._output.write(_aggregate(b"*", [_bulk(part) for part in message]))
-            self._output.flush()
-            return marshal.load(self._input)
+            while messages:
+                messages = messages[os.write(0, messages) :]
+            buffered = self._input.peek()
+            try:
+                reply = marshal.loads(buffered)
+            except EOFError:  # `load` makes a call for each field, but needs no copy of a long message.
+                return marshal.load(self._input)
+            self._input.read1()
+            return reply
         except Exception:
             os._exit(1)  # A script could catch an error, and leave half a message to the next script.
 
@@ -104,14 +130,36 @@ class Worker:
         place = b", on @user_script:%d." % line if line else b""
         return b"FAIL", b"%b script: %b%b" % (result[:MAX_ERROR_BYTES], sha, place)
 
-    def _call(self, version: int, *arguments: Any) -> Any:
-        if not all(type(each) in (bytes, int, float) for each in arguments):
-            return self._to_lua({b"err": b"ERR Command arguments must be strings or integers"})
-        command = [each if isinstance(each, bytes) else _shortest(each) for each in arguments]
-        return self._to_lua(self._exchange([b"CALL", b"%d" % version, *command]))
+    def _call(self, encoded: bytes, *unencoded: Any) -> Any:
+        """Sends messages, of which the last is a command that has a reply.
 
-    def _to_lua(self, value: Any) -> Any:
-        return self._lua.table_from(value, recursive=True) if isinstance(value, list | dict) else value
+        Returns the reply, with True for OK; or the error and line of a queued command that has failed.
+        """
+        if unencoded:
+            encoded += _array([each if type(each) is bytes else _shortest(each) for each in unencoded])
+        if time.perf_counter() > self._report_at:
+            self._report()
+        reply = self._exchange(encoded)
+        if time.perf_counter() > self._report_at:
+            self._report()
+        if type(reply) in _TABLES:
+            return reply == _OK or self._to_lua(reply)
+        return reply
+
+    def _to_lua(self, table: list[Any] | dict[Any, Any]) -> Any:
+        is_flat = type(table) is list and _TABLES.isdisjoint(map(type, table))
+        return self._lua.table_from(table, recursive=not is_flat)
+
+    def _statement_lines(self, bytecode: bytes) -> Any:
+        """Returns the set of the lines in which every call is a statement, and so discards its results."""
+        source = io.BytesIO(bytecode)
+        source.seek(12)  # The header.
+        lines: dict[int, bool] = {}
+        for line, instruction in _instructions(source):
+            if (opcode := instruction & 0x3F) in (_OP_CALL, _OP_TAILCALL, _OP_TFORLOOP):
+                results = (instruction >> 14 & 0x1FF) - 1
+                lines[line] = opcode == _OP_CALL and results == 0 and lines.get(line, True)
+        return self._lua.table_from(lines)
 
     def _decode_json(self, text: Any) -> Any:
         def convert(value: Any) -> Any:
@@ -163,6 +211,25 @@ class Worker:
         return table
 
 
+def _instructions(source: io.BytesIO) -> list[tuple[int, int]]:
+    """Reads a function as Lua 5.1's ldump.c writes it. Returns all instructions in it, after their lines."""
+
+    def number(layout: str = "I") -> Any:
+        return struct.unpack(layout, source.read(struct.calcsize(layout)))[0]
+
+    source.read(number("N") + 12)  # The name, the range of lines, and four counts.
+    code = memoryview(source.read(4 * number())).cast("I")
+    for _ in range(number()):  # Constants: nil, booleans, numbers and strings.
+        kind = number("B")
+        source.read(number("N") if kind == 4 else {0: 0, 1: 1, 3: 8}[kind])
+    nested = [each for _ in range(number()) for each in _instructions(source)]
+    lines = memoryview(source.read(4 * number())).cast("I")
+    for scope_bytes in (8, 0):  # The names of locals, and of upvalues.
+        for _ in range(number()):
+            source.read(number("N") + scope_bytes)
+    return [*nested, *zip(lines, code, strict=True)]
+
+
 def _no_attributes(*_: object) -> str:
     raise AttributeError("scripts have no access to Python")
 
@@ -188,6 +255,10 @@ def _shortest(number: float) -> bytes:
 
 def _bulk(value: bytes) -> bytes:
     return b"$%d\r\n%b\r\n" % (len(value), value)
+
+
+def _array(parts: list[bytes]) -> bytes:
+    return _aggregate(b"*", [_bulk(part) for part in parts])
 
 
 def _aggregate(marker: bytes, items: list[bytes]) -> bytes:

@@ -32,8 +32,8 @@ def script(run: Callable[[OpenKeyspace], list[bytes]], *, may_write: bool = True
 
 
 def append(keyspace: OpenKeyspace) -> list[bytes]:
-    keyspace.use(READ, reads=True, writes=False, may_write=True)
-    keyspace.use(WRITTEN, reads=True, writes=True, may_write=True)
+    keyspace.use(READ, writes=False, may_write=True)
+    keyspace.use(WRITTEN, writes=True, may_write=True)
     keyspace.set(WRITTEN, value := (keyspace.get(WRITTEN) or b"") + b"x")
     return [value]
 
@@ -66,7 +66,7 @@ async def test_a_retry_is_refused_if_only_an_undeclared_key_has_its_record(clust
 
 async def test_replicas_confirm_their_strict_reads() -> None:
     def read(keyspace: OpenKeyspace) -> list[bytes]:
-        keyspace.use(READ, reads=True, writes=False, may_write=False)
+        keyspace.use(READ, writes=False, may_write=False)
         return [keyspace.get(READ) or b""]
 
     cluster = await Cluster(namespaces=Namespaces(NamespacePolicy(is_strict=True))).start()
@@ -97,8 +97,8 @@ async def test_the_callers_rights_reach_the_primary_and_hold_for_each_key(cluste
     shard = cluster.nodes["n2"].shard
     keyspace = OpenKeyspace(shard, shard.clock, received, received.undeclared_keys, None)
     assert [keyspace.listed_kind(key) for key in (READ, WRITTEN)] == ["value", ""]
-    keyspace.use(READ, reads=True, writes=False, may_write=True)
+    keyspace.use(READ, writes=False, may_write=True)
     assert READ not in received.writes
     for key, writes in ((READ, True), (WRITTEN, False)):
         with pytest.raises(PermissionDenied):
-            keyspace.use(key, reads=True, writes=writes, may_write=True)
+            keyspace.use(key, writes=writes, may_write=True)

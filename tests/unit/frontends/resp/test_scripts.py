@@ -91,6 +91,40 @@ async def test_a_script_that_fails_writes_nothing(redis: RedisClient) -> None:
     assert "CROSSSLOT" in await redis(["EVAL", "return 1", "2", "a", "b"])
 
 
+LONG_START = "for i = 1, 100 do redis.call('incr', 'k') end\n"
+"""After it, commands whose replies are discarded travel together."""
+
+
+async def test_a_long_script_gets_each_reply_that_it_uses(redis: RedisClient) -> None:
+    for script in (
+        "return redis.call('get', 'k')",
+        "redis.call('ping') local value = redis.call('get', 'k')\nreturn value",
+        "redis.call('set', 'k',\nredis.call('get', 'k'))\nreturn redis.call('get', 'k')",
+        "local function get() return redis.call('get', 'k') end\nget()\nlocal value = get()\nreturn value",
+        "for value in redis.call, 'get', 'k' do redis.log() return value end",
+        "return (('get k'):gsub('(.+) (.+)', redis.call))",
+        "redis.call('append', 'k', ('x'):rep(999))\nreturn redis.call('getrange', 'k', 0, 2)",
+        "pcall(function() redis.call('lpop', 'k') redis.call('del', 'k') end)\nreturn redis.call('get', 'k')",
+    ):
+        assert await redis(["EVAL", LONG_START + script, "1", "k"]) == b"100", script
+        await redis("DEL k")
+    assert await redis.pipeline(["EVAL", LONG_START, "1", "k"], "GET k") == [None, b"100"]
+
+
+async def test_a_long_script_ends_at_its_first_failed_command(redis: RedisClient) -> None:
+    for rest in (
+        "return 1",
+        "error('later')",
+        "redis.call('get', 'elsewhere')",
+        "while true do pcall(redis.call, 'ping') end",
+        "while true do redis.pcall('ping') end",
+        "while true do redis.call('ping') end",
+    ):
+        error = await redis(["EVAL", f"{LONG_START}redis.call('lpop', 'k')\n{rest}", "1", "k"])
+        assert (error[:9], error[-15:]) == ("WRONGTYPE", "@user_script:2."), rest
+        assert await redis("GET k") is None
+
+
 async def test_a_script_with_undeclared_keys_writes_and_publishes_once(cluster: RedisCluster) -> None:
     redis, subscriber = await cluster.connect(), await cluster.connect()
     await subscriber("SUBSCRIBE news")
@@ -196,6 +230,15 @@ def test_slow_scripts_get_a_share_of_the_time(monkeypatch: pytest.MonkeyPatch) -
         assert lua.run(b"return 1", [], [], 2, lambda *_: None, "another account") == b":1\r\n"
 
 
+def test_five_scripts_in_a_row_may_each_take_their_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(interpreter, "FAST_SECONDS", -interpreter.CPU_SECONDS)
+    with closing(interpreter.Interpreter(lambda: 0.0)) as lua:
+        for _ in range(5):
+            lua.run(b"return", [], [], 2, lambda *_: None)
+        with pytest.raises(Error, match="BUSY"):
+            lua.run(b"return", [], [], 2, lambda *_: None)
+
+
 async def test_the_time_in_lua_counts_for_a_transaction(
     redis: RedisClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -254,6 +297,14 @@ async def test_a_script_publishes_unless_it_fails() -> None:
         assert "oops" in await redis(["EVAL", "redis.call('publish', 'results', 'no') error('oops')", "0"])
         assert await redis(["EVAL", "return redis.call('publish', 'results', 'yes')", "0"]) == 0
         assert await subscriber.receive() == [b"message", b"results", b"yes"]
+
+
+async def test_a_script_fails_if_its_message_is_too_large() -> None:
+    async with redis_cluster(redis_scripts=True, max_value_bytes=100) as cluster:
+        redis = await cluster.connect()
+        assert "max_value_bytes" in await redis(
+            ["EVAL", "redis.call('publish', 'c', ARGV[1])", "0", bytes(101)]
+        )
 
 
 async def test_the_interpreter_runs_before_the_first_script() -> None:
