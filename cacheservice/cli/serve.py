@@ -22,6 +22,7 @@ from cacheservice.cli.output import fail
 from cacheservice.cli.settings import InvalidSettings, load_settings, unknown_variables
 from cacheservice.cli.supervisor import Program, Supervisor
 from cacheservice.errors import NodeIdTaken
+from cacheservice.resp.lua.interpreter import MISSING_LUA, lupa_folder
 from cacheservice.server.config import (
     MIN_BUFFER_BYTES,
     MIN_MEMORY,
@@ -81,6 +82,8 @@ def _load_settings(flags: Mapping[str, str | None]) -> tuple[Settings, list[str]
         settings, warning = resolve_max_memory(settings, container_limit(), machine_memory())
     except (InvalidSettings, OSError, MemoryTooSmall) as error:
         fail(str(error).replace("\n", "\nerror: "), code=2)
+    if settings.redis_scripts and lupa_folder() is None:
+        fail(MISSING_LUA, code=2)
     ignored = [f"{name} is not a setting, and has no effect" for name in unknown_variables(os.environ)]
     return settings, [*ignored, warning] if warning else ignored
 

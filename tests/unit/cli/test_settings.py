@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 
 import pytest
@@ -105,3 +106,10 @@ def test_host_is_refused_with_both_settings_that_may_be_meant(arguments: list[st
     assert done.exit_code == 2
     assert "--listen" in done.stderr
     assert "--failure-domain" in done.stderr
+
+
+def test_a_node_with_scripts_does_not_start_without_lua(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "lupa", None)
+    result = CliRunner().invoke(app, ["serve", "--redis-scripts", "true"])
+    assert result.exit_code == 2
+    assert "cacheservice[lua]" in result.output
