@@ -75,7 +75,8 @@ test("a bad argument rejects its own call, and names the field", async () => {
     ifAbsent: cache.set(key, 1, { ifAbsent: "false" as never }),
     limit: cache.rateLimit(key, { limit: -1, periodMs: 1 }),
   };
-  const good = cache.increment(key);
+  const good = cache.increment(`${key}:count`);
+  await Promise.allSettled(Object.values(calls));
   for (const [field, call] of Object.entries(calls)) {
     await expect(call).rejects.toMatchObject({ name: "InvalidArgumentError", metadata: { field } });
   }
