@@ -68,7 +68,8 @@ class CacheServiceBackend(BytesBackend):
     - `namespace`: the beginning of all keys ("dogpile"). Nodes can have settings for it.
     - `distributed_lock`: whether one caller in all processes makes a value (true), or one in each process.
     - `raise_errors`: lets errors of the cache reach the application. Otherwise a cache that is down has no
-      values and stores none, and the log has a warning.
+      values and stores none, and the log has a warning. In a journaled, strict or noeviction namespace, a
+      write that fails always raises.
 
     Others are ignored, as in dogpile's own backends.
     """
@@ -121,7 +122,7 @@ class _Locks:
         self._shared = shared
         self.loads = SyncClientHost(shared.client).loads
         self._is_down = False
-        self._failing_since = math.inf
+        self._failing_since = self._failed_at = math.inf
 
     def try_acquire(self, key: str) -> SyncLock | bool:
         """Returns the acquired lock, or else whether the caller may go on without it.
@@ -151,7 +152,9 @@ class _Locks:
         return result
 
     def _is_failover(self, failed_at: float) -> bool:
-        self._failing_since = min(self._failing_since, failed_at)
+        if failed_at > self._failed_at + MAX_OUTAGE_SECONDS:  # The last failure was another one.
+            self._failing_since = failed_at
+        self._failing_since, self._failed_at = min(self._failing_since, failed_at), time.monotonic()
         is_overdue = failed_at >= self._failing_since + MAX_OUTAGE_SECONDS
         self._is_down = is_overdue or not self._shared.any_node_responds()
         return not self._is_down

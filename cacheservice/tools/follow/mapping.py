@@ -93,6 +93,7 @@ class Template:
         else:
             cached = bounded(self._layout.join(arguments))
             names = {name, cached, bounded(name), shorten(name), to_text(name.encode())}
+            names.add(shorten(name, self.max_bytes))  # Django's.
         return {each for each in names if 0 < len(each.encode()) <= self.max_bytes}
 
 
