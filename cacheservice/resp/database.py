@@ -53,8 +53,8 @@ _ALWAYS_FITS: Final = MAX_KEY_BYTES // 4
 """Number of characters up to which no key is too long in UTF-8."""
 _LOOKUPS_PER_CHECK: Final = 8
 """Reading the CPU time is a system call, which a command on one key does not need."""
-_CHECKS: Final = 1_000
-"""How often lookups read it at most within CPU_SECONDS."""
+_MAX_TIME_CHECKS: Final = 1_000
+"""Maximum number of readings of the CPU time within CPU_SECONDS."""
 
 
 def key_of(number: int, name: bytes) -> str:
@@ -263,7 +263,7 @@ class Database:
         self._lookups += 1
         if self._lookups % _LOOKUPS_PER_CHECK == 0:
             now = perf_counter()
-            if now - self._checked_at > CPU_SECONDS / _CHECKS:
+            if now - self._checked_at > CPU_SECONDS / _MAX_TIME_CHECKS:
                 self.check_time()
                 self._checked_at = now
 

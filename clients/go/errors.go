@@ -44,7 +44,7 @@ var (
 	// ErrOutcomeUnknown means that an increment, rate limit or conditional write may have been executed.
 	ErrOutcomeUnknown = kind(codes.Unavailable, "OUTCOME_UNKNOWN", "the write may have been executed")
 	// ErrLoadFailed means that other callers' loads of the value have failed slowly, twice in a row, or that
-	// max_loads_per_second has held back a load within a loader.
+	// the brake or max_loads_per_second has held its load back for too long.
 	ErrLoadFailed = kind(codes.Aborted, "LOAD_FAILED", "load failed")
 )
 

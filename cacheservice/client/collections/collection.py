@@ -178,7 +178,7 @@ class WriteOptions(TypedDict, total=False):
     """Keyword options of every write to a collection."""
 
     ttl: Duration
-    """Time to live in seconds, if the collection is new or has none; 0 for the namespace's default."""
+    """Time to live in seconds, if the collection is new or has none; None for the namespace's default."""
     renew: bool
     """With True, the time to live restarts with this write, also if the collection exists. It needs `ttl`,
     unless the namespace has a default."""
@@ -199,7 +199,7 @@ class LoadOptions(TypedDict, total=False):
     """Keyword options of a collection's `get_or_load`."""
 
     ttl: Duration
-    """Time to live in seconds, also of an empty result; 0 for the namespace's default."""
+    """Time to live in seconds, also of an empty result; None for the namespace's default."""
     tags: Iterable[str]
     wait: Duration
     """Seconds to wait for another caller's load before raising DeadlineExceeded; by default 60."""

@@ -230,7 +230,9 @@ class Exchange:
         except _RouteFailed as failure:
             return self._use(lookup, failure.response, "fwd=miss; collapsed")
         except LoadFailed:  # If all requests called the route now, the database would not recover.
-            status = _with_detail("fwd=miss; collapsed", "the route keeps failing, or loads are throttled")
+            status = _with_detail(
+                "fwd=miss; collapsed", "the route keeps failing, or a brake or quota holds it back"
+            )
             return self._use(lookup, StoredResponse(503, [(b"content-length", b"0")], b"", False), status)
         lookup.load, lookup.is_outdated = claim.load, claim.is_outdated
         if claim.load is not None:
