@@ -448,8 +448,10 @@ function settingsOf(targets: string | readonly string[], options: ClientOptions)
 function throttledWarnings(): (error: CacheError) => void {
   const quietUntil = new Map<string, number>();
   return (error) => {
-    // Each of these names a lock to delete. They may come at exit, when a warning would no longer be printed.
-    if (error.reason === "LOCK_NOT_RELEASED") return console.error(`cacheservice: ${error.message}`);
+    // Each of these names something to delete. They may come at exit, when a warning would no longer be printed.
+    if (error.reason === "LOCK_NOT_RELEASED" || error.reason === "WRITES_LOST") {
+      return console.error(`cacheservice: ${error.message}`);
+    }
     if (performance.now() < (quietUntil.get(error.reason) ?? 0)) return;
     quietUntil.set(error.reason, performance.now() + MINUTE_MS);
     process.emitWarning(error.message, "CacheServiceWarning", error.reason);

@@ -78,14 +78,14 @@ export class FailedWrites {
     const { closed } = this.client["core"];
     const giveUp = () => this.#pending.size && this.#report("the client ends");
     const unsubscribe = onAbort(closed, giveUp);
-    process.once("beforeExit", giveUp);
+    process.once("exit", giveUp);
     this.#isRetrying = true;
     while (this.#pending.size && !closed.aborted) {
       await setTimeout(RETRY_MS, undefined, { ref: false });
       await this.removeAll();
     }
     this.#isRetrying = this.#hasReported = false;
-    process.off("beforeExit", giveUp);
+    process.off("exit", giveUp);
     unsubscribe();
   }
 

@@ -85,4 +85,11 @@ test("failed writes that cannot be made up for are reported with what to flush",
   const closed = failing("closed");
   await closed.outage(() => closed.keyv.delete("a").then(() => closed.own.close()));
   expect(closed.errors).toEqual([expect.stringMatching(/client ends.*--prefix "keyv:closed:"/)]);
+  const exiting = failing("exiting");
+  const others = process.listeners("exit");
+  await exiting.outage(async () => {
+    await exiting.keyv.delete("a");
+    for (const listener of process.listeners("exit")) if (!others.includes(listener)) listener(0);
+  });
+  expect(exiting.errors).toEqual([expect.stringMatching(/client ends.*--prefix "keyv:exiting:"/)]);
 });
