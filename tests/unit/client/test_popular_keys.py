@@ -89,10 +89,10 @@ async def test_hits_spare_the_primary_and_are_refreshed_early(
         await zones.nodes[0].cache.Set(pb.SetRequest(key=KEY, value=b"1", ttl_seconds=900, load_seconds=50))
         read = await zones.reader(is_batch, 2, **options)
         await zones.until_served(read, 1, by)
-        with monkeypatch.context() as patch:  # Only the first draw is due.
+        with monkeypatch.context() as patch:  # The draw is due, but that of the primary is not.
             patch.setattr("cacheservice.client.near_cache.store._random", first_time(0.0, 1.0))
             if by == REPLICA:
-                patch.setattr("cacheservice.node.shard.leases.Leases.is_due_early", first_time(True, False))
+                patch.setattr(zones.cluster.servers["n2"]._node.shard.random, "random", lambda: 1 - 1e-15)
             assert await zones.served(read) == (2, PRIMARY)
         await zones.until_served(read, 2, by)
 

@@ -29,6 +29,7 @@ from cacheservice.errors import (
     WrongKind,
 )
 from cacheservice.node.operations import CollectionRead
+from cacheservice.store import store
 from cacheservice.v1.collections_pb2 import SetMembersResponse
 from tests.steady_time import SteadyTime
 from tests.unit.contracts.clients import Clients
@@ -536,6 +537,7 @@ async def test_undecodable_elements_are_reported(make: Callable[..., Any], clien
     assert await raw("list", "jobs").range() == [b"1", b"3", b"4"]
 
 
+@pytest.mark.skipif(store.__file__.endswith(".so"), reason="a compiled function cannot be patched")
 @pytest.mark.parametrize("served", [0, 1], ids=["first page", "second page"])
 async def test_a_set_that_exists_but_cannot_be_read_is_loaded(clients: Clients, served: int) -> None:
     group = (await clients.open(timeout=0.2))("unsorted_set", "group")
