@@ -111,7 +111,7 @@ def test_a_cold_start_with_failovers_ends_only_with_the_brake(seed: int, has_bra
             requests += await service.serve(5)
             world.start(name)
             requests += await service.serve(10)
-        requests += await service.serve(40)
+        requests += await service.serve(60)
         served = await share_served(requests, await service.serve(5))
         world.stop()
         return served
