@@ -34,6 +34,7 @@ async def test_each_command_counts_once_for_each_key(
         for command in COMMANDS:
             await redis.pipeline(command)
     elif form == "script":
+        pytest.importorskip("lupa")
         calls = [f"redis.pcall{tuple(command.split())}".replace(" ", "") for command in COMMANDS]
         await redis.pipeline(f"EVAL {';'.join(calls)} 2 {{t}}value {{t}}unused")
     else:
