@@ -54,7 +54,7 @@ async def braked(connect: Connect, steady_time: SteadyTime) -> AsyncIterator[Loc
 @pytest.fixture
 async def cut_off(connect: Connect, steady_time: SteadyTime, monkeypatch: pytest.MonkeyPatch) -> Client:
     """A client that reaches no node, and brakes."""
-    for module in ("load", "outage_brakes"):
+    for module in ("load", "outage_brakes", "waiting"):
         monkeypatch.setattr(f"cacheservice.client.loading.{module}.real_time", steady_time.now)
     cache = await connect(f"127.0.0.1:{free_port()}")
     await lose_loads(cache, steady_time)
