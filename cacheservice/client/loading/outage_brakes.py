@@ -50,7 +50,9 @@ class OutageBrakes:
         if self._process != os.getpid():
             self._brakes, self._process = OrderedDict(), os.getpid()
         brakes = self._brakes
-        brake = brakes.setdefault(namespace, Brake(now, SLOW_FAILURE_SECONDS, OVERDUE_SECONDS))
+        brake = brakes.get(namespace)
+        if brake is None:
+            brake = brakes.setdefault(namespace, Brake(now, SLOW_FAILURE_SECONDS, OVERDUE_SECONDS))
         with suppress(KeyError):  # Another thread was faster.
             brakes.move_to_end(namespace)
             if len(brakes) > MAX_BRAKES:
