@@ -27,7 +27,7 @@ async def retained_keys(cache: Commands[bytes]) -> KeySet:
 
 
 class Retention:
-    """Uses the client's topology. For a client that keeps none, as with proxy routing, it asks by itself."""
+    """Uses the client's topology. If the client has none, as with proxy routing, it asks by itself."""
 
     def __init__(self, host: SyncClientHost[bytes]) -> None:
         self._host = host
@@ -38,13 +38,13 @@ class Retention:
     def covers(self, key: str) -> bool:
         """Whether the key is known to be retained. None is until a node has responded."""
         topology = self._known_topology()
-        return is_among(key, self._keys if topology is None else topology.retained_keys)
+        return is_among(key, topology.retained_keys if topology.cluster_id else self._keys)
 
     def refresh(self) -> None:
         """Asks a node if that is due. Call it after one has responded."""
         if (now := real_time()) >= self._refreshed_at + ASK_SECONDS:
             self._refreshed_at = now
-            if self._known_topology() is None:
+            if not self._known_topology().cluster_id:
                 with suppress(CacheServiceError):
                     self.ask()
 

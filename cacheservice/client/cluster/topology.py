@@ -34,6 +34,9 @@ class TopologyWatch:
     at any other address, a foreign cluster has reused the address of a departed node.
 
     In a partition, the watch moves to the side with the majority; see sides.py.
+
+    With a `zone` of None, the client does not route by the topology. It only learns the namespaces' policies
+    from it, and calls no other addresses than its own.
     """
 
     def __init__(
@@ -42,7 +45,7 @@ class TopologyWatch:
         addresses: Callable[[], Sequence[str]],
         node: Callable[[str], NodeStubs],
         on_change: Callable[[Placement], None],
-        zone: str = "",
+        zone: str | None = "",
     ) -> None:
         self._targets = targets
         self._zone = zone
@@ -57,6 +60,7 @@ class TopologyWatch:
         self._next_refresh_at = 0.0
         self._is_closed = False
         self.cluster_id = ""
+        self.topology = Topology()
         self.placement: Placement | None = None
 
     def start(self) -> None:
@@ -125,6 +129,8 @@ class TopologyWatch:
     def _offer(self, topology: Topology) -> None:
         if not sides.loses_majority(self.placement, topology):
             self._apply(topology)
+        if self._zone is None:
+            return
         self._without_majority = topology if topology.lacks_majority else None
         if topology.lacks_majority and (self._searching is None or self._searching.done()):
             self._searching = asyncio.create_task(self._search(), name=UPKEEP, context=untraced_context())
@@ -165,7 +171,9 @@ class TopologyWatch:
         return address in self._targets or topology.cluster_id == self.cluster_id
 
     def _apply(self, topology: Topology) -> None:
-        self.cluster_id = topology.cluster_id
+        self.cluster_id, self.topology = topology.cluster_id, topology
+        if self._zone is None:
+            return
         try:
             self.placement = Placement(topology, self._zone)
         except ValueError:

@@ -53,8 +53,8 @@ class LoadHost(Protocol):
     async def wait_for(self, event: Completion, seconds: float) -> None:
         """Waits until the event is done, or the time has passed."""
 
-    def known_topology(self) -> Topology | None:
-        """Returns the topology that the client last got, without asking a node."""
+    def known_topology(self) -> Topology:
+        """Returns the topology that the client last got, without asking a node; empty before the first."""
 
     def wake_upkeep(self) -> None:
         """Makes the client's event loop call `UpkeepRunner.run` soon."""

@@ -29,9 +29,9 @@ class OutageBrakes:
         self._brakes: OrderedDict[str, Brake] = OrderedDict()
         self._process = os.getpid()
 
-    def admit(self, flight: Flight, topology: Topology | None) -> bool:
+    def admit(self, flight: Flight, topology: Topology) -> bool:
         """Gives the load a place, unless the last `topology` exempts it. Returns False if there is none."""
-        if topology is not None and is_among(flight.key, topology.unbraked_keys):
+        if is_among(flight.key, topology.unbraked_keys):
             return True
         now = real_time()
         brake = self._of(namespace_of(flight.key), now)

@@ -37,6 +37,8 @@ class Multiplexers:
         self._timeout = timeout
         self._telemetry = telemetry
         self._zone = zone
+        self.needs_topology = zone is not None
+        """Also set by a client that loads, for the namespaces' policies. It costs a connection."""
         self._multiplexers: dict[bool, Multiplexer] = {}
         self._process: int = os.getpid()
         self._main_thread: int = threading.main_thread().ident or 0
@@ -67,14 +69,14 @@ class Multiplexers:
         thread: int = threading.get_ident()
         multiplexer = self._of(thread)
         multiplexer.run(call, thread)
-        if call.router is not None and self._zone is not None and call.began >= self._nodes.refresh_at:
+        if call.router is not None and self.needs_topology and call.began >= self._nodes.refresh_at:
             self.refresh_topology(call.began)
             multiplexer.end_quiet()
         return call.future.result()
 
     def refresh_topology(self, began: float) -> None:
         """Fetches the topology within the timeout of a call that `began` at this time."""
-        if self._zone is not None:
+        if self.needs_topology:
             self._nodes.refresh(self._zone, began + self._timeout)
 
     def detect_fork(self) -> None:

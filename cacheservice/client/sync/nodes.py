@@ -45,6 +45,7 @@ class BlockingNodes(Nodes):
 
     channel_type = BlockingChannel
 
+    topology_seen = Topology()
     placement: Placement | None = None
     last_responder = ""
     """Address of the node that has responded last, which is the one to ask for the topology."""
@@ -53,23 +54,25 @@ class BlockingNodes(Nodes):
     _fetch_at = 0.0
     _fetched_at = 0.0
     _search_at = 0.0
-    _topology = Topology()
 
     def expire_topology(self) -> None:
         """Records a sign of a change: a lost connection, or a response with another ring epoch."""
         self.refresh_at = self._fetch_at = self._fetched_at + MIN_AGE_SECONDS
 
-    def refresh(self, zone: str, deadline: float) -> None:
-        """Fetches the topology if that is due, unless the deadline of the current call comes first."""
+    def refresh(self, zone: str | None, deadline: float) -> None:
+        """Fetches the topology if that is due, unless the deadline of the current call comes first.
+
+        With a `zone` of None, the client does not route by it, and gets no `placement`.
+        """
         now = real_time()
         if self._fetch_at <= now < deadline:
             self._fetch(zone, now, deadline)
         self.refresh_at = self._fetch_at
-        if self._topology.lacks_majority:
-            self._start_search(self._topology, zone)
+        if self.topology_seen.lacks_majority and zone is not None:
+            self._start_search(self.topology_seen, zone)
             self.refresh_at = min(self._fetch_at, now + MIN_AGE_SECONDS)
 
-    def _fetch(self, zone: str, now: float, deadline: float) -> None:
+    def _fetch(self, zone: str | None, now: float, deadline: float) -> None:
         self._fetched_at = now
         self.expire_topology()
         first, self.last_responder = self.last_responder, ""
@@ -84,19 +87,19 @@ class BlockingNodes(Nodes):
         may_switch = address in self.targets and first in (address, "")
         if sides.loses_majority(self.placement, topology):
             self._start_search(topology, zone)
-        elif topology.cluster_id == self._topology.cluster_id or may_switch:
+        elif topology.cluster_id == self.topology_seen.cluster_id or may_switch:
             with suppress(ValueError):
                 self._apply(topology, zone)
                 self._fetch_at = now + MAX_AGE_SECONDS
 
-    def _start_search(self, offered: Topology, zone: str) -> None:
+    def _start_search(self, offered: Topology, zone: str | None) -> None:
         now = real_time()
         if now >= self._search_at:
             # A time rather than a flag, because the thread does not survive a fork.
             self._search_at = now + SEARCH_SECONDS + sides.ASK_SECONDS
-            try_start_thread(partial(self._search, self._topology, offered, zone), "cacheservice search")
+            try_start_thread(partial(self._search, self.topology_seen, offered, zone), "cacheservice search")
 
-    def _search(self, held: Topology, offered: Topology, zone: str) -> None:
+    def _search(self, held: Topology, offered: Topology, zone: str | None) -> None:
         """Applies a majority's topology, or else the offered one, unless a call has fetched a newer one."""
         found, deadline = None, real_time() + SEARCH_SECONDS
         addresses = sides.addresses_to_ask(self.addresses, offered)
@@ -107,18 +110,20 @@ class BlockingNodes(Nodes):
                 found = run_to_completion(sides.majority_topology(node, offered.cluster_id))
             finally:
                 self._discard(node)
-        if self._topology is held or (found and self._topology.cluster_id == found.cluster_id):
+        if self.topology_seen is held or (found and self.topology_seen.cluster_id == found.cluster_id):
             with suppress(ValueError):
                 self._apply(found or offered, zone)
         self._search_at = real_time() + sides.search_pause()
 
-    def _apply(self, topology: Topology, zone: str) -> None:
-        if topology != self._topology:
+    def _apply(self, topology: Topology, zone: str | None) -> None:
+        if zone is None:
+            self.topology_seen = topology
+        elif topology != self.topology_seen:
             placement = Placement(topology, zone)
             self.set_members(placement.addresses, topology.cluster_id)
             # After a long pause all members may have moved. A load balancer's address still leads to them.
             self.addresses = list(dict.fromkeys([*self.targets, *placement.addresses]))
-            self.placement, self._topology = placement, topology
+            self.placement, self.topology_seen = placement, topology
 
     def _discard(self, node: NodeStubs) -> None:
         run_to_completion(node.close())

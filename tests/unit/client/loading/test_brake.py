@@ -12,6 +12,7 @@ import pytest
 
 from cacheservice import Client
 from cacheservice.brake import BRAKING, WINDOW_LOADS
+from cacheservice.client.client import ClientHost
 from cacheservice.errors import DeadlineExceeded
 from cacheservice.explain.key import describe_key
 from cacheservice.testing import LocalCluster, free_port
@@ -52,12 +53,17 @@ async def braked(connect: Connect, steady_time: SteadyTime) -> AsyncIterator[Loc
 
 
 @pytest.fixture
-async def cut_off(connect: Connect, steady_time: SteadyTime, monkeypatch: pytest.MonkeyPatch) -> Client:
-    """A client that reaches no node, and brakes."""
+def client_time(steady_time: SteadyTime, monkeypatch: pytest.MonkeyPatch) -> SteadyTime:
     for module in ("load", "outage_brakes", "waiting"):
         monkeypatch.setattr(f"cacheservice.client.loading.{module}.real_time", steady_time.now)
+    return steady_time
+
+
+@pytest.fixture
+async def cut_off(connect: Connect, client_time: SteadyTime) -> Client:
+    """A client that reaches no node, and brakes."""
     cache = await connect(f"127.0.0.1:{free_port()}")
-    await lose_loads(cache, steady_time)
+    await lose_loads(cache, client_time)
     return cache
 
 
@@ -135,3 +141,20 @@ async def test_a_stubs_batch_that_has_waited_gets_all_its_leases(stack: AsyncExi
         request = pb.BatchGetRequest(keys=[key + page for key in PAGE], lease=pb.LeaseOptions(wait_ms=500))
         found = await stub.BatchGet(request, timeout=20)
         assert all(each.response.lease_token for each in found.results)
+
+
+async def test_a_client_behind_a_proxy_learns_that_the_brake_is_off(
+    connect: Connect, client_time: SteadyTime
+) -> None:
+    async with LocalCluster(1, namespaces={"post": {"load_brake": False}}) as cluster:
+        cache = await connect(cluster.addresses, routing="proxy")
+        await cache.get_or_load("post:first", Origin().load)
+        await until(lambda: ClientHost(cache).known_topology().cluster_id)
+    await lose_loads(cache, client_time)
+    origin = Origin()
+    origin.may_go_on.clear()
+    loads = asyncio.gather(*(cache.get_or_load(key, origin.load) for key in PAGE))
+    await origin.has_been_called(len(PAGE))
+    origin.may_go_on.set()
+    await loads
+    assert cache.placement is None
