@@ -34,22 +34,27 @@ export class Batch {
 
   /**
    * Groups calls into batches. Retries stay apart, because they have less time left.
-   * Reads that follow a write of their key go last, so that they share no row with a read before it.
+   * A call joins the first batch of its kind in which it passes no call of its key, except that reads may pass reads.
    */
   static group(calls: Call[], now: number): Batch[] {
-    const groups = new Map<string, Call[]>();
-    let written: Set<string> | undefined;
-    let last: Map<string, Call[]> | undefined;
-    const hasReads = calls.some((call) => call.request.kind === "get");
-    for (const call of calls) {
-      if (hasReads && call.effect !== Effect.None) (written ??= new Set()).add(call.key);
-      const target = call.request.kind === "get" && written?.has(call.key) ? (last ??= new Map()) : groups;
-      const name = call.request.kind + (call.inLoader ? " in a loader" : "") + (call.error ? " again" : "");
-      const group = target.get(name);
-      if (group) group.push(call);
-      else target.set(name, [call]);
-    }
-    return [...groups.values(), ...(last?.values() ?? [])].map((group) => new Batch(group, now));
+    const names = calls.map(
+      (call) => call.request.kind + (call.inLoader ? " in a loader" : "") + (call.error ? " again" : ""),
+    );
+    if (calls.length && names.every((name) => name === names[0])) return [new Batch(calls, now)];
+    const groups: { name: string; calls: Call[] }[] = [];
+    // For each key that is written, the last groups that write it and that use it at all.
+    const positions = new Map<string, { written: number; used: number }>();
+    for (const { key, effect } of calls) if (effect !== Effect.None) positions.set(key, { written: 0, used: 0 });
+    calls.forEach((call, index) => {
+      const [name, last, isWrite] = [names[index], positions.get(call.key), call.effect !== Effect.None];
+      let position = (isWrite ? last?.used : last?.written) ?? 0;
+      while (position < groups.length && groups[position].name !== name) position++;
+      (groups[position] ??= { name, calls: [] }).calls.push(call);
+      if (!last) return;
+      last.used = Math.max(last.used, position);
+      if (isWrite) last.written = position;
+    });
+    return groups.map((group) => new Batch(group.calls, now));
   }
 
   /** Like `request`, but flat. Returns undefined unless the batch is one first attempt that has a flat form. */

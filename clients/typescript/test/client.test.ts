@@ -60,6 +60,15 @@ test("equal reads share no buffer, and none passes a write", async () => {
   }, timeoutMs);
 });
 
+test("reads and writes of a key in one turn keep their order", async () => {
+  const cache = connect();
+  const numbers = [...Array(300).keys()];
+  await vi.waitFor(async () => {
+    const rounds = numbers.map((number) => Promise.all([cache.set(key, number), cache.get(key)]));
+    expect((await Promise.all(rounds)).map(([, found]) => found)).toEqual(numbers);
+  }, timeoutMs);
+});
+
 test("a bad argument rejects its own call, and names the field", async () => {
   const cache = connect({ maxValueBytes: 10 });
   const calls = {
