@@ -16,6 +16,7 @@ import pytest_asyncio
 
 from cacheservice import Client
 from cacheservice.brake import BRAKING, LIFT_SECONDS, WINDOW_LOADS, WINDOW_SECONDS
+from cacheservice.client.loading.load import SLOW_FAILURE_SECONDS
 from cacheservice.errors import Overloaded
 from cacheservice.node.shard.brakes import Brakes
 from cacheservice.server.admission import Admission
@@ -111,6 +112,8 @@ async def play_the_brake(client: Adapter, raw: Client | None) -> None:
             await until_braked(raw, name)
         await end(client, latest, value=1)
     await a_place_is_held_until_the_loader_ends(client, cancelled)
+    if not raw:
+        await a_futile_wait_ends_early(client, failed)
     await a_nested_load_needs_no_place(client, failed)
 
 
@@ -124,6 +127,20 @@ async def a_place_is_held_until_the_loader_ends(client: Adapter, namespace: str)
     await end(client, holder, error="cancelled")
     await client.finish_load(value=1)
     assert await waiting == 1
+
+
+async def a_futile_wait_ends_early(client: Adapter, namespace: str) -> None:
+    """Two callers wait while a load is lost. One gets its place, and the other fails."""
+    holder = await begin(client, namespace, 1)
+    calls = [client("get_or_load", key=new_key(namespace), wait_ms=3_600_000) for _ in range(2)]
+    await assert_held_back(client, namespace, "wait_ms", "DEADLINE_EXCEEDED")
+    await asyncio.sleep(SLOW_FAILURE_SECONDS)
+    await end(client, holder, error="timeout")
+    loading = await client.next_load()
+    admitted, held_back = sorted(calls, key=lambda call: call.id != loading)
+    with pytest.raises(CallError, match=f"LOAD_FAILED.*{BRAKING}"):
+        await asyncio.wait_for(held_back, LIFT_SECONDS / 2)
+    await end(client, [admitted], error="timeout")
 
 
 async def a_nested_load_needs_no_place(client: Adapter, namespace: str) -> None:

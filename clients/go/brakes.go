@@ -33,7 +33,7 @@ type freePlace func(waited time.Duration, hasSucceeded bool)
 
 // admit reports whether the key may be loaded. The function is nil if the load needs no place.
 func (o *outageBrakes) admit(key string) (freePlace, bool) {
-	namespace := key[:max(0, strings.IndexByte(key, ':'))]
+	namespace := namespaceOf(key)
 	if unbraked := o.cluster.view.Load().unbraked; unbraked.GetByDefault() != slices.Contains(unbraked.GetExceptions(), namespace) {
 		return nil, true
 	}
@@ -56,6 +56,15 @@ func (o *outageBrakes) admit(key string) (freePlace, bool) {
 		}
 	}, true
 }
+
+// isFutile reports whether a caller that has been held back since that time is to fail.
+func (o *outageBrakes) isFutile(key string, since time.Time) bool {
+	o.mutex.Lock()
+	defer o.mutex.Unlock()
+	return o.of(namespaceOf(key)).IsFutile(since, time.Now())
+}
+
+func namespaceOf(key string) string { return key[:max(0, strings.IndexByte(key, ':'))] }
 
 func (o *outageBrakes) of(namespace string) namedBrake {
 	if o.byName[namespace] == nil {

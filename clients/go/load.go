@@ -58,6 +58,7 @@ type recentlyChanged struct{}
 //
 // While nearly all loads of a namespace fail slowly, a brake lets fewer run at a time, also without the cluster. A caller
 // that is held back waits for its turn. If it gives up, its error says why, and still matches that of its context.
+// It gets [ErrLoadFailed] once it has waited as long as a failing load takes, if loads are still failing.
 //
 // A loader's error goes only to its own caller, unless [StaleIfError] applies. After two slow failures in a row, the
 // others get [ErrLoadFailed]. A wait for others ends after Config.LoadTimeout.
@@ -184,11 +185,15 @@ func (l load) get(ctx context.Context) outcome {
 	if l.inLoader {
 		l.waitEnds = time.Now().Add(min(l.timeout, maxNestedWait))
 	}
+	var heldBackSince time.Time
 	for pause := firstPause; ; pause = min(2*pause, leaseWait) {
 		if result := l.try(ctx); !result.isBraked {
 			return result
 		}
-		l.heldBack = braking
+		l.heldBack, heldBackSince = braking, cmp.Or(heldBackSince, time.Now())
+		if l.brakes.isFutile(l.key, heldBackSince) {
+			return l.explained(ErrLoadFailed)
+		}
 		if l.await(ctx, l.life.Done(), pause/2+rand.N(pause/2)); !l.mayWait(ctx) {
 			return l.stopWaiting(ctx)
 		}
@@ -403,6 +408,11 @@ func (l load) stopWaiting(ctx context.Context) outcome {
 	default:
 		err = ErrLoadFailed
 	}
+	return l.explained(err)
+}
+
+// explained adds to an error why the caller was held back, if it was.
+func (l load) explained(err error) outcome {
 	if l.heldBack != "" {
 		err = fmt.Errorf("%w (the key's load was held back: %s)", err, l.heldBack)
 	}

@@ -3,6 +3,7 @@
 
 import { performance } from "node:perf_hooks";
 import type { KeySet } from "./generated/cacheservice/v1/cluster.js";
+import { namespaceOf } from "./ring.js";
 
 /** The nodes' default slow_failure_seconds and lease_seconds, for loads without a lease. */
 export const [SLOW_FAILURE_MS, OVERDUE_MS] = [500, 10_000];
@@ -28,6 +29,8 @@ export class Brake {
   #window = { began: 0, lost: 0, succeeded: 0 };
   #heldBackAt = 0;
   #succeededAt = 0;
+  #lostAt = -Infinity;
+  #longestLossMs = 0;
 
   constructor(now: number) {
     this.#beginWindow(now);
@@ -57,14 +60,27 @@ export class Brake {
     return place;
   }
 
+  /**
+   * Whether a wait for a place has lasted as long as a lost load, and loads are still being lost.
+   * Its caller would have failed by now without the brake.
+   */
+  isFutile(since: number, now: number): boolean {
+    return this.#lostAt > since && now >= since + this.#longestLossMs;
+  }
+
   /** Counts a load, even an overdue one, and frees its place. Its wait for other loads does not make it slow. */
   end(place: Place, now: number, waitedMs: number, hasSucceeded: boolean): void {
-    const [limit, isSlow] = [this.limit(now), now - place.began - waitedMs >= SLOW_FAILURE_MS];
+    const tookMs = now - place.began - waitedMs;
+    const [limit, isSlow] = [this.limit(now), tookMs >= SLOW_FAILURE_MS];
     if (hasSucceeded) {
       this.#window.succeeded++;
       this.#succeededAt = now;
       this.#limit = limit + 1 / SUCCESSES_PER_PLACE;
-    } else if (isSlow) this.#window.lost++;
+    } else if (isSlow) {
+      this.#window.lost++;
+      this.#lostAt = now;
+      this.#longestLossMs = Math.max(this.#longestLossMs, tookMs);
+    }
     const { began, lost, succeeded } = this.#window;
     // A quick success shows that there is no standing queue.
     if (hasSucceeded && !isSlow) this.#beginWindow(now);
@@ -82,6 +98,7 @@ export class Brake {
 
   #beginWindow(now: number): void {
     this.#window = { began: now, lost: 0, succeeded: 0 };
+    if (this.#limit === Infinity) this.#longestLossMs = 0;
   }
 }
 
@@ -97,7 +114,7 @@ export class OutageBrakes {
 
   /** Returns undefined if the key's load is held back. */
   admit(key: string, unbraked: KeySet | undefined): FreePlace | undefined {
-    const namespace = key.slice(0, Math.max(0, key.indexOf(":")));
+    const namespace = namespaceOf(key);
     if (unbraked && unbraked.byDefault !== unbraked.exceptions.includes(namespace)) return () => {};
     const brake = this.#of(namespace);
     const place = brake.begin(performance.now());
@@ -108,6 +125,11 @@ export class OutageBrakes {
       brake.end(place, now, waitedMs, hasSucceeded);
       if (!hadLimit && brake.limit(now) < Infinity) this.onEngaged(namespace);
     };
+  }
+
+  /** Whether a caller that has been held back since that time is to fail. */
+  isFutile(key: string, since: number): boolean {
+    return this.#of(namespaceOf(key)).isFutile(since, performance.now());
   }
 
   #of(namespace: string): Brake {

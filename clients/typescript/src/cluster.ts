@@ -4,7 +4,7 @@ import { Connection, type Listener } from "./connection.js";
 import { UnauthenticatedError, type CacheError } from "./errors.js";
 import { CacheServiceClient } from "./generated/cacheservice/v1/cache.js";
 import { ClusterServiceClient, MemberState, type Topology } from "./generated/cacheservice/v1/cluster.js";
-import { prepareHash, Ring, ringMembers } from "./ring.js";
+import { namespaceOf, prepareHash, Ring, ringMembers } from "./ring.js";
 
 const MIN_REFRESH_MS = 250;
 /** A member's address can change without a new ring epoch. */
@@ -102,7 +102,7 @@ export class Cluster {
   /** Whether the key is journaled, strict or never evicted; undefined until a node has said. */
   retains(key: string): boolean | undefined {
     const keys = this.#topology?.retainedKeys;
-    return keys && keys.byDefault !== keys.exceptions.includes(key.slice(0, Math.max(0, key.indexOf(":"))));
+    return keys && keys.byDefault !== keys.exceptions.includes(namespaceOf(key));
   }
 
   /** Whether a key with the prefix may be strict or journaled. */

@@ -156,10 +156,13 @@ export class Loads {
       throw new FailedPreconditionError("a loader reads the key that it is loading", { reason: "RECURSIVE_LOAD" });
     }
     try {
+      let heldBackSince: number | undefined;
       for (let round = 1; ; round++) {
         const result = await this.#try(job);
         if (result !== BRAKED) return result;
         job.heldBack = BRAKING;
+        heldBackSince ??= performance.now();
+        if (this.#brakes.isFutile(job.key, heldBackSince)) throw heldBackTooLong(job);
         const pauseMs = Math.max(0, Math.min(backoff(round, MAX_POLL_MS), waitLeft(job)));
         await abortable(sleep(pauseMs, this.closed), job.scope.signal);
         if (waitLeft(job) <= 0) return await this.#stopWaiting(job);
@@ -336,7 +339,7 @@ export class Loads {
     if (!job.inLoader || job.waitMs < MAX_NESTED_WAIT_MS) {
       throw new DeadlineExceededError(`no value was loaded within waitMs, ${job.waitMs}${whyHeldBack(job)}`);
     }
-    if (job.heldBack) throw new LoadFailedError(`no value was loaded${whyHeldBack(job)}`);
+    if (job.heldBack) throw heldBackTooLong(job);
     return this.#lead(job);
   }
 
@@ -549,6 +552,10 @@ function waitLeft({ began, waitMs, inLoader }: Job<unknown>): number {
 /** Returns undefined after `maxMs`, or at the end of the job's wait. */
 function waitFor<T>(job: Job<unknown>, promise: Promise<T>, maxMs = Infinity): Promise<T | undefined> {
   return abortable(within(promise, Math.min(maxMs, waitLeft(job))), job.scope.signal);
+}
+
+function heldBackTooLong(job: Job<unknown>): LoadFailedError {
+  return new LoadFailedError(`no value was loaded${whyHeldBack(job)}`);
 }
 
 function whyHeldBack({ heldBack }: Job<unknown>): string {

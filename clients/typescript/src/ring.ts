@@ -72,3 +72,7 @@ export class Ring {
 export function ringMembers(topology: Topology): Member[] {
   return topology.members.filter(({ state, phase }) => STATES.includes(state) && PHASES.includes(phase));
 }
+
+export function namespaceOf(key: string): string {
+  return key.slice(0, Math.max(0, key.indexOf(":")));
+}

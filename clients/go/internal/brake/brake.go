@@ -36,6 +36,8 @@ type Brake struct {
 	limit                                float64
 	lost, succeeded                      int
 	windowBegan, heldBackAt, succeededAt time.Time
+	lostAt                               time.Time
+	longestLoss                          time.Duration
 }
 
 // New returns a brake without a limit.
@@ -66,13 +68,20 @@ func (b *Brake) Begin(now time.Time) *Place {
 	return place
 }
 
+// IsFutile reports whether a wait for a place has lasted as long as a lost load, and loads are still being lost.
+// Its caller would have failed by now without the brake.
+func (b *Brake) IsFutile(since, now time.Time) bool {
+	return b.lostAt.After(since) && now.Sub(since) >= b.longestLoss
+}
+
 // End counts a load, even an overdue one, and frees its place. The time that it waited for others does not make it slow.
 func (b *Brake) End(place *Place, now time.Time, waited time.Duration, hasSucceeded bool) {
-	limit, isSlow := b.Limit(now), now.Sub(place.began)-waited >= SlowFailure
+	took := now.Sub(place.began) - waited
+	limit, isSlow := b.Limit(now), took >= SlowFailure
 	if hasSucceeded {
 		b.succeeded, b.succeededAt, b.limit = b.succeeded+1, now, limit+1.0/successesPerPlace
 	} else if isSlow {
-		b.lost++
+		b.lost, b.lostAt, b.longestLoss = b.lost+1, now, max(b.longestLoss, took)
 	}
 	if hasSucceeded && !isSlow { // There is no standing queue.
 		b.beginWindow(now)
@@ -92,4 +101,9 @@ func (b *Brake) decrease(now time.Time) {
 	b.limit = max(1, min(b.limit, float64(len(b.places)))/decreaseDivisor)
 }
 
-func (b *Brake) beginWindow(now time.Time) { b.windowBegan, b.lost, b.succeeded = now, 0, 0 }
+func (b *Brake) beginWindow(now time.Time) {
+	b.windowBegan, b.lost, b.succeeded = now, 0, 0
+	if b.limit == Unlimited {
+		b.longestLoss = 0
+	}
+}
