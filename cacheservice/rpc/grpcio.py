@@ -437,7 +437,7 @@ def _channel_arguments(max_message_bytes: int) -> list[tuple[str, int]]:
         ("grpc.max_connection_age_ms", round(MAX_AGE_SECONDS * 1_000)),
         ("grpc.keepalive_time_ms", round(KEEPALIVE_SECONDS * 1_000)),
         ("grpc.keepalive_timeout_ms", round(PING_TIMEOUT_SECONDS * 1_000)),
-        ("grpc.keepalive_permit_without_calls", 1),
+        ("grpc.keepalive_permit_without_calls", 0),  # A client may be frozen between its calls.
         ("grpc.http2.max_ping_strikes", 0),  # Clients and peers ping whenever a response is late.
     ]
 

@@ -24,6 +24,8 @@ KEEPALIVE_SECONDS = 10.0
 """Time without data from the peer after which it gets a PING."""
 PING_TIMEOUT_SECONDS = 5.0
 """Time to wait for data after a keepalive PING before the connection is closed."""
+IDLE_PING_TIMEOUT_SECONDS = 600.0
+"""The same for a client without calls. It may be frozen between them, and would lose its next one."""
 PROBE_SECONDS = 2.0
 """Time to wait for data after a PING that was sent because a response is late."""
 SLOW_OPENING_SECONDS = 0.25
@@ -37,6 +39,9 @@ old connection.
 """
 AGE_JITTER_SECONDS = 30
 """Range of the jitter on MAX_AGE_SECONDS, so that clients do not all reconnect together."""
+
+_HEALTH_WATCH = "/grpc.health.v1.Health/Watch"
+"""The call that gRPC itself keeps open on each connection if the service config has health checks."""
 
 CLOSE_SECONDS = 1.0
 """Time for queued data to be sent before the socket is closed regardless."""
@@ -145,6 +150,7 @@ class Http2Protocol(asyncio.Protocol):
         *,
         on_open: Callable[[Http2Protocol], None] = lambda _: None,
         on_close: Callable[[Http2Protocol], None] = lambda _: None,
+        is_full: Callable[[], bool] = lambda: False,
     ) -> None:
         loop = asyncio.get_running_loop()
         self.ready: asyncio.Future[None] = loop.create_future()
@@ -158,11 +164,14 @@ class Http2Protocol(asyncio.Protocol):
         """Number of bytes buffered by the socket when it last stopped accepting data; 0 afterwards."""
         self._on_open = on_open
         self._on_close = on_close
+        self._is_full = is_full
+        """Whether the server has reached its limit of connections."""
         self._reason = "the connection was closed"
         self._is_closing = False
         self._is_aborted = False
         self._has_received = False
         self._awaits_ping_ack = False
+        self._pinged_at = 0.0
         self._is_suspect = False
         """Whether a response was late, and nothing has been received since."""
         self.has_received_eof = False
@@ -418,6 +427,9 @@ class Http2Protocol(asyncio.Protocol):
             self.end(reason)
             return
         may_stay_idle = self._accept is not None and self.connection.is_ready
+        if may_stay_idle and self._may_be_frozen():
+            self._ping_if_silent()  # GOAWAY waits too, because it would end in closing the connection.
+            return
         if self.connection.is_going_away:
             # The client has had time to close the connection itself, as it does after it has read GOAWAY.
             may_stay_idle = False
@@ -433,10 +445,23 @@ class Http2Protocol(asyncio.Protocol):
         if self._awaits_ping_ack and not self._has_received:
             self.end("the peer did not respond to a PING")
             return
+        self._ping_if_silent()
+
+    def _may_be_frozen(self) -> bool:
+        """Whether a client is silent between calls, and its connection can wait for it."""
+        if self._has_received or self.connection.is_going_away or self._is_full():
+            return False
+        if self._awaits_ping_ack and self._loop.time() - self._pinged_at >= IDLE_PING_TIMEOUT_SECONDS:
+            return False
+        return all(stream.headers.get(":path") == _HEALTH_WATCH for stream in self.connection.streams)
+
+    def _ping_if_silent(self) -> None:
+        """Sends a PING unless data has arrived or one is unanswered, and schedules the next check."""
+        if not (self._has_received or self._awaits_ping_ack):
+            self._pinged_at = self._loop.time()
+            self.connection.ping(PING)
         self._is_suspect = False
         self._awaits_ping_ack = not self._has_received
-        if self._awaits_ping_ack:
-            self.connection.ping(PING)
         self._has_received = False
         seconds = PING_TIMEOUT_SECONDS if self._awaits_ping_ack else KEEPALIVE_SECONDS
         self._timer = self._loop.call_later(seconds, self._keepalive)

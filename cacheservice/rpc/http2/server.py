@@ -114,9 +114,17 @@ class Server(Acceptor):
 
         accept = self._accept if self._account_of is None else identify_and_accept
         protocol = Http2Protocol(
-            self._max_message_bytes, accept, self._shared_budget, on_open=self._opened, on_close=self._closed
+            self._max_message_bytes,
+            accept,
+            self._shared_budget,
+            on_open=self._opened,
+            on_close=self._closed,
+            is_full=self._is_full,
         )
         return protocol
+
+    def _is_full(self) -> bool:
+        return self._limit is not None and len(self._admitted) >= self._limit.max_connections
 
     def _identify(self, protocol: Http2Protocol, stream: Stream) -> None:
         """Assigns a connection to its caller's account. One beyond the limit may then displace another."""
@@ -166,7 +174,7 @@ class Server(Acceptor):
         limit = self._limit
         self._open.add(protocol)
         self._accounts[protocol] = UNKNOWN_CALLERS
-        if limit is None or len(self._admitted) < limit.max_connections:
+        if limit is None or not self._is_full():
             self._admit(protocol)
             return
         self._warn("%d clients are connected, which is the limit: others are refused", limit.max_connections)

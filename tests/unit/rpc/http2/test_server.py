@@ -175,6 +175,34 @@ async def test_who_has_no_call_yet_is_kept(
     assert await client.echoes()
 
 
+@pytest.mark.parametrize("watches_health", [False, True])
+async def test_who_is_frozen_between_calls_is_kept_for_minutes(
+    port: int, stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch, watches_health: bool
+) -> None:
+    thawed, gone = await connected(stack, port), await connected(stack, port)
+    for client in (thawed, gone):
+        if watches_health:
+            monkeypatch.setattr(protocol, "_HEALTH_WATCH", METHOD)
+            client.call()
+        assert await client.is_read()
+    for _ in range(20):  # Beyond the connection's maximum age.
+        await let_pass(protocol.KEEPALIVE_SECONDS)
+    thawed.call(3)
+    thawed.message(b"echo", 3)
+    assert (await thawed.heard(FrameKind.DATA))[5:] == b"echo"
+    await let_pass(protocol.IDLE_PING_TIMEOUT_SECONDS)
+    assert await gone.is_closed()
+
+
+async def test_a_full_server_does_not_wait_for_a_frozen_client(stack: AsyncExitStack) -> None:
+    made = Echoes(limit=ConnectionLimit(1, (), b""))
+    stack.push_async_callback(made.close)
+    client = await connected(stack, made.listen())
+    assert await pinged(client)
+    await let_pass(protocol.PING_TIMEOUT_SECONDS)
+    assert await client.is_closed()
+
+
 async def test_clients_are_asked_to_connect_anew_in_time(
     port: int, stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -187,6 +215,8 @@ async def test_clients_are_asked_to_connect_anew_in_time(
     await let_pass(protocol.KEEPALIVE_SECONDS)
     for client in (calling, idle):
         assert (await client.heard(FrameKind.GOAWAY))[4:8] == bytes(4)
+    idle.send(frame(FrameKind.PING, Flag.ACK, 0, await idle.heard(FrameKind.PING)))
+    assert await idle.is_read()
     for _ in range(2):
         await let_pass(protocol.KEEPALIVE_SECONDS)
         assert await calling.echoes()
