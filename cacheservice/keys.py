@@ -11,6 +11,7 @@ three exceptions:
 from __future__ import annotations
 
 from codecs import utf_8_decode
+from collections.abc import Iterable
 from typing import Final
 
 FOLLOWER_NAMESPACE: Final = "cacheservice-follow"
@@ -26,6 +27,7 @@ DATABASES: Final = 16
 """Number of Redis databases."""
 DATABASE_0_TAG: Final = ""
 """Stands for all keys of database 0 in an invalidation between nodes or regions. No real tag is empty."""
+MAX_COUNTED_NAMESPACES: Final = 100
 
 _BASE: Final = ord(RESERVED)
 _LEAD_BYTE: Final = RESERVED.encode()[0]
@@ -40,6 +42,25 @@ def namespace_of(key: str) -> str:
     """Returns the part of the key before its first colon; "" if it has no colon."""
     namespace, colon, _ = key.partition(":")
     return namespace if colon else ""
+
+
+class NamespaceCounts:
+    """Counts keys by namespace. Beyond `named` and MAX_COUNTED_NAMESPACES others, they count as "*"."""
+
+    def __init__(self, named: Iterable[str] = ()) -> None:
+        self.counts: dict[str, int] = {}
+        self._named = frozenset(named)
+        self._room = MAX_COUNTED_NAMESPACES
+
+    def add(self, key: str) -> None:
+        name = namespace_of(key)
+        count = self.counts.get(name, 0)
+        if not count and name not in self._named:
+            if self._room:
+                self._room -= 1
+            else:
+                name, count = "*", self.counts.get("*", 0)
+        self.counts[name] = count + 1
 
 
 def to_text(name: bytes) -> str:

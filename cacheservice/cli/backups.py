@@ -6,6 +6,7 @@ import os
 import shutil
 import sys
 import time
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import asdict
@@ -30,6 +31,7 @@ from cacheservice.cli.output import (
 )
 from cacheservice.cli.transfer import RATE_OPTION, run_transfer
 from cacheservice.client import Client
+from cacheservice.client.cluster.placement import is_among
 from cacheservice.clock import SystemClock
 from cacheservice.tools.backups import (
     Backup,
@@ -40,6 +42,7 @@ from cacheservice.tools.backups import (
     created,
 )
 from cacheservice.v1.admin_pb2 import StatsRequest
+from cacheservice.v1.cluster_pb2 import KeySet
 
 _TIMEOUT_SECONDS = 30.0
 _PIPE = "-"
@@ -101,19 +104,33 @@ def restore(
 ) -> None:
     """Write the entries of a backup into a cluster of any size. Existing entries are kept.
 
-    The whole file is verified before the first write. The exit code is 1 if entries may be missing.
+    The whole file is verified before the first write. The exit code is 1 if entries were refused, or if
+    entries of a journaled, strict or noeviction namespace were evicted.
     """
     targets = split_targets(target)
 
-    async def work(reader: BackupReader) -> tuple[Restore, int | None]:
+    async def work(reader: BackupReader) -> tuple[Restore, Counter[str] | None, KeySet]:
         async with open_client(targets, timeout=_TIMEOUT_SECONDS) as client:
+            retained = (await client.nodes.topology()).retained_keys
             before = await _evictions(client)
-            transfer = Restore(client, reader, SystemClock(), prefix, overwrite=overwrite, rate=rate)
+            transfer = Restore(
+                client,
+                reader,
+                SystemClock(),
+                prefix,
+                overwrite=overwrite,
+                rate=rate,
+                namespaces=retained.exceptions,
+            )
             await run_transfer(
                 "restore", transfer, None, lambda: transfer.tally.total / reader.entries, show=not json
             )
             after = await _evictions(client)
-            return transfer, None if before is None or after is None else max(0, after - before)
+            if before is None or after is None:
+                return transfer, None, retained
+            # For each node, so that one that has restarted or left hides no evictions of the others.
+            grown = (counts - before.get(node, Counter()) for node, counts in after.items())
+            return transfer, sum(grown, Counter[str]()), retained
 
     started_at = time.monotonic()
     try:
@@ -122,7 +139,7 @@ def restore(
             if check:
                 _print_contents(file, reader, json)
                 return
-            done, evicted = run(work(reader))
+            done, evicted, retained = run(work(reader))
     except UnusableBackup as error:
         fail(f"{file} cannot be restored: {error}")
     except OSError as error:
@@ -132,8 +149,8 @@ def restore(
         fail("stopped before the end: run it again")
     if done.tally.left_out_count:
         fail(f"{_entries(done.tally.left_out_count)} could not be restored")
-    if evicted:
-        fail(f"entries may be missing: the nodes evicted {evicted:,} meanwhile (see max_memory)")
+    if lost := [_label(name) for name in sorted(evicted or ()) if is_among(f"{name}:", retained)]:
+        fail(f"entries that cannot be loaded again were evicted from {', '.join(lost)} (see max_memory)")
 
 
 def _destination(file: str, *, overwrite: bool, as_json: bool) -> AbstractContextManager[IO[bytes]]:
@@ -163,14 +180,16 @@ def _source(file: str) -> Iterator[IO[bytes]]:
             yield copy
 
 
-async def _evictions(client: Client) -> int | None:
-    """Returns the total number of evictions on all nodes; None if a node does not respond."""
+async def _evictions(client: Client) -> dict[str, Counter[str]] | None:
+    """Returns each node's evictions by namespace; None if a node does not respond."""
     topology = await client.nodes.topology()
     request = StatsRequest()
     found, failures = await AllNodes(client, topology).ask(
         topology, lambda node: node.Stats(request, timeout=TIMEOUT_SECONDS)
     )
-    return None if failures else sum(stats.evictions for stats in found.values())
+    if failures:
+        return None
+    return {stats.node_id: Counter(stats.evictions_by_namespace) for stats in found.values()}
 
 
 def _print_contents(file: str, reader: BackupReader, as_json: bool) -> None:
@@ -191,8 +210,12 @@ def _print_contents(file: str, reader: BackupReader, as_json: bool) -> None:
         print(f"{file} is complete: {_entries(reader.entries)}{only} of the cluster {cluster}, from {began}")
 
 
-def _print_restored(done: Restore, evicted: int | None, seconds: float, as_json: bool) -> None:
-    tally = done.tally
+def _print_restored(done: Restore, evicted: Counter[str] | None, seconds: float, as_json: bool) -> None:
+    tally, restored = done.tally, done.restored.counts
+    namespaces = {
+        name: {"restored": restored.get(name, 0), "evicted": None if evicted is None else evicted[name]}
+        for name in sorted({*restored, *(evicted or ())})
+    }
     if as_json:
         print_json(
             {
@@ -201,12 +224,16 @@ def _print_restored(done: Restore, evicted: int | None, seconds: float, as_json:
                 "expired": tally.gone,
                 "not_selected": tally.not_selected,
                 "missing": {reason: asdict(named) for reason, named in tally.left_out.items()},
-                "evicted": evicted,
+                "evicted": None if evicted is None else evicted.total(),
+                "namespaces": namespaces,
                 "seconds": round(seconds, 3),
             }
         )
     else:
         print(f"restored {_entries(tally.imported)} in {seconds:.1f} s")
+        for name, counts in namespaces.items():
+            known = [f"{count:,} {what}" for what, count in counts.items() if count is not None]
+            print(f"  {_label(name)}: {', '.join(known)}")
         if tally.kept:
             print(f"{tally.kept:,} not restored: the cluster has these keys (--overwrite replaces them)")
         if tally.gone:
@@ -218,6 +245,10 @@ def _print_restored(done: Restore, evicted: int | None, seconds: float, as_json:
             "cannot tell whether entries were evicted: some nodes returned no statistics",
             file=sys.stderr,
         )
+
+
+def _label(namespace: str) -> str:
+    return printable(namespace) or "(none)"
 
 
 def _entries(count: int) -> str:

@@ -7,7 +7,7 @@ import errno
 import os
 import secrets
 import time
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from io import BufferedWriter
@@ -34,6 +34,7 @@ from cacheservice.errors import (
     Unavailable,
     WrongKind,
 )
+from cacheservice.keys import NamespaceCounts
 from cacheservice.node.collections.hashes import PackedHash
 from cacheservice.tools.importers.retries import call_with_retries
 from cacheservice.tools.importers.source import Position
@@ -158,9 +159,14 @@ class Restore:
         *,
         overwrite: bool = False,
         rate: int | None = None,
+        namespaces: Iterable[str] = (),
     ) -> None:
-        """With `overwrite`, entries of the backup replace those of the cluster."""
+        """With `overwrite`, entries of the backup replace those of the cluster.
+
+        `restored` counts the `namespaces` separately, however many others there are.
+        """
         self.tally = KeyTally()
+        self.restored = NamespaceCounts(namespaces)
         self.is_complete = False
         self._client = client
         self._nodes = client.nodes
@@ -224,7 +230,7 @@ class Restore:
             if response is None:
                 self.tally.gone += 1
             else:
-                self._count(response)
+                self._count(entry.key, response)
             return
 
     async def _pieces(self, start: Mark) -> AsyncIterator[bytes]:
@@ -300,12 +306,13 @@ class Restore:
                 else:
                     self.tally.leave_out(reason_of(refusal), request.key)
             else:
-                self._count(result.response)
+                self._count(request.key, result.response)
         return retries
 
-    def _count(self, response: pb.SetResponse) -> None:
+    def _count(self, key: str, response: pb.SetResponse) -> None:
         if response.outcome == pb.SET_OUTCOME_STORED:
             self.tally.imported += 1
+            self.restored.add(key)
         else:
             self.tally.kept += 1
 

@@ -300,6 +300,26 @@ class StatsResponse(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class EvictionsByNamespaceEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     NODE_ID_FIELD_NUMBER: _builtins.int
     UPTIME_SECONDS_FIELD_NUMBER: _builtins.int
     ENTRIES_FIELD_NUMBER: _builtins.int
@@ -311,6 +331,7 @@ class StatsResponse(_message.Message):
     SETS_FIELD_NUMBER: _builtins.int
     DELETES_FIELD_NUMBER: _builtins.int
     EVICTIONS_FIELD_NUMBER: _builtins.int
+    EVICTIONS_BY_NAMESPACE_FIELD_NUMBER: _builtins.int
     EXPIRATIONS_FIELD_NUMBER: _builtins.int
     FORWARDED_FIELD_NUMBER: _builtins.int
     FAILOVERS_FIELD_NUMBER: _builtins.int
@@ -403,6 +424,12 @@ class StatsResponse(_message.Message):
     ring_epoch: _builtins.int
     """The called node's ring epoch."""
     @_builtins.property
+    def evictions_by_namespace(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """Those of them that had not expired, by namespace. Namespaces without settings of their own are summed up as
+        "*" beyond the first hundred.
+        """
+
+    @_builtins.property
     def parts(self) -> _containers.RepeatedCompositeFieldContainer[Global___StorePart]:
         """The store's parts: one for each namespace with a share of its own, and one for all other keys."""
 
@@ -449,6 +476,7 @@ class StatsResponse(_message.Message):
         sets: _builtins.int = ...,
         deletes: _builtins.int = ...,
         evictions: _builtins.int = ...,
+        evictions_by_namespace: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         expirations: _builtins.int = ...,
         forwarded: _builtins.int = ...,
         failovers: _builtins.int = ...,
@@ -479,7 +507,7 @@ class StatsResponse(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "callers", b"callers", "databases", b"databases", "deletes", b"deletes", "early_refreshes", b"early_refreshes", "entries", b"entries", "evictions", b"evictions", "expirations", b"expirations", "failovers", b"failovers", "fills_refused", b"fills_refused", "flush_remaining_seconds", b"flush_remaining_seconds", "flushes", b"flushes", "forwarded", b"forwarded", "handed_off", b"handed_off", "hints", b"hints", "hits", b"hits", "leases_granted", b"leases_granted", "left_to_hand_off", b"left_to_hand_off", "let_go", b"let_go", "loads_delayed", b"loads_delayed", "loads_failed", b"loads_failed", "max_bytes", b"max_bytes", "misses", b"misses", "namespaces", b"namespaces", "node_id", b"node_id", "parts", b"parts", "policy", b"policy", "redis_refusals", b"redis_refusals", "refused", b"refused", "regions", b"regions", "replication_failures", b"replication_failures", "ring_epoch", b"ring_epoch", "sets", b"sets", "slow_calls", b"slow_calls", "tombstones", b"tombstones", "too_far_ahead", b"too_far_ahead", "uptime_seconds", b"uptime_seconds", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "callers", b"callers", "databases", b"databases", "deletes", b"deletes", "early_refreshes", b"early_refreshes", "entries", b"entries", "evictions", b"evictions", "evictions_by_namespace", b"evictions_by_namespace", "expirations", b"expirations", "failovers", b"failovers", "fills_refused", b"fills_refused", "flush_remaining_seconds", b"flush_remaining_seconds", "flushes", b"flushes", "forwarded", b"forwarded", "handed_off", b"handed_off", "hints", b"hints", "hits", b"hits", "leases_granted", b"leases_granted", "left_to_hand_off", b"left_to_hand_off", "let_go", b"let_go", "loads_delayed", b"loads_delayed", "loads_failed", b"loads_failed", "max_bytes", b"max_bytes", "misses", b"misses", "namespaces", b"namespaces", "node_id", b"node_id", "parts", b"parts", "policy", b"policy", "redis_refusals", b"redis_refusals", "refused", b"refused", "regions", b"regions", "replication_failures", b"replication_failures", "ring_epoch", b"ring_epoch", "sets", b"sets", "slow_calls", b"slow_calls", "tombstones", b"tombstones", "too_far_ahead", b"too_far_ahead", "uptime_seconds", b"uptime_seconds", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

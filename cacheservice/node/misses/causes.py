@@ -8,13 +8,13 @@ draw is a fair sample of the unattributed misses, so they all get its cause.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
 from cacheservice.clock import Clock
-from cacheservice.keys import FOLLOWER_NAMESPACE
+from cacheservice.keys import FOLLOWER_NAMESPACE, NamespaceCounts
 from cacheservice.limits import TTL_FACTOR
 from cacheservice.node.misses.gaps import Gaps
 from cacheservice.node.misses.removals import MAX_EXTRA, SLOT_BYTES, MissCause, Removal, Removals
@@ -101,7 +101,11 @@ class MissCauses(ShardObserver):
     """Counts misses by namespace and cause."""
 
     def __init__(
-        self, store: Store | PartitionedStore, clock: Clock, colocation: Colocation | None = None
+        self,
+        store: Store | PartitionedStore,
+        clock: Clock,
+        colocation: Colocation | None = None,
+        namespaces: Iterable[str] = (),
     ) -> None:
         slots = store.max_bytes // MEMORY_SHARE // SLOT_BYTES
         self.removals = Removals(min(max(slots, MIN_REMOVALS), MAX_REMOVALS))
@@ -109,6 +113,7 @@ class MissCauses(ShardObserver):
         self.by_namespace: dict[str, MissCounts] = {}
         self.is_follower: Callable[[str], bool] = lambda caller: caller == FOLLOWER_NAMESPACE
         """Whether a caller's name is that of `cacheservice follow`."""
+        self.evictions = NamespaceCounts(namespaces)
         self.permanent_evictions = 0
         """Evicted entries of colocated namespaces that had no time to live, as jobs have none."""
         self.permanent_evicted_at: dict[str, int] = {}
@@ -129,7 +134,10 @@ class MissCauses(ShardObserver):
     def evicted(self, key: str, packed: bytes | None) -> None:
         now, colocation = self._clock.now_ms(), self._colocation
         self.removals.put(key, _EVICTED, now)
-        if colocation is None or not colocation.names or packed is None or expires_at(packed):
+        if packed is None:
+            return
+        self.evictions.add(key)
+        if colocation is None or not colocation.names or expires_at(packed):
             return
         if name := colocation.placed_in(key):
             self.permanent_evictions += 1

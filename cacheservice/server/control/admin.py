@@ -106,6 +106,7 @@ class AdminServicer:
             sets=sum(store.stats.sets for store in stores),
             deletes=sum(store.stats.deletes for store in stores),
             evictions=sum(store.stats.evictions for store in stores),
+            evictions_by_namespace=self._node.misses.evictions.counts,
             expirations=sum(store.stats.expirations for store in stores),
             forwarded=self._node.stats.forwarded,
             failovers=self._node.stats.failovers,

@@ -189,7 +189,27 @@ def test_entries_that_a_smaller_cluster_lacks_are_counted(
     assert (figures["restored"], list(figures["missing"].values())) == (1, [{"count": 1, "example": "huge"}])
     assert [entry.key for entry in cache.scan()] == ["tiny"]
     path.write_bytes(backup_of(BackupPage(0, [pb.EntryInfo(key=f"{key}", value=value) for key in range(50)])))
-    assert restored(path, single, code=1)["evicted"] > 0
+    assert restored(path, single)["evicted"] > 0
+
+
+def test_a_restore_fails_only_for_evicted_entries_that_cannot_be_loaded_again(tmp_path: Path) -> None:
+    value, namespaces = Random(1).randbytes(200_000), {"session": {"journal": "write"}}
+    with ProcessCluster(1, max_memory="16MiB", data_dir=tmp_path, namespaces=namespaces) as cluster:
+
+        def restore(keys: list[str], *flags: str) -> Result:
+            content = backup_of(*(BackupPage(0, [pb.EntryInfo(key=key, value=value)]) for key in keys))
+            return invoke("restore", "-", *flags, cluster=cluster, stdin=content)
+
+        done = restore([*(f"page{number}:1" for number in range(220)), "session:last"], "--json")
+        counts = json.loads(done.stdout)["namespaces"]
+        assert (done.exit_code, counts["session"]) == (0, {"restored": 1, "evicted": 0})
+        assert counts["*"]["restored"] == 120
+        assert counts["*"]["evicted"] > 0
+
+        done = restore([f"session:{number}" for number in range(100)])
+        assert done.exit_code == 1
+        assert "  session: 100 restored, " in done.stdout
+        assert "were evicted from session (" in done.stderr
 
 
 def test_a_backup_goes_through_pipes_and_a_cut_one_writes_nothing(
