@@ -28,7 +28,7 @@ lock = $(LOCK) $(addprefix --extra ,server $(2)) pyproject.toml --constraint bui
 # The files of end-to-end tests with a marker. Each pytest process would otherwise import all others too.
 marked = $(shell grep -rlF --include '*.py' pytest.mark.$(1) tests/e2e)
 
-.PHONY: help run demo demo-fresh test test-all unit newest compiled models slow network alone simulate faults accidents soak fuzz lint types arch breaking scan bench docs docs-serve proto proto-go proto-typescript settings redis-commands sync-client lock wheels tools clean
+.PHONY: help run demo demo-fresh test test-all unit newest compiled models slow network alone simulate faults accidents soak recipes fuzz lint types arch breaking scan bench docs docs-serve proto proto-go proto-typescript settings redis-commands sync-client lock wheels tools clean
 # Two runs of tests with time limits must not share the cores.
 .NOTPARALLEL:
 
@@ -71,6 +71,8 @@ accidents: $(VENV)/test ## Measure outages and lost entries of real nodes in acc
 	    $(if $(REDIS),--redis $(if $(filter only,$(REDIS)),only,beside)) $(if $(EXPLAIN),--explain)
 soak: $(VENV)/dev .tools/done ## Run applications on the recommended Helm values through an operator's weeks (an hour; needs root; see tests/soak)
 	@$(BIN)/python -m tests.soak $(SECONDS:%=--seconds %) $(MINUTES:%=--minutes %) $(if $(PATIENT),--patient)
+recipes: $(VENV)/dev # Generate, build and run the stubs in clients/stubs (see docs/guides/other-languages.md for what they need)
+	SOAK=1 $(PYTEST) 0 tests/e2e/test_recipes.py
 fuzz: $(VENV)/test # Feed the parsers with random bytes (ten minutes; SECONDS=60 for less)
 	$(PIP) atheris==3.0.0 && $(BIN)/python -m tests.fuzz $(or $(SECONDS),600)
 lint: $(VENV)/test # Check style and the proto files

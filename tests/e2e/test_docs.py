@@ -33,8 +33,8 @@ PAGES = [
     ),
     *sorted((ROOT / "docs").rglob("*.md")),
 ]
-LANGUAGES = {"python", "sh", "console", "toml", "ini", "yaml", "go", "java", "ts", "text"}
 RUN = {"python", "sh", "console"}
+LANGUAGES = RUN | {"toml", "ini", "yaml", "go", "java", "ts", "xml", "cmake", "cpp", "rust", "text"}
 BLOCKS = {page: blocks_of(page) for page in PAGES}
 COMMANDS: dict[str, Any] = typer.main.get_command(app).commands  # type: ignore[attr-defined]
 TARGETS = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
@@ -198,5 +198,5 @@ def test_each_installation_ends_with_three_pods(page: Path) -> None:
 
 
 def test_the_function_in_java_is_the_one_that_is_tested() -> None:
-    [block] = BLOCKS[ROOT / "docs/guides/other-languages.md"]
+    [block] = [each for each in BLOCKS[ROOT / "docs/guides/other-languages.md"] if each.language == "java"]
     assert indent(block.code, "  ") in (ROOT / "tests/e2e/java_client/Client.java").read_text()

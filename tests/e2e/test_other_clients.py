@@ -40,13 +40,6 @@ def program(name: str) -> str:
     return found
 
 
-@pytest.mark.soak  # Compiling tonic takes minutes.
-def test_tonic(address: str, tmp_path: Path) -> None:
-    shutil.copytree(Path(__file__).with_name("rust_client"), tmp_path, dirs_exist_ok=True)
-    kept = str(ROOT / ".tools/rust_client")  # So that the libraries are built only once.
-    assert run(tmp_path, program("cargo"), "run", "--quiet", "--target-dir", kept, address, KEY) == VALUE
-
-
 def test_ghz(address: str, tmp_path: Path) -> None:
     """ghz learns the messages by reflection."""
     report = run(

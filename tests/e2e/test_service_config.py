@@ -1,4 +1,4 @@
-"""clients/service-config.json gives plain stubs load balancing and failover, here those of grpc-java."""
+"""The service configs in clients/ give plain stubs load balancing and failover."""
 
 from __future__ import annotations
 
@@ -10,13 +10,16 @@ from asyncio.subprocess import PIPE, Process
 from contextlib import AsyncExitStack
 from pathlib import Path
 
+import grpc
 import pytest
 from google.protobuf import descriptor_pool
 from google.protobuf.message import Message
 
-from cacheservice.testing import LocalCluster, free_port
+from cacheservice.testing import LocalCluster, ProcessCluster, free_port, wait_until
 from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from cacheservice.v1.cluster_pb2 import DescribeRequest, DescribeResponse
+from cacheservice.v1.cluster_pb2_grpc import ClusterServiceStub
 from cacheservice.v1.collections_pb2 import Attempt
 from clients.conformance.adapter import polling
 from clients.conformance.proxy import Proxy
@@ -25,6 +28,7 @@ from tests.e2e.test_other_clients import program
 from tests.effort import SOAK
 
 CONFIG = ROOT / "clients/service-config.json"
+NO_HEDGING = ROOT / "clients/service-config-no-hedging.json"
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -67,6 +71,33 @@ def test_the_methods_exist_and_no_write_is_hedged() -> None:
             method = descriptor_pool.Default().FindMethodByName(f"{name['service']}.{name['method']}")
             if "hedgingPolicy" in config:
                 assert not {"attempt", "terms"} & set(method.input_type.fields_by_name), name
+
+
+def test_the_config_without_hedging_differs_only_in_that_it_retries_reads() -> None:
+    config = json.loads(CONFIG.read_text())
+    reads, writes = config["methodConfig"]
+    config["methodConfig"] = [writes | {"name": reads["name"] + writes["name"]}]
+    assert json.loads(NO_HEDGING.read_text()) == config
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(("config", "failures"), [(NO_HEDGING, 0), (CONFIG, 10)], ids=["retries", "hedging"])
+def test_reads_of_the_c_core_in_a_crash(config: Path, failures: int) -> None:
+    options = [("grpc.service_config", config.read_text())]
+    with (
+        ProcessCluster(3) as cluster,
+        grpc.insecure_channel(f"ipv4:{','.join(cluster.addresses)}", options) as channel,
+    ):
+        describe, get = ClusterServiceStub(channel).Describe, CacheServiceStub(channel).Get
+        wait_until(
+            lambda: len({describe(DescribeRequest(), timeout=60).topology.node_id for _ in range(3)}) == 3,
+            "calls to all nodes",
+        )
+        cluster["n3"].pause()  # So that it dies with its share of the calls.
+        reads = [get.future(pb.GetRequest(key="user:1"), timeout=60) for _ in range(30)]
+        wait_until(lambda: sum(read.done() for read in reads) >= 20, "the responses of the other nodes")
+        cluster["n3"].kill()
+        assert sum(read.exception() is not None for read in reads) == failures
 
 
 async def test_grpc_java(java: list[str], stack: AsyncExitStack) -> None:

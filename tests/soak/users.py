@@ -5,7 +5,6 @@ A user does one thing at a time, so no race of the application's own can explain
 
 from __future__ import annotations
 
-import json
 import threading
 import time
 from abc import ABC, abstractmethod
@@ -260,13 +259,8 @@ class Catalog(User):
 
     def connect(self) -> None:
         """Opens a channel with the current certificate, which grpcio reads only once."""
-        config = json.loads((ROOT / "clients/service-config.json").read_text())
-        reads, writes = config["methodConfig"]
-        config["methodConfig"] = [
-            writes | {"name": writes["name"] + reads["name"]}
-        ]  # The C core cannot hedge.
         options = {
-            "grpc.service_config": json.dumps(config),
+            "grpc.service_config": (ROOT / "clients/service-config-no-hedging.json").read_text(),
             "grpc.service_config_disable_resolution": 1,
             "grpc.ssl_target_name_override": self._release.server_name,
             # Pods are replaced faster here than the default of 30 seconds would notice.
