@@ -123,16 +123,14 @@ def log_strict_requirements(settings: Settings) -> None:
 
 
 def log_inherited_losses(settings: Settings) -> None:
-    """Warns if a namespace that asks for durability inherits a setting that expires or exports its keys."""
+    """Warns if a namespace that asks for durability inherits a setting that exports its keys."""
     for name, own in settings.namespaces.items():
-        if own.consistency == "strict" or own.journal != "none":
-            namespace = settings.namespace(name)
-            for setting, off in (("default_ttl_seconds", 0), ("max_ttl_seconds", 0), ("regions", "local")):
-                if setting not in own.model_fields_set and (value := getattr(namespace, setting)) != off:
-                    _log.warning(
-                        "the journaled or strict namespace %s inherits %s = %r; set it there, to %r for none",
-                        *(name, setting, value, off),
-                    )
+        is_inherited = "regions" not in own.model_fields_set and settings.regions_default != "local"
+        if is_inherited and own.journal != "none":
+            _log.warning(
+                "the journaled namespace %s inherits regions = %r; set it there, to 'local' for none",
+                *(name, settings.regions_default),
+            )
 
 
 def _policy(node: Settings, namespace: str) -> NamespacePolicy:

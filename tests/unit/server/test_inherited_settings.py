@@ -33,7 +33,7 @@ def settings_with(top_level: dict[str, Any], **own: Any) -> Settings:
 
 def test_an_empty_section_changes_nothing() -> None:
     assert InheritedSettings.model_fields.keys() - TOP_LEVEL.keys() == {"consistency"}
-    namespaces = namespaces_of(settings_with(TOP_LEVEL))
+    namespaces = namespaces_of(settings_with(TOP_LEVEL | {"journal": "none"}))
     assert namespaces.of("a:1") == namespaces.default
     assert (namespaces.default.max_ttl_ms, namespaces.default.regions) == (7_000, RegionMode.COPY)
 
@@ -47,13 +47,40 @@ def test_a_default_value_overrides_too_also_in_a_worker() -> None:
     assert namespaces_of(settings).of("a:1") == namespaces_of(of_worker).of("a:1") == expected
 
 
-def test_a_strict_namespace_that_inherits_an_expiry_is_named(caplog: pytest.LogCaptureFixture) -> None:
-    top_level = {"default_ttl_seconds": 60}
+@pytest.mark.parametrize("setting", ["default_ttl_seconds", "max_ttl_seconds"])
+@pytest.mark.parametrize(
+    ("top_level", "own"),
+    [
+        ({}, {"consistency": "strict"}),
+        ({}, {"journal": "second"}),
+        ({}, {"policy": "noeviction", "share": 0.1}),
+        ({"journal": "write"}, {}),
+    ],
+)
+def test_what_cannot_be_loaded_again_inherits_no_expiry(
+    top_level: dict[str, Any], own: dict[str, Any], setting: str
+) -> None:
+    top_level = top_level | {"data_dir": "data", "ttl_jitter": 0.5, setting: 60}
+    with pytest.raises(ValueError, match=rf"namespaces\.a\.{setting} must be set"):
+        settings_with(top_level, **own)
+    own = own | {setting: 0}
+    policy = namespaces_of(settings_with(top_level, **own)).of("a:1")
+    assert (policy.ttl_ms(0, 0.9), policy.ttl_ms(90_000, 0.9)) == (0, 90_000)
+    assert namespaces_of(settings_with(top_level, **own, ttl_jitter=0.1)).of("a:1").ttl_jitter == 0.1
+
+
+def test_database_0_need_not_state_what_it_cannot() -> None:
+    given = {"policy": "noeviction", "max_ttl_seconds": 60, "namespaces": {"@db0": {"colocate": True}}}
+    assert namespaces_of(Settings.model_validate(given)).of("a").max_ttl_ms == 60_000
+
+
+def test_a_journaled_namespace_that_inherits_regions_is_named(caplog: pytest.LogCaptureFixture) -> None:
+    top_level = REGIONS | {"data_dir": "data"}
     log_inherited_losses(settings_with(top_level, share=0.1))
-    log_inherited_losses(settings_with(top_level, consistency="strict", default_ttl_seconds=60))
+    log_inherited_losses(settings_with(top_level, journal="second", regions="copy"))
     assert not caplog.messages
-    log_inherited_losses(settings_with(top_level, consistency="strict"))
-    assert "namespace a inherits default_ttl_seconds = 60" in caplog.text
+    log_inherited_losses(settings_with(top_level, journal="second"))
+    assert "namespace a inherits regions = 'copy'" in caplog.text
 
 
 def test_a_maximum_shortens_an_inherited_default() -> None:
