@@ -34,7 +34,9 @@ from cacheservice.util.files import WatchedFile
 _log = logging.getLogger(__name__)
 
 EVERYBODY = "*"
-"""The application whose rights apply to callers that the file does not name."""
+"""The application whose rights apply to the certificates that the file does not name."""
+ANONYMOUS = "anonymous"
+"""The application whose rights apply to callers with neither a certificate nor a token."""
 NODE_ID = "{node_id}"
 """Stands for a node's id in a name under [nodes]."""
 _ID = "([A-Za-z0-9._-]+)"
@@ -111,7 +113,7 @@ class _Contents(_Section):
         seen = dict.fromkeys(self.nodes.certificates, "nodes")
         for name, identity in self.identities():
             credentials = (*identity.certificates, *identity.tokens)
-            if bool(credentials) == (name == EVERYBODY):
+            if bool(credentials) == (name in (EVERYBODY, ANONYMOUS)):
                 needs = "must have no" if credentials else "needs"
                 raise ValueError(f"{name!r} {needs} certificates or tokens")
             for credential in credentials:
@@ -120,8 +122,9 @@ class _Contents(_Section):
                 if self.nodes.ids_in([credential]):
                     raise ValueError(f"{credential} stands for both 'nodes' and {name!r}")
                 seen[credential] = name
-        if EVERYBODY in self.operators or EVERYBODY in self.regions:
-            raise ValueError(f"{EVERYBODY!r} can only be an application")
+        for name in (EVERYBODY, ANONYMOUS):
+            if name in self.operators or name in self.regions:
+                raise ValueError(f"{name!r} can only be an application")
         return self
 
 
@@ -154,12 +157,15 @@ class Rules:
         """The names of all operators, applications and regions."""
         self._by_token: dict[str, Principal] = {}
         self._everybody: Principal | None = None
+        self._anonymous: Principal | None = None
         for name, identity in contents.identities():
             caller = _principal(name, identity)
             self._by_name.update(dict.fromkeys(identity.certificates, caller))
             self._by_token.update(dict.fromkeys(identity.tokens, caller))
             if name == EVERYBODY:
                 self._everybody = caller
+            elif name == ANONYMOUS:
+                self._anonymous = caller
 
     def caller(self, names: Sequence[str], token: str) -> Principal | None:
         """Returns the principal for a token or, without a token, for a certificate's names; None if unknown.
@@ -168,6 +174,8 @@ class Rules:
         """
         if token:
             return self._by_token.get(f"sha256:{hashlib.sha256(token.encode('latin-1')).hexdigest()}")
+        if not names:
+            return self._anonymous
         if any(name in self._nodes.revoked for name in names):
             return None
         if ids := self._nodes.ids_in(names):

@@ -16,7 +16,7 @@ stringData:
     certificates = ["CN=cacheservice-region-{{ $name }}"]
     {{- end }}
 
-    # All other callers may use all keys, but are neither nodes nor operators.
+    # All other callers with a certificate of the CA may use all keys, but are neither nodes nor operators.
     [applications."*"]
     read = [""]
     write = [""]

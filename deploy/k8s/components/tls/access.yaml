@@ -8,7 +8,7 @@ stringData:
     [nodes]
     certificates = ["cacheservice"]
 
-    # All other callers may use all keys, but are neither nodes nor operators.
+    # All other callers with a certificate of the CA may use all keys, but are neither nodes nor operators.
     [applications."*"]
     read = [""]
     write = [""]

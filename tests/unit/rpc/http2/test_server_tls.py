@@ -172,7 +172,7 @@ def test_a_closed_connection_frees_its_buffers_while_its_protocol_lives(tls: Tls
             },
             ("shop.test", "spiffe://test/shop", "CN=shop"),
         ),
-        ({"subject": ((("organizationName", "o"),),)}, ()),
+        ({"subject": ((("organizationName", "o"),),)}, ("(no name)",)),
     ],
 )
 def test_names_in_certificates(certificate: dict[str, object] | None, names: tuple[str, ...]) -> None:

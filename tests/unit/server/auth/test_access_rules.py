@@ -31,6 +31,8 @@ TOKEN = hashlib.sha256(b"secret").hexdigest()
         ("[nodes]\ncertificates = []\n", "nodes.certificates: .* at least 1 item"),
         (NODES + "[applications.a]\n", "'a' needs certificates or tokens"),
         (NODES + '[applications."*"]\ncertificates = ["x"]\n', r"'\*' must have no certificates or tokens"),
+        (NODES + "[operators.anonymous]\n", "'anonymous' can only be an application"),
+        (NODES + '[applications.anonymous]\ncertificates = ["x"]\n', "'anonymous' must have no certificates"),
         (NODES + '[operators."*"]\n', r"'\*' can only be an application"),
         (
             NODES + '[operators.a]\ncertificates = ["node.test"]\n',
@@ -103,7 +105,8 @@ def test_all_others_may_be_an_application() -> None:
     rules = Rules(NODES + '[applications."*"]\nread = ["a:", "b:"]\n')
     caller = rules.caller(("whoever",), "")
     assert caller is not None
-    assert rules.caller((), "") == caller
+    assert rules.caller((), "") is None
+    assert rules.caller(names_in({"subjectAltName": [("email", "a@b.test")]}), "") == caller
     assert rules.caller((), "wrong") is None
     for key in ("a:", "a:1", "b:\U0001f600"):
         assert caller.read.allows(key)
@@ -117,7 +120,7 @@ def test_many_forbidden_or_invalid_keys_share_an_error(tmp_path: Path) -> None:
     """One error each stopped the node for seconds."""
     (tmp_path / "access.toml").write_text(NODES + '[applications."*"]\nread = ["a:"]\n')
     access = Access(AccessFile(tmp_path / "access.toml"))
-    caller = access.authenticate((), "")
+    caller = access.authenticate(("whoever",), "")
     assert list(access.denied_keys(caller, ["a:1", "c:1", "a:2", ""], reads=True, writes=False)) == [1, 3]
     keys = [""] * 5_000
     for errors in (
@@ -159,7 +162,7 @@ def test_a_file_that_becomes_unusable_changes_nothing(
     assert "keeping the previous rules" in caplog.text
     path.write_text(NODES + '[applications."*"]\nread = [""]\n')
     assert file.reload_if_changed()
-    assert file.rules.caller((), "") is not None
+    assert file.rules.caller(("whoever",), "") is not None
 
 
 def test_a_node_keeps_the_rules_by_which_it_is_one(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
