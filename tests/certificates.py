@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import datetime
 from pathlib import Path
 
 import trustme
@@ -18,9 +19,9 @@ class Authority:
     def __init__(self) -> None:
         self._authority = trustme.CA()
 
-    def issue(self, folder: Path, *names: str) -> Tls:
+    def issue(self, folder: Path, *names: str, not_after: datetime | None = None) -> Tls:
         """ca.crt, tls.crt and tls.key in the folder, in place of those that were there."""
-        issued = self._authority.issue_cert(*(names or (NAME, "localhost", "127.0.0.1")))
+        issued = self._authority.issue_cert(*(names or (NAME, "localhost", "127.0.0.1")), not_after=not_after)
         folder.mkdir(exist_ok=True)
         put(folder / "ca.crt", self._authority.cert_pem.bytes())
         put(folder / "tls.crt", b"".join(pem.bytes() for pem in issued.cert_chain_pems))

@@ -7,6 +7,7 @@ import errno
 import logging
 import socket
 import ssl
+import sys
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
@@ -14,9 +15,10 @@ from contextlib import suppress
 from enum import IntEnum
 from functools import partial
 from ipaddress import ip_address
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 
 from cacheservice.limits import HANDSHAKE_SECONDS
+from cacheservice.rpc.refused_handshakes import RefusedHandshakes, check_expiry
 from cacheservice.rpc.tls import TlsTransport
 from cacheservice.util.certificates import PEER_PROTOCOL
 from cacheservice.util.scheduler import Scheduler
@@ -106,12 +108,17 @@ class Acceptor(ABC):
     """The base of a server. `tls` returns the TLS context for each new connection; None means plaintext.
 
     Handshakes are a job of `scheduler`. By default the server makes its own, which suits a server that is
-    alone on its event loop.
+    alone on its event loop. The same holds for `refused`.
     """
 
-    def __init__(self, tls: Callable[[], ssl.SSLContext] | None, scheduler: Scheduler | None = None) -> None:
+    def __init__(
+        self,
+        tls: Callable[[], ssl.SSLContext] | None,
+        scheduler: Scheduler | None = None,
+        refused: RefusedHandshakes | None = None,
+    ) -> None:
         self._tls = tls
-        self._refused = HandshakeFailureLog()
+        self._refused = refused or RefusedHandshakes()
         self._logs_at = 0.0
         self._handshakes: dict[asyncio.Task[None], None] = {}
         self._queue = HandshakeQueue(scheduler or Scheduler(time.thread_time_ns))
@@ -236,6 +243,7 @@ class Acceptor(ABC):
                 while True:
                     await loop.sock_sendall(accepted, reply)
                     if tls.is_established:
+                        _end_handshake(accepted, tls)
                         return tls
                     await _readable(accepted)
                     step = partial(tls.shake_hands, accepted)
@@ -253,6 +261,15 @@ def _begin_handshake(
         raise ConnectionAbortedError("it has hung up")
     tls = TlsTransport(context())
     return tls, tls.shake_hands(accepted)
+
+
+def _end_handshake(accepted: socket.socket, tls: TlsTransport) -> None:
+    """Raises OSError if the caller has resumed the session of a certificate that has expired since."""
+    if certificate := tls.get_extra_info("peercert"):
+        check_expiry(ssl.cert_time_to_seconds(certificate["notAfter"]))
+    if sys.platform == "linux":
+        # No session ticket carries the ACK, for which a caller with Nagle's algorithm would wait 40 ms.
+        accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
 
 
 def pop_oldest(items: dict[Item, None]) -> Item:
@@ -273,49 +290,3 @@ def _listening(family: socket.AddressFamily, address: str, port: int) -> socket.
     listener = socket.create_server((address, port), family=family, backlog=BACKLOG, dualstack_ipv6=is_all)
     listener.setblocking(False)
     return listener
-
-
-PAUSE_SECONDS: Final = 60.0
-"""Minimum time between two log lines about the same kind of handshake failure."""
-_PROBLEMS: Final = {
-    "PEER_DID_NOT_RETURN_A_CERTIFICATE": "it has no certificate",
-    "WRONG_VERSION_NUMBER": "it does not use TLS",
-    "HTTP_REQUEST": "it does not use TLS",
-}
-
-
-class HandshakeFailureLog:
-    """Logs why TLS handshakes fail, each cause at most once per PAUSE_SECONDS."""
-
-    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
-        self._clock = clock
-        self._logged_at: dict[str, float] = {}
-        self._suppressed: dict[str, int] = {}
-
-    def add(self, caller: str, error: OSError) -> None:
-        """Logs a failed handshake. A plain disconnect, as from a port probe, is logged at DEBUG level."""
-        if not isinstance(error, ssl.SSLError):
-            _log.debug("%s aborted the TLS handshake: %s", caller, error)
-            return
-        problem = _problem(error)
-        now = self._clock()
-        if now - self._logged_at.get(problem, -PAUSE_SECONDS) < PAUSE_SECONDS:
-            self._suppressed[problem] = self._suppressed.get(problem, 0) + 1
-            return
-        self._logged_at[problem] = now
-        before = self._suppressed.pop(problem, 0)
-        _log.warning("refused %s: %s%s", caller, problem, f" ({before} more since then)" if before else "")
-
-
-def _problem(error: ssl.SSLError) -> str:
-    """Describes a handshake error. The set of descriptions is small, so they can be dictionary keys."""
-    if isinstance(error, ssl.SSLCertVerificationError):
-        return f"its certificate is not accepted: {error.verify_message}"
-    reason = error.reason or "UNKNOWN"
-    if "_ALERT_" in reason:
-        return f"it does not accept this node's certificate: {_plain(reason.partition('_ALERT_')[2])}"
-    return _PROBLEMS.get(reason, _plain(reason))
-
-
-def _plain(reason: str) -> str:
-    return reason.lower().replace("_", " ")

@@ -21,7 +21,7 @@ from urllib.parse import unquote
 import grpc
 from opentelemetry.context import attach
 
-from cacheservice.errors import CacheServiceError
+from cacheservice.errors import CacheServiceError, Unauthenticated
 from cacheservice.rpc.deadlines import CLOCK_HEADER, clock_ms
 from cacheservice.rpc.http2.connection import MAX_HEADER_BYTES, MAX_STREAMS
 from cacheservice.rpc.http2.headers import (
@@ -35,6 +35,7 @@ from cacheservice.rpc.http2.headers import (
 )
 from cacheservice.rpc.http2.memory_budget import CALL_BYTES, FREE_CALLS_BYTES, HEADER_COPIES
 from cacheservice.rpc.http2.protocol import KEEPALIVE_SECONDS, MAX_AGE_SECONDS, PING_TIMEOUT_SECONDS
+from cacheservice.rpc.refused_handshakes import check_expiry
 from cacheservice.rpc.server import (
     MIN_SHED_SECONDS,
     Aborted,
@@ -51,7 +52,7 @@ from cacheservice.rpc.server import (
 from cacheservice.rpc.timing import QueueDelayEstimator, SlowRequestTracker
 from cacheservice.rpc.traces import HEADER, caller_context
 from cacheservice.util.address import join_address
-from cacheservice.util.certificates import Certificates, Pems, names_in_pem
+from cacheservice.util.certificates import Certificates, Pems, expiry_of, names_in_pem
 from cacheservice.wire.format import parse_request
 from cacheservice.wire.status import STATUS_DETAILS_KEY
 
@@ -155,6 +156,8 @@ class GrpcioServer:
         with ExitStack() as cleanup:
             try:
                 self._calls.add(call)
+                if self._options.client_certificates == ssl.CERT_REQUIRED:
+                    self._check_resumed_session(context)
                 if self._options.check is not None:
                     self._options.check(call, path)
                 if path not in self._options.checks_own_deadline:
@@ -169,6 +172,17 @@ class GrpcioServer:
             finally:
                 self._calls.discard(call)
             return await call.send_error(status)
+
+    def _check_resumed_session(self, context: _GrpcContext) -> None:
+        """Refuses the calls of an expired certificate. grpcio's Python API has no say in a handshake."""
+        facts = context.auth_context()
+        if b"true" in facts.get("ssl_session_reused", ()):
+            try:
+                check_expiry(expiry_of(b"".join(facts.get("x509_pem_cert", ()))))
+            except ssl.SSLError as error:
+                if self._options.refused_handshakes is not None:
+                    self._options.refused_handshakes.add(context.peer(), error)
+                raise Unauthenticated("the certificate of the caller's TLS session has expired") from None
 
     @contextmanager
     def _charged(self, call: _Call, connection: str) -> Iterator[None]:

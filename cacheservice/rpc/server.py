@@ -37,6 +37,7 @@ from cacheservice.rpc.http2.dispatch import UNKNOWN_CALLERS as UNKNOWN_CALLERS
 from cacheservice.rpc.http2.headers import CallStatus, Metadata, trailers
 from cacheservice.rpc.http2.memory_budget import ConnectionBudget as ConnectionBudget
 from cacheservice.rpc.http2.memory_budget import MemoryBudget as MemoryBudget
+from cacheservice.rpc.refused_handshakes import RefusedHandshakes
 from cacheservice.telemetry.latency import CallWaits
 from cacheservice.util.certificates import Certificates
 from cacheservice.util.scheduler import Scheduler
@@ -276,6 +277,8 @@ class ServerOptions(NamedTuple):
     """Paths of the methods that run whatever DEADLINE_HEADER says, and must call `time_left_ms` to act."""
     scheduler: Scheduler | None = None
     """Runs the builtin server's TLS handshakes. By default, the server has its own."""
+    refused_handshakes: RefusedHandshakes | None = None
+    """Counts the TLS handshakes that fail. grpcio does not report those that it refuses itself."""
 
 
 class Server(Protocol):

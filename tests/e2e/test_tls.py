@@ -134,7 +134,7 @@ def test_the_log_says_who_was_refused_and_why(cluster: ProcessCluster, tls: Tls,
     with socket.create_connection(split_address(node.address)) as plain, pytest.raises(ssl.SSLError):
         distrustful.wrap_socket(plain, server_hostname="localhost")
     for problem in (*problems.values(), "it does not accept this node's certificate: unknown ca"):
-        line = f" WARNING n1 cacheservice.rpc.acceptor: refused 127.0.0.1: {problem}"
+        line = f" WARNING n1 cacheservice.rpc.refused_handshakes: refused 127.0.0.1: {problem}"
         wait_until(partial(has_logged, node, line), f"the log has {line!r}")
 
 

@@ -24,6 +24,7 @@ from cacheservice.frontends.resp.registry import LOCAL_NAMES
 from cacheservice.frontends.resp.stampede import StampedeGuard
 from cacheservice.frontends.resp.tracking import TrackingTable
 from cacheservice.rpc.acceptor import Acceptor
+from cacheservice.rpc.refused_handshakes import RefusedHandshakes
 from cacheservice.rpc.server import MemoryBudget
 from cacheservice.server.config import Settings
 from cacheservice.server.gateway import Gateway
@@ -46,8 +47,9 @@ class RedisListener(Acceptor):
         budget: MemoryBudget,
         stats: RedisStats,
         scheduler: Scheduler,
+        refused: RefusedHandshakes,
     ) -> None:
-        super().__init__(tls, scheduler)
+        super().__init__(tls, scheduler, refused)
         self._settings = settings
         self._stats = stats
         stats.refusals.local_names = LOCAL_NAMES

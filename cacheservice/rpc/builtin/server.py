@@ -53,6 +53,7 @@ class BuiltinServer:
             partial(admit, options),
             None if options.accounts is None else options.accounts.account_of,
             options.scheduler,
+            options.refused_handshakes,
         )
 
     def bind(self, host: str, port: int) -> int:

@@ -20,6 +20,7 @@ from cacheservice.rpc.http2.dispatch import (
 )
 from cacheservice.rpc.http2.memory_budget import MemoryBudget
 from cacheservice.rpc.http2.protocol import Http2Protocol
+from cacheservice.rpc.refused_handshakes import RefusedHandshakes
 from cacheservice.util.scheduler import Scheduler
 
 GOAWAY_SECONDS = 1.0
@@ -52,8 +53,9 @@ class Server(Acceptor):
         refusal: CallCheck | None = None,
         account_of: Callable[[Stream], str] | None = None,
         scheduler: Scheduler | None = None,
+        refused: RefusedHandshakes | None = None,
     ) -> None:
-        super().__init__(tls, scheduler)
+        super().__init__(tls, scheduler, refused)
         self._account_of = account_of
         self._accounts: dict[Http2Protocol, str] = {}
         """The account of each open connection: that of its first call with valid credentials."""

@@ -20,6 +20,7 @@ from cacheservice.node.shard.stats.traffic import TrafficCounters
 from cacheservice.node.shard.sweeps import NamespaceSize
 from cacheservice.node.verification.verifier import Verdict
 from cacheservice.persistence.snapshot import SnapshotStats
+from cacheservice.rpc.refused_handshakes import RefusedHandshakes
 from cacheservice.server.admission import Admission
 from cacheservice.server.auth.access import Access
 from cacheservice.server.config import Settings
@@ -76,6 +77,7 @@ class NodeMetrics:
         slow_calls: SlowCalls,
         settings: Settings,
         certificates: Certificates | None,
+        refused_handshakes: RefusedHandshakes,
         redis: RedisStats,
         links: RegionLinks,
         availability: Callable[[], Availability],
@@ -85,6 +87,7 @@ class NodeMetrics:
         self._links = links
         self._settings = settings
         self._certificates = certificates
+        self._refused_handshakes = refused_handshakes
         self._access = access
         self._slow_calls = slow_calls
         self._topics = topics
@@ -643,6 +646,13 @@ class NodeMetrics:
             "When the first of the certificates in use expires, in seconds since 1970.",
             by(FILE, expiry),
         )
+        if self._certificates is not None:
+            series.counter(
+                "cacheservice.tls.handshakes_refused",
+                "{handshake}",
+                "TLS handshakes of callers that have failed, by reason.",
+                by("cacheservice.reason", self._refused_handshakes.counts),
+            )
 
     def _process(self, series: Series) -> None:
         admission, buffers = self._admission, self._buffers

@@ -15,6 +15,7 @@ from cacheservice.explain.key import describe_key
 from cacheservice.node.node import Node
 from cacheservice.node.pubsub.topics import Topics
 from cacheservice.persistence.snapshot import SnapshotStats
+from cacheservice.rpc.refused_handshakes import RefusedHandshakes
 from cacheservice.rpc.server import MaybePending, Method
 from cacheservice.server.admission import Admission
 from cacheservice.server.auth.access import Access
@@ -38,6 +39,7 @@ from cacheservice.server.telemetry.tracing import Tracing
 from cacheservice.telemetry.otel import SCOPE
 from cacheservice.util.certificates import Certificates
 from cacheservice.util.scheduler import Scheduler
+from cacheservice.v1.admin_pb2 import Problem
 from cacheservice.wire.status import EXCHANGE, PEER_EXCHANGE
 
 VERSION = version("cacheservice")
@@ -65,6 +67,7 @@ class NodeTelemetry:
         self._durations = Durations()
         self.slow_calls = SlowCalls()
         self.redis = RedisStats(self.slow_calls)
+        self.refused_handshakes = RefusedHandshakes()
         self._delay = LoopDelay(self._durations.loop)
         self._metrics: NodeMetrics | None = None
         self._push: MetricsPusher | None = None
@@ -127,6 +130,7 @@ class NodeTelemetry:
             self.slow_calls,
             self._settings,
             self._certificates,
+            self.refused_handshakes,
             self.redis,
             links,
             status.current,
@@ -136,6 +140,14 @@ class NodeTelemetry:
         self._delay.start()
         if self._exporter is not None:
             self._push = MetricsPusher(self._exporter, self._metrics.collect, self.resource, self.scheduler)
+
+    def port_warnings(self) -> list[Problem]:
+        """Returns the warnings about callers that the ports have refused recently."""
+        handshakes = [
+            Problem(cause="tls-handshakes-are-refused", reason=reason, action=action)
+            for reason, action in self.refused_handshakes.warnings()
+        ]
+        return handshakes + self.redis.refusals.warnings()
 
     def watch_garbage_collector(self) -> None:
         """Counts the process's garbage collections as a job of this node. Call it after `start`."""

@@ -30,6 +30,7 @@ JUST_STARTED = "10+60x60"
 ERRORS = 'cacheservice_log_messages_total{cacheservice_log_level="error"}'
 STALE = 'cacheservice_verified_hits_total{cacheservice_verdict="stale"}'
 EXPIRY = 'cacheservice_certificate_expiry_time_seconds{cacheservice_file="tls_ca"}'
+HANDSHAKES = 'cacheservice_tls_handshakes_refused_total{{cacheservice_reason="{}"}}'.format
 SNAPSHOT = "cacheservice_snapshot_time_seconds"
 SCHEDULED = {"cacheservice_snapshot_interval_seconds": "300x60"}
 WANTED = 'kube_statefulset_replicas{statefulset="blue-cacheservice"}'
@@ -69,6 +70,9 @@ SCENARIOS = {
     "pods are replaced slowly": Scenario({WANTED: "3x60", READY: "3 2x10 " * 5}),
     "below min_members": Scenario({"cacheservice_cluster_members_missing": "0x9 1x50"}, "TooFewMembers"),
     "one failure domain": Scenario({"cacheservice_replicas_missing": "1x60"}, "ReplicasMissing"),
+    "a caller has expired": Scenario({HANDSHAKES("expired_certificate"): "0x9 1x50"}, "HandshakesRefused"),
+    "a caller lacks TLS": Scenario({HANDSHAKES("plaintext"): "0+1x60"}, "HandshakesRefused"),
+    "a port scan": Scenario({HANDSHAKES("plaintext"): "0x9 20x50"}),
     "a cluster forms": Scenario({"cacheservice_cluster_members_missing": "2 1 0x58"}),
     "not ready": Scenario({"cacheservice_node_ready": "0x60"}, "NotReady"),
     "a partition": Scenario(members(1, 2), "ClusterDisagrees"),

@@ -327,6 +327,19 @@ groups:
           description: From then on new connections fail, also between nodes.
           runbook_url: docs/operations/runbook.md#certificates-expire-or-cannot-be-loaded
 
+      # One expired certificate is enough. The other reasons must last, because a port scan causes them too.
+      - alert: CacheserviceHandshakesRefused
+        expr: >
+          group by (job, cacheservice_reason) (
+          increase(cacheservice_tls_handshakes_refused_total{job=~".*cacheservice.*"}[3m]) > 0
+          or increase(cacheservice_tls_handshakes_refused_total{job=~".*cacheservice.*", cacheservice_reason="expired_certificate"}[15m]) > 0)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "TLS handshakes are refused: {{ $labels.cacheservice_reason }}"
+          description: Some callers cannot connect. The nodes' logs have their addresses.
+          runbook_url: docs/operations/runbook.md#tls-handshakes-are-refused
+
       - alert: CacheserviceRedisCommandsRefused
         # A series begins with its first refusal, which increase() does not see.
         expr: >

@@ -7,7 +7,8 @@ import ssl
 
 import pytest
 
-from cacheservice.rpc.acceptor import PAUSE_SECONDS, HandshakeFailureLog
+from cacheservice.rpc.refused_handshakes import PAUSE_SECONDS, RECENT_MINUTES, RefusedHandshakes
+from tests.documents import runbook_entries
 
 
 def failure(reason: str) -> ssl.SSLError:
@@ -20,7 +21,7 @@ def test_the_same_problem_is_told_once_a_minute_with_how_many_had_it(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     now = 0.0
-    refused = HandshakeFailureLog(lambda: now)
+    refused = RefusedHandshakes(lambda: now)
     with caplog.at_level(logging.WARNING):
         for _ in range(100):
             refused.add("10.0.0.1", failure("WRONG_VERSION_NUMBER"))
@@ -33,3 +34,8 @@ def test_the_same_problem_is_told_once_a_minute_with_how_many_had_it(
         "refused 10.0.0.2: it has no certificate",
         "refused 10.0.0.4: it does not use TLS (99 more since then)",
     ]
+    assert (refused.counts["plaintext"], sum(refused.counts.values())) == (101, 201)
+    now = RECENT_MINUTES * 60
+    [(warning, _)] = refused.warnings()
+    assert warning.endswith("a caller does not use TLS")
+    assert all(f"`{reason}`" in runbook_entries()["tls-handshakes-are-refused"] for reason in refused.counts)

@@ -99,6 +99,7 @@ async def test_the_document_lists_them_all(stack: AsyncExitStack) -> None:
     # Nor a namespace that never evicts.
     del written["cacheservice_store_write_limit_bytes"]
     # Nor TLS.
+    del written["cacheservice_tls_handshakes_refused_total"]
     del written["cacheservice_reload_failing"], written["cacheservice_certificate_expiry_time_seconds"]
     assert written == served
 
