@@ -158,6 +158,8 @@ class NodeStatus:
 
     def _is_news(self, warning: Problem, served_ms: int) -> bool:
         """Whether to log a warning. Few nodes, or one node without seeds, are taken as intended."""
+        if warning.cause is Cause.CRITICAL_DOMAIN:
+            return served_ms >= START_MS
         if warning.cause is not Cause.MISSING_REPLICAS:
             return warning.cause is not Cause.FEW_NODES
         settings = self._settings

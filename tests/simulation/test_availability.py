@@ -15,6 +15,7 @@ from cacheservice.node.operations import Increment
 from cacheservice.node.shard.namespaces import Guarantee, JournalMode, NamespacePolicy, Namespaces
 from cacheservice.server.status import facts_of
 from tests.simulation.test_partitions import call, heal, isolate, simulate
+from tests.simulation.virtual_time import run
 from tests.simulation.world import World
 
 pytestmark = pytest.mark.slow
@@ -319,3 +320,37 @@ def test_clients_are_told_of_a_lost_majority_but_not_of_other_terms() -> None:
         assert told == [("n1", True), ("n1", False)]
 
     simulate(3, story, ALL_KINDS, has_disks=True)
+
+
+@pytest.mark.parametrize(("nodes", "critical"), [(3, 1), (4, 2), (5, 0)])
+def test_a_machine_is_critical_if_its_loss_stops_keys(nodes: int, critical: int) -> None:
+    async def story() -> None:
+        world = World(0, nodes, virtual_nodes=8, namespaces=ALL_KINDS, has_disks=True, workers=2)
+        try:
+            await world.until_whole(30)
+            found = said(world, "n3")
+            assert found.critical_domains == critical
+            assert causes(found) == [Cause.CRITICAL_DOMAIN] * bool(critical)
+            assert all(each.action.startswith("move nodes from 'h1'") for each in found.warnings)
+            isolate(world, "n1", "n2")
+            await asyncio.sleep(30)
+            assert said(world, "n3").served(Guarantee.DURABLE) is (NONE if critical else ALL)
+        finally:
+            world.stop()
+
+    run(story())
+
+
+def test_dead_voters_make_every_machine_critical_for_strict_keys() -> None:
+    async def story(world: World) -> None:
+        isolate(world, "n4", "n5")
+        await asyncio.sleep(60)
+        found = assess(replace(facts_of(world.nodes["n1"].node), recently_dead=frozenset()))
+        [warning] = found.warnings
+        assert (found.critical_domains, warning.cause) == (3, Cause.CRITICAL_DOMAIN)
+        assert warning.action.startswith("bring n4, n5 back")
+        isolate(world, "n3")
+        await asyncio.sleep(10)
+        assert said(world, "n1").served(Guarantee.STRICT) is NONE
+
+    simulate(5, story, ALL_KINDS, has_disks=True)

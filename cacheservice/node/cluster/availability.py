@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum, StrEnum
 from math import ceil, inf
@@ -45,6 +45,7 @@ class Cause(StrEnum):
     EVICTED = "a-database-has-lost-entries"
     NO_ROOM_FOR_COPIES = "replicas-have-no-room"
     MISSING_REPLICAS = "entries-have-too-few-copies"
+    CRITICAL_DOMAIN = "the-loss-of-one-machine-would-stop-keys"
     FEW_NODES = "fewer-than-three-nodes"
     DRAINING = "a-node-is-draining"
     MERGE_FLUSH = "old-values-are-being-flushed"
@@ -81,6 +82,8 @@ class Availability:
     """For each guarantee in use; None if all its keys are served."""
     warnings: tuple[Problem, ...] = ()
     """At most one for each cause, the most urgent first."""
+    critical_domains: int = 0
+    """The number of failure domains whose loss alone would stop some keys."""
 
     @property
     def is_starting(self) -> bool:
@@ -137,13 +140,14 @@ def assess(facts: Facts) -> Availability:
         return Availability(dict.fromkeys(guarantees, Outage(Served.NONE, _starting(facts))))
     outages = {each: _outage(facts, each) for each in guarantees}
     blamed = {name for outage in outages.values() if outage for name in outage.problem.unreachable}
-    return Availability(outages, tuple(_warnings(facts, blamed)))
+    risks = _risks(facts)
+    return Availability(outages, tuple(_warnings(facts, blamed, risks)), len(risks))
 
 
 class Debouncer:
     """Hides a problem until it has lasted for DEBOUNCE_MS. It must see several assessments in that time."""
 
-    _AT_ONCE = (Cause.MISSING_REPLICAS, Cause.FEW_NODES, Cause.DRAINING)
+    _AT_ONCE = (Cause.MISSING_REPLICAS, Cause.CRITICAL_DOMAIN, Cause.FEW_NODES, Cause.DRAINING)
 
     def __init__(self) -> None:
         # An outage counts from its beginning although its cause changes. The first is the node's start.
@@ -161,7 +165,8 @@ class Debouncer:
         # A short change of the term does not replace the reason of another outage either.
         if not is_between_terms or Cause.NO_TERM in shown or not self._outages:
             self._outages = {each: outages[each] if each in shown else None for each in found.outages}
-        return Availability(self._outages, tuple(each for each in found.warnings if each.cause in shown))
+        warnings = tuple(each for each in found.warnings if each.cause in shown)
+        return Availability(self._outages, warnings, found.critical_domains)
 
 
 def _starting(facts: Facts) -> Problem:
@@ -315,7 +320,7 @@ def _failing_disks(nodes: Collection[str]) -> Problem:
     )
 
 
-def _warnings(facts: Facts, blamed: set[str]) -> Iterator[Problem]:
+def _warnings(facts: Facts, blamed: set[str], risks: Sequence[Problem]) -> Iterator[Problem]:
     """Yields the warnings, the most urgent first. `blamed` are the silent nodes that an outage names."""
     current, view = facts.configuration, facts.view
     in_ring = {each.node_id for each in view.ring.members}
@@ -352,7 +357,7 @@ def _warnings(facts: Facts, blamed: set[str]) -> Iterator[Problem]:
         )
     yield from _short_of_memory(facts)
     if facts.node_id in in_ring:
-        yield from _too_small(facts, absent)
+        yield from _too_small(facts, absent, risks)
     else:
         yield Problem(
             Cause.DRAINING,
@@ -418,7 +423,50 @@ def _excluded(excluded: Collection[str], slow: Collection[str]) -> Problem:
     )
 
 
-def _too_small(facts: Facts, absent: Collection[str]) -> Iterator[Problem]:
+def _risks(facts: Facts) -> list[Problem]:
+    """Returns a problem for each failure domain whose loss would stop some keys, the largest first.
+
+    Each node votes, wherever it runs. A dead machine is silent, so a surviving half is not enough.
+    """
+    current = facts.configuration
+    members = current.members
+    domains: dict[tuple[str, str], set[str]] = {}
+    for each in current.target:
+        if each.node_id in members:
+            key = each.failure_domain, "" if each.failure_domain else each.node_id
+            domains.setdefault(key, set()).add(each.node_id)
+    risks: dict[tuple[str, str], Problem] = {}
+    for guarantee in sorted(facts.guarantees & current.placements.keys()):
+        placed = current.placements[guarantee]
+        voters = placed.voters[-1]
+        present = {name for name, disk in voters if name in members and current.records[name].disk == disk}
+        for (domain, node_id), nodes in domains.items():
+            what = f"{KINDS[guarantee]} keys"
+            if 2 * len(nodes) >= len(members):
+                why = f"keys: it has {len(nodes)} of {len(members)} nodes ({format_names(nodes)})"
+                action = _spread(repr(domain))
+            elif 2 * len(present - nodes) <= len(voters):
+                gone = format_names({name for name, _ in voters} - present or members - present)
+                why = f"{what}: the others have no majority without the votes of {gone}"
+                action = f"bring {gone} back, or start other nodes instead"
+            elif guarantee is Guarantee.DURABLE and placed.copies == 1:
+                why, action = f"{what}: they have only one copy", "set replication_factor to 2 or more"
+            else:
+                continue
+            lost = f"the machine {domain!r}" if domain else node_id
+            reason = f"the loss of {lost} would stop {why}"
+            risks.setdefault((domain, node_id), Problem(Cause.CRITICAL_DOMAIN, reason, action))
+    return [risks[key] for key in sorted(risks, key=lambda key: (-len(domains[key]), key))]
+
+
+def _spread(machines: str) -> str:
+    return (
+        f"move nodes from {machines} to other machines, or add some there, until each failure_domain has "
+        "fewer than half; on Kubernetes, delete one such pod at a time once another machine has room"
+    )
+
+
+def _too_small(facts: Facts, absent: Collection[str], risks: Sequence[Problem]) -> Iterator[Problem]:
     ring = facts.view.ring
     domains = ring.failure_domain_count
     counts = Counter(each.failure_domain for each in ring.members if each.failure_domain)
@@ -429,7 +477,7 @@ def _too_small(facts: Facts, absent: Collection[str]) -> Iterator[Problem]:
     if shared := [repr(name) for name, count in counts.items() if count > 1]:
         size = f"the nodes are in {_count(domains, 'failure domain', 'failure domains')}"
         size += f" (shared: {format_names(shared)})"
-        action = "add nodes on other machines, with another failure_domain"
+        action = _spread(format_names(shared))
     if absent:
         action = f"bring {format_names(absent)} back, or start other nodes instead"
     if ring.replicas_missing:
@@ -440,7 +488,13 @@ def _too_small(facts: Facts, absent: Collection[str]) -> Iterator[Problem]:
             f"each entry{where} has {copies}, but replication_factor is {ring.replication_factor}: {size}"
         )
         yield Problem(Cause.MISSING_REPLICAS, reason, action, frozenset(absent))
-    if domains < RECOMMENDED_NODES and not absent:
+    if absent:
+        return
+    # While nodes join, leave or are excluded, the risk is passing, or another warning has its remedy.
+    is_settled = facts.configuration.members == {each.node_id for each in ring.members}
+    if risks and is_settled and domains > 1 and len(ring.members) >= RECOMMENDED_NODES:
+        yield risks[0]
+    elif domains < RECOMMENDED_NODES:
         yield Problem(Cause.FEW_NODES, f"{size}; it takes three to keep a majority when one fails", action)
 
 

@@ -539,6 +539,12 @@ class NodeMetrics:
             int(found.warns_of(Cause.MINORITY)),
         )
         series.gauge(
+            "cacheservice.cluster.critical_domains",
+            "{domain}",
+            "Failure domains, such as machines, whose loss alone would stop some keys.",
+            found.critical_domains,
+        )
+        series.gauge(
             "cacheservice.node.serving",
             "",
             "1 while this node is a member and serves any keys, otherwise 0.",

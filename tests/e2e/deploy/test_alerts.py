@@ -69,6 +69,10 @@ SCENARIOS = {
     "a pod cannot be scheduled": Scenario({WANTED: "3x60", READY: "3x9 2x50"}, "PodsMissing"),
     "pods are replaced slowly": Scenario({WANTED: "3x60", READY: "3 2x10 " * 5}),
     "below min_members": Scenario({"cacheservice_cluster_members_missing": "0x9 1x50"}, "TooFewMembers"),
+    "pods share a machine": Scenario(
+        {"cacheservice_cluster_critical_domains": "1x60"}, "SinglePointOfFailure"
+    ),
+    "a machine reboots": Scenario({"cacheservice_cluster_critical_domains": "0x9 2x10 0x39"}),
     "one failure domain": Scenario({"cacheservice_replicas_missing": "1x60"}, "ReplicasMissing"),
     "a caller has expired": Scenario({HANDSHAKES("expired_certificate"): "0x9 1x50"}, "HandshakesRefused"),
     "a caller lacks TLS": Scenario({HANDSHAKES("plaintext"): "0+1x60"}, "HandshakesRefused"),

@@ -372,6 +372,15 @@ groups:
           description: The clock of some node or client is more than a minute wrong.
           runbook_url: docs/operations/runbook.md#a-clock-is-wrong
 
+      - alert: CacheserviceSinglePointOfFailure
+        expr: max by (job) (cacheservice_cluster_critical_domains{job=~".*cacheservice.*"}) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The loss of one machine would stop keys
+          description: Most often it has half of the nodes or more, as after a drain. `cacheservice status` says what to do.
+          runbook_url: docs/operations/runbook.md#the-loss-of-one-machine-would-stop-keys
+
       - alert: CacheserviceReplicasMissing
         expr: max by (job) (cacheservice_replicas_missing{job=~".*cacheservice.*"}) > 0
         for: 10m
