@@ -225,6 +225,7 @@ class PackedHash(HashView):
         """Returns the edit that sets the `written` fields, where None removes one. `rows` is from `_find`."""
         cuts: list[Cut] = []
         new: list[tuple[bytes, bytes, int]] = []
+        keeps_fields = True
         for field, stored in written.items():
             row = rows[field]
             if stored is not None and stored[1] <= self._now:
@@ -232,6 +233,7 @@ class PackedHash(HashView):
             # An expired field is removed too: the clock may step back, or the next primary's may be behind.
             if stored == self._at(row) and (stored is not None or row < 0):
                 continue
+            keeps_fields = keeps_fields and row >= 0 and stored is not None
             start, stop = (row, row + 1) if row >= 0 else (~row, ~row)
             cuts.append((start, stop, 0 if stored is None else 1))
             if stored is not None:
@@ -242,15 +244,18 @@ class PackedHash(HashView):
             replaced = {start for start, stop, _ in cuts if start < stop}
             cuts += [(row, row + 1, 0) for row in expired if row not in replaced]
         new.sort()
-        return self._spliced(merged(cuts), new)
+        return self._spliced(merged(cuts), new, keeps_fields and not expired)
 
-    def _spliced(self, cuts: list[Cut], new: list[tuple[bytes, bytes, int]]) -> Edit:
+    def _spliced(self, cuts: list[Cut], new: list[tuple[bytes, bytes, int]], keeps_fields: bool) -> Edit:
         size = self.rows + growth(cuts)
         if not size:
             return Edit(b"", [])
         expires = self._spliced_expires(cuts, [time for _, _, time in new])
         parts: list[Part] = [HEADER.pack(HASH, ENCODING_VERSION, 1 if expires else 0, size), expires]
-        parts += self._fields.spliced(cuts, [field for field, _, _ in new])
+        if keeps_fields:
+            parts += self._fields.unchanged()
+        else:
+            parts += self._fields.spliced(cuts, [field for field, _, _ in new])
         parts += self._values.spliced(cuts, [value for _, value, _ in new])
         return Edit(self._packed, parts)
 

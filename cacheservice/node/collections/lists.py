@@ -96,6 +96,9 @@ class PackedList(ListView):
         self._packed = packed
         self._elements = PackedStrings(packed, columns, size)
 
+    def positions(self, element: bytes, start: int, stop: int) -> list[int]:
+        return super().positions(element, start, stop) if self._packed.find(element) >= 0 else []
+
     def _slice(self, start: int, stop: int) -> list[bytes]:
         return self._elements.slice(start, stop)
 

@@ -69,7 +69,7 @@ def find_id(packed: bytes, start: int, end: int, digest: int) -> int:
     return place
 
 
-def _has_rows(packed: bytes, start: int, now: int) -> bool:
+def has_rows(packed: bytes, start: int, now: int) -> bool:
     if has_expiring_fields(packed, start):
         return open_hash(packed, start, now).has_fields()
     return start < len(packed)
@@ -114,7 +114,7 @@ class StoredCollection:
         self.value_start = value_start
         self.start = start_of(packed, value_start)
         self.entry_version = version
-        self.version = version if _has_rows(packed, self.start, now) else 0
+        self.version = version if has_rows(packed, self.start, now) else 0
         """0 if the key has no collection."""
         self.now = now
         self.ttl_ms = ttl_ms

@@ -17,7 +17,8 @@ from struct import Struct
 from sys import byteorder
 from typing import Final
 
-from librt.strings import BytesWriter, read_i32_le, write_i32_le
+from librt.strings import BytesWriter, read_i32_le, read_i64_le, write_i32_le, write_i64_le
+from mypy_extensions import i64
 
 from cacheservice.node.collections.edit import Cut, Part, spliced
 from cacheservice.node.collections.numbers import IS_LITTLE_ENDIAN, uint32_at
@@ -102,6 +103,10 @@ class PackedStrings:
             rows.append(row if row < count and self[row] == string else ~row)
         return rows
 
+    def unchanged(self) -> list[Part]:
+        """Returns the parts of an edit that keeps the strings."""
+        return [(self._offsets - _WIDTH_BYTES, self.end)]
+
     def spliced(self, cuts: list[Cut], new: list[bytes]) -> list[Part]:
         """Replaces row ranges by the `new` strings; returns the edit's parts. At least one must remain.
 
@@ -169,8 +174,16 @@ def _shift_offsets(column: bytes, number: int) -> bytes:
         return column
     if _HAS_FAST_LOOPS:
         shifted = BytesWriter()
-        for row in range(len(column) // _OFFSET_BYTES):
-            write_i32_le(shifted, read_i32_le(column, _OFFSET_BYTES * row) + number)
+        # Two at a time. Each sum is an offset again, so none carries into its neighbour.
+        pair: i64 = number
+        pair *= 0x1_0000_0001
+        last: i64 = len(column) - _OFFSET_BYTES
+        at: i64 = 0
+        while at < last:
+            write_i64_le(shifted, read_i64_le(column, at) + pair)
+            at += 2 * _OFFSET_BYTES
+        if at == last:
+            write_i32_le(shifted, read_i32_le(column, at) + number)
         return shifted.getvalue()
     parts = []
     for start in range(0, len(column), _LANES_BYTES):

@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from struct import Struct
 from typing import Final, TypeAlias
 
-from mypy_extensions import mypyc_attr
+from mypy_extensions import i64, mypyc_attr
 
 LEAF_BYTES = 1_536
 """Maximum size of a leaf with more than one row."""
@@ -27,6 +27,8 @@ NODE_BYTES: Final = 200
 
 NODES_PER_STEP: Final = 4_000
 
+_STRIDE: Final = 8
+"""A search in a leaf first compares only one in so many keys, because skipping a row is much cheaper."""
 _LONG: Final = 255
 _LONG_SIZES: Final = Struct(">BHI")
 _LONG_BYTES: Final = 7
@@ -82,10 +84,10 @@ def _bounds(rows: bytes, at: int) -> tuple[int, int, int]:
     return at + _LONG_BYTES, value, value + size
 
 
-def _skip(rows: bytes, at: int, count: int) -> int:
+def _skip(rows: bytes, at: i64, count: i64) -> int:
     """Returns the offset `count` rows after the offset `at`."""
     for _ in range(count):
-        size = rows[at]
+        size: i64 = rows[at]
         at = at + 2 + size + rows[at + 1] if size != _LONG else _bounds(rows, at)[2]
     return at
 
@@ -136,6 +138,12 @@ def find(node: Node, key: bytes) -> tuple[int, bytes | None]:
             rank += children[index].count
         node = children[low - 1]
     rows, at, end = node.data, 0, node.size
+    for _ in range((node.count - 1) // _STRIDE):
+        ahead = _skip(rows, at, _STRIDE)
+        start, value, _end = _bounds(rows, ahead)
+        if rows[start:value] >= key:
+            break
+        at, rank = ahead, rank + _STRIDE
     while at < end:
         size = rows[at]
         if size != _LONG:  # `_bounds`, inlined for uncompiled nodes.

@@ -19,7 +19,7 @@ from cacheservice.node.collections.encoding import (
 )
 from cacheservice.node.collections.forms import fitted, to_packed
 from cacheservice.node.collections.large import large_in
-from cacheservice.node.collections.stored import NO_IDS, StoredCollection, start_of, unpack_head
+from cacheservice.node.collections.stored import NO_IDS, StoredCollection, has_rows, start_of, unpack_head
 from cacheservice.node.operations import GetOutcome, Transaction
 from cacheservice.node.shard import expiry, large, reading
 from cacheservice.node.shard.collections import next_expiry_ms
@@ -363,8 +363,8 @@ class Keyspace:
         self.staged[key] = item
 
     def _kind_of(self, data: bytes, start: int) -> str:
-        stored = StoredCollection(data, start, 1, self.wall_ms, self.random)
-        return kind_at(data, stored.start) if stored.version else ""
+        first = start_of(data, start)
+        return kind_at(data, first) if has_rows(data, first, self.wall_ms) else ""
 
     def _next_head(self, key: str, collection: bool) -> Entry:
         item = self.item(key)
