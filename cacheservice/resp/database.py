@@ -53,7 +53,7 @@ _ALWAYS_FITS: Final = MAX_KEY_BYTES // 4
 """Number of characters up to which no key is too long in UTF-8."""
 _LOOKUPS_PER_CHECK: Final = 8
 """Reading the CPU time is a system call, which a command on one key does not need."""
-_MAX_TIME_CHECKS: Final = 1_000
+_MAX_TIME_CHECKS: Final = 200
 """Maximum number of readings of the CPU time within CPU_SECONDS."""
 
 
@@ -213,7 +213,7 @@ class Database:
         if found.reads is not found.writes and (reads := names_in(args, found.reads)):
             names = list(dict.fromkeys(writes + reads)) if writes else reads
         for row in self.keyspace.sampled(len(names)):
-            self.keyspace.record(sought_key(self.number, names[row]), row < len(writes))
+            self.keyspace.record(self._sought_key(names[row]), row < len(writes))
 
     def first_slice(self, name: bytes, count: int) -> int:
         """Returns how many of its `count` elements a command must handle now; see slices.py.
@@ -257,7 +257,14 @@ class Database:
 
     def sought(self, name: bytes) -> str:
         self._count_lookup()
+        return self._sought_key(name)
+
+    def _sought_key(self, name: bytes) -> str:
         return self._key if name is self._name else sought_key(self.number, name)
+
+    def remember_key(self, name: bytes, key: str) -> None:
+        """Spares the next command the conversion of a name for which `key` has returned this before."""
+        self._name, self._key = name, key
 
     def _count_lookup(self) -> None:
         self._lookups += 1

@@ -160,6 +160,8 @@ def lrem(db: Database, args: list[bytes]) -> Reply:
     if db.collection(args[1]).large is not None:
         limit = min(limit, slices.SLICE_ELEMENTS + 1)  # Enough to tell whether another slice follows.
     rows = _rows_of(db, found, args[3], limit, count < 0)
+    if not rows:
+        return 0
     rows = rows[: db.first_slice(args[1], len(rows))]
     db.edit(args[1], found.splice([(row, row + 1, 0) for row in rows], []))
     return len(rows)

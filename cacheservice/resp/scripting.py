@@ -145,9 +145,9 @@ class _Calls:
         self._may_write = may_write
         self.refusal = ""
         """Why the script could not use or list keys. It then fails even if it catches the error."""
-        self._readable: set[bytes] = set()
-        self._writable: set[bytes] = set()
-        """The names that have passed `_use` for each right."""
+        self._readable: dict[bytes, str] = {}
+        self._writable: dict[bytes, str] = {}
+        """The names that have passed `_use` for each right, with their keys."""
 
     def call(self, args: list[bytes], version: int) -> Any:
         db = self._db
@@ -175,22 +175,23 @@ class _Calls:
             return self._scan(args)
         found = _checked_command(lowered, args, self._may_write)
         for name in names_in(args, found.writes):
-            if name not in self._writable:
-                self._use(name, writes=True)
-                self._writable.add(name)
+            self._use(name, writes=True)
         for name in names_in(args, found.reads):
-            if name not in self._readable:
-                self._use(name, writes=False)
-                self._readable.add(name)
+            self._use(name, writes=False)
         reply = self._db.call(args, found)
         self._db.count(args)
         return reply
 
     def _use(self, name: bytes, *, writes: bool) -> None:
+        passed = self._writable if writes else self._readable
+        if (known := passed.get(name)) is not None:
+            self._db.remember_key(name, known)
+            return
         key = self._db.key(name)
         if not self._keyspace.has_same_owners(key):
             raise self._refuse(self._out_of_reach(key))
         self._keyspace.use(key, writes=writes, may_write=self._may_write)
+        passed[name] = key
 
     def _refuse(self, text: str) -> Error:
         self.refusal = self.refusal or text

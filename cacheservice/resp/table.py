@@ -113,8 +113,23 @@ def shown(arg: bytes) -> str:
     return arg[:_SHOWN_BYTES].decode("utf-8", "surrogateescape")
 
 
+def short_number(arg: bytes) -> int:
+    """Parses up to nine digits without leading zeros, or returns -1. Compiled, `int` is much slower."""
+    if not 0 < len(arg) <= 9 or (arg[0] == ord("0") and len(arg) > 1):
+        return -1
+    number = 0
+    for at in range(len(arg)):
+        digit = arg[at] - ord("0")
+        if not 0 <= digit <= 9:
+            return -1
+        number = 10 * number + digit
+    return number
+
+
 def integer(arg: bytes, error: str = NOT_AN_INTEGER) -> int:
     """Parses an int64 as strictly as Redis: without spaces, a plus sign or leading zeros."""
+    if (number := short_number(arg)) >= 0:
+        return number
     if _INTEGER.fullmatch(arg) and -MAX_INTEGER - 1 <= (number := int(arg)) <= MAX_INTEGER:
         return number
     raise Error(error)

@@ -7,7 +7,6 @@ limits on a process have neither gap, and a crash of the interpreter does not ta
 from __future__ import annotations
 
 import gc
-import marshal
 import os
 import signal
 import socket
@@ -17,12 +16,14 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from cacheservice.resp.protocol import Error, Parser, ProtocolError
+from cacheservice.resp.lua.channel import Call, Channel
+from cacheservice.resp.protocol import Error, ProtocolError
 
 CPU_SECONDS = 0.25
 """CPU time of a script, and separately of its commands. A node that pauses for half a second is excluded."""
@@ -44,14 +45,8 @@ MAX_MESSAGE_BYTES = 16 << 20
 """Maximum size of a script's result, and of each command that it calls."""
 MISSING_LUA = "redis_scripts needs the package lupa: pip install 'cacheservice[lua]'"
 
-_CHECK_SECONDS = 0.001
-"""Interval at which a running script's CPU time is read, which is a system call."""
-_REPLIES_BEFORE_PINNING = 12
 _BUSY = "BUSY slow scripts have used up their share of the node's time; try again"
 _TOO_LARGE = f"ERR a script's result or command exceeds {MAX_MESSAGE_BYTES} bytes"
-
-Call = Callable[[list[bytes], int], Any]
-"""Executes a command, and returns its reply for a RESP version as bytes, floats, lists and dicts."""
 
 
 class Interpreter:
@@ -124,16 +119,15 @@ class Interpreter:
         if self._child is None or self._child.process.poll() is not None:
             self.close()
             self._child = _Child()
-            self._child.receive()
+            self._child.channel.receive()
         return self._child
 
     def _converse(self, request: Any, call: Call) -> list[bytes]:
         """Executes the script's commands, and returns the child's last message."""
         try:
-            child = self._running_child()
-            child.send(request)
-            with ExitStack() as run:
-                return _serve(child, call, run)
+            channel = self._running_child().channel
+            channel.send(request)
+            return channel.serve(call, partial(_time_left, time.thread_time()))
         except ProtocolError:
             raise Error(_TOO_LARGE) from None
         except BlockingIOError:
@@ -142,50 +136,6 @@ class Interpreter:
             if self._child is not None and self._child.close() == -signal.SIGPROF:
                 raise _out_of_time() from None
             raise Error(f"ERR the Lua interpreter failed: {error}") from None
-
-
-def _serve(child: _Child, call: Call, run: ExitStack) -> list[bytes]:
-    """Handles the messages that worker.py describes, and returns the last one."""
-    began, lua_seconds, check_at = time.thread_time(), 0.0, 0.0
-    failure: tuple[bytes, int] | None = None
-    replies = 0
-    while True:
-        message = child.receive()
-        head = message.pop(0)
-        if head.isdigit():
-            if (now := time.perf_counter()) > check_at:
-                check_at = now + _CHECK_SECONDS
-                _time_left(began, lua_seconds)
-            line, version = divmod(int(head), 10)
-            reply = failure or call(message, version)
-            if not line:
-                if (replies := replies + 1) == _REPLIES_BEFORE_PINNING:
-                    _pin_to_one_core(child.process.pid, run)
-                child.send(reply)
-            elif type(reply) is dict and b"err" in reply:
-                failure = reply[b"err"], line
-        elif head == b"USED":
-            lua_seconds = max(lua_seconds, int(message[0]) / 1e9)
-            child.send(_time_left(began, lua_seconds))
-        else:
-            return [head, *message]
-
-
-def _pin_to_one_core(child: int, run: ExitStack) -> None:
-    """Keeps this thread and the child on the present core until the run ends, if the system allows it.
-
-    The two only take turns. In a virtual machine, waking another core for each turn doubles its cost.
-    """
-    if sys.platform == "linux":
-
-        def allow(cores: set[int]) -> None:
-            with suppress(OSError):
-                os.sched_setaffinity(0, cores)
-                os.sched_setaffinity(child, cores)
-
-        with suppress(OSError), open("/proc/thread-self/stat", "rb", buffering=0) as status:
-            run.callback(allow, os.sched_getaffinity(0))
-            allow({int(status.read(4096).rpartition(b")")[2].split()[36])})  # "processor" in proc(5)
 
 
 def _time_left(began: float, lua_seconds: float) -> float:
@@ -236,8 +186,8 @@ class _Child:
         environment |= {
             name: os.environ[name] for name in os.environ.keys() & {"LD_LIBRARY_PATH", "PYTHONHOME"}
         }
-        self._parser = Parser(MAX_MESSAGE_BYTES)
         self._socket, other_end = socket.socketpair()
+        self.channel = Channel(self._socket, MAX_MESSAGE_BYTES)
         self._socket.setblocking(True)
         for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):  # `settimeout` would poll before each call.
             self._socket.setsockopt(socket.SOL_SOCKET, option, struct.pack("ll", WAIT_SECONDS, 0))
@@ -250,17 +200,6 @@ class _Child:
                 env=environment,
                 start_new_session=True,
             )
-
-    def send(self, message: Any) -> None:
-        self._socket.sendall(marshal.dumps(message, 2))  # Later versions share equal objects.
-
-    def receive(self) -> list[bytes]:
-        while (message := self._parser.next_command()) is None:
-            data = self._socket.recv(65_536)
-            if not data:
-                raise ConnectionError("its process has ended, possibly for lack of memory")
-            self._parser.feed(data)
-        return message
 
     def close(self) -> int:
         """Ends the process, and returns its exit status."""
