@@ -212,8 +212,9 @@ class Database:
         names = writes = names_in(args, found.writes)
         if found.reads is not found.writes and (reads := names_in(args, found.reads)):
             names = list(dict.fromkeys(writes + reads)) if writes else reads
-        for row in self.keyspace.sampled(len(names)):
-            self.keyspace.record(self._sought_key(names[row]), row < len(writes))
+        if rows := self.keyspace.sampled(len(names)):
+            for row in rows:
+                self.keyspace.record(self._sought_key(names[row]), row < len(writes))
 
     def first_slice(self, name: bytes, count: int) -> int:
         """Returns how many of its `count` elements a command must handle now; see slices.py.

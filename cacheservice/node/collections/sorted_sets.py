@@ -409,7 +409,9 @@ class LargeSortedSet(SortedSetView):
             if old is not None:
                 rows.append((row, row + 1, b""))
                 order[old + member] = None
-        return edit_to(large.edited(rows, updates(large.order, order))) if rows else None, len(rows)
+        if not rows:
+            return None, 0
+        return edit_to(large.edited(_in_runs(rows), _in_runs(updates(large.order, order)))), len(rows)
 
     def _without(self, rows: range) -> tuple[Edit | None, int]:
         return edit_to(_without_ranks(self._large, rows.start, rows.stop)) if rows else None, len(rows)
@@ -429,6 +431,11 @@ class LargeSortedSet(SortedSetView):
         if rows.step < 0:
             keys.reverse()
         return [key[SCORE_BYTES:] for key in keys], [decode_score(key) for key in keys] if scored else []
+
+
+def _in_runs(removals: list[Splice]) -> list[Splice]:
+    """Joins the removals of adjacent rows, such as a queue's due jobs. A run costs little more than a row."""
+    return [(start, stop, b"") for start, stop, _ in merged([(each[0], each[1], 0) for each in removals])]
 
 
 def _without_ranks(large: Large, start: int, stop: int) -> Large:

@@ -170,10 +170,12 @@ def end_of(buffer: bytes, start: int, count: int) -> int:
 
 def _shift_offsets(column: bytes, number: int) -> bytes:
     """Adds the number to each offset of a column."""
-    if not number:
+    if not number or not column:
         return column
     if _HAS_FAST_LOOPS:
         shifted = BytesWriter()
+        shifted.write(column)  # Reserves the memory, which is cheaper than growing step by step.
+        shifted.truncate(0)
         # Two at a time. Each sum is an offset again, so none carries into its neighbour.
         pair: i64 = number
         pair *= 0x1_0000_0001

@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from struct import Struct
 from typing import Final, TypeAlias
 
-from mypy_extensions import i64, mypyc_attr
+from mypy_extensions import mypyc_attr
 
 LEAF_BYTES = 1_536
 """Maximum size of a leaf with more than one row."""
@@ -84,10 +84,10 @@ def _bounds(rows: bytes, at: int) -> tuple[int, int, int]:
     return at + _LONG_BYTES, value, value + size
 
 
-def _skip(rows: bytes, at: i64, count: i64) -> int:
+def _skip(rows: bytes, at: int, count: int) -> int:
     """Returns the offset `count` rows after the offset `at`."""
     for _ in range(count):
-        size: i64 = rows[at]
+        size = rows[at]
         at = at + 2 + size + rows[at + 1] if size != _LONG else _bounds(rows, at)[2]
     return at
 

@@ -85,6 +85,17 @@ def test_splices_beside_a_list(data: st.DataObject) -> None:
         assert rows_between(root, start, stop) == b"".join(model[start:stop])
 
 
+def test_finds_each_key_and_gap_in_leaves_of_many_rows(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tree, "LEAF_BYTES", 500)
+    for count in (0, 8, 9, 16, 17, 100):
+        values = [bytes(300 if row == 8 else 1) for row in range(count)]
+        root = spliced(
+            EMPTY, tree.updates(EMPTY, {bytes([2 * row + 1]): values[row] for row in range(count)})
+        )
+        for key in range(2 * count + 1):
+            assert tree.find(root, bytes([key])) == (key // 2, values[key // 2] if key % 2 else None)
+
+
 def test_a_tree_that_was_thinned_out_gives_its_memory_back() -> None:
     keys = [b"%05d" % number for number in range(2_000)]
     root = spliced(EMPTY, tree.updates(EMPTY, dict.fromkeys(keys, b"")))
