@@ -12,5 +12,7 @@ for folder in overlays/production overlays/snapshots overlays/dev tls; do
   .tools/kustomize build "deploy/k8s/$folder" > "build/scan/made/$(basename $folder).yaml"
 done
 .tools/helm lint --strict deploy/helm/cacheservice
-.tools/helm template cacheservice deploy/helm/cacheservice --kube-version 1.34.0 --skip-tests --set tls.enabled=true > build/scan/made/chart.yaml
+.tools/helm template cacheservice deploy/helm/cacheservice --kube-version 1.34.0 --set tls.enabled=true > build/scan/made/chart.yaml
+.tools/helm template recommended deploy/helm/cacheservice --kube-version 1.34.0 --set backup.enabled=true \
+  --values deploy/helm/cacheservice/values-production.yaml > build/scan/made/recommended.yaml
 build/scan/venv/bin/checkov --config-file deploy/checkov.yaml --directory build/scan/made

@@ -6,9 +6,10 @@ import json
 from pathlib import Path
 from typing import Any
 
-from cacheservice.server.config import Settings
+from cacheservice.server.config import SIZES, NamespaceSettings, Settings
 
 FILE = Path(__file__).resolve().parents[1] / "deploy/helm/cacheservice/values.schema.json"
+BOUNDS_FILE = FILE.with_name("bounds.json")
 CHOSEN_BY_CHART = frozenset(
     {
         *(
@@ -33,8 +34,15 @@ CHOSEN_BY_CHART = frozenset(
 )
 """Settings that follow from the pod, or from other values."""
 _NOT_IN_PODS = frozenset({"config", "workers"})
-_KEPT = ("type", "enum", "pattern", "anyOf", "additionalProperties", "items", "properties")
+_KEPT = ("type", "enum", "pattern", "anyOf", "additionalProperties", "items", "minItems", "properties")
 _BOUNDS = ("minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum", "minLength", "maxLength")
+_WORDS = {
+    "minimum": "at least",
+    "ge": "at least",
+    "exclusiveMinimum": "above",
+    "maximum": "at most",
+    "le": "at most",
+}
 
 
 def chart_schema() -> dict[str, Any]:
@@ -49,6 +57,21 @@ def chart_schema() -> dict[str, Any]:
     # The container's memory follows from both, so the templates have to understand them.
     schema["properties"]["settings"]["properties"]["max_buffer_memory"] = schema["properties"]["maxMemory"]
     return schema
+
+
+def chart_bounds() -> dict[str, dict[str, float]]:
+    """The bounds of the settings that may arrive as text. The templates check them."""
+    fields = Settings.model_json_schema()["properties"] | NamespaceSettings.model_json_schema()["properties"]
+    return {
+        name: {
+            _WORDS[key]: each[key]
+            for each in (*field.get("anyOf", ()), field)
+            for key in _WORDS
+            if key in each
+        }
+        for name, field in fields.items()
+        if name in SIZES or field.get("type") == "number"
+    }
 
 
 def _plain(schema: Any, definitions: dict[str, Any]) -> Any:
@@ -68,7 +91,7 @@ def _plain(schema: Any, definitions: dict[str, Any]) -> Any:
 def _as_helm_reads(schema: dict[str, Any]) -> dict[str, Any]:
     """Also admits `off` from a values file, which arrives as false, and 0.1 from `--set`, which is a string.
 
-    A schema cannot compare strings with numbers, so the node checks their exact bounds when it starts.
+    A schema cannot compare strings with numbers, so their exact bounds are in `chart_bounds`.
     """
     if "off" in schema.get("enum", ()):
         return {"enum": [*schema["enum"], False]}
@@ -80,3 +103,4 @@ def _as_helm_reads(schema: dict[str, Any]) -> dict[str, Any]:
 
 def write() -> None:
     FILE.write_text(json.dumps(chart_schema(), indent=2) + "\n")
+    BOUNDS_FILE.write_text(json.dumps(chart_bounds(), indent=2) + "\n")

@@ -69,18 +69,13 @@ if [ -z "$total" ]; then
   [ -n "$replicas" ] || fail "there is no statefulset/$name in the namespace $namespace"
   [ -z "$claims" ] || fail "statefulset/$name has volumes already"
   total=$replicas
-  container=$(field "$name" '.spec.template.spec.containers[0].name')
   # The copy keeps the pods' labels, so Services, NetworkPolicies and the PodDisruptionBudget apply to its pods, too.
-  # It overrides the data_dir that the command may put into the ConfigMap that both share.
   kube get "statefulset/$name" --output json | kube patch --local --filename - --output json --patch '{
     "metadata": {"$patch": "replace", "name": "'"$temporary"'", "annotations": {"cacheservice/pods": "'"$total"'"}},
     "spec": {
       "replicas": 0,
       "selector": {"matchLabels": {"cacheservice/temporary": "true"}},
-      "template": {
-        "metadata": {"labels": {"cacheservice/temporary": "true"}},
-        "spec": {"containers": [{"name": "'"$container"'", "env": [{"name": "CACHESERVICE_DATA_DIR", "value": ""}]}]}
-      }
+      "template": {"metadata": {"labels": {"cacheservice/temporary": "true"}}}
     }
   }' | kube create --filename -
 fi

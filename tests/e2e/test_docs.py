@@ -194,7 +194,7 @@ def test_names_stand_in_the_files_that_are_said_to_have_them(page: Path) -> None
 def test_each_installation_ends_with_three_pods(page: Path) -> None:
     for block in BLOCKS[page]:
         if any(command.startswith(("helm install", "kubectl apply -k")) for command in block.commands):
-            assert re.search(r"replicas[ =]3|values-production", block.code), block
+            assert re.search(r"replicas[ =]3", block.code), block
 
 
 def test_the_function_in_java_is_the_one_that_is_tested() -> None:

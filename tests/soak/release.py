@@ -64,7 +64,7 @@ class Release:
             stack.enter_context(balancer(self._endpoints.setdefault(port, []), (self.ip, port)))
 
         [stateful_set] = of_kind(objects, "StatefulSet")
-        self.replicas: int = stateful_set["spec"]["replicas"]
+        self.replicas = len(variables(objects)["CACHESERVICE_INITIAL_PODS"].split(","))
         """The recommended number of pods."""
         self._min_ready_seconds = stateful_set["spec"]["minReadySeconds"] / HASTE
         # The image comes with bytecode, and its pods write none.
@@ -96,8 +96,7 @@ class Release:
             time.sleep(self._min_ready_seconds)
 
     def scale(self, replicas: int) -> None:
-        """Like `helm upgrade --set replicas=N`."""
-        self._set.objects = self._render("--set", f"replicas={replicas}")
+        """Like `kubectl scale`."""
         self.start(range(len(self.pods), replicas))
         self.stop(range(replicas, len(self.pods)))
 
@@ -147,14 +146,14 @@ class Release:
         logs = sorted(self.kubernetes.folder.glob("*/*.log"))
         return [f"{log}: {line}" for log in logs for line in re.findall(pattern, log.read_text())]
 
-    def _render(self, *flags: str) -> list[Object]:
+    def _render(self) -> list[Object]:
         values = (
             "--values",
             str(CHART / "values-production.yaml"),
             "--set",
             f"maxMemory={MAX_MEMORY_MIB}MiB",
         )
-        return charted(self._tool, *values, *self._helm_flags, *flags, release=NAME)
+        return charted(self._tool, *values, *self._helm_flags, release=NAME)
 
     def _remove_endpoints(self, pod: Pod) -> None:
         for port, endpoints in self._endpoints.items():

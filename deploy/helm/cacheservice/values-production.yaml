@@ -1,6 +1,8 @@
-# The recommended setting (docs/operations/kubernetes.md), which `make soak` tests. It needs cert-manager:
+# The recommended setting (docs/operations/kubernetes.md), which `make soak` tests. It needs cert-manager and three machines:
 #   helm install cacheservice deploy/helm/cacheservice -f .../values-production.yaml
-replicas: 3
+#   kubectl scale statefulset/cacheservice --replicas 3
+# The number of pods is not in these values, so that no upgrade or rollback undoes what you or an autoscaler have set.
+
 # If you raise it, make persistence.size four times as large.
 maxMemory: 1GiB
 
@@ -13,6 +15,17 @@ persistence:
   enabled: true
   size: 4Gi
 
+# Kubernetes never moves a pod back, so a drained one waits for a machine instead of joining another pod for good.
+topologySpreadConstraints:
+  - maxSkew: 1
+    topologyKey: kubernetes.io/hostname
+    whenUnsatisfiable: DoNotSchedule
+    # Otherwise a tainted machine, such as the control plane, counts as empty, and no other may get a second pod.
+    nodeTaintsPolicy: Honor
+    # Two machines are not enough while the third is drained or replaced.
+    minDomains: 3
+  - {maxSkew: 1, topologyKey: topology.kubernetes.io/zone, whenUnsatisfiable: ScheduleAnyway}
+
 metrics:
   enabled: true
 
@@ -24,10 +37,13 @@ redis:
   queueDatabases: [15]
 
 settings:
+  # A new cluster becomes ready once these pods run.
+  initial_pods: [0, 1, 2]
   # For Celery and most locks and rate limiters.
   redis_scripts: true
   namespaces:
     # Sessions and jobs cannot be loaded again. With a journal, they survive a crash of all pods. With a share
     # too, the default policy is noeviction: a full database refuses writes, and evicts nothing.
-    "@db2": {journal: write, share: 0.2}
-    "@db15": {journal: write}
+    # The zeros keep times to live that you set for caches away from them.
+    "@db2": {journal: write, share: 0.2, default_ttl_seconds: 0, max_ttl_seconds: 0}
+    "@db15": {journal: write, default_ttl_seconds: 0, max_ttl_seconds: 0}

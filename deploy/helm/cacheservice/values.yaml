@@ -1,3 +1,6 @@
+# For a parent chart whose dependency has `condition: cacheservice.enabled`.
+enabled: true
+
 # Number of pods; run three or more. With null, the StatefulSet starts with one pod, and `kubectl scale` or an
 # autoscaler sets the number; no upgrade or rollback changes it. Give a number only if you scale through this value
 # alone: Helm 4 refuses to overwrite a number that something else has set (docs/operations/kubernetes.md).
@@ -20,6 +23,7 @@ resources:
 #     default_ttl_seconds: 3600
 #     namespaces:
 #       session: {max_ttl_seconds: 86400}
+# With a default or maximum time to live at the top, each journaled, strict or noeviction namespace must state its own (0 for none).
 settings:
   policy: lru
   replication_factor: 2
@@ -48,10 +52,46 @@ persistence:
   # Empty for the cluster's default storage class.
   storageClass: ""
 
+# As in a StatefulSet: Retain or Delete. With Delete, uninstalling or scaling to 0 deletes the only copies of all entries.
+persistentVolumeClaimRetentionPolicy:
+  whenDeleted: Retain
+  whenScaled: Retain
+
+# Runs `cacheservice backup` on a schedule (docs/operations/kubernetes.md).
+backup:
+  enabled: false
+  # Number of files to keep. Older ones are deleted only after a backup has succeeded.
+  keep: 7
+  # Age of the latest backup at which the alert CacheserviceBackupOld fires. Change it with the schedule.
+  maxAgeHours: 26
+  cronjob:
+    # As in a CronJob and its Job.
+    schedule: "@daily"
+    timeZone: ""
+    activeDeadlineSeconds: 7200
+    resources:
+      requests: {cpu: 100m, memory: 512Mi}
+      limits: {memory: 512Mi}
+    storage:
+      # By default the chart creates a claim, which stays after `helm uninstall`.
+      existingClaim: ""
+      # Room for keep + 1 files. Each has all entries once, compressed.
+      size: 16Gi
+      storageClass: ""
+
+# The nodes' PodDisruptionBudget. Give one of the two limits. The default is maxUnavailable: 1, because two pods that are
+# drained at once could hold both copies of an entry.
+pdb:
+  create: true
+  minAvailable: ""
+  maxUnavailable: ""
+
 image:
   repository: cacheservice
   # By default the chart's appVersion. Quote tags such as "1.0", "1.10" or "007", which YAML would change.
   tag: ""
+  # Such as sha256:0123... It replaces the tag.
+  digest: ""
   pullPolicy: IfNotPresent
 
 # The Service that applications call, on port 7700. Callers outside the cluster need an ipBlock in
@@ -74,6 +114,16 @@ tls:
   secretName: ""
   # Name that the nodes' certificate contains.
   serverName: cacheservice
+  # Further names in it, such as that of a load balancer. It always has those of the Service.
+  serverAltDNSNames: []
+  # An issuer of your own instead of the release's CA, as in a Certificate: {name: cache-ca, kind: ClusterIssuer}.
+  # Whoever can get a certificate for serverName from it can act as a node.
+  issuerRef: {}
+  # The CAs that pods trust, instead of the ca.crt beside their certificate: an existing Secret or ConfigMap, and the key in it.
+  caBundle:
+    secretName: ""
+    configMapName: ""
+    key: ca.crt
   # A secret with access.toml, which says who may do what (docs/operations/security.md). Without one, callers may use all keys;
   # with a secretName of your own, they then have full access.
   accessSecret: ""
@@ -127,6 +177,7 @@ redis:
   # Databases that are colocated although the placement is `spread`. For the reverse, set settings.namespaces.@db1.colocate=false.
   colocatedDatabases: []
   # Colocated databases for job queues. Each has a fifth of maxMemory to itself, and refuses writes instead of evicting jobs.
+  # They inherit no default or maximum time to live.
   # To change that fraction, set settings.namespaces.@db15.share.
   queueDatabases: [15]
   # A password for this port without TLS, as inside a service mesh: the name of an existing Secret, and the key in it
@@ -189,9 +240,10 @@ metrics:
       grafana_dashboard: "1"
     annotations: {}
 
-# The pod of `helm test`, which runs `cacheservice ping`, and its NetworkPolicy rules.
+# The pod of `helm test`, which runs `cacheservice ping`, and its NetworkPolicy rules. Leave it off with
+# `helm template | kubectl apply`, which would start it at once.
 tests:
-  enabled: true
+  enabled: false
 
 # Pause of a rolling update after each pod is ready, so that a pod that crashes at once stops the update. It need not
 # grow with maxMemory: a pod is ready only when it has its entries. Kubernetes 1.31.4 ignores it; 1.34.3 does not.
@@ -232,6 +284,10 @@ securityContext:
     drop: [ALL]
 
 global:
+  # Replaces the registry in image.repository, or is put before a repository that names none.
+  imageRegistry: ""
+  # Names of secrets, in addition to imagePullSecrets.
+  imagePullSecrets: []
   compatibility:
     openshift:
       # Omits runAsUser, runAsGroup and fsGroup, which OpenShift assigns: auto (on OpenShift), force or disabled.
@@ -269,6 +325,20 @@ follow:
 #   extraEnv:
 #     - {name: OTEL_EXPORTER_OTLP_ENDPOINT, value: "http://collector.monitoring:4318"}
 extraEnv: []
+
+# Further containers and volumes of the nodes' pods, and further mounts of the node's container.
+sidecars: []
+extraVolumes: []
+extraVolumeMounts: []
+
+# Labels for all objects and pods. Selectors and claim templates, which cannot change, do not get them.
+commonLabels: {}
+
+serviceAccount:
+  annotations: {}
+
+# The cluster's DNS domain, for the Service's full name in the certificate.
+clusterDomain: cluster.local
 
 # Only for clusters that already run with another id: pods with a new one would not join them. By default
 # NAMESPACE.HEADLESS-SERVICE, which is unique.

@@ -29,6 +29,8 @@ from tests.e2e.deploy.rendering import Object
 
 PROGRAMS = ("etcd", "kube-apiserver", "kube-controller-manager", "kubectl")
 SECONDS = 240
+MISSING_TAG = "missing"
+"""Pods whose image has this tag never become ready."""
 _TOKEN = "administrator"
 # Ready for so long that minReadySeconds has passed.
 _READY = {"type": "Ready", "status": "True", "lastTransitionTime": "2020-01-01T00:00:00Z"}
@@ -77,6 +79,8 @@ class ControlPlane:
                 assert event["type"] != "ERROR", event
                 pod = event["object"]
                 namespace, name = pod["metadata"]["namespace"], pod["metadata"]["name"]
+                if pod["spec"]["containers"][0]["image"].endswith(f":{MISSING_TAG}"):
+                    continue
                 if event["type"] == "ADDED":
                     with suppress(HTTPError):  # The pod may be gone.
                         status = {"status": {"phase": "Running", "conditions": [_READY]}}

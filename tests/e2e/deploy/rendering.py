@@ -102,10 +102,8 @@ def the_pod(objects: Sequence[Object]) -> tuple[Object, Object]:
 
 def variables(objects: Sequence[Object], **facts: str) -> dict[str, str]:
     """What the container of a pod finds in its environment, with these facts of the pod by their field."""
-    config = of_kind(objects, "ConfigMap")[0]
     [stateful_set] = of_kind(objects, "StatefulSet")
     template, container = the_pod(objects)
-    assert container["envFrom"] == [{"configMapRef": {"name": config["metadata"]["name"]}}]
     facts = {
         "metadata.name": f"{stateful_set['metadata']['name']}-0",
         "metadata.namespace": "shop",
@@ -119,11 +117,20 @@ def variables(objects: Sequence[Object], **facts: str) -> dict[str, str]:
     for item in container["env"]:
         if "value" in item:
             # Of what stands before it in the list, and not of the ConfigMap.
-            value = re.sub(r"\$\((\w+)\)", lambda name: found[name[1]], item["value"])
+            value = re.sub(
+                r"\$\$|\$\((\w+)\)", lambda name: found[name[1]] if name[1] else "$", item["value"]
+            )
         else:
             value = facts.get(item["valueFrom"]["fieldRef"]["fieldPath"], "")
         found[item["name"]] = value
-    return {**config["data"], **found}
+    return imported(container, objects) | found
+
+
+def imported(container: Object, objects: Sequence[Object]) -> dict[str, str]:
+    """The variables that a container takes from ConfigMaps."""
+    maps = {each["metadata"]["name"]: each["data"] for each in of_kind(objects, "ConfigMap")}
+    sources = [maps[each["configMapRef"]["name"]] for each in container.get("envFrom", ())]
+    return {name: value for source in sources for name, value in source.items()}
 
 
 def image_steps(target: str | None = None) -> list[str]:

@@ -35,6 +35,8 @@ SNAPSHOT = "cacheservice_snapshot_time_seconds"
 SCHEDULED = {"cacheservice_snapshot_interval_seconds": "300x60"}
 WANTED = 'kube_statefulset_replicas{statefulset="blue-cacheservice"}'
 READY = 'kube_statefulset_status_replicas_ready{statefulset="blue-cacheservice"}'
+BACKUP_CREATED = 'kube_cronjob_created{cronjob="blue-cacheservice-backup"}'
+BACKED_UP = 'kube_cronjob_status_last_successful_time{cronjob="blue-cacheservice-backup"}'
 
 
 class Scenario(NamedTuple):
@@ -135,6 +137,9 @@ SCENARIOS = {
         {"cacheservice_snapshot_failed_total": "1x60", "cacheservice_snapshot_written_total": "0x60"},
         "SnapshotsFail",
     ),
+    "backups are daily": Scenario({BACKUP_CREATED: f"-{9 * DAY}x60", BACKED_UP: f"-{DAY}x60"}),
+    "backups stop": Scenario({BACKUP_CREATED: f"-{9 * DAY}x60", BACKED_UP: f"-{2 * DAY}x60"}, "BackupOld"),
+    "no backup ever succeeds": Scenario({BACKUP_CREATED: f"-{2 * DAY}x60"}, "BackupOld"),
     "snapshots stop": Scenario({**SCHEDULED, SNAPSHOT: "1x60", UPTIME: JUST_STARTED}, "SnapshotOld"),
     "no snapshot is ever written": Scenario(
         {**SCHEDULED, SNAPSHOT: "0x60", UPTIME: JUST_STARTED}, "SnapshotOld"
@@ -247,16 +252,22 @@ def test_it_is_an_alert_if_no_node_was_ever_scraped(tmp_path: Path) -> None:
 
 def test_the_alerts_of_a_release_watch_only_its_own_pods(tool: Tool, tmp_path: Path) -> None:
     """Three releases have the same name: one is broken, one is healthy, and one is never scraped."""
-    fired = {"shop": "NodeDown NodesDown PodsMissing", "blog": "", "wiki": "NotServing"}
+    fired = {"shop": "NodeDown NodesDown PodsMissing BackupOld", "blog": "", "wiki": "NotServing"}
     groups = []
     for namespace in fired:
-        values = "metrics.podMonitor.enabled=true,metrics.prometheusRule.enabled=true"
+        values = "metrics.podMonitor.enabled=true,metrics.prometheusRule.enabled=true,backup.maxAgeHours=2"
         made = charted(tool, "--namespace", namespace, "--set", values, release="blue")
         [group] = of_kind(made, "PrometheusRule")[0]["spec"]["groups"]
         assert {rule["alert"] for rule in group["rules"]} == ALERTS
         assert all(f'="{namespace}' in rule["expr"] and "=~" not in rule["expr"] for rule in group["rules"])
         groups.append(group)
-    broken = {**up("1x60", "0x60", "0x60"), **members(1), WANTED: "3x60", READY: "1x60"}
+    broken = {
+        **up("1x60", "0x60", "0x60"),
+        **members(1),
+        WANTED: "3x60",
+        READY: "1x60",
+        BACKED_UP: "-7200x60",
+    }
     healthy = {**up("1x60", "1x60"), **members(2, 2), WANTED: "2x60", READY: "2x60"}
     check_alerts(tmp_path, groups, samples("shop", broken) + samples("blog", healthy), fired)
 

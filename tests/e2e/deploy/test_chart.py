@@ -12,7 +12,7 @@ import pytest
 import yaml
 
 from cacheservice.server.config import Settings
-from scripts.chart_schema import CHOSEN_BY_CHART, FILE, chart_schema
+from scripts.chart_schema import BOUNDS_FILE, CHOSEN_BY_CHART, FILE, chart_bounds, chart_schema
 from tests.e2e.deploy.rendering import (
     CHART,
     K8S,
@@ -20,6 +20,7 @@ from tests.e2e.deploy.rendering import (
     Tool,
     charted,
     helm,
+    imported,
     kustomized,
     of_kind,
     overlaid,
@@ -31,21 +32,19 @@ from tests.e2e.deploy.rendering import (
 )
 from tests.e2e.deploy.schemas import validate
 
-WITHOUT_TEST = ("--set", "tests.enabled=false")
 OWN_LABELS = ("app.kubernetes.io/managed-by", "app.kubernetes.io/version", "helm.sh/chart")
 
 
 def compared(objects: list[Object]) -> dict[tuple[str, str], Object]:
-    """The objects by kind and name, without what says only who made them, and when to replace pods."""
-    config, *_ = of_kind(objects, "ConfigMap")
-    name = config["metadata"]["name"]
-    found = json.loads(json.dumps(objects).replace(json.dumps(name), json.dumps("cacheservice")))
-    [config] = of_kind(found, "ConfigMap")
-    config["metadata"]["name"] = "cacheservice"
+    """The objects by kind and name, without what says only who made them, and where settings are."""
+    found = json.loads(json.dumps([each for each in objects if each["kind"] != "ConfigMap"]))
     [stateful_set] = of_kind(found, "StatefulSet")
     stateful_set["metadata"].pop("annotations", None)
-    stateful_set["spec"]["template"]["metadata"]["annotations"].pop("checksum/settings", None)
     _, container = the_pod(found)
+    shared = {"CACHESERVICE_INITIAL_PODS": "0,1,2"} | imported(container, objects)
+    container.pop("envFrom", None)
+    own = {each["name"] for each in container["env"]}
+    container["env"] += [{"name": name, "value": shared[name]} for name in shared.keys() - own]
     for field in ("env", "ports", "volumeMounts"):
         container[field].sort(key=itemgetter("name"))
     stateful_set["spec"]["template"]["spec"]["volumes"].sort(key=itemgetter("name"))
@@ -53,6 +52,7 @@ def compared(objects: list[Object]) -> dict[tuple[str, str], Object]:
         # Only Helm knows the namespace.
         certificate["dnsNames"] = [name for name in certificate["dnsNames"] if ".shop" not in name]
     for each in found:
+        each["metadata"].pop("namespace", None)
         for label in OWN_LABELS:
             each["metadata"].get("labels", {}).pop(label, None)
     return {(each["kind"], each["metadata"]["name"]): each for each in found}
@@ -71,12 +71,10 @@ def compared(objects: list[Object]) -> dict[tuple[str, str], Object]:
     ],
 )
 def test_the_chart_and_the_manifests_make_the_same(tool: Tool, overlay: str, arguments: list[str]) -> None:
-    arguments = [*arguments, *WITHOUT_TEST]
     by_helm, by_kustomize = compared(charted(tool, *arguments)), compared(kustomized(tool, K8S / overlay))
     assert by_helm.keys() == by_kustomize.keys()
     for key, made in by_helm.items():
         assert made == by_kustomize[key], key
-    assert variables(charted(tool, *arguments)) == variables(kustomized(tool, K8S / overlay))
 
 
 @pytest.mark.parametrize("memory", ["1MiB", "300Mi", "4Gi", "40GiB"])
@@ -84,7 +82,7 @@ def test_both_derive_the_same_from_one_number(tool: Tool, tmp_path: Path, memory
     size = tmp_path / "size"
     size.mkdir()
     (size / "kustomization.yaml").write_bytes(subprocess.check_output([K8S / "size.sh", memory]))
-    by_helm = charted(tool, "--set", f"maxMemory={memory}", *WITHOUT_TEST)
+    by_helm = charted(tool, "--set", f"maxMemory={memory}")
     assert compared(overlaid(tool, tmp_path, size)) == compared(by_helm)
 
 
@@ -101,6 +99,7 @@ def test_lint_finds_nothing(tool: Tool) -> None:
 
 def test_the_schema_knows_the_settings_of_this_version() -> None:
     assert json.loads(FILE.read_text()) == chart_schema(), "run `make settings`"
+    assert json.loads(BOUNDS_FILE.read_text()) == chart_bounds(), "run `make settings`"
 
 
 def test_every_setting_is_a_value_or_follows_from_the_pod(tool: Tool) -> None:
@@ -125,6 +124,10 @@ def test_every_setting_is_a_value_or_follows_from_the_pod(tool: Tool) -> None:
         ("metrics.scraper=x", "scraper"),
         ("extraEnv[0].nam=x", "nam"),
         ("tls.enabled=yes", "enabled"),
+        ("enabled=false", "condition: cacheservice.enabled"),
+        ("pdb.minAvailable=2,pdb.maxUnavailable=0", "either minAvailable"),
+        ("tls.enabled=true,tls.secretName=a,tls.issuerRef.name=b", "tls.issuerRef"),
+        ("tls.enabled=true,tls.accessSecret=a,settings.tls_client_auth=none", "tls_client_auth"),
         ("replicas=many", "replicas"),
         ("persistence.size=4GiB", "size"),
         ("fullnameOverride=7up", "fullnameOverride"),
@@ -160,7 +163,7 @@ def test_values_arrive_whichever_type_helm_gives_them(tool: Tool, tmp_path: Path
     )
     chosen = "settings.ttl_jitter=0.1,settings.namespaces.a.share=0.25,settings.warmup_timeout_seconds=0"
     made = charted(tool, "--values", str(file), "--set", chosen, "--set", "maxMemory=512Mi")
-    found = settings_with_json(made)
+    found = settings(made)
     assert (found.compression, found.ttl_jitter, found.warmup_timeout_seconds) == ("off", 0.1, 0)
     assert (found.namespaces["a"].compression, found.namespaces["a"].share) == ("off", 0.25)
     assert found.max_memory == 512 << 20
@@ -208,7 +211,7 @@ def test_pods_and_the_service_can_be_adjusted(tool: Tool, tmp_path: Path) -> Non
     ],
 )
 def test_openshift_assigns_user_and_groups(tool: Tool, argument: str) -> None:
-    made = charted(tool, argument)
+    made = charted(tool, argument, "--set=tests.enabled=true")
     for pod in (the_pod(made)[0], *of_kind(made, "Pod")):
         assert pod["spec"]["securityContext"].keys() == {
             "runAsNonRoot",
@@ -228,17 +231,10 @@ def test_settings_of_all_kinds_arrive(tool: Tool, tmp_path: Path) -> None:
     }
     (tmp_path / "values.yaml").write_text(yaml.safe_dump({"settings": chosen}))
     made = charted(tool, "--values", str(tmp_path / "values.yaml"))
-    found, expected = settings_with_json(made), Settings(**chosen)  # type: ignore[arg-type]
+    found, expected = settings(made), Settings(**chosen)  # type: ignore[arg-type]
     for name in chosen:
         assert getattr(found, name) == getattr(expected, name), name
     assert the_pod(made)[0]["spec"]["terminationGracePeriodSeconds"] == 330
-
-
-def settings_with_json(objects: list[Object]) -> Settings:
-    """As from the environment, where namespaces are JSON."""
-    [config] = of_kind(objects, "ConfigMap")
-    namespaces = json.loads(config["data"].pop("CACHESERVICE_NAMESPACES"))
-    return settings(objects).model_copy(update={"namespaces": Settings(namespaces=namespaces).namespaces})
 
 
 def test_only_changed_settings_replace_pods(tool: Tool, tmp_path: Path) -> None:
@@ -304,3 +300,75 @@ def test_the_initial_pods_follow_replicas_without_replacing_pods(tool: Tool) -> 
     assert settings(four).initial_pods == ("0", "1", "2", "3")
     assert settings(chosen).initial_pods == ("0", "b-0")
     assert the_pod(one) == the_pod(four)
+
+
+def test_a_parent_chart_adjusts_all_objects_and_pods(tool: Tool, tmp_path: Path) -> None:
+    shutil.copytree(CHART, tmp_path / "charts/cacheservice")
+    (tmp_path / "Chart.yaml").write_text("""
+        {apiVersion: v2, name: shop, version: 1.0.0,
+         dependencies: [{name: cacheservice, version: "*", condition: cacheservice.enabled}]}
+    """)
+    (tmp_path / "values.yaml").write_text("""
+        global: {imageRegistry: mirror.test, imagePullSecrets: [mirror]}
+        cacheservice:
+          enabled: true
+          image: {repository: "registry.test:5000/team/cache"}
+          commonLabels: {team: a}
+          clusterDomain: corp
+          sidecars: [{name: agent, image: agent}]
+          extraVolumes: [{name: logs, emptyDir: {}}]
+          extraVolumeMounts: [{name: logs, mountPath: /logs}]
+          serviceAccount: {annotations: {role: cache}}
+          pdb: {maxUnavailable: 0}
+          persistence: {enabled: true}
+          persistentVolumeClaimRetentionPolicy: {whenScaled: Delete}
+          tls:
+            enabled: true
+            serverAltDNSNames: [cache.test]
+            issuerRef: {name: own, kind: ClusterIssuer}
+            caBundle: {configMapName: cas, key: all.pem}
+          tests: {enabled: true}
+          backup: {enabled: true}
+          follow: {enabled: true, mapping: x, urlSecret: {name: database}}
+          metrics: {serviceMonitor: {enabled: true}, prometheusRule: {enabled: true}}
+          regions: {name: eu, peers: {us: {address: "us:7700", secretName: us}}}
+          networkPolicy: {regions: [{podSelector: {}}]}
+    """)
+    assert charted(tool, "--set=cacheservice.enabled=false", chart=tmp_path) == []
+    digest = "sha256:" + "0" * 64
+    made = charted(tool, f"--set=cacheservice.image.digest={digest}", chart=tmp_path)
+    assert {(each["metadata"]["namespace"], each["metadata"]["labels"]["team"]) for each in made} == {
+        ("shop", "a")
+    }
+    [nodes], [followers], [backup] = (
+        of_kind(made, kind) for kind in ("StatefulSet", "Deployment", "CronJob")
+    )
+    validate([nodes, followers, backup])
+    pods = [each["spec"]["template"] for each in (nodes, followers, backup["spec"]["jobTemplate"])]
+    for pod in (*pods, *of_kind(made, "Pod")):
+        container = pod["spec"]["containers"][0]
+        volumes = {each["name"]: each for each in pod["spec"]["volumes"]}
+        assert pod["metadata"]["labels"]["team"] == "a"
+        assert pod["spec"]["imagePullSecrets"] == [{"name": "mirror"}]
+        assert container["image"] == f"mirror.test/team/cache@{digest}"
+        assert {each["name"] for each in container["volumeMounts"]} - {"data"} == volumes.keys()
+        assert {"name": "CACHESERVICE_TLS_CA", "value": "/trust/ca.crt"} in container["env"]
+        assert volumes["trust"]["configMap"] == {
+            "name": "cas",
+            "items": [{"key": "all.pem", "path": "ca.crt"}],
+        }
+    assert [pods[0]["spec"][field][-1]["name"] for field in ("containers", "volumes")] == ["agent", "logs"]
+    assert "team" not in str([nodes["spec"]["selector"], nodes["spec"]["volumeClaimTemplates"]])
+    assert nodes["spec"]["persistentVolumeClaimRetentionPolicy"]["whenScaled"] == "Delete"
+    assert of_kind(made, "ServiceAccount")[0]["metadata"]["annotations"] == {"role": "cache"}
+    assert {each["spec"]["maxUnavailable"] for each in of_kind(made, "PodDisruptionBudget")} == {0, 1}
+    certificates = [each["spec"] for each in of_kind(made, "Certificate")]
+    assert [each["issuerRef"] for each in certificates] == [{"name": "own", "kind": "ClusterIssuer"}] * 3
+    assert certificates[0]["dnsNames"][-2:] == ["cacheservice.shop.svc.corp", "cache.test"]
+
+
+def test_variables_arrive_once_and_unexpanded(tool: Tool) -> None:
+    extra = "extraEnv[0].name=CACHESERVICE_POLICY,extraEnv[0].value=lfu"
+    made = charted(tool, f"--set={extra},settings.namespaces.a$$b.share=0.1")
+    assert [each["name"] for each in the_pod(made)[1]["env"]].count("CACHESERVICE_POLICY") == 1
+    assert (settings(made).policy, list(settings(made).namespaces)) == ("lfu", ["a$$b"])

@@ -24,7 +24,7 @@ def test_followers_reach_the_nodes_and_are_not_taken_for_nodes(tool: Tool, kind:
     validate(made)
     pod = of_kind(made, "Deployment")[0]["spec"]["template"]
     selector = {"matchLabels": pod["metadata"]["labels"]}
-    assert {"follow.toml": FOLLOW["mapping"]} in [each["data"] for each in of_kind(made, "ConfigMap")]
+    assert pod["metadata"]["annotations"] == {"cacheservice/mapping": FOLLOW["mapping"]}
     assert pod["spec"]["volumes"][-1]["secret"]["secretName"] == "cacheservice-client"
     assert {"podSelector": selector} in rules(made, "ingress", "cacheservice-nodes")[0]["from"]
     [monitor] = [each for each in of_kind(made, f"{kind}Monitor") if each["spec"]["selector"] == selector]

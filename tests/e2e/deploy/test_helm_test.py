@@ -12,6 +12,8 @@ from cacheservice.testing import NodeProcess
 from tests.certificates import NAME, Authority
 from tests.e2e.deploy.rendering import Object, Tool, charted, of_kind, rules, the_pod
 
+WITH_TEST = "--set=tests.enabled=true"
+
 
 def run_test(objects: list[Object], address: str, secrets: Path) -> subprocess.CompletedProcess[str]:
     """Runs the pod's command, with `address` for the Service, and a folder in `secrets` for each secret."""
@@ -33,14 +35,14 @@ def run_test(objects: list[Object], address: str, secrets: Path) -> subprocess.C
 def test_it_passes_without_tls(tool: Tool, tmp_path: Path) -> None:
     node = NodeProcess(tmp_path, "n1")
     try:
-        done = run_test(charted(tool), node.address, tmp_path)
+        done = run_test(charted(tool, WITH_TEST), node.address, tmp_path)
         assert done.returncode == 0, done
     finally:
         node.kill()
 
 
 def test_with_tls_and_access_rules_it_passes_only_while_the_node_runs(tool: Tool, tmp_path: Path) -> None:
-    made = charted(tool, "--set", f"tls.enabled=true,tls.serverName={NAME},tls.accessSecret=rules")
+    made = charted(tool, WITH_TEST, "--set", f"tls.enabled=true,tls.serverName={NAME},tls.accessSecret=rules")
     tls = replace(Authority().issue(tmp_path / "cacheservice-nodes", NAME), server_name=NAME)
     (tmp_path / "access.toml").write_text(f'nodes.certificates = ["{NAME}"]')
     node = NodeProcess(tmp_path, "n1", "--access-file", str(tmp_path / "access.toml"), tls=tls)
@@ -58,7 +60,7 @@ def selects(peers: list[Object], pod: Object) -> bool:
 
 
 def test_it_reaches_the_nodes_even_if_no_client_may_but_is_not_one_of_them(tool: Tool) -> None:
-    made = charted(tool, "--set-json", "networkPolicy.clients=[]")
+    made = charted(tool, WITH_TEST, "--set-json", "networkPolicy.clients=[]")
     [pod], (node, _) = of_kind(made, "Pod"), the_pod(made)
     [ingress] = rules(made, "ingress", "cacheservice-nodes")
     [policy] = [each for each in of_kind(made, "NetworkPolicy") if selects([each["spec"]], pod)]

@@ -66,7 +66,7 @@ def with_tls(request: pytest.FixtureRequest, tool: Tool) -> list[Object]:
 
 @pytest.mark.parametrize("version", [OLDEST, NEWEST])
 def test_valid_strictly(objects: list[Object], version: str) -> None:
-    assert {"ConfigMap", "PodDisruptionBudget", "Service", "ServiceAccount", "StatefulSet"} <= {
+    assert {"PodDisruptionBudget", "Service", "ServiceAccount", "StatefulSet"} <= {
         found["kind"] for found in objects
     }
     validate(objects, version)
@@ -81,8 +81,6 @@ def test_selectors_find_the_pods(objects: list[Object]) -> None:
         ("NetworkPolicy", "podSelector"),
     ):
         selectors += [found["spec"][field]["matchLabels"] for found in of_kind(objects, kind)]
-    for test_pod in of_kind(objects, "Pod"):
-        selectors = [each for each in selectors if each != test_pod["metadata"]["labels"]]
     for selector in selectors:
         assert selector
         assert selector.items() <= labels

@@ -14,12 +14,14 @@ from pathlib import Path
 import pytest
 
 from cacheservice.testing import wait_until
-from tests.e2e.deploy.control_plane import SECONDS, ControlPlane, control_plane
-from tests.e2e.deploy.rendering import CHART, K8S, Object, Tool
+from tests.e2e.deploy.control_plane import MISSING_TAG, SECONDS, ControlPlane, control_plane
+from tests.e2e.deploy.rendering import CHART, K8S, Object, Tool, imported
 from tests.effort import SOAK
 
 NAME = "cacheservice"
 VOLUMES = "persistence.enabled=true"
+# The control plane has no cert-manager.
+PRODUCTION = (f"--values={CHART}/values-production.yaml", "--set=tls.secretName=own")
 Command = tuple[str | Path, ...]
 
 
@@ -62,8 +64,24 @@ class Installation:
 
     def state(self) -> tuple[int, str]:
         """The number of replicas, and the setting that the tests change."""
-        config = self.listed("configmaps")[NAME]["data"]
-        return self.listed("statefulsets")[NAME]["spec"]["replicas"], config["CACHESERVICE_POLICY"]
+        spec = self.listed("statefulsets")[NAME]["spec"]
+        return spec["replicas"], self.variables(spec["template"])["CACHESERVICE_POLICY"]
+
+    def variables(self, pod: Object) -> dict[str, str]:
+        """Those with which the pod's container would start now."""
+        [container] = pod["spec"]["containers"]
+        maps = [each | {"kind": "ConfigMap"} for each in self.listed("configmaps").values()]
+        return imported(container, maps) | {each["name"]: each.get("value", "") for each in container["env"]}
+
+    def wait_for_memory(self, *sizes: str) -> None:
+        """Waits until the pods would start with these values of max_memory."""
+
+        def found() -> tuple[str, ...]:
+            return tuple(
+                self.variables(pod)["CACHESERVICE_MAX_MEMORY"] for pod in self.listed("pods").values()
+            )
+
+        wait_until(lambda: found() == sizes, f"the pods of {self._core} have {sizes}", SECONDS)
 
     def check_volumes_were_added(self, pods: int, since: int) -> None:
         assert min(self.pod_counts[since:]) == pods
@@ -87,6 +105,37 @@ def upgrades_and_rollbacks_keep_a_scaled_set(here: Installation) -> None:
     assert "outside Helm" in here.refused(*here.upgrade("settings.policy=lfu,replicas=7"))
     assert "add-volumes.sh" in here.refused(*here.upgrade(f"settings.policy=lfu,{VOLUMES}"))
     assert here.state() == (4, "lru")
+
+
+def old_pods_outlast_failed_upgrades(here: Installation, install: Command, roll_back: Command) -> None:
+    here.run(*install)
+    here.scale(4)
+    before = here.variables(here.listed("pods")[f"{NAME}-0"])
+    larger = (*install, "--set=maxMemory=4GiB,persistence.checkSize=false")
+    # Kubernetes refuses the StatefulSet, and accepts all other objects.
+    assert "Invalid value" in here.refused(*larger, "--set=podLabels.team=a b")
+    here.wait_for_memory(*["1GiB"] * 4)
+    here.run(*larger, f"--set=image.tag={MISSING_TAG}")
+    here.wait_for_memory(*["1GiB"] * 3, "4GiB")
+    here.run(*here.kubectl, "delete", f"pod/{NAME}-0")
+    here.wait_for_memory(*["1GiB"] * 3, "4GiB")
+    assert here.variables(here.listed("pods")[f"{NAME}-0"]) == before
+    here.run(*roll_back)
+    here.wait_for_memory(*["1GiB"] * 4)
+    here.wait_for_pods(4)
+    assert here.state() == (4, "lru")
+
+
+def helm_rolls_a_failed_upgrade_back(here: Installation) -> None:
+    old_pods_outlast_failed_upgrades(
+        here, (*here.upgrade(), *PRODUCTION), (*here.helm, "rollback", NAME, "1")
+    )
+
+
+def kubectl_rolls_a_failed_upgrade_back(here: Installation) -> None:
+    apply = ("sh", "-c", '"$@" | kubectl apply -f -', "sh", *here.helm, "template", NAME, CHART, *PRODUCTION)
+    install = (*apply, "--kube-version=1.34.0")
+    old_pods_outlast_failed_upgrades(here, install, install)
 
 
 def a_number_in_the_values_counts_only_when_it_changes(here: Installation) -> None:
@@ -164,9 +213,12 @@ def test_operators_scale_upgrade_roll_back_and_add_volumes(tool: Tool, tmp_path:
         (a_number_in_the_values_counts_only_when_it_changes, helm_4),
         (an_installation_that_would_never_be_ready_is_refused, helm_4),
         (orphaned_pods_are_kept, helm_4),
+        (helm_rolls_a_failed_upgrade_back, helm_4),
+        (kubectl_rolls_a_failed_upgrade_back, helm_4),
     ]
     if SOAK:
         scenarios += [
+            (helm_rolls_a_failed_upgrade_back, helm_3),
             (a_number_in_the_values_counts_only_when_it_changes, helm_3),
             (an_installation_that_would_never_be_ready_is_refused, helm_3),
         ]

@@ -265,6 +265,18 @@ groups:
           description: After the loss of all nodes, its entries would be that old, or missing.
           runbook_url: docs/operations/runbook.md#snapshots-fail-or-are-old
 
+      # Needs kube-state-metrics. A CronJob that has never succeeded counts from its creation.
+      - alert: CacheserviceBackupOld
+        expr: >
+          time() - (max by (namespace, cronjob) (kube_cronjob_status_last_successful_time{cronjob=~".*cacheservice.*-backup"})
+          or max by (namespace, cronjob) (kube_cronjob_created{cronjob=~".*cacheservice.*-backup"})) > 26 * 3600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.namespace }}/{{ $labels.cronjob }} has written no backup for {{ $value | humanizeDuration }}"
+          description: After the loss of the volumes, or a flush by mistake, newer entries could not be restored.
+          runbook_url: docs/operations/runbook.md#the-backup-is-old
+
       - alert: CacheserviceRegionFails
         expr: max by (job, cacheservice_region_peer) (cacheservice_region_state{job=~".*cacheservice.*", cacheservice_region_state="failing"}) > 0
         for: 2m

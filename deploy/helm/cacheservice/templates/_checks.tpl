@@ -3,12 +3,28 @@
 {{- if and (kindIs "float64" .Values.image.tag) (not (regexMatch "^[0-9]{1,15}$" (toJson .Values.image.tag))) -}}
   {{- fail (printf "image.tag: put the tag in quotes. YAML has read it as the number %v, which may have lost digits, as 1.10 does" .Values.image.tag) -}}
 {{- end -}}
+{{- if eq (toString .Values.enabled) "false" -}}
+  {{- fail (printf "enabled=false has an effect only in a parent chart whose dependency has `condition: %s.enabled`" .Chart.Name) -}}
+{{- end -}}
 {{- include "cacheservice.checkPersistence" . -}}
+{{- include "cacheservice.checkTls" .Values.tls -}}
 {{- include "cacheservice.checkRegions" .Values -}}
 {{- include "cacheservice.checkMetrics" .Values.metrics -}}
 {{- include "cacheservice.checkPassword" .Values -}}
 {{- if and (.Values.redis).enabled (not .Values.redis.placement) -}}
   {{- fail "redis.enabled needs redis.placement: choose \"colocated\" if the cluster only replaces a Redis, so that each database behaves like one Redis, with the memory and the core of one pod. Choose \"spread\" if it has gRPC callers or only caches, so that keys use all pods, but most transactions and scripts on unrelated keys are refused (docs/guides/redis-protocol.md)." -}}
+{{- end -}}
+{{- include "cacheservice.checkSettings" . -}}
+{{- end -}}
+
+{{- define "cacheservice.checkTls" -}}
+{{- $bundles := list (.caBundle).secretName (.caBundle).configMapName | compact -}}
+{{- if and (or .issuerRef .serverAltDNSNames $bundles) (not .enabled) -}}
+  {{- fail "tls.issuerRef, tls.serverAltDNSNames and tls.caBundle need tls.enabled=true" -}}
+{{- else if and (or .issuerRef .serverAltDNSNames) .secretName -}}
+  {{- fail "tls.issuerRef and tls.serverAltDNSNames have no effect with tls.secretName: the chart then issues no certificates" -}}
+{{- else if gt (len $bundles) 1 -}}
+  {{- fail "tls.caBundle: give either secretName or configMapName" -}}
 {{- end -}}
 {{- end -}}
 

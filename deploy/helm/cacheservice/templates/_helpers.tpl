@@ -29,6 +29,21 @@ app.kubernetes.io/name: {{ .Chart.Name }}-follow
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end -}}
 
+{{- define "cacheservice.backupSelector" -}}
+app.kubernetes.io/name: {{ .Chart.Name }}-backup
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end -}}
+
+{{/* The name of a CronJob has at most 52 characters. */}}
+{{- define "cacheservice.backupName" -}}
+{{ include "cacheservice.fullname" . | trunc 45 | trimSuffix "-" }}-backup
+{{- end -}}
+
+{{/* Takes the root context, and labels as YAML. The schema keeps commonLabels from replacing those of selectors. */}}
+{{- define "cacheservice.withCommonLabels" -}}
+{{- mergeOverwrite (last . | fromYaml) ((first .).Values.commonLabels | default dict) | toYaml -}}
+{{- end -}}
+
 {{/* Without the chart's own version: a new one should not replace pods whose image stays the same. */}}
 {{- define "cacheservice.podLabels" -}}
 {{ include "cacheservice.selector" . }}
@@ -38,9 +53,9 @@ app.kubernetes.io/part-of: {{ .Chart.Name }}
 {{- end -}}
 
 {{- define "cacheservice.labels" -}}
-{{ include "cacheservice.podLabels" . }}
-app.kubernetes.io/managed-by: {{ .Release.Service }}
-helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version | replace "+" "_" }}
+{{- $chart := printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" -}}
+{{- $origin := dict "app.kubernetes.io/managed-by" .Release.Service "helm.sh/chart" $chart -}}
+{{- include "cacheservice.podLabels" . | fromYaml | merge $origin | toYaml | list . | include "cacheservice.withCommonLabels" -}}
 {{- end -}}
 
 {{/* Converts a size such as 1GiB or 1.5Gi to whole MiB. */}}
@@ -80,8 +95,8 @@ Allows a full pod under load 4 MiB a second to clean up after the previous hando
 {{- hasKey .Values.settings "drain_seconds" | ternary (get .Values.settings "drain_seconds") $full | ceil | int -}}
 {{- end -}}
 
-{{/* Variables that all pods share. Only these are checksummed, so that nothing else replaces pods. */}}
-{{- define "cacheservice.environment" -}}
+{{/* The settings that all pods share, as JSON. */}}
+{{- define "cacheservice.settings" -}}
 {{- $drain := include "cacheservice.drainSeconds" . | int -}}
 {{- $derived := dict "max_memory" .Values.maxMemory "drain_seconds" $drain "warmup_timeout_seconds" (max 600 (mul 3 $drain)) -}}
 {{- if .Values.persistence.enabled }}{{ $_ := set $derived "data_dir" "/data" }}{{ end -}}
@@ -93,7 +108,7 @@ Allows a full pod under load 4 MiB a second to clean up after the previous hando
     {{- $_ := dict "namespaces" (dict (printf "@db%d" (int .)) (dict "colocate" true)) | mergeOverwrite $derived -}}
   {{- end -}}
   {{- range .Values.redis.queueDatabases -}}
-    {{- $queue := dict "colocate" true "share" 0.2 "policy" "noeviction" -}}
+    {{- $queue := dict "colocate" true "share" 0.2 "policy" "noeviction" "default_ttl_seconds" 0 "max_ttl_seconds" 0 -}}
     {{- $_ := dict "namespaces" (dict (printf "@db%d" (int .)) $queue) | mergeOverwrite $derived -}}
   {{- end -}}
 {{- end -}}
@@ -103,9 +118,26 @@ Allows a full pod under load 4 MiB a second to clean up after the previous hando
 {{- range append (values ($settings.namespaces | default dict)) $settings -}}
   {{- if kindIs "bool" .compression }}{{ $_ := set . "compression" "off" }}{{ end -}}
 {{- end -}}
-{{- range $name, $value := $settings }}
-CACHESERVICE_{{ upper $name }}: {{ include "cacheservice.text" $value | quote }}
+{{- range $name, $value := $settings }}{{ if kindIs "invalid" $value }}{{ $_ := unset $settings $name }}{{ end }}{{ end -}}
+{{- toJson $settings -}}
+{{- end -}}
+
+{{/* The same as variables, but for those that extraEnv replaces. Kubernetes reads $$ as $. */}}
+{{- define "cacheservice.environment" -}}
+{{- $replaced := list -}}
+{{- range .Values.extraEnv }}{{ $replaced = append $replaced .name }}{{ end -}}
+{{- range $setting, $value := include "cacheservice.settings" . | fromJson }}
+{{- $name := print "CACHESERVICE_" (upper $setting) }}
+{{- if not (has $name $replaced) }}
+- name: {{ $name }}
+  value: {{ include "cacheservice.text" $value | replace "$" "$$" | quote }}
 {{- end }}
+{{- end }}
+{{- end -}}
+
+{{/* The issuer of all certificates but the CA's. */}}
+{{- define "cacheservice.issuerRef" -}}
+{{- .Values.tls.issuerRef | default (dict "name" (print (include "cacheservice.fullname" .) "-ca")) | toYaml -}}
 {{- end -}}
 
 {{/* The setting `regions`. */}}
@@ -155,6 +187,7 @@ name: {{ printf "%s.%s" $name $root.Release.Namespace | quote }}
 namespace: {{ quote . }}
 {{- else -}}
 name: {{ quote $name }}
+namespace: {{ quote $root.Release.Namespace }}
 {{- end }}
 labels:
   {{- range $key, $value := merge dict ($chosen.additionalLabels | default dict) (include "cacheservice.labels" $root | fromYaml) }}

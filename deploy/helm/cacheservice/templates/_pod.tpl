@@ -1,4 +1,4 @@
-{{/* Parts of pods. The nodes and the pod of `helm test` share most of them. */}}
+{{/* Parts of pods. Nodes, followers, backups and the pod of `helm test` share most of them. */}}
 
 {{/* A number from a values file is a float, which would be printed as 2.0241231e+07. */}}
 {{- define "cacheservice.text" -}}
@@ -28,7 +28,13 @@ automountServiceAccountToken: false
 enableServiceLinks: false
 securityContext:
   {{- include "cacheservice.securityContext" (list . .Values.podSecurityContext) | nindent 2 }}
-{{- range $field := list "imagePullSecrets" "nodeSelector" "tolerations" }}
+{{- $secrets := .Values.imagePullSecrets | default list }}
+{{- range (.Values.global).imagePullSecrets }}{{ $secrets = kindIs "string" . | ternary (dict "name" .) . | append $secrets }}{{ end }}
+{{- with $secrets }}
+imagePullSecrets:
+  {{- uniq . | toYaml | nindent 2 }}
+{{- end }}
+{{- range $field := list "nodeSelector" "tolerations" }}
 {{- with index $.Values $field }}
 {{ $field }}:
   {{- toYaml . | nindent 2 }}
@@ -37,7 +43,12 @@ securityContext:
 {{- end -}}
 
 {{- define "cacheservice.containerFields" -}}
-image: "{{ .Values.image.repository }}:{{ include "cacheservice.imageTag" . }}"
+{{- $repository := .Values.image.repository -}}
+{{- with (.Values.global).imageRegistry -}}
+  {{- /* As for Docker, the first part is a registry if it has a dot or a port, or is localhost. */ -}}
+  {{- $repository = printf "%s/%s" (trimSuffix "/" .) (regexReplaceAll "^([^/]*[.:][^/]*|localhost)/" $repository "") -}}
+{{- end -}}
+image: "{{ $repository }}{{ with .Values.image.digest }}@{{ . }}{{ else }}:{{ include "cacheservice.imageTag" . }}{{ end }}"
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 securityContext:
   {{- include "cacheservice.securityContext" (list . .Values.securityContext) | nindent 2 }}
@@ -45,7 +56,7 @@ securityContext:
 
 {{- define "cacheservice.tlsVariables" -}}
 - name: CACHESERVICE_TLS_CA
-  value: /tls/ca.crt
+  value: {{ if include "cacheservice.caBundle" . }}/trust{{ else }}/tls{{ end }}/ca.crt
 - name: CACHESERVICE_TLS_CERT
   value: /tls/tls.crt
 - name: CACHESERVICE_TLS_KEY
@@ -54,11 +65,37 @@ securityContext:
   value: {{ .Values.tls.serverName | quote }}
 {{- end -}}
 
-{{- define "cacheservice.tlsVolume" -}}
+{{/* The source of the volume with the trusted CAs; empty without tls.caBundle. */}}
+{{- define "cacheservice.caBundle" -}}
+{{- with .Values.tls.caBundle -}}
+{{- $items := dict "key" (.key | default "ca.crt") "path" "ca.crt" | list | toJson -}}
+{{- if .secretName -}}
+secret: {secretName: {{ quote .secretName }}, items: {{ $items }}}
+{{- else if .configMapName -}}
+configMap: {name: {{ quote .configMapName }}, items: {{ $items }}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
+
+{{/* No subPath: such mounts do not receive renewed certificates. */}}
+{{- define "cacheservice.tlsMounts" -}}
+- {name: tls, mountPath: /tls, readOnly: true}
+{{- if include "cacheservice.caBundle" . }}
+- {name: trust, mountPath: /trust, readOnly: true}
+{{- end }}
+{{- end -}}
+
+{{/* Takes the root context, and the secret with the certificate, or "" for that of the nodes. */}}
+{{- define "cacheservice.tlsVolumes" -}}
+{{- $root := first . -}}
 - name: tls
   secret:
-    secretName: {{ .Values.tls.secretName | default (printf "%s-nodes" (include "cacheservice.fullname" .)) | quote }}
+    secretName: {{ coalesce (last .) $root.Values.tls.secretName (printf "%s-nodes" (include "cacheservice.fullname" $root)) | quote }}
     defaultMode: 0440
+{{- with include "cacheservice.caBundle" $root }}
+- name: trust
+  {{ . }}
+{{- end }}
 {{- end -}}
 
 {{/* By default the memory request equals the limit, so that a full cache fits into the reserved memory. */}}

@@ -1,9 +1,12 @@
-{{- if and .Values.tls.enabled (not .Values.tls.accessSecret) (include "cacheservice.accessSecret" .) }}
+{{- $secret := printf "%s-access" (include "cacheservice.fullname" .) }}
+{{- /* Also if this revision does not mount it: pods of the one before cannot start without it. */}}
+{{- if and .Values.tls.enabled (ne $secret (toString .Values.tls.accessSecret)) }}
 # Access rules; see docs/operations/security.md. Nodes reload them without a restart.
 apiVersion: v1
 kind: Secret
 metadata:
-  name: {{ include "cacheservice.accessSecret" . }}
+  name: {{ $secret }}
+  namespace: {{ quote $.Release.Namespace }}
   labels:
     {{- include "cacheservice.labels" . | nindent 4 }}
 stringData:

@@ -1,10 +1,12 @@
 {{- if and .Values.tls.enabled (not .Values.tls.secretName) }}
 {{- $name := include "cacheservice.fullname" . }}
+{{- if not .Values.tls.issuerRef }}
 # A private CA for this installation. The access file assigns rights to the certificates that it signs.
 apiVersion: cert-manager.io/v1
 kind: Issuer
 metadata:
   name: {{ $name }}-selfsigned
+  namespace: {{ quote $.Release.Namespace }}
   labels:
     {{- include "cacheservice.labels" . | nindent 4 }}
 spec:
@@ -14,6 +16,7 @@ apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
   name: {{ $name }}-ca
+  namespace: {{ quote $.Release.Namespace }}
   labels:
     {{- include "cacheservice.labels" . | nindent 4 }}
 spec:
@@ -31,17 +34,20 @@ apiVersion: cert-manager.io/v1
 kind: Issuer
 metadata:
   name: {{ $name }}-ca
+  namespace: {{ quote $.Release.Namespace }}
   labels:
     {{- include "cacheservice.labels" . | nindent 4 }}
 spec:
   ca:
     secretName: {{ $name }}-ca
 ---
+{{- end }}
 # One certificate for all nodes. They connect to each other by pod address, and verify its DNS name instead.
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
   name: {{ $name }}-nodes
+  namespace: {{ quote $.Release.Namespace }}
   labels:
     {{- include "cacheservice.labels" . | nindent 4 }}
 spec:
@@ -49,7 +55,8 @@ spec:
   dnsNames:
     {{- /* Redis clients verify the host of their URL, which is a name of the Service. */}}
     {{- $service := printf "%s.%s" $name .Release.Namespace }}
-    {{- range list .Values.tls.serverName $name $service (print $service ".svc") (print $service ".svc.cluster.local") | uniq }}
+    {{- $names := list .Values.tls.serverName $name $service (print $service ".svc") (print $service ".svc." .Values.clusterDomain) }}
+    {{- range concat $names (.Values.tls.serverAltDNSNames | default list) | uniq }}
     - {{ quote . }}
     {{- end }}
   usages:
@@ -59,13 +66,14 @@ spec:
     algorithm: ECDSA
     rotationPolicy: Always
   issuerRef:
-    name: {{ $name }}-ca
+    {{- include "cacheservice.issuerRef" $ | nindent 4 }}
 ---
 # A client certificate for your services. Create one per service to give them different rights.
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
   name: {{ $name }}-client
+  namespace: {{ quote $.Release.Namespace }}
   labels:
     {{- include "cacheservice.labels" . | nindent 4 }}
 spec:
@@ -77,5 +85,5 @@ spec:
     algorithm: ECDSA
     rotationPolicy: Always
   issuerRef:
-    name: {{ $name }}-ca
+    {{- include "cacheservice.issuerRef" $ | nindent 4 }}
 {{- end }}

@@ -2,22 +2,15 @@
 {{- $follow := .Values.follow }}
 {{- $name := printf "%s-follow" (include "cacheservice.fullname" .) }}
 {{- $selector := include "cacheservice.followSelector" . }}
-apiVersion: v1
-kind: ConfigMap
-metadata:
-  name: {{ $name }}
-  labels:
-    {{- $selector | nindent 4 }}
-data:
-  follow.toml: {{ required "follow.mapping is required" $follow.mapping | quote }}
----
+{{- $labels := include "cacheservice.withCommonLabels" (list . $selector) }}
 # Invalidates entries from a database's log; see docs/guides/follow.md.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: {{ $name }}
+  namespace: {{ quote $.Release.Namespace }}
   labels:
-    {{- $selector | nindent 4 }}
+    {{- $labels | nindent 4 }}
 spec:
   replicas: {{ $follow.replicas }}
   # A new follower needs a running one to confirm that nothing was missed.
@@ -29,9 +22,10 @@ spec:
   template:
     metadata:
       labels:
-        {{- $selector | nindent 8 }}
+        {{- $labels | nindent 8 }}
       annotations:
-        checksum/mapping: {{ sha256sum $follow.mapping | quote }}
+        # Not in a ConfigMap: a pod that restarts during an upgrade must keep the mapping of its revision.
+        cacheservice/mapping: {{ required "follow.mapping is required" $follow.mapping | quote }}
     spec:
       {{- include "cacheservice.podFields" . | nindent 6 }}
       topologySpreadConstraints:
@@ -74,29 +68,32 @@ spec:
             - {name: database, mountPath: /database, readOnly: true}
             {{- end }}
             {{- if .Values.tls.enabled }}
-            - {name: tls, mountPath: /tls, readOnly: true}
+            {{- include "cacheservice.tlsMounts" . | nindent 12 }}
             {{- end }}
       volumes:
         - name: mapping
-          configMap: {name: {{ $name }}}
+          downwardAPI:
+            items:
+              - path: follow.toml
+                fieldRef:
+                  fieldPath: metadata.annotations['cacheservice/mapping']
         {{- with $follow.filesSecret }}
         - name: database
           secret: {secretName: {{ quote . }}, defaultMode: 0440}
         {{- end }}
         {{- if .Values.tls.enabled }}
         {{- $issued := empty .Values.tls.secretName | ternary (printf "%s-client" (include "cacheservice.fullname" .)) "" }}
-        - name: tls
-          secret:
-            secretName: {{ $follow.tlsSecret | default $issued | required "follow.tlsSecret is required with tls.secretName" | quote }}
-            defaultMode: 0440
+        {{- $secret := $follow.tlsSecret | default $issued | required "follow.tlsSecret is required with tls.secretName" }}
+        {{- include "cacheservice.tlsVolumes" (list . $secret) | nindent 8 }}
         {{- end }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: {{ $name }}
+  namespace: {{ quote $.Release.Namespace }}
   labels:
-    {{- $selector | nindent 4 }}
+    {{- $labels | nindent 4 }}
 spec:
   maxUnavailable: 1
   unhealthyPodEvictionPolicy: AlwaysAllow
@@ -109,8 +106,9 @@ apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
   name: {{ $name }}
+  namespace: {{ quote $.Release.Namespace }}
   labels:
-    {{- $selector | nindent 4 }}
+    {{- $labels | nindent 4 }}
 spec:
   podSelector:
     matchLabels:
@@ -136,8 +134,9 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}
+  namespace: {{ quote $.Release.Namespace }}
   labels:
-    {{- $selector | nindent 4 }}
+    {{- $labels | nindent 4 }}
 spec:
   clusterIP: None
   publishNotReadyAddresses: true

@@ -4,6 +4,7 @@ apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
   name: {{ include "cacheservice.fullname" . }}-nodes
+  namespace: {{ quote $.Release.Namespace }}
   labels:
     {{- include "cacheservice.labels" . | nindent 4 }}
 spec:
@@ -20,6 +21,11 @@ spec:
         - podSelector:
             matchLabels:
               {{- include "cacheservice.followSelector" . | nindent 14 }}
+        {{- end }}
+        {{- if (.Values.backup).enabled }}
+        - podSelector:
+            matchLabels:
+              {{- include "cacheservice.backupSelector" . | nindent 14 }}
         {{- end }}
         {{- if .Values.tests.enabled }}
         - podSelector:
@@ -39,6 +45,7 @@ apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
   name: {{ include "cacheservice.fullname" . }}-clients
+  namespace: {{ quote $.Release.Namespace }}
   labels:
     {{- include "cacheservice.labels" . | nindent 4 }}
 spec:
@@ -67,6 +74,7 @@ apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
   name: {{ include "cacheservice.fullname" . }}-test
+  namespace: {{ quote $.Release.Namespace }}
   labels:
     {{- include "cacheservice.labels" . | nindent 4 }}
 spec:
@@ -84,6 +92,7 @@ apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
   name: {{ include "cacheservice.fullname" . }}-metrics
+  namespace: {{ quote $.Release.Namespace }}
   labels:
     {{- include "cacheservice.labels" . | nindent 4 }}
 spec:

@@ -1,12 +1,17 @@
+{{- if .Values.pdb.create }}
+{{- $budget := dict }}
+{{- range $field, $value := omit .Values.pdb "create" }}{{ if toString $value }}{{ $_ := set $budget $field $value }}{{ end }}{{ end }}
+{{- if gt (len $budget) 1 }}{{ fail "pdb: give either minAvailable or maxUnavailable" }}{{ end }}
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: {{ include "cacheservice.fullname" . | quote }}
+  namespace: {{ quote $.Release.Namespace }}
   labels:
     {{- include "cacheservice.labels" . | nindent 4 }}
 spec:
-  # Two nodes drained at once could hold both copies of an entry. A single pod may always go.
-  maxUnavailable: 1
+  {{- $budget | default (dict "maxUnavailable" 1) | toYaml | nindent 2 }}
   selector:
     matchLabels:
       {{- include "cacheservice.selector" . | nindent 6 }}
+{{- end }}

@@ -13,6 +13,10 @@
 {{- $unknown := $chosen.disabled | default list }}
 {{- range $rule := $group.rules }}
   {{- $_ := .expr | replace `job=~".*cacheservice.*"` $jobSelector | replace `statefulset=~".*cacheservice.*"` $setSelector | set $rule "expr" }}
+  {{- if eq .alert "CacheserviceBackupOld" }}
+    {{- $cronJob := printf "namespace=%q, cronjob=%q" $.Release.Namespace (include "cacheservice.backupName" $) }}
+    {{- $_ = .expr | replace `cronjob=~".*cacheservice.*-backup"` $cronJob | replace "> 26 *" (printf "> %v *" $.Values.backup.maxAgeHours) | set $rule "expr" }}
+  {{- end }}
   {{- with $chosen.runbookUrl }}
     {{- $_ = replace "docs/operations/runbook.md" . $rule.annotations.runbook_url | set $rule.annotations "runbook_url" }}
   {{- end }}

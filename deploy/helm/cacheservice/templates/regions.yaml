@@ -5,6 +5,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}-regions
+  namespace: {{ quote $.Release.Namespace }}
   labels:
     {{- include "cacheservice.labels" . | nindent 4 }}
   {{- with .Values.regions.service.annotations }}
@@ -33,6 +34,7 @@ apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
   name: {{ $name }}-regions
+  namespace: {{ quote $.Release.Namespace }}
   labels:
     {{- include "cacheservice.labels" . | nindent 4 }}
 spec:
@@ -63,6 +65,7 @@ apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
   name: {{ $name }}-for-{{ $peer }}
+  namespace: {{ quote $.Release.Namespace }}
   labels:
     {{- include "cacheservice.labels" $ | nindent 4 }}
 spec:
@@ -74,7 +77,7 @@ spec:
     algorithm: ECDSA
     rotationPolicy: Always
   issuerRef:
-    name: {{ $name }}-ca
+    {{- include "cacheservice.issuerRef" $ | nindent 4 }}
 {{- end }}
 {{- end }}
 {{- end }}

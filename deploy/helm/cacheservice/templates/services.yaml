@@ -2,6 +2,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ include "cacheservice.fullname" . }}-headless
+  namespace: {{ quote $.Release.Namespace }}
   labels:
     {{- include "cacheservice.labels" . | nindent 4 }}
 spec:
@@ -28,6 +29,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ include "cacheservice.fullname" . | quote }}
+  namespace: {{ quote $.Release.Namespace }}
   labels:
     {{- include "cacheservice.labels" . | nindent 4 }}
   {{- with .Values.service.annotations }}

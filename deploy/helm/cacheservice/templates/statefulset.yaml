@@ -6,6 +6,7 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ include "cacheservice.fullname" . | quote }}
+  namespace: {{ quote $.Release.Namespace }}
   labels:
     {{- include "cacheservice.labels" . | nindent 4 }}
   {{- if $replicas }}
@@ -29,14 +30,10 @@ spec:
   template:
     metadata:
       labels:
-        {{- include "cacheservice.podLabels" . | nindent 8 }}
-        {{- with .Values.podLabels }}
-        {{- toYaml . | nindent 8 }}
-        {{- end }}
+        {{- $labels := include "cacheservice.podLabels" . | list . | include "cacheservice.withCommonLabels" | fromYaml }}
+        {{- mergeOverwrite $labels (.Values.podLabels | default dict) | toYaml | nindent 8 }}
       annotations:
         headless-service: {{ include "cacheservice.fullname" . }}-headless
-        # Pods read their settings when they start, so a change replaces them.
-        checksum/settings: {{ include "cacheservice.environment" . | sha256sum }}
         {{- with .Values.podAnnotations }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
@@ -61,10 +58,14 @@ spec:
         - name: cacheservice
           {{- include "cacheservice.containerFields" . | nindent 10 }}
           command: ["cacheservice", "serve"]
+          {{- if and .Values.persistence.enabled (not .Values.settings.initial_pods) }}
           envFrom:
             - configMapRef:
-                name: {{ include "cacheservice.fullname" . | quote }}
+                name: {{ include "cacheservice.fullname" . }}-initial-pods
+          {{- end }}
           env:
+            # Not in a ConfigMap: a pod that restarts during an upgrade must keep the settings of its revision.
+            {{- include "cacheservice.environment" . | trim | nindent 12 }}
             - name: CACHESERVICE_NODE_ID
               valueFrom:
                 fieldRef:
@@ -176,10 +177,7 @@ spec:
               mountPath: /data
             {{- end }}
             {{- if .Values.tls.enabled }}
-            # No subPath: such mounts do not receive renewed certificates.
-            - name: tls
-              mountPath: /tls
-              readOnly: true
+            {{- include "cacheservice.tlsMounts" . | nindent 12 }}
             {{- if include "cacheservice.accessSecret" . }}
             - name: access
               mountPath: /access
@@ -193,6 +191,12 @@ spec:
               readOnly: true
             {{- end }}
             {{- end }}
+            {{- with .Values.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+        {{- with .Values.sidecars }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
       volumes:
         - name: tmp
           emptyDir:
@@ -207,7 +211,7 @@ spec:
             defaultMode: 0440
         {{- end }}
         {{- if .Values.tls.enabled }}
-        {{- include "cacheservice.tlsVolume" . | nindent 8 }}
+        {{- include "cacheservice.tlsVolumes" (list . "") | nindent 8 }}
         {{- if include "cacheservice.accessSecret" . }}
         - name: access
           secret:
@@ -223,17 +227,21 @@ spec:
             defaultMode: 0440
         {{- end }}
         {{- end }}
+        {{- with .Values.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
   {{- with .Values.persistence }}
   {{- if .enabled }}
-  # Scaling to 0 must not delete the only copies. A pod that returns to a
-  # running cluster does not restore its outdated files.
   persistentVolumeClaimRetentionPolicy:
-    whenDeleted: Retain
-    whenScaled: Retain
+    {{- toYaml $.Values.persistentVolumeClaimRetentionPolicy | nindent 4 }}
   volumeClaimTemplates:
-    - metadata:
+    # With the fields that Kubernetes adds, which Argo CD would show as a difference.
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
         name: data
       spec:
+        volumeMode: Filesystem
         accessModes: [ReadWriteOnce]
         {{- with .storageClass }}
         storageClassName: {{ . | quote }}

@@ -16,9 +16,13 @@ spec:
     whenDeleted: Retain
     whenScaled: Retain
   volumeClaimTemplates:
-    - metadata:
+    # With the fields that Kubernetes adds, which Argo CD would show as a difference.
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
         name: data
       spec:
+        volumeMode: Filesystem
         accessModes: [ReadWriteOnce]
         resources:
           requests:

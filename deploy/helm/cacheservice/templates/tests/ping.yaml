@@ -5,8 +5,9 @@ apiVersion: v1
 kind: Pod
 metadata:
   name: {{ $name }}-test
+  namespace: {{ quote $.Release.Namespace }}
   labels:
-    {{- include "cacheservice.testSelector" . | nindent 4 }}
+    {{- include "cacheservice.testSelector" . | list . | include "cacheservice.withCommonLabels" | nindent 4 }}
   annotations:
     helm.sh/hook: test
     # The pod stays until the next test, because `helm test --logs` reads it afterwards.
@@ -29,9 +30,9 @@ spec:
         limits: {cpu: "1", memory: 192Mi}
       {{- if .Values.tls.enabled }}
       volumeMounts:
-        - {name: tls, mountPath: /tls, readOnly: true}
+        {{- include "cacheservice.tlsMounts" . | nindent 8 }}
   # The nodes' certificate is the only one that every access file admits.
   volumes:
-    {{- include "cacheservice.tlsVolume" . | nindent 4 }}
+    {{- include "cacheservice.tlsVolumes" (list . "") | nindent 4 }}
       {{- end }}
 {{- end }}
