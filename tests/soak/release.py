@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import re
+import socket
 import ssl
 import subprocess
 import sys
@@ -118,7 +119,18 @@ class Release:
         """Whether all pods do, on the ports of the Service."""
         issued = ssl.PEM_cert_to_DER_cert((self.kubernetes.secret(f"{NAME}-nodes") / "tls.crt").read_text())
         addresses = [(pod.ip, port) for pod in self.pods.values() for port in self._endpoints]
-        return all(ssl.PEM_cert_to_DER_cert(ssl.get_server_certificate(each)) == issued for each in addresses)
+        # Without a client certificate, `status` would warn of refused handshakes.
+        context = ssl.create_default_context(cafile=self.client_secret / "ca.crt")
+        context.load_cert_chain(self.client_secret / "tls.crt", self.client_secret / "tls.key")
+
+        def presented(address: tuple[str, int]) -> bytes | None:
+            with (
+                socket.create_connection(address, WAIT_SECONDS) as plain,
+                context.wrap_socket(plain, server_hostname=self.server_name) as connection,
+            ):
+                return connection.getpeercert(binary_form=True)
+
+        return all(presented(each) == issued for each in addresses)
 
     def run(self, *arguments: str, stdin: bytes = b"", tolerated: bytes = b"") -> bytes:
         """Returns the output of a `cacheservice` command in the first pod.
