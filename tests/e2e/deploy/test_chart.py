@@ -302,6 +302,16 @@ def test_the_initial_pods_follow_replicas_without_replacing_pods(tool: Tool) -> 
     assert the_pod(one) == the_pod(four)
 
 
+def test_an_alias_gives_valid_names(tool: Tool, tmp_path: Path) -> None:
+    shutil.copytree(CHART, tmp_path / "charts/cacheservice")
+    (tmp_path / "Chart.yaml").write_text("""
+        {apiVersion: v2, name: shop, version: 1.0.0,
+         dependencies: [{name: cacheservice, version: "*", alias: eu_pageCache}]}
+    """)
+    for each in charted(tool, release="shop", chart=tmp_path):
+        assert each["metadata"]["name"].startswith("shop-eu-pagecache")
+
+
 def test_a_parent_chart_adjusts_all_objects_and_pods(tool: Tool, tmp_path: Path) -> None:
     shutil.copytree(CHART, tmp_path / "charts/cacheservice")
     (tmp_path / "Chart.yaml").write_text("""

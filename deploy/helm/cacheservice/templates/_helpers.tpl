@@ -1,6 +1,6 @@
 {{/*
 Short enough for the names and labels that Kubernetes makes of a StatefulSet's. The names of Services begin with a
-letter and have no dots, unlike those of releases.
+letter and have no dots, unlike those of releases. In a parent chart, .Chart.Name may be an alias such as sessionCache.
 */}}
 {{- define "cacheservice.fullname" -}}
 {{- $both := printf "%s-%s" .Release.Name .Chart.Name -}}
@@ -9,7 +9,7 @@ letter and have no dots, unlike those of releases.
 {{- else if contains .Chart.Name .Release.Name -}}
 {{- $both = .Release.Name -}}
 {{- end -}}
-{{- .Values.fullnameOverride | default ($both | replace "." "-" | trunc 52 | trimAll "-") -}}
+{{- .Values.fullnameOverride | default ($both | lower | replace "." "-" | replace "_" "-" | trunc 52 | trimAll "-") -}}
 {{- end -}}
 
 {{/* Immutable on a live StatefulSet, so nothing here may depend on a version. */}}
