@@ -72,6 +72,12 @@ def test_retained_namespaces_must_state_their_times_to_live(tool: Tool, setting:
     assert f"jobs.{setting}" in refusal(tool, *flags(f"{setting}: 9, namespaces: {{jobs: {{{own}}}}}"))
 
 
+def test_optional_certificates_need_an_access_file(tool: Tool) -> None:
+    values = "--set=tls.enabled=true,tls.secretName=own,settings.tls_client_auth=optional"
+    assert "needs tls.accessSecret" in refusal(tool, values)
+    assert charted(tool, values, "--set=tls.accessSecret=rules")
+
+
 def test_times_to_live_for_caches_reach_neither_sessions_nor_queues(tool: Tool) -> None:
     values = "settings.default_ttl_seconds=6,settings.max_ttl_seconds=9,redis.queueDatabases={14,15}"
     chosen = settings(charted(tool, "--values", str(CHART / "values-production.yaml"), "--set", values))
