@@ -158,7 +158,9 @@ def an_installation_that_would_never_be_ready_is_refused(here: Installation) -> 
     journal = f"{VOLUMES},settings.namespaces.cart.journal=write"
     for values in (journal, f"{VOLUMES},settings.consistency=strict,replicas=2"):
         assert "--set replicas=3" in here.refused(*here.upgrade(values))
-    here.run(*here.upgrade(f"{journal},settings.initial_pods={{0,1,2}}"), "--dry-run=server")
+    three = f"{journal},settings.initial_pods={{0,1,2}}"
+    assert "Raise replicas" in here.refused(*here.upgrade(f"{three},replicas=2"))
+    here.run(*here.upgrade(three), "--dry-run=server")
     here.run(*here.upgrade(f"{journal},replicas=3"))
     here.run(*here.upgrade(f"{journal},replicas=1"))
     assert here.state() == (1, "lru")

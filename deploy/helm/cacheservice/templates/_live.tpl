@@ -76,6 +76,10 @@ spec.replicas into the first revision, and a rollback would then undo `kubectl s
 {{- if and $isNew $waits .Values.persistence.enabled (not $settings.initial_pods) -}}
   {{- fail "replicas: a new cluster with journal=write or strict namespaces becomes ready only with three pods. Add --set replicas=3. To scale with kubectl or an autoscaler instead, add --set 'settings.initial_pods={0,1,2}' and omit --wait. For a cluster that will only ever have one pod, add --set 'settings.initial_pods={0}'" -}}
 {{- end -}}
+{{- $initial := len ($settings.initial_pods | default list) -}}
+{{- if and $isNew $waits .Values.persistence.enabled .Values.replicas (lt (int .Values.replicas) $initial) -}}
+  {{- fail (printf "replicas: a new cluster becomes ready only with the %d pods of settings.initial_pods. Raise replicas, or name fewer pods there" $initial) -}}
+{{- end -}}
 {{- end -}}
 
 {{/* Fails if the values change the volume claims of an existing StatefulSet, which are immutable. */}}
