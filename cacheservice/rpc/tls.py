@@ -2,7 +2,7 @@
 
 The event loop's own TLS performs each step of a handshake as soon as its data arrives. When a thousand
 clients reconnect, that stops a node for seconds. Here, the acceptor decides when each step runs.
-A message also costs less here, and an idle connection has no read buffer.
+A message also costs less here, and an idle connection has no buffers.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import ssl
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
+from weakref import WeakKeyDictionary
 
 from cacheservice.rpc.sockets import descriptor_of, write_now
 
@@ -22,6 +23,15 @@ RECORD_BYTES: Final = 16_384
 """Maximum plaintext of one TLS record."""
 PIECE_BYTES: Final = 65_536
 """Maximum bytes to pass through OpenSSL at once. Its buffers keep their largest size until they are freed."""
+
+_BUFFERS: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, tuple[ssl.MemoryBIO, ssl.MemoryBIO]]] = (
+    WeakKeyDictionary()
+)
+"""The buffers for incoming and outgoing records, which all connections of an event loop share.
+
+A connection must leave both empty before it returns, raises, or calls its protocol or transport. OpenSSL
+keeps an incomplete record elsewhere, and frees that memory by itself.
+"""
 
 
 def write_in_pieces(transport: Any, parts: list[bytes | memoryview]) -> None:
@@ -52,8 +62,8 @@ class TlsTransport:
 
     def __init__(self, context: ssl.SSLContext, server_name: str | None = None) -> None:
         self.is_established = False
-        self._incoming = ssl.MemoryBIO()
-        self._outgoing = ssl.MemoryBIO()
+        buffers = _BUFFERS.setdefault(asyncio.get_running_loop(), (ssl.MemoryBIO(), ssl.MemoryBIO()))
+        self._incoming, self._outgoing = buffers
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_name is None, server_name)
         # SSLObject's own methods only pass their arguments on, but are interpreted.
         native: Any = getattr(self._tls, "_sslobj", self._tls)
@@ -90,8 +100,14 @@ class TlsTransport:
                 readable.recv(RECORD_BYTES)  # Otherwise the close would reset the connection.
                 readable.send(self._outgoing.read())  # The alert tells the caller why.
             raise
-        readable.recv(len(received) - len(self._incoming.read()))
-        return self._outgoing.read()
+        finally:
+            unread, reply = self._empty_buffers()
+        readable.recv(len(received) - len(unread))
+        return reply
+
+    def _empty_buffers(self) -> tuple[bytes, bytes]:
+        """Removes and returns the input that OpenSSL has not read, and its output."""
+        return self._incoming.read(), self._outgoing.read()
 
     def serve(self, protocol: asyncio.BaseProtocol) -> Any:
         """Sets the protocol that gets the plaintext. Returns the protocol for the TCP transport."""
@@ -115,11 +131,15 @@ class TlsTransport:
             self._flush()
         except ssl.SSLError as error:
             self._fail(error)
+        except BaseException:
+            self._empty_buffers()
+            raise
         else:
             self.is_established = True
+            unread = self._incoming.read()
             self._flush()
             self.connection_made(self._tcp)
-            self.data_received(self._incoming.read())
+            self.data_received(unread)
 
     # What the TCP transport calls.
 
@@ -143,7 +163,11 @@ class TlsTransport:
         except ssl.SSLError as error:
             self._fail(error)
             return
-        self._flush()
+        except BaseException:  # Such as KeyboardInterrupt, which the other connections may outlive.
+            self._empty_buffers()
+            raise
+        if self._has_partial_record or not is_open or self._outgoing.pending:
+            self._flush()
         if parts:
             self._protocol.data_received(parts[0] if len(parts) == 1 else b"".join(parts))
         if not is_open:
@@ -184,7 +208,7 @@ class TlsTransport:
         self._is_closing = True
         if self._timer is not None:
             self._timer.cancel()
-        protocol, self._protocol = self._protocol, None  # So that no cycle keeps OpenSSL's buffers.
+        protocol, self._protocol = self._protocol, None  # So that no cycle keeps OpenSSL's state.
         protocol.connection_lost(error or self._error)
 
     # What our protocol calls.
@@ -198,15 +222,20 @@ class TlsTransport:
             return
         try:
             self._encrypt(data)
+            records = self._take_records()
         except ssl.SSLError as error:
             self._fail(error)
+        except BaseException:
+            self._empty_buffers()
+            raise
         else:
-            write_now(self._tcp, self._descriptor if is_urgent else -1, self._take_records())
+            write_now(self._tcp, self._descriptor if is_urgent else -1, records)
 
     def _flush(self) -> None:
-        """Sends what OpenSSL has produced by itself, such as an alert."""
-        if self._outgoing.pending and not self._tcp.is_closing():
-            self._tcp.write(self._outgoing.read())
+        """Sends what OpenSSL has produced by itself, such as an alert, and drops what it has not read."""
+        _, records = self._empty_buffers()
+        if records and not self._tcp.is_closing():
+            self._tcp.write(records)
 
     def close(self) -> None:
         """Sends close_notify, and discards input until the peer closes too.

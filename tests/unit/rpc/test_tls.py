@@ -15,6 +15,7 @@ import pytest
 import uvloop
 
 from cacheservice.rpc.acceptor import Acceptor
+from cacheservice.rpc.tls import TlsTransport
 from cacheservice.util.certificates import Certificates
 from tests.certificates import Authority
 from tests.waiting import until
@@ -182,6 +183,46 @@ def test_a_damaged_record_ends_the_connection(run: Run, tmp_path: Path) -> None:
         caller.socket.close()
 
     run(asyncio.wait_for(call(), 20))
+
+
+@pytest.mark.parametrize("ending", ["incomplete", "damaged", "after close_notify"])
+def test_what_one_caller_leaves_unread_does_not_reach_another(run: Run, tmp_path: Path, ending: str) -> None:
+    async def call() -> None:
+        (first, broken), (second, served) = [await established(tmp_path) for _ in range(2)]
+        first.tls.write(b"first")
+        if ending == "after close_notify":
+            with suppress(ssl.SSLWantReadError):
+                first.tls.unwrap()
+        records = first.outgoing.read()
+        await first.send(records + (records[:9] if ending == "incomplete" else records * 3))
+        await until(lambda: broken.received or broken.lost.done())
+        second.tls.write(b"second")
+        await second.send(second.outgoing.read())
+        second.socket.shutdown(socket.SHUT_WR)
+        assert await second.read_to_end() == b"6 bytes"
+        first.socket.close()
+        second.socket.close()
+        await asyncio.gather(broken.lost, served.lost)
+
+    run(asyncio.wait_for(call(), 20))
+
+
+def test_connections_have_no_buffers_of_their_own(run: Run) -> None:
+    buffers: set[ssl.MemoryBIO] = set()
+
+    class Context(ssl.SSLContext):
+        def wrap_bio(self, *arguments: Any, **options: Any) -> ssl.SSLObject:
+            buffers.update(arguments[:2])
+            return super().wrap_bio(*arguments, **options)
+
+    async def accept() -> None:
+        for _ in range(3):
+            TlsTransport(Context(ssl.PROTOCOL_TLS_SERVER))
+
+    run(accept())
+    assert len(buffers) == 2
+    run(accept())
+    assert len(buffers) == 4, "another loop may run in another thread"
 
 
 def test_a_caller_without_a_certificate_is_told_so(run: Run, tmp_path: Path) -> None:
