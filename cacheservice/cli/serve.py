@@ -173,7 +173,8 @@ def machine_memory() -> int:
 
 def _fixed_bytes(settings: Settings) -> int:
     """Returns the memory of each worker that does not depend on max_memory."""
-    return SLACK_BYTES + settings.region_bytes + (LUA_BYTES if settings.redis_scripts else 0)
+    scripts = LUA_BYTES if settings.redis_scripts else 0
+    return SLACK_BYTES + settings.all_connections_bytes + settings.region_bytes + scripts
 
 
 def process_bytes(settings: Settings) -> int:
@@ -200,7 +201,7 @@ def resolve_max_memory(settings: Settings, limit: int | None, machine: int) -> t
     would exceed `limit` or the `machine`'s memory, both in bytes.
     """
     if "max_memory" not in settings.model_fields_set and limit is not None and limit < machine:
-        return _fit_to_container(settings, limit), ""
+        return _fit_to_container(settings, limit)
     available = min(limit or machine, machine)
     limit_name = "the container's memory limit" if available == limit else "the machine's memory"
     if settings.max_memory >= available:
@@ -218,13 +219,23 @@ def resolve_max_memory(settings: Settings, limit: int | None, machine: int) -> t
     )
 
 
-def _fit_to_container(settings: Settings, limit: int) -> Settings:
-    memory = max_memory_for_limit(settings, limit)
+def _fit_to_container(settings: Settings, limit: int) -> tuple[Settings, str]:
+    """In a small container, the default of max_connections costs the entries at most half of their memory."""
+    fewest = settings.model_copy(update={"max_connections": settings.max_connections or 1})
+    memory = max_memory_for_limit(fewest, limit)
     if memory < settings.workers * MIN_MEMORY:
-        smallest = settings.model_copy(update={"max_memory": settings.workers * MIN_MEMORY})
+        smallest = fewest.model_copy(update={"max_memory": settings.workers * MIN_MEMORY})
         least = _mib(round(process_bytes(smallest) * KERNEL_FACTOR))
         raise MemoryTooSmall(f"the container's memory limit ({_mib(limit)}) must be at least {least}")
-    return settings.model_copy(update={"max_memory": ByteSize(memory)})
+    safe = max_memory_for_limit(settings, limit)
+    memory = max(safe, memory // 2 // MiB * MiB, settings.workers * MIN_MEMORY)
+    chosen = settings.model_copy(update={"max_memory": ByteSize(memory)})
+    if memory == safe:
+        return chosen, ""
+    return chosen, (
+        f"{settings.connection_limit:,} connections on each port would exceed the container's memory limit: "
+        f"lower max_connections, or raise the limit of {_mib(limit)}"
+    )
 
 
 def _mib(size: int) -> str:

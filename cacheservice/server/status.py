@@ -79,8 +79,8 @@ def facts_of(node: Node, starting: str | None = None, name_of: Callable[[str], s
 class NodeStatus:
     """Reports the node's availability, and logs its changes while `run` runs in the background.
 
-    `starting` describes what a starting node waits for. `port_warnings` returns the warnings of the front
-    ends, which log them themselves.
+    `starting` describes what a starting node waits for. `process_warnings` returns the warnings about ports
+    and memory, which are not logged here.
     """
 
     def __init__(
@@ -90,14 +90,14 @@ class NodeStatus:
         gossip: Gossip,
         clock: Clock,
         starting: Callable[[], str | None],
-        port_warnings: Callable[[], Iterable[pb.Problem]],
+        process_warnings: Callable[[], Iterable[pb.Problem]],
     ) -> None:
         self._settings = settings
         self._node = node
         self._gossip = gossip
         self._clock = clock
         self._starting = starting
-        self._port_warnings = port_warnings
+        self._process_warnings = process_warnings
         self._debouncer = Debouncer()
         self._facts: Facts | None = None
         self._assessed = Availability({})
@@ -125,7 +125,7 @@ class NodeStatus:
                 )
                 for guarantee, outage in found.outages.items()
             ],
-            warnings=[*map(_to_proto, found.warnings), *self._port_warnings()],
+            warnings=[*map(_to_proto, found.warnings), *self._process_warnings()],
             is_starting=found.is_starting,
             addresses={each.node_id: each.address for each in members},
             other_seeds=sorted(seeds),

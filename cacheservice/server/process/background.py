@@ -13,7 +13,6 @@ from cacheservice.clock import Clock
 from cacheservice.node.shard.compression import TrainingJob
 from cacheservice.node.shard.shard import Shard
 from cacheservice.server.process.memory import MemoryLimiter, NodeBuffers, resident_bytes
-from cacheservice.store.account import MemoryAccount
 from cacheservice.util.scheduler import Scheduler
 
 _log = logging.getLogger(__name__)
@@ -70,11 +69,8 @@ async def maintain_store(shard: Shard, clock: Clock) -> None:
             await asyncio.sleep(_IDLE_SECONDS)
 
 
-async def enforce_memory_limit(
-    account: MemoryAccount, buffers: NodeBuffers, scheduler: Scheduler, region_bytes: int = 0
-) -> None:
+async def enforce_memory_limit(limiter: MemoryLimiter, buffers: NodeBuffers, scheduler: Scheduler) -> None:
     """Keeps the memory of the whole process within its limit."""
-    limiter = MemoryLimiter(account, region_bytes)
     while True:
         await scheduler.pause("memory")
         is_busy = limiter.check(lambda: resident_bytes() - buffers.used)

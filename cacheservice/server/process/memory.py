@@ -1,16 +1,18 @@
 """Keeps the resident memory of the whole process within its limit, including fragmentation.
 
-Memory has three separate budgets: max_memory, which the `MemoryAccount` divides, requests and responses in
-flight, and the program (SLACK_BYTES). None may borrow from another.
+Memory has four separate budgets: max_memory, which the `MemoryAccount` divides, requests and responses in
+flight, connections, and the program (SLACK_BYTES). None may borrow from another.
 """
 
 from __future__ import annotations
 
 import asyncio
 import ctypes
+import errno
 import gc
 import logging
 import os
+import resource
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import cache
@@ -19,18 +21,21 @@ from pathlib import Path
 
 from cacheservice.rpc.server import MemoryBudget, refusing_budget
 from cacheservice.store.account import MemoryAccount
+from cacheservice.v1.admin_pb2 import Problem
 
 _log = logging.getLogger(__name__)
 
 SLACK_BYTES = 64 << 20
-"""Memory of a process for everything but max_memory and messages in flight."""
+"""Memory of a process for everything but max_memory, connections and messages in flight."""
 COMPACT_ABOVE = 1.05
 WITHHOLD_ABOVE = 1.07
 MAX_GROWTH = 1.11
-"""Levels of the resident memory without SLACK_BYTES, as multiples of max_memory; see `MemoryLimiter`. The
-documented limit is 1.15, which leaves room for what is written during a TRIM_PAUSE."""
+"""Levels of the resident memory without the other budgets, as multiples of max_memory; see `MemoryLimiter`.
+The documented limit is 1.15, which leaves room for what is written during a TRIM_PAUSE."""
 GAIN = 3
 """Bytes that are withheld from the entries for each byte by which the process exceeds WITHHOLD_ABOVE."""
+TRIAL = 0.25
+"""Fraction of max_memory that entries give up above MAX_GROWTH before the process has to shrink in return."""
 CHECK_PAUSE = 0.01
 TRIM_PAUSE = 0.04
 COMPACTION_PAUSE = 0.1
@@ -47,6 +52,7 @@ _M_TRIM_THRESHOLD = -1
 _MMAP_THRESHOLD = 256 << 10
 _TRIM_THRESHOLD = 16 << 20
 _STATM = Path("/proc/self/statm")
+_DESCRIPTORS = Path("/proc/self/fd")
 _PAGE_BYTES = os.sysconf("SC_PAGESIZE")
 
 
@@ -103,6 +109,32 @@ def _statm() -> int:
     return os.open(_STATM, os.O_RDONLY | os.O_CLOEXEC)
 
 
+def open_files() -> int:
+    """Returns the number of the process's file descriptors, or 0 if the system does not report it."""
+    try:
+        # Linux reports the number as the size since 6.2.
+        return _DESCRIPTORS.stat().st_size or len(os.listdir(_DESCRIPTORS))
+    except OSError as error:
+        return resource.getrlimit(resource.RLIMIT_NOFILE)[0] if error.errno == errno.EMFILE else 0
+
+
+class ConnectionMemory:
+    """Estimates the memory of connections, at `each_bytes` for each and up to `max_bytes`.
+
+    It counts open files, which includes every port, the other nodes, and grpcio, which reports no number.
+    """
+
+    def __init__(self, each_bytes: int, max_bytes: int, count: Callable[[], int] = open_files) -> None:
+        self.count = count
+        self.bytes = 0
+        """The highest estimate so far: closed connections leave holes, for which entries should not pay."""
+        self._each_bytes = each_bytes
+        self._max_bytes = max_bytes
+
+    def measure(self) -> None:
+        self.bytes = max(self.bytes, min(self._max_bytes, self.count() * self._each_bytes))
+
+
 class NodeBuffers:
     """Memory limits for messages in flight. Clients cannot use the quarter that is reserved for nodes.
 
@@ -128,14 +160,20 @@ class MemoryLimiter:
     of values has changed. As the process grows, the limiter first returns free pages and compacts the store.
     Above WITHHOLD_ABOVE, it also withholds memory from the entries, in proportion to the excess: evictions
     may leave only more holes, so repeating them until the process shrinks would empty the store. Only above
-    MAX_GROWTH does it withhold more and more.
+    MAX_GROWTH does it withhold more and more, and beyond a TRIAL only as far as the process shrinks.
     """
 
-    def __init__(self, account: MemoryAccount, region_bytes: int = 0) -> None:
+    def __init__(
+        self, account: MemoryAccount, region_bytes: int = 0, connections: ConnectionMemory | None = None
+    ) -> None:
         self._account = account
+        self._connections = connections or ConnectionMemory(0, 0)
         self._slack = SLACK_BYTES + region_bytes
         self._level = self._withheld = self._checked = 0.0
         self._trimmed = self._compacted = -1.0
+        self._peak = self._unused = 0.0
+        """The highest level since it rose above MAX_GROWTH, and the fraction that entries left free then."""
+        self._has_stopped = False
         self._logged_quarter = 0
         self._compaction: Iterator[None] | None = None
 
@@ -155,6 +193,7 @@ class MemoryLimiter:
                 return True  # Recent evictions lower the resident memory only at the next trim.
             self._trimmed = written
             return_free_memory()
+            self._connections.measure()
             self._measure(resident)
         is_due = self._compaction is None and written - self._compacted > COMPACTION_PAUSE
         if self._level > COMPACT_ABOVE and is_due:
@@ -164,14 +203,18 @@ class MemoryLimiter:
         return True
 
     def _measure(self, resident: Callable[[], int]) -> None:
-        """Sets `_level` to the resident memory over max_memory, without slack and pending evictions."""
+        """Sets `_level` to the resident memory over max_memory, without other budgets and due evictions."""
         doomed = sum(max(0, part.bytes - part.limit) for part in self._account.parts if part.evicts)
-        self._level = (resident() - self._slack - doomed) / self._account.max_bytes
+        self._level = (resident() - self._slack - self._connections.bytes - doomed) / self._account.max_bytes
 
     def _withhold(self) -> None:
         wanted = GAIN * max(0, min(self._level, MAX_GROWTH) - WITHHOLD_ABOVE)
         if self._level > MAX_GROWTH:
-            wanted = min(1, max(wanted, self._withheld) + self._level - MAX_GROWTH)
+            needed = max(wanted, self._withheld) + self._level - MAX_GROWTH
+            wanted = min(needed, self._worth_withholding())
+            self._has_stopped = wanted <= self._withheld
+        else:
+            self._peak, self._has_stopped = 0.0, False
         self._withheld = max(wanted, self._withheld - CHECK_PAUSE)
         self._account.withhold(int(self._withheld * self._account.max_bytes))
         quarter = int(self._withheld * 4)
@@ -181,6 +224,40 @@ class MemoryLimiter:
                 self._withheld * 100,
             )
         self._logged_quarter = quarter
+
+    def _worth_withholding(self) -> float:
+        """Returns the largest fraction of max_memory that entries should give up above MAX_GROWTH."""
+        total = self._account.max_bytes
+        parts = [part for part in self._account.parts if part.evicts]
+        if not self._peak:
+            self._unused = self._withheld + sum(max(0, part.limit - part.bytes) for part in parts) / total
+        self._peak = max(self._peak, self._level)
+        evictable = sum(part.max_bytes for part in parts) / total
+        if self._level - MAX_GROWTH > evictable:
+            return 0.0
+        return min(evictable, self._unused + TRIAL + GAIN * (self._peak - self._level))
+
+    def warnings(self, resident: int, in_flight: int) -> list[Problem]:
+        """Says what holds the memory of the process, if that is too large and evictions do not help."""
+        account, connections = self._account, self._connections
+        allowed = MAX_GROWTH * account.max_bytes + self._slack + connections.bytes + in_flight
+        if not self._has_stopped or resident <= allowed:
+            return []
+        holders = {
+            "entries": sum(part.bytes for part in account.parts),
+            "tables and held state": account.tables + account.held,
+            "buffers": in_flight,
+            f"about {connections.count():,} connections": connections.bytes,
+        }
+        holders["the program and fragmentation"] = max(0, resident - sum(holders.values()))
+        sizes = ", ".join(f"{size >> 20:,} MiB for {name}" for name, size in holders.items())
+        return [
+            Problem(
+                cause="memory-cannot-be-freed",
+                reason=f"the process takes too much memory, and evictions do not free it: {sizes}",
+                action="raise the container's memory limit, or restart the node",
+            )
+        ]
 
     def compact(self) -> bool:
         """Does one step of defragmenting the store. Returns whether there is more to do.

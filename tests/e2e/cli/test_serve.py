@@ -122,7 +122,7 @@ def test_where_there_are_no_control_groups_there_is_no_limit(tmp_path: Path) -> 
 def test_by_default_the_container_is_used_and_its_limit_holds(
     limit: int, buffers: int | None, workers: int
 ) -> None:
-    asked = Settings(workers=workers, max_buffer_memory=buffers and ByteSize(buffers))
+    asked = Settings(workers=workers, max_connections=1_000, max_buffer_memory=buffers and ByteSize(buffers))
     chosen, warning = resolve_max_memory(asked, limit, 64 * GiB)
     assert warning == ""
     needed = process_bytes(chosen) * KERNEL_FACTOR
@@ -135,6 +135,11 @@ def test_each_worker_has_room_for_its_scripts() -> None:
     assert max_memory_for_limit(with_scripts, GiB) < max_memory_for_limit(plain, GiB) - MAX_PROCESS_BYTES
 
 
+def test_each_worker_has_room_for_its_connections() -> None:
+    few, many = (Settings(workers=2, max_connections=count) for count in (1, 1_025))
+    assert process_bytes(many) - process_bytes(few) == 2 * 20 * MiB
+
+
 def test_without_a_limit_the_default_stays() -> None:
     assert resolve_max_memory(Settings(), None, 64 * GiB) == (Settings(), "")
 
@@ -142,7 +147,8 @@ def test_without_a_limit_the_default_stays() -> None:
 def test_a_container_without_room_for_entries_is_refused() -> None:
     with pytest.raises(MemoryTooSmall, match=r"limit \(100 MiB\) must be at least 143 MiB"):
         resolve_max_memory(Settings(), 100 * MiB, 64 * GiB)
-    chosen, _ = resolve_max_memory(Settings(), 143 * MiB, 64 * GiB)
+    chosen, warning = resolve_max_memory(Settings(), 143 * MiB, 64 * GiB)
+    assert "lower max_connections" in warning
     assert chosen.max_memory >= MiB
 
 

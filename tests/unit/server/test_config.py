@@ -161,7 +161,7 @@ def test_every_policy_of_the_store_can_be_set() -> None:
     assert get_args(Settings.model_fields["policy"].annotation) == (*POLICIES, "noeviction")
 
 
-@pytest.mark.parametrize(("files", "most"), [(1, 1), (128, 32), (1_024, 806), (1_048_576, 10_000)])
+@pytest.mark.parametrize(("files", "most"), [(1, 1), (128, 32), (1_024, 806), (1_048_576, 5_120)])
 def test_connections_leave_files_for_the_node(monkeypatch: pytest.MonkeyPatch, files: int, most: int) -> None:
     monkeypatch.setattr("resource.getrlimit", lambda _: (files, files))
     assert Settings().connection_limit == most

@@ -20,14 +20,17 @@ from cacheservice.server.process.background import enforce_memory_limit
 from cacheservice.server.process.memory import (
     MAX_GROWTH,
     SLACK_BYTES,
+    TRIAL,
     WITHHOLD_ABOVE,
+    ConnectionMemory,
     MemoryLimiter,
     NodeBuffers,
     configure_gc,
+    open_files,
     resident_bytes,
 )
 from cacheservice.store import Entry, Store, pack
-from cacheservice.store.account import SMALLEST_SHARE, MemoryAccount
+from cacheservice.store.account import MemoryAccount
 from cacheservice.util.scheduler import Scheduler
 
 MiB = 1 << 20
@@ -116,7 +119,7 @@ async def test_no_entry_goes_for_memory_that_buffers_take(
     buffers = NodeBuffers(64 * MiB, 32 * MiB)
     buffers.of_clients.used = buffers.of_peers.used = 2 * MiB if in_buffers else 0
     scheduler = Scheduler(ManualClock().cpu_ns)
-    keeping = asyncio.create_task(enforce_memory_limit(filled.account, buffers, scheduler))
+    keeping = asyncio.create_task(enforce_memory_limit(filled.keeper, buffers, scheduler))
     while not scheduler.stats:
         await asyncio.sleep(0)
     keeping.cancel()
@@ -137,12 +140,36 @@ def test_nothing_changes_while_nothing_is_written(filled: Filled) -> None:
     assert filled.share == share
 
 
-@pytest.mark.slow
-def test_the_share_never_goes_below_its_bound_and_comes_back(filled: Filled) -> None:
-    for _ in range(50):
+@pytest.mark.parametrize(("allowed", "evicts"), [(4 * MiB, False), (MiB, True)])
+def test_no_entry_goes_for_connections_within_their_budget(
+    filled: Filled, allowed: int, evicts: bool
+) -> None:
+    connections = ConnectionMemory(MiB // 100, allowed, iter([300, 0]).__next__)
+    filled.keeper = MemoryLimiter(filled.account, connections=connections)
+    assert (filled.check(0.74) < 1) is evicts
+    assert (filled.check(0.74) < 1) is evicts, "nor for the holes that they leave"
+
+
+def test_no_entry_goes_for_more_than_all_of_them_take(filled: Filled) -> None:
+    assert filled.check(2) == 1.0
+    [warning] = filled.keeper.warnings(80 * MiB, 2 * MiB)
+    assert "2 MiB for buffers" in warning.reason
+    assert "74 MiB for the program" in warning.reason
+    assert not filled.keeper.warnings(int(TARGET), 0), "it ends even if nothing is written"
+
+
+def test_entries_go_for_as_long_as_the_process_shrinks(filled: Filled) -> None:
+    for _ in range(6):
+        filled.check(filled.share - 0.4)
+    assert filled.share < 0.45
+
+
+def test_evictions_that_free_nothing_stop_and_the_share_comes_back(filled: Filled) -> None:
+    for _ in range(5):
         filled.check(0.5)
-    assert filled.share == pytest.approx(SMALLEST_SHARE, abs=1e-6)
-    for _ in range(100):
+    assert filled.share == pytest.approx(1 - TRIAL, abs=0.01)
+    assert filled.keeper.warnings(int(TARGET) + 2 * MiB, 0)
+    for _ in range(30):
         filled.check(-0.1)
     assert filled.share == 1.0
 
@@ -162,16 +189,18 @@ def test_a_process_whose_memory_follows_its_entries_comes_to_rest(filled: Filled
     assert min(grown[20:]) > 0.95
 
 
-@pytest.mark.slow
 def test_an_entry_larger_than_the_present_limit_is_still_stored(filled: Filled) -> None:
-    for _ in range(50):
-        filled.check(0.5)
+    filled.account.withhold(MAX_BYTES)
     filled.store.set("large", pack(Entry(bytes(MiB), 1, 0)))
     assert filled.store.peek("large", 0) is not None
 
 
 def test_the_system_tells_what_is_resident() -> None:
     assert resident_bytes() > 10 * MiB
+
+
+def test_the_system_tells_how_many_files_are_open() -> None:
+    assert open_files() >= 3
 
 
 def test_pages_of_files_do_not_count(tmp_path: Path) -> None:
