@@ -12,6 +12,7 @@ with `--nodes 2` or more can a node be suspected. A node that grows beyond `--li
 would be.
 The callers have the lowest priority, since they would have machines of their own.
 With `--source` the nodes are another checkout's, for instance an earlier one.
+The rows named "TLS" have sizes of their own, and heed only `--source`; see `memory_accounts`.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ from pydantic import ByteSize, TypeAdapter
 
 from benchmarks.cluster.abusive_callers import CALLERS
 from benchmarks.cluster.abusive_redis_callers import REDIS_CALLERS
+from benchmarks.cluster.memory_accounts import ROWS, Site
 from benchmarks.cluster.overload import meets_goals
 from benchmarks.harness.servers import AS_IN_THE_IMAGE
 from benchmarks.harness.steady_load import print_table, until
@@ -232,6 +234,10 @@ def main() -> None:
     parser.add_argument("--only", default="", help="rows whose name contains this")
     parser.add_argument("--source", default=str(Path.cwd()), help="the checkout whose nodes are served")
     options = parser.parse_args()
+    for name, row in ROWS.items():
+        if options.only in name:
+            with Site(Path(options.source)) as site:
+                print_table({name: row(site)})
     os.sched_setaffinity(0, OF_CALLERS)
     for name in CALLERS:
         if options.only in name:

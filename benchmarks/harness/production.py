@@ -127,6 +127,7 @@ def make_credentials(folder: Path) -> None:
         "ca": "-addext keyUsage=critical,keyCertSign",
         "node": f"{signed}DNS:node,IP:{HOST}",
         "shop": f"{signed}DNS:shop",
+        "site": f"{signed}DNS:site",
     }.items():
         command = f"{request} -subj /CN={name} -keyout {name}.key -out {name}.crt {options}"
         subprocess.run(command.split(), cwd=folder, check=True, capture_output=True)

@@ -259,7 +259,7 @@ def main() -> None:
     parser.add_argument("--only", choices=SERVERS, help="run only this server")
     options = parser.parse_args()
     memory = options.mib * MiB
-    limit = process_bytes(Settings(max_memory=memory)) / MiB
+    limit = process_bytes(Settings(max_memory=memory, max_connections=1)) / MiB
     print(f"| {options.mib:,} MiB | peak resident memory | least share of entries | hit ratio: old | new |")
     print("|---|---:|---:|---:|---:|")
     is_met = True

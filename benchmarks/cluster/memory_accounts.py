@@ -1,0 +1,282 @@
+"""The rows of `abuse` in which connections or small requests could take the memory of entries."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import resource
+import socket
+import ssl
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from functools import partial
+from itertools import count
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from threading import Event
+
+import grpc
+import redis
+
+from benchmarks.harness.production import HOST, Setting, Valkey, make_credentials
+from benchmarks.harness.servers import AS_IN_THE_IMAGE
+from benchmarks.harness.unavailable import BenchmarkImpossible
+from cacheservice import Client, SyncClient, Tls
+from cacheservice.cli.serve import process_bytes
+from cacheservice.errors import CacheServiceError
+from cacheservice.server.config import IDLE_CONNECTION_BYTES, MIN_BUFFER_BYTES, TLS_SESSION_BYTES, Settings
+from cacheservice.testing import NodeProcess
+from cacheservice.v1 import cache_pb2, cache_pb2_grpc
+
+MiB = 1 << 20
+TIMEOUT = 60
+PAGE = os.urandom(100_000)
+FLOOD_SECONDS = 30
+PRODUCTION = """redis_scripts = true
+data_dir = "{folder}"
+[namespaces]
+"@db2" = {{journal = "write", share = 0.2}}
+"@db15" = {{journal = "write", share = 0.2, colocate = true, policy = "noeviction"}}
+"""
+"""The settings of the chart's values-production.yaml."""
+ACCESS = """[nodes]
+certificates = ["node"]
+[applications.shop]
+certificates = ["shop"]
+read = ["shop:"]
+write = ["shop:"]
+max_memory = "4MiB"
+[applications.site]
+certificates = ["site"]
+read = [""]
+write = [""]
+invalidate = [""]
+"""
+Row = dict[str, str]
+
+
+def memory_of(pid: int, field: str = "VmRSS") -> int:
+    """Returns a size from the process's status in bytes, without the files that it maps."""
+    sizes = dict(re.findall(r"(\w+):\s+(\d+) kB", Path(f"/proc/{pid}/status").read_text()))
+    return (int(sizes[field]) - int(sizes["RssFile"])) * 1024
+
+
+class Site(ExitStack):
+    """Nodes and their callers, which end with the context. Only the application "shop" has a quota."""
+
+    def __init__(self, source: Path) -> None:
+        super().__init__()
+        self.source = source
+        self.nodes: list[NodeProcess] = []
+        self.folder = Path(self.enter_context(TemporaryDirectory()))
+        make_credentials(self.folder)
+        (self.folder / "access.toml").write_text(ACCESS)
+        self._context = ssl.create_default_context(cafile=self.folder / "ca.crt")
+        self._context.load_cert_chain(self.folder / "site.crt", self.folder / "site.key")
+
+    def tls(self, name: str = "site") -> Tls:
+        folder = self.folder
+        return Tls(ca=folder / "ca.crt", cert=folder / f"{name}.crt", key=folder / f"{name}.key")
+
+    def start(self, nodes: int, mib: int, config: str = "") -> None:
+        self._settings = Settings(max_memory=mib * MiB, max_connections=1)
+        (self.folder / "config.toml").write_text(config.format(folder=self.folder / "data"))
+        flags = f"--max-memory {mib}MiB --redis-listen {HOST}:0 --default-timeout-seconds {TIMEOUT}"
+        flags += f" --config {self.folder}/config.toml --access-file {self.folder}/access.toml"
+        options = {"tls": self.tls("node"), "source": self.source, "variables": AS_IN_THE_IMAGE}
+        for number in range(nodes):
+            seeds = ("--seeds", self.nodes[0].address if number else "")
+            node = NodeProcess(self.folder, f"n{number}", *flags.split(), *seeds, **options)
+            self.callback(node.kill)
+            self.nodes.append(node)
+            node.wait_ready()
+        self.address = self.nodes[0].address
+        self.redis_port = int(self.nodes[0].redis_url.rpartition(":")[2])
+        self.cache = self.enter_context(SyncClient(self.address, tls=self.tls(), timeout=TIMEOUT))
+
+    def redis(self, name: str = "site") -> redis.Redis:
+        tls = self.tls(name)
+        files = {"ssl_ca_certs": tls.ca, "ssl_certfile": tls.cert, "ssl_keyfile": tls.key}
+        client = redis.Redis(HOST, self.redis_port, ssl=True, socket_timeout=TIMEOUT, retry=None, **files)
+        return self.enter_context(client)
+
+    def fill(self, prefix: str, entries: int, size: int) -> list[str]:
+        keys, value, step = [f"{prefix}:{n}" for n in range(entries)], os.urandom(size), 1_000_000 // size
+        for start in range(0, entries, step):
+            self.cache.set_many(dict.fromkeys(keys[start : start + step], value))
+        return keys
+
+    def present(self, keys: list[str]) -> int:
+        return sum(len(self.cache.get_many(keys[at : at + 100])) for at in range(0, len(keys), 100))
+
+    def connect_redis(self) -> None:
+        """Opens a connection that writes and reads PAGE, and is then idle."""
+        tcp = socket.create_connection((HOST, self.redis_port), TIMEOUT)
+        tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        connection = self.enter_context(self._context.wrap_socket(tcp, server_hostname=HOST))
+        value = b"$%d\r\n%b\r\n" % (len(PAGE), PAGE)
+        connection.sendall(b"*3\r\n$3\r\nSET\r\n$4\r\npage\r\n%bGET page\r\n" % value)
+        with connection.makefile("rb") as replies:
+            if replies.readline() != b"+OK\r\n" or replies.read(len(value)) != value:
+                raise BenchmarkImpossible("a connection was refused")
+
+    def connect_grpc(self) -> None:
+        """The same on the gRPC port."""
+        files = ((self.folder / name).read_bytes() for name in ("ca.crt", "site.key", "site.crt"))
+        options = [("grpc.enable_http_proxy", 0), ("grpc.use_local_subchannel_pool", 1)]
+        channel = grpc.secure_channel(self.address, grpc.ssl_channel_credentials(*files), options)
+        stub = cache_pb2_grpc.CacheServiceStub(self.enter_context(channel))
+        stub.Set(cache_pb2.SetRequest(key="page", value=PAGE), timeout=TIMEOUT)
+        stub.Get(cache_pb2.GetRequest(key="page"), timeout=TIMEOUT)
+
+    def judge(self, figures: Row, is_good: bool, connections: int = 0) -> Row:
+        """Adds the peak of the nodes' memory, its limit with so many connections, and the verdict."""
+        peak = max(memory_of(node.process.pid, "VmHWM") for node in self.nodes if node.is_running)
+        allowed = process_bytes(self._settings) + connections * (IDLE_CONNECTION_BYTES + TLS_SESSION_BYTES)
+        return figures | {
+            "largest size, MiB": f"{peak / MiB:,.0f}",
+            "allowed, MiB": f"{allowed / MiB:,.0f}",
+            "verdict": "PASS" if is_good and peak <= allowed else "FAIL",
+        }
+
+
+def allow_files(number: int) -> None:
+    """Raises the limit on open files, which the servers inherit."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if hard < number:
+        raise BenchmarkImpossible(f"the limit on open files must be at least {number:,}")
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, number), hard))
+
+
+def cost_of_each(pid: int, connect: Callable[[], None]) -> str:
+    """Returns the kB that a connection adds, once the first ones have filled the holes of the heap."""
+    sizes = []
+    for number in (200, 1_000):
+        for _ in range(number):
+            connect()
+        time.sleep(6)  # Valkey shrinks the buffers of idle clients after some seconds.
+        sizes.append(memory_of(pid))
+    return f"{(sizes[1] - sizes[0]) / number / 1_000:.0f}"
+
+
+def one_idle_connection(site: Site) -> Row:
+    allow_files(4_096)
+    site.start(1, 1_024)
+    pid = site.nodes[0].process.pid
+    row = {"Redis port, kB": cost_of_each(pid, site.connect_redis)}
+    row["gRPC port, kB"] = cost_of_each(pid, site.connect_grpc)
+    with socket.create_server((HOST, 0)) as free:
+        site.redis_port = free.getsockname()[1]
+    valkey = site.enter_context(Valkey(Setting(tls=True), site.folder, site.redis_port))
+    valkey.start()
+    valkey.wait()
+    return row | {"Valkey, kB": cost_of_each(valkey.pids[0], site.connect_redis)}
+
+
+def idle_connections(mib: int, config: str, number: int, site: Site) -> Row:
+    """Half of them are on each port. Those of gRPC come last, since a node ends them after a minute."""
+    allow_files(3 * number)
+    site.start(1, mib, config)
+    entries = mib * MiB // 20_000
+    before = site.present(site.fill("before", entries, 20_000))
+    for connect in (site.connect_redis, site.connect_grpc):
+        for _ in range(number // 2):
+            connect()
+    keys = site.fill("after", entries, 20_000)
+    files = len(os.listdir(f"/proc/{site.nodes[0].process.pid}/fd"))
+    kept = site.present(keys) / before
+    return site.judge({"open files": f"{files:,}", "entries kept": f"{kept:.0%}"}, kept >= 0.9, number)
+
+
+def touches(site: Site) -> Row:
+    async def touch() -> list[bool | BaseException]:
+        async with Client(site.address, tls=site.tls(), timeout=TIMEOUT) as cache:
+            return await asyncio.gather(*(cache.touch(key, 600) for _ in range(200)), return_exceptions=True)
+
+    site.start(3, 64)
+    [key] = site.fill("catalog", 1, 1_000_000)
+    failed = sum(result is not True for result in asyncio.run(touch()))
+    return site.judge({"failed": str(failed)}, not failed)
+
+
+def forwarded_mget(site: Site) -> Row:
+    site.start(3, 64)
+    keys = site.fill("large", 30, 1_000_000)
+    before = [memory_of(node.process.pid) for node in site.nodes]
+    try:
+        reply = f"{sum(map(bool, site.redis().mget(keys * 5)))} values"
+    except redis.ResponseError as error:
+        reply = str(error)[:50]
+    peaks = [memory_of(node.process.pid, "VmHWM") for node in site.nodes]
+    growth = max(peak - size for peak, size in zip(peaks, before, strict=True))
+    figures = {"reply": reply, "largest growth, MiB": f"{growth / MiB:.0f}"}
+    return site.judge(figures, growth <= MIN_BUFFER_BYTES)
+
+
+def push(client: redis.Redis, key: str, kilobytes: int) -> None:
+    for _ in range(kilobytes // 100):
+        client.rpush(key, *(os.urandom(1_000) for _ in range(100)))
+
+
+def copies(site: Site) -> Row:
+    site.start(1, 64)
+    keys, shop = site.fill("page", 2_000, 4_000), site.redis("shop")
+    push(shop, "shop:{a}", 3_000)
+    pipeline = shop.pipeline(transaction=False)
+    for number in range(40):
+        pipeline.copy("shop:{a}", f"shop:{{a}}{number}")
+    pipeline.execute(raise_on_error=False)
+    lost = len(keys) - site.present(keys)
+    return site.judge({"entries that others lost": f"{lost:,}"}, not lost)
+
+
+def full_node_stops(site: Site) -> Row:
+    """Two of three nodes stop, so that at least one of them has held the list."""
+    site.start(3, 24)
+    older = site.fill("old", 8_000, 1_500)
+    push(site.redis(), "jobs", 8_500)
+    site.fill("new", 4_000, 1_500)
+    for node in site.nodes[1:]:
+        node.stop()
+    left, pages = site.redis().llen("jobs"), site.present(older)
+    figures = {"elements left of 8,500": f"{left:,}", "older pages left": f"{pages:,}"}
+    return site.judge(figures, left == 8_500 or not pages)
+
+
+def restart_amid_invalidations(site: Site) -> Row:
+    async def invalidate(cache: Client) -> None:
+        while not is_ready.is_set() and time.monotonic() < began + FLOOD_SECONDS:
+            with suppress(CacheServiceError):
+                await cache.invalidate_tag(*[f"{next(numbers):0200}" for _ in range(30)])
+
+    async def flood() -> None:
+        async with Client(site.address, tls=site.tls(), timeout=TIMEOUT) as cache:
+            await asyncio.gather(*(invalidate(cache) for _ in range(8)))
+
+    site.start(3, 16)
+    site.fill("page", 8_000, 1_500)
+    site.nodes[2].stop()
+    numbers, is_ready, began = count(), Event(), time.monotonic()
+    with ThreadPoolExecutor(1) as pool:
+        flooding = pool.submit(asyncio.run, flood())
+        site.nodes[2].restart()
+        seconds = time.monotonic() - began
+        is_ready.set()
+        flooding.result()
+    figures = {"tags": f"{next(numbers):,}", "ready after, s": f"{seconds:.1f}"}
+    return site.judge(figures, seconds < FLOOD_SECONDS)
+
+
+ROWS: dict[str, Callable[[Site], Row]] = {
+    "TLS: an idle connection that has moved 100 kB": one_idle_connection,
+    "TLS: 1,000 idle connections, 128 MiB": partial(idle_connections, 128, "", 1_000),
+    "TLS: 5,000 idle connections, production values": partial(idle_connections, 1_024, PRODUCTION, 5_000),
+    "TLS: 200 touches of 1 MB": touches,
+    "TLS: a large MGET is forwarded": forwarded_mget,
+    "TLS: 40 copies with a quota of 4 MiB": copies,
+    "TLS: a full node stops": full_node_stops,
+    "TLS: a restart amid invalidations": restart_amid_invalidations,
+}
