@@ -137,8 +137,9 @@ def test_every_setting_is_a_value_or_follows_from_the_pod(tool: Tool) -> None:
         ("settings.ttl_jitter=1.5", "ttl_jitter"),
         ("settings.compression=true", "compression"),
         ("readinessProbe.enabled=false", "readinessProbe"),
-        ("resources.limits.memory=1.25Gi", "at least 1536Mi, got 1.25Gi"),
-        ("resources.limits.memory=1536Mi,settings.redis_scripts=true", "at least 1664Mi, got 1536Mi"),
+        ("resources.limits.memory=1.25Gi", "at least 1664Mi, got 1.25Gi"),
+        ("resources.limits.memory=2Gi,tls.enabled=true,settings.max_connections=10240", "at least 2176Mi"),
+        ("resources.limits.memory=1664Mi,settings.redis_scripts=true", "at least 1728Mi, got 1664Mi"),
         ("settings.journal=second", "settings.journal=second needs a volume"),
         ("settings.namespaces.cart.journal=write", "cart.journal=write needs a volume"),
         ("persistence.enabled=true,maxMemory=2Gi", "at least 5120Mi, got 4Gi"),
@@ -177,7 +178,7 @@ def test_values_arrive_whichever_type_helm_gives_them(tool: Tool, tmp_path: Path
 def test_pods_and_the_service_can_be_adjusted(tool: Tool, tmp_path: Path) -> None:
     (tmp_path / "values.yaml").write_text("""
         minReadySeconds: 0
-        resources: {limits: {memory: 1.5Gi, cpu: 2}}
+        resources: {limits: {memory: 2.5Gi, cpu: 2}}
         startupProbe: {failureThreshold: 90}
         livenessProbe: {enabled: false}
         podSecurityContext: {runAsUser: 1000660000, fsGroup: null}
@@ -189,8 +190,8 @@ def test_pods_and_the_service_can_be_adjusted(tool: Tool, tmp_path: Path) -> Non
     validate(made)
     [stateful_set], (pod, container) = of_kind(made, "StatefulSet"), the_pod(made)
     assert stateful_set["spec"]["minReadySeconds"] == 0
-    assert container["resources"]["requests"] == {"cpu": "500m", "memory": "1.5Gi"}
-    assert container["resources"]["limits"] == {"cpu": 2, "memory": "1.5Gi"}
+    assert container["resources"]["requests"] == {"cpu": "500m", "memory": "2.5Gi"}
+    assert container["resources"]["limits"] == {"cpu": 2, "memory": "2.5Gi"}
     assert container["startupProbe"]["failureThreshold"] == 90
     assert "livenessProbe" not in container
     assert pod["spec"]["securityContext"]["runAsUser"] == 1000660000

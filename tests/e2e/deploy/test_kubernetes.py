@@ -11,7 +11,7 @@ import pytest
 
 from cacheservice.cli.serve import resolve_max_memory
 from cacheservice.server.auth.rules import Rules
-from cacheservice.server.config import MiB, Settings
+from cacheservice.server.config import MAX_CONNECTIONS, MiB, Settings
 from cacheservice.server.readiness import LIVENESS, READINESS
 from cacheservice.util.address import split_address
 from tests.e2e.deploy.rendering import (
@@ -155,9 +155,16 @@ def test_the_container_has_memory_for_all_that_a_node_may_take(objects: list[Obj
     resources = the_pod(objects)[1]["resources"]
     assert resources["requests"]["memory"] == resources["limits"]["memory"]
     limit = memory_limit(objects)
-    chosen = settings(objects)
+    tls_cert = variables(objects).get("CACHESERVICE_TLS_CERT")
+    ports = {
+        "tls_cert": tls_cert,
+        "redis_listen": settings(objects).redis_listen,
+        "max_connections": MAX_CONNECTIONS,
+    }
+    chosen = settings(objects).model_copy(update=ports)
     assert resolve_max_memory(chosen, limit, 1 << 50) == (chosen, "")
-    by_default, _ = resolve_max_memory(Settings(max_buffer_memory=chosen.max_buffer_memory), limit, 1 << 50)
+    unsized = Settings(max_buffer_memory=chosen.max_buffer_memory).model_copy(update=ports)
+    by_default, _ = resolve_max_memory(unsized, limit, 1 << 50)
     assert chosen.max_memory <= by_default.max_memory <= chosen.max_memory + 64 * MiB
 
 

@@ -40,7 +40,7 @@ def test_a_peer_gets_credentials_a_right_an_address_and_a_way_through_the_polici
 
 def test_the_memory_limit_includes_the_queues(tool: Tool) -> None:
     made = charted(tool, "--set", f"{PEER},{NETWORK},maxMemory=256MiB,settings.region_queue_bytes=1GiB")
-    assert the_pod(made)[1]["resources"]["limits"]["memory"] == "1600Mi"
+    assert the_pod(made)[1]["resources"]["limits"]["memory"] == "1728Mi"
 
 
 @pytest.mark.parametrize(

@@ -66,7 +66,7 @@ app.kubernetes.io/part-of: {{ .Chart.Name }}
 
 {{/*
 The process's memory bound from docs/operations/memory.md (1.15 times max_memory, 64 MiB, and max_buffer_memory, which is an eighth of
-max_memory or 64 MiB by default; and more for Lua and regions), and a tenth for kernel memory. In MiB, as a multiple of 64.
+max_memory or 64 MiB by default; and more for connections, Lua and regions), and a tenth for kernel memory. In MiB, as a multiple of 64.
 */}}
 {{- define "cacheservice.containerMib" -}}
 {{- $mib := include "cacheservice.mib" .Values.maxMemory | int -}}
@@ -74,7 +74,9 @@ max_memory or 64 MiB by default; and more for Lua and regions), and a tenth for 
 {{- with get .Values.settings "max_buffer_memory" -}}
 {{- $buffers = include "cacheservice.mib" . | int -}}
 {{- end -}}
-{{- $process := addf (mulf $mib 1.15) 64 $buffers -}}
+{{- $connections := get .Values.settings "max_connections" | default 5120 | mulf (ternary 2 1 .Values.redis.enabled) -}}
+{{- $eachKib := ternary 60 20 .Values.tls.enabled | add (eq (get .Values.settings "transport" | toString) "grpcio" | ternary 60 0) -}}
+{{- $process := addf (mulf $mib 1.15) 64 $buffers (divf (mulf $connections $eachKib) 1024) -}}
 {{- if eq (get .Values.settings "redis_scripts" | toString) "true" -}}
 {{- $process = addf $process 96 -}}
 {{- end -}}

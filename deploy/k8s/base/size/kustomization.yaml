@@ -22,6 +22,6 @@ patches:
               - name: cacheservice
                 resources:
                   requests:
-                    memory: 1536Mi
+                    memory: 1664Mi
                   limits:
-                    memory: 1536Mi
+                    memory: 1664Mi

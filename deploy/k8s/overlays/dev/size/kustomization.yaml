@@ -22,6 +22,6 @@ patches:
               - name: cacheservice
                 resources:
                   requests:
-                    memory: 256Mi
+                    memory: 384Mi
                   limits:
-                    memory: 256Mi
+                    memory: 384Mi

@@ -1,0 +1,27 @@
+# Made by deploy/k8s/size.sh 1GiB tls
+apiVersion: kustomize.config.k8s.io/v1alpha1
+kind: Component
+configMapGenerator:
+  - name: cacheservice
+    behavior: merge
+    literals:
+      - CACHESERVICE_MAX_MEMORY=1GiB
+      - CACHESERVICE_DRAIN_SECONDS=260
+      - CACHESERVICE_WARMUP_TIMEOUT_SECONDS=780
+patches:
+  - patch: |
+      apiVersion: apps/v1
+      kind: StatefulSet
+      metadata:
+        name: cacheservice
+      spec:
+        template:
+          spec:
+            terminationGracePeriodSeconds: 290
+            containers:
+              - name: cacheservice
+                resources:
+                  requests:
+                    memory: 1856Mi
+                  limits:
+                    memory: 1856Mi
