@@ -177,14 +177,13 @@ def one_idle_connection(site: Site) -> Row:
 
 
 def idle_connections(mib: int, config: str, number: int, site: Site) -> Row:
-    """Half of them are on each port. Those of gRPC come last, since a node ends them after a minute."""
+    """Only the last 500 are on the gRPC port, where a node ends idle connections after a minute."""
     allow_files(3 * number)
     site.start(1, mib, config)
     entries = mib * MiB // 20_000
     before = site.present(site.fill("before", entries, 20_000))
-    for connect in (site.connect_redis, site.connect_grpc):
-        for _ in range(number // 2):
-            connect()
+    for connect in [site.connect_redis] * (number - 500) + [site.connect_grpc] * 500:
+        connect()
     keys = site.fill("after", entries, 20_000)
     files = len(os.listdir(f"/proc/{site.nodes[0].process.pid}/fd"))
     kept = site.present(keys) / before
