@@ -237,7 +237,7 @@ class MemoryLimiter:
             return 0.0
         return min(evictable, self._unused + TRIAL + GAIN * (self._peak - self._level))
 
-    def warnings(self, resident: int, in_flight: int) -> list[Problem]:
+    def warnings(self, node_id: str, resident: int, in_flight: int) -> list[Problem]:
         """Says what holds the memory of the process, if that is too large and evictions do not help."""
         account, connections = self._account, self._connections
         allowed = MAX_GROWTH * account.max_bytes + self._slack + connections.bytes + in_flight
@@ -254,7 +254,7 @@ class MemoryLimiter:
         return [
             Problem(
                 cause="memory-cannot-be-freed",
-                reason=f"the process takes too much memory, and evictions do not free it: {sizes}",
+                reason=f"{node_id} takes too much memory, and evictions do not free it: {sizes}",
                 action="raise the container's memory limit, or restart the node",
             )
         ]

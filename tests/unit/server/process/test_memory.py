@@ -152,10 +152,10 @@ def test_no_entry_goes_for_connections_within_their_budget(
 
 def test_no_entry_goes_for_more_than_all_of_them_take(filled: Filled) -> None:
     assert filled.check(2) == 1.0
-    [warning] = filled.keeper.warnings(80 * MiB, 2 * MiB)
+    [warning] = filled.keeper.warnings("n1", 80 * MiB, 2 * MiB)
     assert "2 MiB for buffers" in warning.reason
     assert "74 MiB for the program" in warning.reason
-    assert not filled.keeper.warnings(int(TARGET), 0), "it ends even if nothing is written"
+    assert not filled.keeper.warnings("n1", int(TARGET), 0), "it ends even if nothing is written"
 
 
 def test_entries_go_for_as_long_as_the_process_shrinks(filled: Filled) -> None:
@@ -168,7 +168,7 @@ def test_evictions_that_free_nothing_stop_and_the_share_comes_back(filled: Fille
     for _ in range(5):
         filled.check(0.5)
     assert filled.share == pytest.approx(1 - TRIAL, abs=0.01)
-    assert filled.keeper.warnings(int(TARGET) + 2 * MiB, 0)
+    assert filled.keeper.warnings("n1", int(TARGET) + 2 * MiB, 0)
     for _ in range(30):
         filled.check(-0.1)
     assert filled.share == 1.0
