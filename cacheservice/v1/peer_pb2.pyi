@@ -1324,7 +1324,7 @@ class ReplicaEntry(_message.Message):
 
     @_builtins.property
     def collection(self) -> Global___CollectionCopy:
-        """Present: the entry is a collection. `version` is 0 then, and `value` empty."""
+        """Present: the entry is a collection, or a patch. `version` is 0 then, and `value` empty."""
 
     def __init__(
         self,
@@ -1357,19 +1357,22 @@ Global___ReplicaEntry: _TypeAlias = ReplicaEntry  # noqa: Y015
 
 @_typing.final
 class CollectionCopy(_message.Message):
-    """The fields of a replicated entry that are specific to collections."""
+    """The fields of a replicated entry that are specific to collections and patches."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     VERSION_FIELD_NUMBER: _builtins.int
     VALUE_FIELD_NUMBER: _builtins.int
     PATCH_FIELD_NUMBER: _builtins.int
+    IS_VALUE_FIELD_NUMBER: _builtins.int
     version: _builtins.int
     """The version that the primary assigned."""
     value: _builtins.bytes
     """Its packed value, or the summary and deltas of a large one; see cacheservice/node/collections. Empty when there is
     a patch. A receiver that lacks the base of the deltas returns the version 2, and 3 for the rest of their group.
     """
+    is_value: _builtins.bool
+    """With `patch`: the entry is no collection, but a value that was touched."""
     @_builtins.property
     def patch(self) -> Global___ValuePatch:
         """Present: the write as a delta. A receiver without the base version returns its own version, and is then sent
@@ -1382,10 +1385,11 @@ class CollectionCopy(_message.Message):
         version: _builtins.int = ...,
         value: _builtins.bytes = ...,
         patch: Global___ValuePatch | None = ...,
+        is_value: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["patch", b"patch"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["patch", b"patch", "value", b"value", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_value", b"is_value", "patch", b"patch", "value", b"value", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -39,6 +39,8 @@ LATE_PERCENT: Final = 30
 """Share of the replication timeout after which a response counts as late; see cluster/lateness.py."""
 MIN_CHECK_MS: Final = 10
 """Minimum time between two searches for late writes."""
+MIN_AWAITED_BYTES: Final = 16 << 10
+"""Size from which an entry that a replica lacks is sent by one write, while the key's other writes wait."""
 
 
 class _Groups:
@@ -119,6 +121,8 @@ class Replicator:
         self._agreement = agreement
         self._timeout_ms = timeout_ms
         self._writes: dict[_Write, None] = {}
+        self._resent: dict[tuple[str, str], PendingReply[list[int]]] = {}
+        """By replica and key: the request that carries a large entry, because a delta had no base."""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0
 
@@ -154,6 +158,7 @@ class Replicator:
         for key in self._shard.unconfirmed.by_key:
             self.hints.add(key)
         self.in_flight.term_began(self._ownership.term)
+        self._resent.clear()
         for write in list(self._writes):
             write.may_overtake = False
             self._restart(write, is_unbroken)
@@ -392,9 +397,31 @@ class Replicator:
         if again and any(write.changes[row].key in self._shard.unconfirmed.by_key for row in again):
             write.must_restart, again = True, []
         if again:
-            self._send(write, node_id, again, self._states([write.changes[row].key for row in again]))
+            self._send_states(write, node_id, again)
         elif not write.requests:
             self._end_round(write)
+
+    def _send_states(self, write: _Write, node_id: str, rows: list[int]) -> None:
+        """Sends whole entries in place of deltas. If one is on its way, repeats the deltas after it."""
+        keys = [write.changes[row].key for row in rows]
+        for key in keys:
+            if write.groups is None and (earlier := self._resent.get((node_id, key))) is not None:
+                write.requests[node_id] = earlier
+                earlier.future.add_done_callback(partial(self._repeat, write, node_id, rows, earlier))
+                return
+        states = self._states(keys)
+        self._send(write, node_id, rows, states)
+        request = write.requests.get(node_id)
+        for state in states:
+            if request is not None and state.size >= MIN_AWAITED_BYTES:
+                self._resent[node_id, state.key] = request
+                request.future.add_done_callback(partial(self._resent.pop, (node_id, state.key)))
+
+    def _repeat(
+        self, write: _Write, node_id: str, rows: list[int], earlier: PendingReply[list[int]], _: object
+    ) -> None:
+        if write.requests.get(node_id) is earlier:
+            self._send(write, node_id, rows, _message(write, rows))
 
     def _count_acks(
         self, write: _Write, node_id: str, rows: list[int], changes: Sequence[Change], versions: list[int]
@@ -437,15 +464,19 @@ class Replicator:
     def _states(self, keys: list[str]) -> list[Change]:
         """Returns the keys' states for one message.
 
-        A state that does not fit is sent as a CHECK. If the replica lacks it, the next message carries it.
+        A state that does not fit, or is large and repeated, is sent as a CHECK. If the replica lacks it, the
+        next message carries it.
         """
         room = self._shard.max_response_bytes - sum([len(key.encode()) for key in keys])
         states: list[Change] = []
+        seen: set[str] = set()
         for key in keys:
             state = merging.confirmation(self._shard, key)
             check, state.delta = state.delta, None
-            room -= state.size
-            states.append(check if check is not None and room < 0 and states else state)
+            room -= 0 if key in seen else state.size
+            states.append(check if check is not None and (key in seen or (room < 0 and states)) else state)
+            if state.size >= MIN_AWAITED_BYTES:
+                seen.add(key)
         return states
 
     def _not_durable(self, write: _Write, row: int, node_id: str) -> None:

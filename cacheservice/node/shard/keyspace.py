@@ -55,6 +55,11 @@ class Item:
         contents = large_in(self.data)
         return len(self.data) + (0 if contents is None else contents.pending_bytes)
 
+    @property
+    def has_stored_value(self) -> bool:
+        """Whether `data` is still the stored entry. A new value has no header before it."""
+        return self.start > 0 and self.kind != ""
+
     def has_expiring_fields(self) -> bool:
         return self.kind == "hash" and has_expiring_fields(self.data, start_of(self.data, self.start))
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from typing import Final
 
 from cacheservice.errors import (
     CacheServiceError,
@@ -39,6 +40,9 @@ from cacheservice.store import (
 )
 
 _log = logging.getLogger(__name__)
+
+MIN_TOUCH_BYTES: Final = 1_024
+"""Size of an entry from which a touch travels as a patch. Smaller entries are cheaper to encode whole."""
 
 
 def merge(shard: Shard, change: Change, *, cold: bool = False) -> int:
@@ -131,8 +135,14 @@ def _merge(shard: Shard, change: Change, now: int, has_range_tombstones: bool, c
         return version
     if current is None and (written := shard.completions.recorded_version(key)) > version:
         return written
-    if is_collection(packed):
-        return _merge_collection(shard, change, packed, current, cold)
+    if change.patch is not None:
+        patched = None if current is None else _patched(shard, change.patch, packed, current)
+        if patched is None:
+            # The patch's base is missing. The old version makes the sender send the whole entry.
+            return 0 if current is None else version_of(current)
+        packed = patched
+    elif is_collection(packed):
+        return _merge_collection(shard, change, packed, cold)
     return _store(shard, change, packed, cold, None)
 
 
@@ -166,13 +176,7 @@ def _merge_invalidated(shard: Shard, change: Change, current: bytes | None) -> i
     return 0 if change.packed is not None and shard.namespaces.of(key).evicts else version
 
 
-def _merge_collection(shard: Shard, change: Change, sent: Packed, current: bytes | None, cold: bool) -> int:
-    if change.patch is not None:
-        packed = None if current is None else _patched(change.patch, sent, current)
-        if packed is None:
-            # The patch's base is missing. The old version makes the sender send the whole entry.
-            return 0 if current is None else version_of(current)
-        return _store(shard, change, packed, cold, None)
+def _merge_collection(shard: Shard, change: Change, sent: Packed, cold: bool) -> int:
     start = summary_start(sent)
     try:
         packed = large.rebuilt(shard, change.key, sent, start) if start else sent
@@ -296,9 +300,28 @@ def with_completions(shard: Shard, changes: list[Change]) -> list[Change]:
     return changes
 
 
-def _patched(patch: Patch, head: bytes, current: bytes) -> Packed | None:
+def as_touch(shard: Shard, change: Change, base: int) -> Change:
+    """Returns a change that has kept the value of version `base` as a patch, where that pays.
+
+    The patch is no `delta` of the whole change, or each touch in flight would hold a copy of the value.
+    A key of an unconfirmed transaction only travels whole.
+    """
+    is_patch = shard.makes_deltas and change.size >= MIN_TOUCH_BYTES
+    packed = change.packed if is_patch and change.key not in shard.unconfirmed.by_key else None
+    if packed is None or summary_start(packed):
+        return change
+    start = value_start(packed)
+    patch = Patch(base, [(0, len(packed) - start)], [b""])
+    return Change(change.key, change.version, Packed(packed[:start]), patch)
+
+
+def _patched(shard: Shard, patch: Patch, head: bytes, current: bytes) -> Packed | None:
     """Applies a patch to the `current` entry, under the new header `head`; None if its base differs."""
-    if version_of(current) != patch.base or not is_collection(current) or large_in(current) is not None:
+    if (
+        version_of(current) != patch.base
+        or is_collection(current) != is_collection(head)
+        or large_in(current) is not None
+    ):
         return None
-    patched = patch.applied(head, memoryview(current)[value_start(current) :])
+    patched = patch.applied(head, memoryview(shard.compression.decompress(current))[value_start(current) :])
     return None if patched is None else Packed(patched)

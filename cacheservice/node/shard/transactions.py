@@ -228,7 +228,9 @@ def _store(
             # A replica that cannot use a patch would lack a part of the transaction until it is resent.
             is_alone = shard.makes_deltas and len(operation.keys) == 1
             delta = _delta(shard, key, staged[key], entries[key], now) if is_alone else None
-            changes.append(Change(key, version, shard.put(key, version, entries[key]), delta=delta))
+            base = shard.stored_version(key) if is_alone and staged[key].has_stored_value else 0
+            change = Change(key, version, shard.put(key, version, entries[key]), delta=delta)
+            changes.append(merging.as_touch(shard, change, base) if base else change)
         elif key in staged:
             shard.remove(key, version, Deleter.CLIENT)
             changes.append(Change(key, version, None))

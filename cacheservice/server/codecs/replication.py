@@ -317,6 +317,9 @@ def _fill_entry(message: peer_pb2.ReplicaEntry, change: Change, now: int) -> Non
         return
     if entry.collection:
         _fill_collection(message.collection, change, entry.value)
+    elif change.patch is not None:
+        _fill_collection(message.collection, change, b"")
+        message.collection.is_value = True
     else:
         message.version, message.value = change.version, entry.value
     if entry.expires:
@@ -371,7 +374,7 @@ def _entry_from_proto(replica: peer_pb2.ReplicaEntry, now: int) -> Change:
         absent=replica.absent,
         provisional=replica.provisional,
         source_version=replica.source_version,
-        collection=is_collection,
+        collection=is_collection and not replica.collection.is_value,
     )
     change = Change.of(replica.key, entry)
     if is_collection and replica.collection.HasField("patch"):
