@@ -1207,6 +1207,7 @@ class StageRequest(_message.Message):
     PART_FIELD_NUMBER: _builtins.int
     SIZE_FIELD_NUMBER: _builtins.int
     IF_ROOM_FIELD_NUMBER: _builtins.int
+    COLDER_BELOW_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key."""
     part: _builtins.bytes
@@ -1215,6 +1216,8 @@ class StageRequest(_message.Message):
     """Bytes of memory that the whole collection takes."""
     if_room: _builtins.bool
     """True: the receiver must not evict entries for it."""
+    colder_below: _builtins.int
+    """With `if_room`: the key's next primary may still evict cold entries below this version."""
     def __init__(
         self,
         *,
@@ -1222,10 +1225,11 @@ class StageRequest(_message.Message):
         part: _builtins.bytes = ...,
         size: _builtins.int = ...,
         if_room: _builtins.bool = ...,
+        colder_below: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["if_room", b"if_room", "key", b"key", "part", b"part", "size", b"size"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["colder_below", b"colder_below", "if_room", b"if_room", "key", b"key", "part", b"part", "size", b"size"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

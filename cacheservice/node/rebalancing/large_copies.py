@@ -20,6 +20,7 @@ from cacheservice.node.collections.large import Delta, Summary, encode_deltas
 from cacheservice.node.collections.parts import CopyProgress
 from cacheservice.node.collections.stored import summary_start
 from cacheservice.node.operations import ABSENCE, Change
+from cacheservice.node.rebalancing.colder import colder_below
 from cacheservice.node.rebalancing.pacer import Pacer
 from cacheservice.node.rebalancing.refusals import Refusals
 from cacheservice.node.shard import large, merging
@@ -51,6 +52,7 @@ class _Copy:
         self.node_id = node_id
         self.key = key
         self.if_room = if_room
+        self.colder_below = 0
         self.state = _State.ASKING
         self.base = 0
         """A revision that the node has, if the next change must bring all deltas since then."""
@@ -248,6 +250,7 @@ class LargeCopies:
             self._wake(copy)
         progress = CopyProgress()
         async with self._turns:
+            copy.colder_below = colder_below(shard, copy.key) if copy.if_room else 0
             while not progress.is_complete:
                 if (current := large.stored(shard, copy.key)) is None:
                     return 0
@@ -270,7 +273,13 @@ class LargeCopies:
         timeout_ms = timeout_for_size_ms(TIMEOUT_MS, len(part))
         try:
             return await self._transport.stage(
-                copy.node_id, copy.key, part, size=size, if_room=copy.if_room, timeout_ms=timeout_ms
+                copy.node_id,
+                copy.key,
+                part,
+                size=size,
+                if_room=copy.if_room,
+                timeout_ms=timeout_ms,
+                colder_below=copy.colder_below,
             )
         except PeerUnreachable:
             if attempts == 1 or copy.node_id not in self._ownership.configuration.members:

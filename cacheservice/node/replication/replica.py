@@ -11,6 +11,7 @@ from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.deferred import MaybeDeferred
 from cacheservice.node.observer import CommitObserver
 from cacheservice.node.operations import ABSENCE, CHECK, UNRESOLVED, WRITE, Change, bytes_in, contents_in
+from cacheservice.node.rebalancing.colder import LARGE_BYTES, displace_colder
 from cacheservice.node.rebalancing.hints import Hints
 from cacheservice.node.rebalancing.plan import KEYS_PER_STEP
 from cacheservice.node.rebalancing.spare_replicas import SpareReplicas
@@ -234,6 +235,7 @@ class Replica:
         """Stores entries from another node's handoff; returns each key's version afterwards, 0 if refused.
 
         With `if_room`, or if this node will not be the key's primary, an entry evicts only spare replicas.
+        See colder.py for large entries.
         Outside a handoff, it evicts nothing with `if_room`, and otherwise the coldest entries.
         The store prepares for `sender_entries` entries.
         """
@@ -253,7 +255,9 @@ class Replica:
         self._shard.copies_dropped += versions.count(0)
         return self._shard.disk.when_durable(keys, versions, timeout_ms, _reject_not_durable, is_handoff=True)
 
-    def stage(self, key: str, part: bytes, sender: str, *, size: int, if_room: bool) -> list[int] | None:
+    def stage(
+        self, key: str, part: bytes, sender: str, *, size: int, if_room: bool, colder_below: int
+    ) -> list[int] | None:
         """Keeps a part of a large collection until all have come; see `Transport.stage`.
 
         Raises InvalidArgument if the part is damaged.
@@ -264,6 +268,8 @@ class Replica:
         is_first = bool(part) and self._shard.staging.get(key, sender) is None
         if is_first and current.is_moving:
             self._make_room(key, size, is_hot=evicts)
+            if not evicts and self._may_displace(key):
+                displace_colder(self._shard, key, size, colder_below)
         revisions = large.stage(self._shard, key, sender, part, size, evicts=evicts)
         self._shard.copies_dropped += revisions is None
         return revisions
@@ -272,6 +278,17 @@ class Replica:
         """Drops spare replicas to fit an entry that is hot, or of which this node will be the primary."""
         if (is_hot and self._shard.part(key).evicts) or self._is_next_primary(key):
             self._spare_replicas.make_room(key, size)
+
+    def _may_displace(self, key: str) -> bool:
+        """Whether a large entry may evict colder ones: a handoff brings the copy that will be read."""
+        is_moving = self._ownership.configuration.is_moving
+        return is_moving and self._is_next_primary(key) and not self._shard.namespaces.awaits_disk(key)
+
+    def _is_large(self, change: Change) -> bool:
+        return change.size >= LARGE_BYTES or self._is_staged(change.key)
+
+    def _is_staged(self, key: str) -> bool:
+        return self._shard.staging.bytes > 0 and len(self._shard.staging.all_of(key)) > 0
 
     def _is_next_primary(self, key: str) -> bool:
         return self._ownership.holders(key).targets[:1] == [self._node_id]
@@ -283,7 +300,8 @@ class Replica:
 
         See `accept_handoff` for `if_room`. `is_drain` means that the sender is leaving.
         """
-        if not self._has_room(changes) or self._spare_replicas.are_refused(""):
+        has_large = if_room and any(map(self._is_large, changes))
+        if has_large or not self._has_room(changes) or self._spare_replicas.are_refused(""):
             return [self._accept_one(change, if_room=if_room, is_drain=is_drain) for change in changes]
         return merging.merge_many(self._shard, changes, cold=if_room)
 
@@ -325,7 +343,14 @@ class Replica:
         is_primary = self._is_next_primary(key)
         if not is_primary and self._spare_replicas.are_refused(key):
             return 0
-        self._make_room(key, len(packed) + contents_in((change,)), is_hot=not if_room)
+        size = len(packed) + contents_in((change,))
+        self._make_room(key, size, is_hot=not if_room)
+        if if_room and self._is_large(change) and self._may_displace(key):
+            # It must not be the next victim while colder entries stay. Staged parts have their room already.
+            has_colder = displace_colder(shard, key, size, change.version)
+            return merging.accept_handoff(
+                shard, change, if_room=not self._is_staged(key), cold=not has_colder
+            )
         return merging.accept_handoff(self._shard, change, if_room=if_room or not is_primary, cold=if_room)
 
 
