@@ -75,6 +75,10 @@ class Readiness:
             _log.warning("reporting ready after %g s, although %s", seconds, self._reason())
         self._health.set({READINESS: True})
 
+    def waits_for(self) -> str:
+        """Returns why a node that serves is not ready yet; "" for any other node."""
+        return self._reason() if self._health.serving[""] and not self._health.is_ready() else ""
+
     def mark_leaving(self) -> None:
         """Reports that clients should use other nodes. Calls that still arrive are served."""
         self._health.set({READINESS: False, **dict.fromkeys(self._serving, False)})

@@ -49,6 +49,7 @@ def facts_of(node: Node, starting: str | None = None, name_of: Callable[[str], s
         node.peers.view,
         ownership.configuration,
         starting,
+        refuses_in_doubt=node.replica.refuses_in_doubt,
         is_member=ownership.joined > 0,
         has_read_lease=ownership.is_serving(),
         has_quorum=agreement.has_quorum,
@@ -79,8 +80,8 @@ def facts_of(node: Node, starting: str | None = None, name_of: Callable[[str], s
 class NodeStatus:
     """Reports the node's availability, and logs its changes while `run` runs in the background.
 
-    `starting` describes what a starting node waits for. `process_warnings` returns the warnings about ports
-    and memory, which are not logged here.
+    `starting` describes what a starting node waits for, and `not_ready` what it waits for once it serves.
+    `process_warnings` returns the warnings about ports and memory, which are not logged here.
     """
 
     def __init__(
@@ -90,6 +91,7 @@ class NodeStatus:
         gossip: Gossip,
         clock: Clock,
         starting: Callable[[], str | None],
+        not_ready: Callable[[], str],
         process_warnings: Callable[[], Iterable[pb.Problem]],
     ) -> None:
         self._settings = settings
@@ -97,6 +99,7 @@ class NodeStatus:
         self._gossip = gossip
         self._clock = clock
         self._starting = starting
+        self._not_ready = not_ready
         self._process_warnings = process_warnings
         self._debouncer = Debouncer()
         self._facts: Facts | None = None
@@ -104,7 +107,7 @@ class NodeStatus:
 
     def current(self) -> Availability:
         facts = facts_of(self._node, self._starting(), self._name_of)
-        facts = replace(facts, missing_pods=self._missing_pods())
+        facts = replace(facts, missing_pods=self._missing_pods(), not_ready=self._not_ready())
         if facts != self._facts:  # While a node is away, an assessment walks the whole ring.
             self._facts, self._assessed = facts, assess(facts)
         return self._debouncer.lasting(self._assessed, self._clock.now_ms())
@@ -161,7 +164,7 @@ class NodeStatus:
         if warning.cause is Cause.CRITICAL_DOMAIN:
             return served_ms >= START_MS
         if warning.cause is not Cause.MISSING_REPLICAS:
-            return warning.cause is not Cause.FEW_NODES
+            return warning.cause not in (Cause.FEW_NODES, Cause.STARTING)  # `Readiness` logs the latter.
         settings = self._settings
         is_standalone = (
             len(self._gossip.members) == 1

@@ -8,11 +8,13 @@ from typing import Any
 
 import pytest
 
+from cacheservice.node.cluster.availability import Cause, assess
 from cacheservice.node.operations import Delete, Set, Touch
 from cacheservice.node.shard import writing
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.shard.source_versions import JOIN_MS
 from cacheservice.node.shard.tombstones import DOUBT_MS, RangeKind, RangeTombstone
+from cacheservice.server.status import facts_of
 from tests.simulation.history import TwoLoaders
 from tests.simulation.marks import in_simulation
 from tests.simulation.test_consistency import tell
@@ -93,9 +95,11 @@ def test_entries_that_must_be_kept_move_during_a_flood_and_none_is_lost(policy: 
         cluster.add("n4")
         for _ in range(5):
             await asyncio.sleep(0.3)
-            await flood(cluster)
+            await invalidate(cluster, RangeKind.TAG, *(f"t{number}" for number in range(12)))
+        assert assess(facts_of(cluster.nodes["n4"])).warns_of(Cause.INVALIDATIONS)
         await asyncio.sleep(DOUBT_MS / 1_000)
         await cluster.settle()
+        assert not assess(facts_of(cluster.nodes["n4"])).warns_of(Cause.INVALIDATIONS)
         assert await cluster.values("n4", keys) == [b"v"] * len(keys)
         assert min(len(cluster.holders(key)) for key in keys) >= 2
 
@@ -159,3 +163,26 @@ def test_promises_hold(kind: str, seed: int) -> None:
     for violation in violations:
         if not isinstance(violation, TwoLoaders):
             raise violation
+
+
+@pytest.mark.parametrize("policy", ["strict", "journaled"])
+@pytest.mark.parametrize("kind", [RangeKind.TAG, RangeKind.PREFIX])
+def test_a_restarted_node_gets_its_entries_while_other_keys_are_invalidated(
+    policy: str, kind: RangeKind
+) -> None:
+    async def story() -> None:
+        cluster = await Cluster(namespaces=Namespaces(DEFAULT, {"s": POLICIES[policy]})).start()
+        keys = keys_owned_by("n3", prefix="s:")[:5]
+        await cluster.execute("n1", *(Set(key, b"v", tags=("user:1",)) for key in keys))
+        cluster.crash("n3")
+        node = cluster.add("n3")
+        for turn in range(100):
+            await invalidate(cluster, kind, *(f"page:{turn}-{each}" for each in range(8)))
+            await asyncio.sleep(0.1)
+            if node.is_balanced:
+                break
+        assert node.is_balanced
+        assert node.shard.range_tombstones.has_doubts()
+        assert await cluster.values("n3", keys) == [b"v"] * len(keys)
+
+    run(story())

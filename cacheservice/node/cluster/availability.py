@@ -40,6 +40,7 @@ class Cause(StrEnum):
     MINORITY = "a-minority-serves"
     DOWN = "a-node-is-down"
     EXCLUDED = "a-node-is-excluded"
+    INVALIDATIONS = "invalidations-hold-up-a-node"
     BRAKING = "the-brake-limits-loads"
     NAMESPACE_FULL = "a-namespace-is-full"
     EVICTED = "a-database-has-lost-entries"
@@ -107,6 +108,9 @@ class Facts:
     configuration: Configuration = field(default_factory=Configuration)
     starting: str | None = None
     """What a starting node waits for, perhaps with the remedy as further sentences; None after its start."""
+    not_ready: str = ""
+    """What a node that already serves waits for before it is ready."""
+    refuses_in_doubt: bool = False
     is_member: bool = True
     has_read_lease: bool = True
     has_quorum: bool = True
@@ -349,6 +353,7 @@ def _warnings(facts: Facts, blamed: set[str], risks: Sequence[Problem]) -> Itera
         yield _failing_disks(failing)
     if excluded := in_ring - current.members - down - facts.failing_disks:
         yield _excluded(excluded, excluded & facts.slow_nodes)
+    yield from _waiting(facts)
     if facts.braking:
         yield Problem(
             Cause.BRAKING,
@@ -365,6 +370,22 @@ def _warnings(facts: Facts, blamed: set[str], risks: Sequence[Problem]) -> Itera
             if facts.node_id in view.active
             else f"{facts.node_id} has left the cluster",
             f"wait: {facts.node_id} can be stopped once it has left",
+        )
+
+
+def _waiting(facts: Facts) -> Iterator[Problem]:
+    if facts.refuses_in_doubt:
+        yield Problem(
+            Cause.INVALIDATIONS,
+            f"{facts.node_id} waits for journaled, strict or noeviction entries: "
+            "it gets more invalidations that may cover them than its fences can remember",
+            "pause the invalidations until it has caught up, or raise max_memory",
+        )
+    elif facts.not_ready:
+        yield Problem(
+            Cause.STARTING,
+            f"{facts.node_id} is not ready yet: {facts.not_ready}",
+            "wait: stop no other node until the handoff has ended",
         )
 
 

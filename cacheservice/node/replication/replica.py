@@ -20,6 +20,7 @@ from cacheservice.node.shard import large, merging, transactions
 from cacheservice.node.shard.disk.disk import NOT_DURABLE
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
+from cacheservice.node.shard.tombstones import DOUBT_MS
 from cacheservice.store import source_version_of
 
 LARGEST_OVERHEAD = 4_096
@@ -57,6 +58,12 @@ class Replica:
         self._spare_replicas = spare_replicas
         self._has_offers = has_offers
         self._replicator = replicator
+        self._refused_until = shard.clock.now_ms()
+
+    @property
+    def refuses_in_doubt(self) -> bool:
+        """Whether this node has lately refused entries that an evicted range tombstone may cover."""
+        return self._shard.clock.now_ms() < self._refused_until and self._shard.range_tombstones.has_doubts()
 
     def apply_replicated(
         self, changes: Sequence[Change], sender: str, term: int, timeout_ms: int
@@ -108,6 +115,7 @@ class Replica:
             ):
                 policy = shard.namespaces.of(key)
                 if policy.journal or not policy.evicts or policy.guarantee is not Guarantee.VOLATILE:
+                    self._refused_until = shard.clock.now_ms() + DOUBT_MS
                     raise NotReady("this node gets more invalidations than it can remember; raise max_memory")
                 certain[row] = change.with_entry(None)
                 certain[row].kind = ABSENCE
