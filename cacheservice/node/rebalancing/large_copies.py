@@ -48,9 +48,10 @@ class _State(Enum):
 class _Copy:
     """One collection on its way to one node."""
 
-    def __init__(self, node_id: str, key: str, *, if_room: bool) -> None:
+    def __init__(self, node_id: str, key: str, term: int, *, if_room: bool) -> None:
         self.node_id = node_id
         self.key = key
+        self.term = term
         self.if_room = if_room
         self.colder_below = 0
         self.state = _State.ASKING
@@ -180,12 +181,18 @@ class LargeCopies:
 
     def _copy(self, node_id: str, key: str, *, if_room: bool) -> _Copy:
         copy = earlier = self.lacking.get((node_id, key))
-        may_evict_now = copy is not None and copy.state is _State.REFUSED and copy.if_room and not if_room
+        may_evict_now = copy is not None and self._is_refusal_obsolete(copy, if_room=if_room)
         if copy is None or copy.state is _State.INSTALLING or may_evict_now:
-            copy = self.lacking[node_id, key] = _Copy(node_id, key, if_room=if_room)
+            copy = self.lacking[node_id, key] = _Copy(node_id, key, self._ownership.term, if_room=if_room)
             copy.base = 0 if earlier is None else earlier.base
             self._copies[copy] = asyncio.create_task(self._run(copy))
         return copy
+
+    def _is_refusal_obsolete(self, copy: _Copy, *, if_room: bool) -> bool:
+        """Whether a node without free room may make some now. In a new term, it may be the next primary."""
+        # The copy of a strict key keeps trying by itself.
+        is_new_term = copy.term != self._ownership.term and not self._ownership.is_strict(copy.key)
+        return copy.state is _State.REFUSED and copy.if_room and (is_new_term or not if_room)
 
     def _wake(self, copy: _Copy) -> None:
         for resend in copy.waiters:
