@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from cacheservice.node.cluster import availability
 from cacheservice.server import status
 from cacheservice.server.app import NodeServer
 from cacheservice.server.config import Settings
@@ -102,3 +103,18 @@ async def test_a_drained_node_says_so(stack: AsyncExitStack) -> None:
     _, second = await two_settled(stack)
     await second.drain(20)
     assert "n2 has left the cluster" in [each.reason for each in (await status_of(stack, second)).warnings]
+
+
+async def test_a_node_that_serves_says_why_it_is_not_ready(
+    stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(availability, "DEBOUNCE_MS", 0)
+    monkeypatch.setattr(NodeServer, "_pending_handoffs", lambda _: "n2 may have entries for this node")
+    given: dict[str, Any] = {"listen": "127.0.0.1:0", "http_listen": "127.0.0.1:0"}
+    server = NodeServer(Settings(node_id="n1", **given))
+    await server.start()
+    stack.push_async_callback(server.stop)
+    await server.join()
+    await until(lambda: server.has_stable_ring(1))
+    reasons = [each.reason for each in (await status_of(stack, server)).warnings]
+    assert "n1 is not ready yet: n2 may have entries for this node" in reasons

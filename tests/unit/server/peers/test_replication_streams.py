@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from cacheservice.clock import ManualClock
 from cacheservice.errors import CacheServiceError, NotReady, Unavailable
+from cacheservice.node.collections.edit import Patch
 from cacheservice.node.operations import Change
 from cacheservice.server.codecs import replication
 from cacheservice.server.codecs.decode import Bounds
@@ -128,3 +129,11 @@ async def test_large_values_are_sent_without_a_copy() -> None:
     arrived: list[Any] = replication.from_proto(copies, now, Bounds(MiB, 2))
     assert [(each.key, each.packed) for each in arrived] == [(each.key, each.packed) for each in changes]
     assert any(isinstance(part, memoryview) and part.obj is changes[0].packed for part in link.call.parts)
+
+
+async def test_a_touched_value_arrives_as_a_patch_of_a_value() -> None:
+    link = Link()
+    link.send([Change("k", 2, pack(Entry(b"", 2, link.clock.now_ms())), Patch(1, [(0, 2_000)], [b""]))])
+    [arrived] = link.answer() or []
+    assert arrived.patch is not None
+    assert (arrived.patch.base, arrived.patch.spans) == (1, [(0, 2_000)])
