@@ -273,12 +273,14 @@ class Replica:
         current, evicts = self._ownership.configuration, not if_room
         if current.is_moving and self._shard.namespaces.awaits_disk(key):
             evicts = self._may_evict_for_durable(key, is_drain=not current.is_in_target(sender))
-        is_first = bool(part) and self._shard.staging.get(key, sender) is None
-        if is_first and current.is_moving:
-            self._make_room(key, size, is_hot=evicts)
+
+        def make_room() -> None:
+            if current.is_moving:
+                self._make_room(key, size, is_hot=evicts)
             if not evicts and self._may_displace(key):
                 displace_colder(self._shard, key, size, colder_below)
-        revisions = large.stage(self._shard, key, sender, part, size, evicts=evicts)
+
+        revisions = large.stage(self._shard, key, sender, part, size, evicts=evicts, make_room=make_room)
         self._shard.copies_dropped += revisions is None
         return revisions
 

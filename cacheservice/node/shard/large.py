@@ -6,7 +6,7 @@ write, or with none, which only a node that has the same revision can use. See d
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from cacheservice.errors import InvalidArgument, NamespaceFull, format_key
@@ -128,10 +128,20 @@ def comparable_value(packed: Packed) -> bytes:
     return (without_deltas(packed, start) if start else packed)[value_start(packed) :]
 
 
-def stage(shard: Shard, key: str, sender: str, part: bytes, size: int, *, evicts: bool) -> list[int] | None:
+def stage(
+    shard: Shard,
+    key: str,
+    sender: str,
+    part: bytes,
+    size: int,
+    *,
+    evicts: bool,
+    make_room: Callable[[], None],
+) -> list[int] | None:
     """Adds a part to the collection that `sender` is sending; see `Transport.stage` for the result.
 
     Returns None if there is no room for the `size` bytes of the whole collection. Raises InvalidArgument.
+    Calls `make_room` for a first part, also if the sender starts again.
     """
     staged, store = shard.staging.get(key, sender), shard.part(key)
     try:
@@ -139,6 +149,7 @@ def stage(shard: Shard, key: str, sender: str, part: bytes, size: int, *, evicts
         if deltas and not deltas[0].base:
             shard.staging.drop(key, sender)
             staged = Large(0)
+            make_room()
             if size > store.limit + store.credit - (0 if evicts and store.evicts else store.bytes):
                 return None
         if deltas and staged is not None and staged.revision == deltas[0].base:
