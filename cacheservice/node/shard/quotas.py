@@ -10,6 +10,7 @@ from typing import NamedTuple
 from cacheservice.clock import Clock
 from cacheservice.errors import NamespaceFull, format_key
 from cacheservice.node.shard.namespaces import Namespaces
+from cacheservice.node.shard.quota_ledger import QuotaLedger
 from cacheservice.store import PartitionedStore, Store
 from cacheservice.store.bounds import BYTES_PER_STEP, EVICTIONS_PER_STEP
 from cacheservice.util.scheduler import Scheduler
@@ -43,6 +44,8 @@ class QuotaUsage:
         """Bytes of unfinished uploads and exports, by account; see `Store.set_aside`."""
         self.kept: dict[Quota, int] = {}
         """Bytes of the entries in `noeviction` namespaces, when they were last measured."""
+        self.ledgers: list[QuotaLedger] = []
+        """One for each quota. The list is changed in place, because the shard shares it."""
 
     def limit_of(self, account: str) -> int:
         """Returns the account's quota in bytes; 0 if it has none."""
@@ -55,14 +58,20 @@ class QuotaUsage:
     def check_growth(self, key: str) -> None:
         """Raises NamespaceFull if the key, whose namespace does not evict, is under an exhausted quota."""
         for quota, size in self.kept.items():
-            is_under = size >= quota.max_bytes and key.startswith(quota.prefixes)
-            if is_under and not self.namespaces.of(key).is_strict:
-                raise NamespaceFull(
-                    f"{format_key(key)} needs more memory, but {quota.application} has {size:,} bytes in "
-                    "namespaces that never evict: delete entries, or raise its max_memory in the access file",
-                    field="value",
-                    bound=f"at most {quota.max_bytes} bytes for the application",
-                )
+            if size >= quota.max_bytes and key.startswith(quota.prefixes):
+                self._refuse_unless_strict(key, quota, size)
+        for ledger in self.ledgers:
+            if key.startswith(ledger.prefixes) and (size := ledger.kept_beyond_quota()):
+                self._refuse_unless_strict(key, ledger, size)
+
+    def _refuse_unless_strict(self, key: str, quota: Quota | QuotaLedger, size: int) -> None:
+        if not self.namespaces.of(key).is_strict:
+            raise NamespaceFull(
+                f"{format_key(key)} needs more memory, but {quota.application} has {size:,} bytes in "
+                "namespaces that never evict: delete entries, or raise its max_memory in the access file",
+                field="value",
+                bound=f"at most {quota.max_bytes} bytes for the application",
+            )
 
 
 def _no_quotas() -> Sequence[Quota]:
@@ -80,9 +89,9 @@ class _Due(NamedTuple):
 
 
 class Quotas:
-    """Enforces quotas in the background, so that reads and writes need not know of them.
+    """Enforces quotas in the background, so that reads and small writes need not know of them.
 
-    Where entries can be evicted, writes are never refused: that would leave outdated values in the cache. An
+    Where entries can be evicted, writes are not refused: that would leave outdated values in the cache. An
     application's entries are evicted until they and its `QuotaUsage` fit. Strict entries are exempt.
     """
 
@@ -108,6 +117,7 @@ class Quotas:
         self._evicted = evicted
         self._due: dict[Quota, _Due] = {}
         self._kept_due: dict[Quota, _Due] = {}
+        self._ledgers: dict[Quota, QuotaLedger] = {}
 
     async def run(self, scheduler: Scheduler) -> None:
         while True:
@@ -122,6 +132,10 @@ class Quotas:
         self._due = {quota: self._due.get(quota, _Due(0, 0)) for quota in usage.quotas()}
         self._kept_due = {quota: self._kept_due.get(quota, _Due(0, 0)) for quota in self._due}
         usage.kept = {quota: size for quota, size in usage.kept.items() if quota in self._due}
+        self._ledgers = {
+            quota: self._ledgers.get(quota) or QuotaLedger(*quota, self._evicted) for quota in self._due
+        }
+        usage.ledgers[:] = self._ledgers.values()
         for quota, due in self._due.items():
             yield from self._measure_kept(quota)
             written = sum(part.stats.written for part in [*self._parts, *self._kept_parts])

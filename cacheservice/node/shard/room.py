@@ -9,6 +9,7 @@ from cacheservice.errors import NamespaceFull, Overloaded, format_key
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import (
     Packed,
+    contents_bytes,
 )
 from cacheservice.store.bounds import ROOM_BYTES
 
@@ -36,6 +37,8 @@ def check_room(shard: Shard, entries: dict[str, Packed], written: Mapping[str, s
     that is how the workers of Celery and RQ record a job that they have popped, which would otherwise be
     lost.
     """
+    if shard.quota_ledgers:
+        _check_quotas(shard, entries, written)
     changes = [_growth(shard, key, entries.get(key)) for key in written] if shard.has_noeviction else []
     if min(changes, default=0) < 0 and sum(changes) <= ROOM_BYTES:
         for key in entries:
@@ -46,6 +49,27 @@ def check_room(shard: Shard, entries: dict[str, Packed], written: Mapping[str, s
             growth += check_headroom(shard, key, packed, growth, has_grace)
     if len(entries) > 1:
         make_room(shard, entries)
+
+
+def _check_quotas(shard: Shard, entries: dict[str, Packed], written: Mapping[str, str]) -> None:
+    """Raises NamespaceFull if a transaction adds more than a whole quota: only others could make room."""
+    size = 0
+    for packed in entries.values():
+        size += len(packed) + contents_bytes(packed)
+    for quota in shard.quota_ledgers:
+        if size <= quota.max_bytes:
+            continue
+        growth = 0
+        for key in written:
+            if key.startswith(quota.prefixes) and not shard.namespaces.of(key).is_strict:
+                growth += _added_bytes(shard, key, entries.get(key))
+        if growth > quota.max_bytes:
+            raise NamespaceFull(
+                f"the command would store {growth:,} more bytes, which exceeds the max_memory of "
+                f"{quota.application}: store less at a time, or raise it in the access file",
+                field="value",
+                bound=f"at most {quota.max_bytes} bytes for the application",
+            )
 
 
 def make_room(shard: Shard, entries: dict[str, Packed]) -> None:
@@ -85,9 +109,11 @@ def check_headroom(shard: Shard, key: str, packed: Packed, pending: int = 0, has
 
 def _growth(shard: Shard, key: str, packed: Packed | None) -> int:
     """Returns the bytes that a write or deletion adds to a namespace that never evicts; 0 for others."""
+    return 0 if shard.part(key).evicts else _added_bytes(shard, key, packed)
+
+
+def _added_bytes(shard: Shard, key: str, packed: Packed | None) -> int:
     part = shard.part(key)
-    if part.evicts:
-        return 0
     current = part.peek(key, shard.clock.now_ms())
     replaced = 0 if current is None else part.cost(key, shard.compression.decompress(current))
     return (0 if packed is None else part.cost(key, packed)) - replaced

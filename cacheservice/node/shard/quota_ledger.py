@@ -1,0 +1,86 @@
+"""Counts an application's large entries as they are stored.
+
+`Quotas` measures in the background. That is soon enough for values that have to arrive first, but a few short
+commands can copy a collection until the store is full.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Final
+
+from cacheservice.store import Store
+
+LARGE_BYTES: Final = 16 << 10
+"""Minimum size of the entries that are counted."""
+MAX_ROWS: Final = 1_024
+"""Number of counted entries that fit into a quota, at most. A larger quota counts only larger entries."""
+
+
+class QuotaLedger:
+    """A lower bound of what an application holds, so that nothing is evicted or refused within its quota.
+
+    Removals are not reported to it. It checks its rows against the store before it acts on them.
+    """
+
+    def __init__(
+        self, application: str, prefixes: tuple[str, ...], max_bytes: int, evicted: Counter[str]
+    ) -> None:
+        self.application = application
+        self.prefixes = prefixes
+        self.max_bytes = max_bytes
+        self._min_bytes = max(LARGE_BYTES, max_bytes // MAX_ROWS)
+        self._evicted = evicted
+        self._rows: dict[str, tuple[Store, int]] = {}
+        """The partition and size of each entry, the least recently written first."""
+        self._total = self._kept = 0
+        self._trim_at = self._max_total = max_bytes + max_bytes // 4
+        """Up to here, `Quotas` chooses the victims, because it knows which entries are being read."""
+
+    def add(self, part: Store, key: str, size: int) -> None:
+        """Counts an entry that is about to be stored. Evicts others if they are well beyond the quota.
+
+        The new entry does not count for that, because it may only be moving from another key.
+        """
+        if size < self._min_bytes:
+            return
+        self._remove(key)
+        if self._total > self._trim_at:
+            self._trim()
+        self._put(part, key, size)
+
+    def kept_beyond_quota(self) -> int:
+        """Returns the bytes in partitions that never evict, if they exhaust the quota; or else 0."""
+        if self._kept >= self.max_bytes:
+            self._recount()
+        return self._kept if self._kept >= self.max_bytes else 0
+
+    def _trim(self) -> None:
+        self._recount()
+        is_over = self._total > (self.max_bytes + self._max_total) // 2
+        for key, (part, _) in list(self._rows.items()):
+            if is_over and part.evicts and self._total > self.max_bytes:
+                self._remove(key)
+                part.evict(key)
+                self._evicted[self.application] += 1
+        self._trim_at = max(self._max_total, self._kept + self.max_bytes // 4)
+
+    def _recount(self) -> None:
+        rows, self._rows = self._rows, {}
+        self._total = self._kept = 0
+        for key, (part, _) in rows.items():
+            packed = part.peek(key, -1)
+            size = 0 if packed is None else part.cost(key, packed)
+            if size >= self._min_bytes:
+                self._put(part, key, size)
+
+    def _put(self, part: Store, key: str, size: int) -> None:
+        self._rows[key] = part, size
+        self._total += size
+        self._kept += 0 if part.evicts else size
+
+    def _remove(self, key: str) -> None:
+        if key in self._rows:
+            part, size = self._rows.pop(key)
+            self._total -= size
+            self._kept -= 0 if part.evicts else size
