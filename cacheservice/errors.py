@@ -22,7 +22,7 @@
     │   ├── NamespaceFull       a namespace has no room, and never evicts
     │   ├── EntryTooLarge       the entry would not fit in an empty store
     │   ├── CollectionTooLarge  too much of a collection for one operation; use pages
-    │   ├── Postponed           between nodes: a transaction has to wait for its turn
+    │   ├── Postponed           between nodes: an operation has to wait for its turn
     │   └── AnswerTooLarge      the values of a batch exceed one message; request this key again
     ├── Unavailable
     │   ├── NoOwnerReachable    no up-to-date owner of the key could be reached
@@ -245,7 +245,7 @@ class CollectionTooLarge(ResourceExhausted):
 
 
 class Postponed(ResourceExhausted):
-    """A transaction has to wait for its turn, and has changed nothing. Its coordinator resends it alone."""
+    """An operation has to wait for its turn, and has changed nothing. Its coordinator resends it alone."""
 
     reason = "POSTPONED"
 

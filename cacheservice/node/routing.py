@@ -57,6 +57,8 @@ class Router:
         forward_timeout_ms: int,
     ) -> None:
         self.stats = RoutingStats()
+        self.awaited_bytes = 0
+        """A window for each request that is being forwarded in pieces. Other attempts queue behind them."""
         self.node_id = peers.node_id
         self._clock = clock
         self._peers = peers
@@ -191,7 +193,9 @@ class Router:
 
     def attempt_timeout_ms(self, left_ms: int, sent_bytes: int, idempotent: bool) -> int:
         """Returns the milliseconds to wait for one attempt. An idempotent request keeps time for a retry."""
-        return attempt_ms(left_ms, self._forward_timeout_ms, sent_bytes, idempotent=idempotent)
+        return attempt_ms(
+            left_ms, self._forward_timeout_ms, sent_bytes + self.awaited_bytes, idempotent=idempotent
+        )
 
     def may_retry(self, operation: Operation) -> bool:
         """Whether the operation may be sent again although an attempt may have been executed."""

@@ -166,7 +166,13 @@ def _encode_resp3(reply: Reply) -> bytes:
 
 
 def _aggregate(marker: bytes, count: int, items: Sequence[Reply], version: int) -> bytes:
-    return b"".join([marker + b"%d\r\n" % count] + [encode(item, version) for item in items])
+    parts = [marker + b"%d\r\n" % count]
+    for item in items:
+        if isinstance(item, bytes) and len(item) >= 1024:  # Saves a copy of each large value.
+            parts += [b"$%d\r\n" % len(item), item, b"\r\n"]
+        else:
+            parts.append(encode(item, version))
+    return b"".join(parts)
 
 
 def format_double(number: float) -> bytes:

@@ -60,6 +60,7 @@ def node_config(settings: Settings) -> NodeConfig:
         handoff_bytes_per_second=settings.handoff_rate,
         max_lease_waiters=settings.max_in_flight // 2,
         regions=regions if regions.peers else None,
+        buffer_bytes=settings.buffer_bytes,
     )
 
 

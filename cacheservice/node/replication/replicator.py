@@ -31,6 +31,7 @@ from cacheservice.node.shard.disk.disk import NOT_DURABLE
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.unconfirmed import Group
 from cacheservice.node.takeover import Acks, Takeover
+from cacheservice.node.window import Window
 from cacheservice.telemetry.latency import CALL_WAITS, REPLICAS
 
 TIMEOUTS_PER_REQUEST: Final = 4
@@ -70,6 +71,8 @@ class _Write:
         self.may_overtake = True
         """False once all earlier values of the keys have arrived; see cluster/in_flight.py."""
         self.size = bytes_in(changes)
+        self.charge = 0
+        """The bytes that it holds of the `Window`."""
         self.began = began
         self.sent_at = began
         """When the latest requests were sent."""
@@ -100,6 +103,7 @@ class Replicator:
         agreement: Agreement,
         timeout_ms: int,
         pacer: Pacer,
+        window: Window,
     ) -> None:
         """A replica counts as late after `timeout_ms`, or after half of the write's own timeout."""
         self.failures = 0
@@ -108,6 +112,7 @@ class Replicator:
         """Keys on which the owners may disagree: one was excluded, or a write was not acknowledged."""
         self.forked = ForkedWrites(shard, clock, ownership)
         self.in_flight = InFlight()
+        self.window = window
         self.refusals = Refusals(shard, ownership, agreement, self.hints)
         self.copies = LargeCopies(
             shard, transport, ownership, pacer, self.refusals, self.hints.add, self.replicate
@@ -131,9 +136,12 @@ class Replicator:
         return len(self._writes)
 
     def replicate(
-        self, changes: Sequence[Change], timeout_ms: int, takeover: Takeover | None = None
+        self, changes: Sequence[Change], timeout_ms: int, takeover: Takeover | None = None, charge: int = 0
     ) -> asyncio.Future[Acks]:
-        """Replicates changes that this node has just made as the primary. Completes within `timeout_ms`."""
+        """Replicates changes that this node has just made as the primary. Completes within `timeout_ms`.
+
+        Until then, it holds `charge` bytes of the window, and those of other keys that have to travel along.
+        """
         now = self._clock.now_ms()
         late_ms = max(MIN_FAILURE_WAIT_MS, attempt_ms(timeout_ms, self._timeout_ms))
         write = _Write(changes, now, now + late_ms, now + timeout_ms * 9 // 10)
@@ -141,6 +149,9 @@ class Replicator:
         write.takeover = takeover
         self._writes[write] = None
         self._bytes_in_flight += write.size
+        if charge:
+            write.charge = charge
+            self.window.charge(charge)
         if write.waits is not None:
             write.waits.begin(REPLICAS)
         self._start(write)
@@ -276,6 +287,10 @@ class Replicator:
                     changes[row] = (change if row == own[-1] else change.delta or change).marked(mark)
                 rows += own
             groups[group] = sorted(rows)
+        if len(changes) > len(write.changes):
+            size = bytes_in(changes[len(write.changes) :])
+            write.charge += size
+            self.window.charge(size)
         write.changes = changes
         return groups
 
@@ -527,6 +542,8 @@ class Replicator:
         del self._writes[write]
         self._end_delivery(write)
         self._bytes_in_flight -= write.size
+        if write.charge:
+            self.window.release(write.charge)
         write.requests = {}
         if write.is_listed or self._ownership.is_minority:
             self.forked.committed(write.original, write.began)

@@ -135,13 +135,17 @@ def get_many(
     values_only: bool = False,
     lease: int = 0,
     keep_compressed: bool = False,
+    max_bytes: int = 0,
 ) -> Reads:
     """Reads the keys like `get` and returns columns, with as many values as fit into one response.
 
     With `keep_compressed`, values are returned as stored, but still count with their uncompressed size.
+    `max_bytes`, unless 0, is a further limit for the values.
     """
     now = shard.clock.now_ms()
-    return _columns(shard, keys, shard.store.get_many(keys, now), now, values_only, lease, keep_compressed)
+    return _columns(
+        shard, keys, shard.store.get_many(keys, now), now, values_only, lease, keep_compressed, max_bytes
+    )
 
 
 def get_value(shard: Shard, key: str, lease: int, keep_compressed: bool) -> bytes | Reads:
@@ -167,13 +171,17 @@ def _columns(
     values_only: bool,
     lease: int,
     keep_compressed: bool,
+    max_bytes: int = 0,
 ) -> Reads:
     """Turns the `stored` entries of the keys into columns. Plain hits take no step of their own."""
     size = (ROW_BYTES + shard.compression.max_bytes_saved) * len(stored)
     for entry in stored:
         if entry is not None:
             size += len(entry)
-    omitted = _omit_overflow(shard, stored) if size > shard.max_response_bytes else []
+    limit = shard.max_response_bytes
+    if max_bytes:
+        limit = min(limit, max_bytes + ROW_BYTES * len(stored))
+    omitted = _omit_overflow(shard, stored, limit) if size > limit else []
     if keep_compressed:
         found, plain = cast("list[Packed | None]", stored), stored_values(stored)
     else:
@@ -329,10 +337,10 @@ def _end_load(shard: Shard, operation: Release) -> bool:
     return is_known
 
 
-def _omit_overflow(shard: Shard, found: list[bytes | None]) -> list[int]:
+def _omit_overflow(shard: Shard, found: list[bytes | None], max_bytes: int) -> list[int]:
     """Replaces entries that do not fit into one response by an empty one, before they are copied; returns
     their positions."""
-    omitted = overflowing_positions(shard.compression.sizes(found), shard.max_response_bytes)
+    omitted = overflowing_positions(shard.compression.sizes(found), max_bytes)
     for row in omitted:
         found[row] = _OMITTED
     return omitted

@@ -19,6 +19,7 @@ from cacheservice.errors import (
     EntriesLost,
     NodeIdMismatch,
     NotReady,
+    Postponed,
     ProtocolMismatch,
     Unavailable,
 )
@@ -91,6 +92,10 @@ class PeerRequest(PendingReply[Any]):
         Returns None instead if no two rows can be equal reads.
         """
         return None
+
+    def is_read(self) -> bool:
+        """Whether it is a client's request that changes nothing, and so may fail with Postponed once sent."""
+        return False
 
     def own_copy(self, row: Any, /) -> Any:
         """Returns the response to a shared row as an object that the caller may change."""
@@ -238,6 +243,7 @@ class RequestBatcher:
         """Set once the peer has announced on this stream that it accepts compressed values."""
         self._max_rows = MAX_COMBINED
         """Number of rows up to which requests are combined; lower after a large response."""
+        self._large_response_at = -inf
         self._last_id = 0
         self._is_scheduled = False
         self._was_idle = False
@@ -290,7 +296,9 @@ class RequestBatcher:
         self._expires_at = earliest = inf
         for request in self.outstanding:
             if request.deadline <= now:
-                request.fail(TimeoutError())
+                # A peer that is sending large responses is not late: more was asked for than can arrive.
+                is_busy = now - self._large_response_at < request.timeout_ms / 1_000 and request.is_read()
+                request.fail(Postponed("large responses came first") if is_busy else TimeoutError())
             else:
                 earliest = min(earliest, request.deadline)
         self._pending = [request for request in self._pending if not request.done()]
@@ -449,6 +457,8 @@ class RequestBatcher:
             self._compressor = None
         elif self._compressor is None and response.takes_compressed:
             self._compressor = ReplicaCompressor()
+        if len(message) > MAX_COMBINED_BYTES // 2:
+            self._large_response_at = self._loop.time()
         if len(message) > TARGET_RESPONSE_BYTES // 2 and requests and requests[0].kind:
             count = sum([len(request.rows) for request in requests])
             self._max_rows = min(self._max_rows, 1 + count * TARGET_RESPONSE_BYTES // len(message))

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from cacheservice.errors import Postponed
 from cacheservice.limits import BYTES_PER_TURN
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Delete, Get, Operation
@@ -99,6 +100,19 @@ async def test_a_row_outlasts_callers_that_are_cancelled_or_time_out() -> None:
         await hasty
     peer.answer(request, b"v")
     assert [(result.value, result.version) for result in await patient] == [(b"v", 0)]
+
+
+async def test_a_read_that_times_out_behind_large_responses_does_not_blame_the_peer() -> None:
+    peer = Peer()
+    peer.forward(Get("a"))
+    request = await peer.sent.get()
+    read, write = peer.forward(Get("b"), Delete("b"))
+    await let_pass(400)
+    peer.answer(request, bytes(BYTES_PER_TURN))
+    await let_pass(201)
+    assert isinstance((await read)[0], Postponed)
+    with pytest.raises(PeerUnreachable):
+        await write
 
 
 async def test_a_large_row_reaches_its_callers_in_turns() -> None:

@@ -1,0 +1,207 @@
+"""Small requests on large entries: what they cause is bounded, waits in order, and costs no other tenant."""
+
+from __future__ import annotations
+
+import asyncio
+import tracemalloc
+from collections import Counter, deque
+from collections.abc import Callable
+from functools import partial
+from random import Random
+from typing import get_args
+
+import pytest
+
+from cacheservice.errors import (
+    AnswerTooLarge,
+    CacheServiceError,
+    FailedPrecondition,
+    NamespaceFull,
+    Overloaded,
+    Postponed,
+)
+from cacheservice.node.operations import (
+    Delete,
+    Get,
+    Increment,
+    Operation,
+    RateLimit,
+    Release,
+    Renew,
+    Set,
+    Touch,
+    TouchResult,
+    Transaction,
+    TransactionResult,
+)
+from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
+from cacheservice.node.shard.quotas import Quota, Quotas
+from cacheservice.node.tasks import resolve
+from cacheservice.resp.transaction import build
+from cacheservice.ring import Ring, RingMember
+from cacheservice.server.codecs.collections import decode
+from cacheservice.v1 import collections_pb2 as pb
+from tests.unit.node.cluster import NO_NAMESPACES, TIMEOUT_MS, Cluster, keys_owned_by
+
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
+RING = Ring([RingMember(name) for name in ("n1", "n2", "n3")])
+TAG = f"{{{keys_owned_by('n1', 'n2', ring=RING)[0]}}}"
+OWN = f"blog:{TAG}"
+VALUE, HASH, MEMBERS = f"{OWN}value", f"{OWN}hash", f"{OWN}members"
+SIZE = 100_000
+BUFFERS = 20 * SIZE
+QUOTA = Quota("blog", ("blog:",), 8 * SIZE)
+CALLERS = 60
+
+
+def command(text: str, number: int = 0) -> Transaction:
+    return build([each.replace("#", str(number)).encode().split() for each in text.split(";")], 2, 0)
+
+
+COMMANDS = [
+    f"APPEND {VALUE} x",
+    f"SETRANGE {OWN}# {SIZE} x",
+    f"SETBIT {OWN}# {8 * SIZE} 1",
+    f"EXPIRE {VALUE} 10#",
+    f"GETRANGE {VALUE} 0 9",
+    f"COPY {VALUE} {OWN}#; EXPIRE {VALUE} 100",
+    f"RENAME {VALUE} {OWN}#; RENAME {OWN}# {VALUE}",
+    f"BITOP OR {OWN}# {VALUE}; EXPIRE {VALUE} 100",
+    f"SUNIONSTORE {OWN}# {MEMBERS}; EXPIRE {MEMBERS} 100",
+]
+OPERATIONS: dict[str, Callable[[int], Operation]] = {
+    "get": lambda _: Get(VALUE),
+    "release": lambda _: Release(VALUE, b""),
+    "renew": lambda _: Renew(VALUE, b""),
+    "set": lambda _: Set(VALUE, b"", if_absent=True),
+    "delete": lambda _: Delete(VALUE, if_version=1),
+    "touch": lambda number: Touch(VALUE, 100_000 + number),
+    "increment": lambda _: Increment(VALUE),
+    "rate limit": lambda _: RateLimit(VALUE, 1, 1_000, 1),
+    "read collection": lambda _: decode(pb.HashGetRequest(key=HASH)),
+    "write collection": lambda n: decode(pb.HashSetRequest(key=HASH, fields=[pb.HashField(name=str(n))])),
+    **{text.split()[0]: partial(command, text) for text in COMMANDS},
+}
+
+
+async def start(namespaces: Namespaces = NO_NAMESPACES) -> Cluster:
+    cluster = await Cluster(RING, namespaces, 30 * SIZE, buffer_bytes=BUFFERS).start()
+    for node in cluster.nodes.values():
+        shard = node.shard
+        list(Quotas(shard.store, shard.clock, lambda: [QUOTA], Counter(), shard.quota_usage).enforce())
+    await cluster.write("n1", VALUE, bytes(SIZE))
+    cluster.response_ms = 5
+    return cluster
+
+
+def test_the_property_covers_every_operation() -> None:
+    assert {type(make(0)) for make in OPERATIONS.values()} == set(get_args(Operation))
+
+
+@pytest.mark.parametrize("name", [*OPERATIONS, "mixed"])
+async def test_work_stays_within_the_buffers_and_evicts_no_other_tenant(name: str) -> None:
+    cluster, random = await start(), Random(name)
+    pages = [f"shop:{TAG}{number}" for number in range(10)]
+    await cluster.execute("n1", *[Set(key, bytes(SIZE)) for key in pages])
+    members = " ".join(f"{number:01000}" for number in range(30))
+    await cluster.one("n1", command(f"HSET {HASH} field {'x' * SIZE}; SADD {MEMBERS} {members}"))
+    makers = [OPERATIONS[name]] if name in OPERATIONS else list(OPERATIONS.values())
+    batches = [[random.choice(makers)(number) for number in range(CALLERS)] for _ in range(2)]
+    stored = 2 * QUOTA.max_bytes * 3 // 2
+
+    async def call(via: str, *operations: Operation) -> None:
+        for operation, first in zip(operations, await cluster.execute(via, *operations), strict=True):
+            is_left = isinstance(first, (AnswerTooLarge, Postponed))
+            result = await cluster.one(via, operation) if is_left else first
+            assert not isinstance(result, CacheServiceError) or isinstance(result, FailedPrecondition)
+
+    cluster.requests = deque(maxlen=0)  # type: ignore[assignment]  # It would keep every entry.
+    is_read = name in ("get", "release", "read collection", "mixed")
+    tracemalloc.start()
+    try:
+        # The results of reads are the caller's, and this transport has no flow control to bound them.
+        await asyncio.gather(
+            *[call("n1" if is_read else random.choice(RING.members).node_id, each) for each in batches[0]]
+        )
+        await call("n3", *batches[1][: 10 if is_read else CALLERS])
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert peak < BUFFERS + stored
+    assert all(cluster.holders(key) == {"n1", "n2"} for key in pages)
+    assert not cluster.reported
+
+
+async def test_operations_on_a_key_keep_their_order_and_other_small_ones_overtake() -> None:
+    cluster = await start()
+    node = cluster.nodes["n1"]
+    execute = partial(node.coordinator.execute, timeout_ms=TIMEOUT_MS)
+    touches = execute([Touch(VALUE, 100_000) for _ in range(20)])
+    first = execute([Set(VALUE, b"first")])
+    read = node.coordinator.get_many([VALUE], TIMEOUT_MS)
+    last = execute([Set(VALUE, b"last")])
+    await cluster.one("n1", Increment(f"{OWN}counter"))
+    assert node.shard.stored_bytes(VALUE) > SIZE
+    assert (await resolve(read)).values == [b"first"]
+    await asyncio.gather(*map(resolve, (touches, first, last)))
+    assert await cluster.values("n3", [VALUE]) == [b"last"]
+
+
+@pytest.mark.parametrize("via", ["n1", "n3"])
+async def test_work_is_refused_only_after_waiting_and_is_then_not_executed(via: str) -> None:
+    cluster = await start()
+    cluster.response_ms, began = 100, cluster.clock.now_ms()
+    results = await cluster.execute(via, *[Touch(VALUE, 100_000) for _ in range(200)])
+    done = [each for each in results if isinstance(each, TouchResult)]
+    assert {type(each) for each in results[len(done) :]} == {Overloaded}
+    assert cluster.clock.now_ms() - began > TIMEOUT_MS // 2
+    assert (await cluster.read(via, VALUE)).version == done[-1].version
+    assert not cluster.reported
+
+
+async def test_waiting_work_follows_its_key_to_another_primary() -> None:
+    cluster = await start()
+    cluster.response_ms = 50
+    appends = asyncio.gather(*[cluster.one("n1", command(f"APPEND {VALUE} x")) for _ in range(60)])
+    cluster.gossip(leaving=["n1"])
+    assert {type(each) for each in await appends} == {TransactionResult}
+    read = await cluster.read("n3", VALUE)
+    assert (len(read.value), read.served_by) == (SIZE + 60, "n2")
+
+
+async def test_a_large_read_arrives_in_pieces_and_is_one_snapshot() -> None:
+    cluster = await start()
+    keys = [f"shop:{TAG}{number}" for number in range(12)]
+    reading = None
+    for number in range(20):
+        await cluster.execute("n1", *[Set(key, bytes([number]) * SIZE) for key in keys])
+        reading = reading or cluster.nodes["n3"].coordinator.get_many(keys, TIMEOUT_MS)
+    assert reading is not None
+    [value] = set((await resolve(reading)).values)
+    assert len(value) == SIZE
+    assert [len(each.items) for each in cluster.requests if each.name == "forward"] == [12, 9, 6, 3, 12]
+
+
+async def test_a_transaction_cannot_store_more_than_the_quota() -> None:
+    cluster = await start()
+    copies = command(";".join(f"COPY {VALUE} {OWN}{number}" for number in range(9)))
+    assert isinstance(await cluster.one("n3", copies), NamespaceFull)
+
+
+async def test_entries_that_have_gone_do_not_count_towards_the_quota() -> None:
+    cluster = await start()
+    for number in range(30):
+        await cluster.execute("n1", Set(f"{OWN}{number}", bytes(SIZE)), Delete(f"{OWN}{number - 6}"))
+    assert cluster.holders(VALUE) == {"n1", "n2"}
+
+
+async def test_an_exhausted_quota_refuses_copies_but_no_pop_move_or_deletion() -> None:
+    cluster = await start(Namespaces(NamespacePolicy(is_noeviction=True)))
+    await cluster.one("n1", command(f"RPUSH {OWN}jobs {' '.join(['j' * 1_000] * 100)}; SET {OWN}lock me"))
+    copies = [await cluster.one("n1", command(f"COPY {VALUE} {OWN}#", number)) for number in range(8)]
+    assert isinstance(copies[-1], NamespaceFull)
+    for text in ("LPOP @jobs", "RPOPLPUSH @jobs @active", "DELIFEQ @lock me", "RENAME @0 @moved", "DEL @1"):
+        result = await cluster.one("n1", command(text.replace("@", OWN)))
+        assert isinstance(result, TransactionResult)
+        assert not result.response[0].startswith(b"-")
