@@ -36,7 +36,7 @@ _OPENSSL_REASONS: Final = {
 
 
 def check_expiry(not_after: float) -> None:
-    """Raises the error of a full handshake if a certificate has expired. A resumed one verifies nothing."""
+    """Raises the error of a full handshake if a certificate has expired."""
     if time.time() > not_after:
         error = ssl.SSLCertVerificationError()
         error.verify_code, error.verify_message = _HAS_EXPIRED, "certificate has expired"
