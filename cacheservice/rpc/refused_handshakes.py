@@ -88,7 +88,8 @@ def _classify(error: ssl.SSLError) -> tuple[str, str]:
         label = "expired_certificate" if error.verify_code == _HAS_EXPIRED else "untrusted_certificate"
         return label, f"its certificate is not accepted: {error.verify_message}"
     reason = error.reason or "UNKNOWN"
-    if alert := reason.partition("_ALERT_")[2]:
+    alert = reason.partition("_ALERT_")[2]
+    if "CERTIFICATE" in alert or alert in ("UNKNOWN_CA", "DECRYPT_ERROR"):  # The last is a bad signature.
         return "node_certificate", f"it does not accept this node's certificate: {_plain(alert)}"
     if known := _OPENSSL_REASONS.get(reason):
         return known, f"it {_REASONS[known][0]}"

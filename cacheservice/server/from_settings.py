@@ -123,7 +123,7 @@ def log_strict_requirements(settings: Settings) -> None:
         _log.warning("strict consistency (%s) needs a data_dir to survive the loss of a majority", names)
 
 
-def log_inherited_losses(settings: Settings) -> None:
+def log_inherited_regions(settings: Settings) -> None:
     """Warns if a namespace that asks for durability inherits a setting that exports its keys."""
     for name, own in settings.namespaces.items():
         is_inherited = "regions" not in own.model_fields_set and settings.regions_default != "local"

@@ -9,7 +9,7 @@ import pytest
 from cacheservice.keys import FOLLOWER_NAMESPACE
 from cacheservice.node.shard.namespaces import RegionMode
 from cacheservice.server.config import InheritedSettings, Settings
-from cacheservice.server.from_settings import log_inherited_losses, namespaces_of
+from cacheservice.server.from_settings import log_inherited_regions, namespaces_of
 
 REGIONS = {"region": "eu", "regions_default": "copy"}
 TOP_LEVEL: dict[str, Any] = {
@@ -76,10 +76,10 @@ def test_database_0_need_not_state_what_it_cannot() -> None:
 
 def test_a_journaled_namespace_that_inherits_regions_is_named(caplog: pytest.LogCaptureFixture) -> None:
     top_level = REGIONS | {"data_dir": "data"}
-    log_inherited_losses(settings_with(top_level, share=0.1))
-    log_inherited_losses(settings_with(top_level, journal="second", regions="copy"))
+    log_inherited_regions(settings_with(top_level, share=0.1))
+    log_inherited_regions(settings_with(top_level, journal="second", regions="copy"))
     assert not caplog.messages
-    log_inherited_losses(settings_with(top_level, journal="second"))
+    log_inherited_regions(settings_with(top_level, journal="second"))
     assert "namespace a inherits regions = 'copy'" in caplog.text
 
 
