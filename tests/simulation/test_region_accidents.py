@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from itertools import count, permutations
 
 import pytest
 
-from cacheservice.node.operations import Set
+from cacheservice.node.operations import Set, Touch
 from cacheservice.node.region_messages import RegionsConfig
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces, RegionMode
 from tests.simulation.regions.history import History
@@ -23,6 +24,22 @@ async def keep_writing(host: SimNode) -> None:
     for number in count():
         host.spawn(host.serve(Set(f"page:{host.node_id}:{number % 20}", b"1"), 1_000))
         await asyncio.sleep(0.05)
+
+
+async def in_two_regions(mode: RegionMode, story: Callable[[Region, Region], Awaitable[None]]) -> None:
+    namespaces = Namespaces(by_name={"page": NamespacePolicy(regions=mode)})
+    regions: dict[str, Region] = {}
+    for seed, (name, peer, size) in enumerate((("eu", "us", 3), ("us", "eu", 1))):
+        config = RegionsConfig(name, (peer,), 1 << 20, lingering_bytes=1 << 20, backup_bytes=1 << 20)
+        regions[name] = Region(seed, config, regions, History(0), namespaces=namespaces)
+        for number in range(size):
+            regions[name].start(f"n{number + 1}")
+    try:
+        await story(*regions.values())
+        assert not any(region.bugs for region in regions.values())
+    finally:
+        for region in regions.values():
+            region.stop()
 
 
 @pytest.mark.parametrize("accident", ["two vanish", "switch fails"])
@@ -49,19 +66,20 @@ def test_the_other_region_keeps_its_entries(accident: str) -> None:
         await asyncio.sleep(5)
         assert len(await hits(us)) == len(KEYS)
 
-    async def once() -> None:
-        namespaces = Namespaces(by_name={"page": NamespacePolicy(regions=RegionMode.INVALIDATE)})
-        regions: dict[str, Region] = {}
-        for seed, (name, peer, size) in enumerate((("eu", "us", 3), ("us", "eu", 1))):
-            config = RegionsConfig(name, (peer,), 1 << 20, lingering_bytes=1 << 20, backup_bytes=1 << 20)
-            regions[name] = Region(seed, config, regions, History(0), namespaces=namespaces)
-            for number in range(size):
-                regions[name].start(f"n{number + 1}")
-        try:
-            await story(*regions.values())
-            assert not any(region.bugs for region in regions.values())
-        finally:
-            for region in regions.values():
-                region.stop()
+    run(in_two_regions(RegionMode.INVALIDATE, story))
 
-    run(once())
+
+def test_a_key_that_is_touched_all_the_time_keeps_its_value_in_the_other_region() -> None:
+    async def story(eu: Region, us: Region) -> None:
+        await asyncio.gather(eu.until_whole(30), us.until_whole(30))
+        await asyncio.sleep(6)
+        host, value, seen = eu.nodes["n1"], bytes(2_000), set()
+        await host.serve(Set("page:1", value), 1_000)
+        for _ in range(600):
+            host.spawn(host.serve(Touch("page:1", 60_000), 1_000))
+            await asyncio.sleep(0.001)
+            if (copy := us.nodes["n1"].node.shard.change("page:1")) and copy.entry:
+                seen.add(copy.entry.value)
+        assert seen == {value}
+
+    run(in_two_regions(RegionMode.COPY, story))
