@@ -43,7 +43,7 @@ def displace_colder(shard: Shard, key: str, size: int, below: int) -> bool:
     segments = chain(part.walk(start, begin), part.walk(0, begin))
     for _, found in islice(segments, MAX_SEGMENTS + size // BYTES_PER_SEGMENT):
         idle += 1
-        for rank, (other, packed) in enumerate(found):
+        for rank, (other, packed) in islice(enumerate(found), _first_cold_rank(found, below), None):
             if version_of(packed) < below and other not in colder and _may_go(shard, other):
                 colder[other], idle = rank / len(found), 0
                 found_bytes += part.cost(other, packed)
@@ -57,6 +57,14 @@ def displace_colder(shard: Shard, key: str, size: int, below: int) -> bool:
             break
         part.evict(other)
     return True
+
+
+def _first_cold_rank(found: list[tuple[str, bytes]], below: int) -> int:
+    """Skips the entries that outrank many newer ones: however old they are, they are being read."""
+    # A few prove nothing, because the handoff adds its colder half at the cold end.
+    newer = [rank for rank, (_, packed) in enumerate(found) if version_of(packed) >= below]
+    many = len(found) // 2 + 1
+    return newer[-many] if len(newer) >= many else 0
 
 
 def _may_go(shard: Shard, key: str) -> bool:
