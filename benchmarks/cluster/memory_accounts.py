@@ -249,7 +249,7 @@ def restart_amid_invalidations(site: Site) -> Row:
     async def invalidate(cache: Client) -> None:
         while not is_ready.is_set() and time.monotonic() < began + FLOOD_SECONDS:
             with suppress(CacheServiceError):
-                await cache.invalidate_tag(*[f"{next(numbers):0200}" for _ in range(30)])
+                await cache.invalidate_tag(*[f"{next(numbers):0128}" for _ in range(30)])
 
     async def flood() -> None:
         async with Client(site.address, tls=site.tls(), timeout=TIMEOUT) as cache:
