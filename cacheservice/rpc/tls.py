@@ -245,9 +245,11 @@ class TlsTransport:
         if self.is_closing():
             return
         self._is_closing = True
-        with suppress(ssl.SSLError):
-            self._tls.unwrap()
-        self._flush()
+        try:
+            with suppress(ssl.SSLError):
+                self._tls.unwrap()
+        finally:
+            self._flush()
         if self._has_input_ended:
             self._tcp.close()
         else:
