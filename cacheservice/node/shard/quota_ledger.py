@@ -20,7 +20,7 @@ MAX_ROWS: Final = 1_024
 class QuotaLedger:
     """A lower bound of what an application holds, so that nothing is evicted or refused within its quota.
 
-    Removals are not reported to it. It checks its rows against the store before it acts on them.
+    Most removals are not reported to it. It checks its rows against the store before it acts on them.
     """
 
     def __init__(
@@ -44,7 +44,7 @@ class QuotaLedger:
         """
         if size < self._min_bytes:
             return
-        self._remove(key)
+        self.remove(key)
         if self._total > self._trim_at:
             self._trim()
         self._put(part, key, size)
@@ -60,7 +60,7 @@ class QuotaLedger:
         is_over = self._total > (self.max_bytes + self._max_total) // 2
         for key, (part, _) in list(self._rows.items()):
             if is_over and part.evicts and self._total > self.max_bytes:
-                self._remove(key)
+                self.remove(key)
                 part.evict(key)
                 self._evicted[self.application] += 1
         self._trim_at = max(self._max_total, self._kept + self.max_bytes // 4)
@@ -79,7 +79,8 @@ class QuotaLedger:
         self._total += size
         self._kept += 0 if part.evicts else size
 
-    def _remove(self, key: str) -> None:
+    def remove(self, key: str) -> None:
+        """Stops counting an entry, which may still be in the store."""
         if key in self._rows:
             part, size = self._rows.pop(key)
             self._total -= size

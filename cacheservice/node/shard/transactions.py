@@ -220,6 +220,10 @@ def _store(
     staged, now = keyspace.staged, keyspace.now
     changes: list[Change] = []
     sources = _sources(shard, operation) if len(operation.keys) > 1 else {}
+    for ledger in shard.quota_ledgers:
+        for key in staged:
+            if key not in entries:  # Or the writes before its deletion would evict others for it.
+                ledger.remove(key)
     for key in [*staged, *[key for key in operation.keys if key not in staged]]:
         if key in entries and (contents := large_in(entries[key])) is not None:
             source = sources.get(contents.base, key)
