@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from cacheservice.node.operations import CollectionWritten, Increment, Set, SetResult
+from cacheservice.node.operations import CollectionWritten, Get, GetResult, Increment, Set, SetResult, Touch
 from cacheservice.node.window import BUFFER_PART
 from cacheservice.server.codecs.collections import decode
 from cacheservice.v1 import collections_pb2 as pb
@@ -37,3 +37,14 @@ async def test_a_batch_with_a_pop_leaves_nothing_for_later_batches_to_overtake()
     pushes = [decode(pb.ListPushRequest(key=KEY, elements=[b"x"])) for _ in range(2)]
     results = await cluster.execute("n1", *pushes, decode(pb.ListPopRequest(key=KEY)))
     assert [type(each) for each in results] == [CollectionWritten] * 3
+
+
+async def test_a_read_in_pieces_waits_for_a_write_that_is_ahead_of_its_snapshot() -> None:
+    cluster = await Cluster(buffer_bytes=BUFFER_PART).start()
+    keys = [f"{{{KEY}}}{number}" for number in range(2)]
+    await cluster.execute("n1", *[Set(key, bytes(1_000)) for key in keys])
+    cluster.response_ms, cluster.delays_ms["replicate"] = 50, 800
+    reads = asyncio.create_task(cluster.execute("n3", *map(Get, keys)))
+    await cluster.until(lambda: [each.name for each in cluster.requests].count("forward") == len(keys))
+    await asyncio.gather(cluster.one("n1", Increment(COUNTER)), cluster.one("n3", Touch(keys[0])))
+    assert [isinstance(each, GetResult) and each.value for each in await reads] == [bytes(1_000)] * 2
