@@ -33,6 +33,8 @@ BYTES_PER_STEP = 512 * 1024
 RESULT_BYTES = BYTES_PER_STEP // ROWS_PER_STEP
 ERROR_BYTES = 8 * RESULT_BYTES
 """Towards BYTES_PER_STEP, a result counts as RESULT_BYTES plus its value, and an error as ERROR_BYTES."""
+UNCOPIED_BYTES = 16 * 1024
+"""Size from which a batch's value bypasses protobuf, which would hold two more copies of it."""
 MAX_PAUSED = 4
 """Number of batches that may wait for the scheduler at the same time. Further ones run without a pause.
 
@@ -176,10 +178,11 @@ class CacheServicer:
             if size >= BYTES_PER_STEP:
                 size = 0
                 await self._pause()
-            if isinstance(result, GetResult) and isinstance(result.value, memoryview):
+            if isinstance(result, GetResult) and len(result.value) >= UNCOPIED_BYTES:
                 # Protobuf parses concatenated messages as one, so a large value need not be copied.
                 parts += [response.SerializeToString(), *encode.get_result_in_parts(result)]
                 response = type(response)()
+                size += RESULT_BYTES
                 continue
             row = response.results.add()
             if isinstance(result, CacheServiceError):

@@ -80,7 +80,7 @@ async def test_set_get_touch_delete(cache: Any) -> None:
 
 @pytest.mark.parametrize("compression", [None, grpc.Compression.Gzip])
 async def test_large_values(cache: Any, compression: grpc.Compression | None) -> None:
-    values = {"a": bytes(3_000_000), "b": b"small", "c": b"c" * 2_000_000, "d": b""}
+    values = {"a": bytes(3_000_000), "b": b"small", "c": b"c" * 20_000, "d": b""}
     for key, value in values.items():
         request = pb.SetRequest(key=key, value=value, ttl_seconds=60, tags=["t"], if_absent=True)
         assert (await cache.Set(request, compression=compression)).outcome == pb.SET_OUTCOME_STORED
