@@ -59,11 +59,13 @@ class Operand:
             scores.update(self.page(start))
         return scores
 
-    def expect_lookups(self, count: int) -> None:
-        """Reads all members, if that is faster than so many lookups."""
-        fits = self.size <= MAX_ELEMENTS_AT_ONCE and self.byte_size <= self._db.keyspace.max_bytes
+    def expect_lookups(self, count: int, room: int) -> int:
+        """Reads all members, if that is faster than so many lookups. Returns the bytes left of `room`."""
+        fits = self.size <= MAX_ELEMENTS_AT_ONCE and self.byte_size <= room
         if fits and self.size <= _LOOKUP_COST * count:
             self._loaded = self.whole()
+            room -= self.byte_size
+        return room
 
     def among(self, members: list[bytes]) -> dict[bytes, float]:
         """Returns those of a page of members that the operand has, with their scores."""
@@ -103,8 +105,9 @@ def intersection(
     smallest = operands[order[0]]
     if limit > MAX_ELEMENTS_AT_ONCE or limit >= smallest.size:
         _check_read(db, [smallest])
+    room = db.keyspace.max_bytes
     for index in order[1:]:
-        operands[index].expect_lookups(min(limit, smallest.size))
+        room = operands[index].expect_lookups(min(limit, smallest.size), room)
     common: list[dict[bytes, float]] = [{} for _ in operands]
     for start in range(0, smallest.size, members_per_page(db)):
         pages = [smallest.page(start)]
@@ -121,8 +124,9 @@ def difference(db: Database, operands: list[Operand]) -> dict[bytes, float]:
     """Returns the members of the first operand that no other has, with their scores."""
     first, others = operands[0], operands[1:]
     _check_read(db, [first])
+    room = db.keyspace.max_bytes
     for other in others:
-        other.expect_lookups(first.size)
+        room = other.expect_lookups(first.size, room)
     scores: dict[bytes, float] = {}
     for start in range(0, first.size, members_per_page(db)):
         page = first.page(start)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from random import Random
 from typing import Any
 
@@ -162,6 +163,19 @@ def test_an_intersection_reads_only_its_smallest_key(run: Node, monkeypatch: pyt
         assert run("SINTERCARD 2 {k}large {k}large LIMIT 5") == 5
         for command in ["SUNION {k}large {k}small", "SDIFF {k}large {k}small", "SMEMBERS {k}large"]:
             assert "SSCAN" in run(command)
+
+
+@pytest.mark.parametrize("command", ["SINTERCARD 50", "SDIFF"])
+def test_operands_share_one_limit(run: Node, monkeypatch: pytest.MonkeyPatch, command: str) -> None:
+    monkeypatch.setattr(database, "CPU_SECONDS", 1_000.0)
+    run("SADD k " + " ".join(f"{number:01000}" for number in range(50)))
+    run.shard.max_response_bytes = 200_000
+    tracemalloc.start()
+    try:
+        assert not isinstance(run(command + " k" * 50), str)
+        assert tracemalloc.get_traced_memory()[1] < 1_000_000
+    finally:
+        tracemalloc.stop()
 
 
 def test_a_combination_may_be_large(run: Node, monkeypatch: pytest.MonkeyPatch) -> None:
