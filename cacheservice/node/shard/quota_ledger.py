@@ -11,7 +11,7 @@ from typing import Final
 
 from cacheservice.store import Store
 
-LARGE_BYTES: Final = 16 << 10
+LARGE_BYTES: Final = 1 << 10
 """Minimum size of the entries that are counted."""
 MAX_ROWS: Final = 1_024
 """Number of counted entries that fit into a quota, at most. A larger quota counts only larger entries."""
@@ -29,6 +29,8 @@ class QuotaLedger:
         self.application = application
         self.prefixes = prefixes
         self.max_bytes = max_bytes
+        self.written = 0
+        """Bytes passed to `add` since `Quotas` last measured, of the entries that are too small for a row."""
         self._min_bytes = max(LARGE_BYTES, max_bytes // MAX_ROWS)
         self._evicted = evicted
         self._rows: dict[str, tuple[Store, int]] = {}
@@ -43,6 +45,7 @@ class QuotaLedger:
         The new entry does not count for that, because it may only be moving from another key.
         """
         if size < self._min_bytes:
+            self.written += size
             return
         self.remove(key)
         if self._total > self._trim_at:

@@ -23,6 +23,8 @@ REFUSING_PAUSE_FACTOR = 5
 """Replaces RECOUNT_PAUSE_FACTOR while the application's writes are refused."""
 URGENT_SHARE = 0.125
 """Measuring is urgent if an application may have exceeded its quota by this fraction of the store."""
+OWN_URGENT_SHARE = 1 / 64
+"""Replaces URGENT_SHARE for the bytes that its ledger has seen the application itself write."""
 
 
 class Quota(NamedTuple):
@@ -113,6 +115,7 @@ class Quotas:
             if not (part.evicts or usage.namespaces.of(f"{name}:").is_strict)
         ]
         self._urgent_bytes = URGENT_SHARE * store.max_bytes
+        self._own_urgent_bytes = OWN_URGENT_SHARE * store.max_bytes
         self._clock = clock
         self._evicted = evicted
         self._due: dict[Quota, _Due] = {}
@@ -139,9 +142,11 @@ class Quotas:
         for quota, due in self._due.items():
             yield from self._measure_kept(quota)
             written = sum(part.stats.written for part in [*self._parts, *self._kept_parts])
-            began = self._clock.now_ms()
-            if written - due.written <= (0 if began >= due.at_ms else self._urgent_bytes):
+            began, ledger = self._clock.now_ms(), self._ledgers[quota]
+            is_writing = ledger.written > max(self._own_urgent_bytes, quota.max_bytes // 4)
+            if written - due.written <= (0 if is_writing or began >= due.at_ms else self._urgent_bytes):
                 continue
+            ledger.written = 0
             held = yield from _measure(quota, self._parts)
             now = self._clock.now_ms()
             allowed = max(
