@@ -28,6 +28,7 @@ from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Get, GetResult, Operation, Result, Transaction, Write
 from cacheservice.node.shard import reading, writing
 from cacheservice.node.shard.shard import Shard
+from cacheservice.node.window import MAX_WINDOW_BYTES
 from cacheservice.ring import Ring
 
 MAX_HOPS: Final = 2
@@ -193,9 +194,9 @@ class Router:
 
     def attempt_timeout_ms(self, left_ms: int, sent_bytes: int, idempotent: bool) -> int:
         """Returns the milliseconds to wait for one attempt. An idempotent request keeps time for a retry."""
-        return attempt_ms(
-            left_ms, self._forward_timeout_ms, sent_bytes + self.awaited_bytes, idempotent=idempotent
-        )
+        # More would let an attempt outlive the completion record of its retry; see MAX_ATTEMPT_SECONDS.
+        size = max(sent_bytes, min(self.awaited_bytes, MAX_WINDOW_BYTES))
+        return attempt_ms(left_ms, self._forward_timeout_ms, size, idempotent=idempotent)
 
     def may_retry(self, operation: Operation) -> bool:
         """Whether the operation may be sent again although an attempt may have been executed."""
@@ -258,6 +259,8 @@ def result_from_peer(
         result.hops += 1
     elif isinstance(result, OutcomeUnknown) and RETRY_KEY in result.metadata:
         return None if mark_as_retry(budget, operation, sent_at) else result
+    elif isinstance(result, (AnswerTooLarge, Postponed)):
+        budget.was_put_off = True
     # The peer's deadline was that of one attempt. The caller may have time for another.
     return None if isinstance(result, (NotReady, NoOwnerReachable, DeadlineExceeded)) else result
 

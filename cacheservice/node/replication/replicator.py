@@ -148,10 +148,11 @@ class Replicator:
         write.is_listed = self.forked.is_listing
         write.takeover = takeover
         self._writes[write] = None
-        self._bytes_in_flight += write.size
         if charge:
             write.charge = charge
+            write.size = max(write.size, charge)  # Results travel too, in completion records.
             self.window.charge(charge)
+        self._bytes_in_flight += write.size
         if write.waits is not None:
             write.waits.begin(REPLICAS)
         self._start(write)
