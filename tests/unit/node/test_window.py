@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import tracemalloc
 from collections import Counter, deque
 from collections.abc import Callable
@@ -12,6 +13,7 @@ from typing import get_args
 
 import pytest
 
+from cacheservice.clock import ManualClock
 from cacheservice.errors import (
     AnswerTooLarge,
     CacheServiceError,
@@ -20,7 +22,9 @@ from cacheservice.errors import (
     Overloaded,
     Postponed,
 )
+from cacheservice.node.deferred import Deferred
 from cacheservice.node.operations import (
+    CollectionWritten,
     Delete,
     Get,
     Increment,
@@ -30,10 +34,10 @@ from cacheservice.node.operations import (
     Renew,
     Set,
     Touch,
-    TouchResult,
     Transaction,
     TransactionResult,
 )
+from cacheservice.node.shard.keyspace import Keyspace
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.quotas import Quota, Quotas
 from cacheservice.node.tasks import resolve
@@ -57,6 +61,17 @@ CALLERS = 60
 
 def command(text: str, number: int = 0) -> Transaction:
     return build([each.replace("#", str(number)).encode().split() for each in text.split(";")], 2, 0)
+
+
+def script(loop: str, number: int) -> Transaction:
+    pytest.importorskip("lupa")
+    source = f"for i = 1, 2 do {loop} end"
+    return build([[b"EVAL", source.encode(), b"1", VALUE.encode(), f"{OWN}{number}-".encode()]], 2, 0)
+
+
+def overwrite() -> Operation:
+    """Returns a write of HASH that is charged for SIZE bytes."""
+    return decode(pb.HashSetRequest(key=HASH, fields=[pb.HashField(name="field", value=os.urandom(SIZE))]))
 
 
 COMMANDS = [
@@ -83,6 +98,12 @@ OPERATIONS: dict[str, Callable[[int], Operation]] = {
     "write collection": lambda n: decode(pb.HashSetRequest(key=HASH, fields=[pb.HashField(name=str(n))])),
     **{text.split()[0]: partial(command, text) for text in COMMANDS},
 }
+SCRIPTS = {
+    "script appends": partial(script, "redis.call('APPEND', KEYS[1], #redis.call('GET', KEYS[1]))"),
+    "script copies": partial(
+        script, "redis.call('COPY', KEYS[1], ARGV[1] .. i) redis.call('EXPIRE', KEYS[1], 99)"
+    ),
+}
 
 
 async def start(namespaces: Namespaces = NO_NAMESPACES) -> Cluster:
@@ -99,14 +120,14 @@ def test_the_property_covers_every_operation() -> None:
     assert {type(make(0)) for make in OPERATIONS.values()} == set(get_args(Operation))
 
 
-@pytest.mark.parametrize("name", [*OPERATIONS, "mixed"])
+@pytest.mark.parametrize("name", [*OPERATIONS, *SCRIPTS, "mixed"])
 async def test_work_stays_within_the_buffers_and_evicts_no_other_tenant(name: str) -> None:
     cluster, random = await start(), Random(name)
     pages = [f"shop:{TAG}{number}" for number in range(10)]
     await cluster.execute("n1", *[Set(key, bytes(SIZE)) for key in pages])
     members = " ".join(f"{number:01000}" for number in range(30))
     await cluster.one("n1", command(f"HSET {HASH} field {'x' * SIZE}; SADD {MEMBERS} {members}"))
-    makers = [OPERATIONS[name]] if name in OPERATIONS else list(OPERATIONS.values())
+    makers = list(OPERATIONS.values()) if name == "mixed" else [(OPERATIONS | SCRIPTS)[name]]
     batches = [[random.choice(makers)(number) for number in range(CALLERS)] for _ in range(2)]
     stored = 2 * QUOTA.max_bytes * 3 // 2
 
@@ -115,6 +136,10 @@ async def test_work_stays_within_the_buffers_and_evicts_no_other_tenant(name: st
             is_left = isinstance(first, (AnswerTooLarge, Postponed))
             result = await cluster.one(via, operation) if is_left else first
             assert not isinstance(result, CacheServiceError) or isinstance(result, FailedPrecondition)
+
+    async def read_pages() -> None:
+        reads = await resolve(cluster.nodes["n3"].coordinator.get_many(pages, TIMEOUT_MS))
+        assert sum(map(len, reads.values)) == len(pages) * SIZE
 
     cluster.requests = deque(maxlen=0)  # type: ignore[assignment]  # It would keep every entry.
     is_read = name in ("get", "release", "read collection", "mixed")
@@ -125,6 +150,8 @@ async def test_work_stays_within_the_buffers_and_evicts_no_other_tenant(name: st
             *[call("n1" if is_read else random.choice(RING.members).node_id, each) for each in batches[0]]
         )
         await call("n3", *batches[1][: 10 if is_read else CALLERS])
+        if name == "get":
+            await asyncio.gather(*[read_pages() for _ in range(10)])
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
@@ -137,26 +164,43 @@ async def test_operations_on_a_key_keep_their_order_and_other_small_ones_overtak
     cluster = await start()
     node = cluster.nodes["n1"]
     execute = partial(node.coordinator.execute, timeout_ms=TIMEOUT_MS)
-    touches = execute([Touch(VALUE, 100_000) for _ in range(20)])
-    first = execute([Set(VALUE, b"first")])
-    read = node.coordinator.get_many([VALUE], TIMEOUT_MS)
-    last = execute([Set(VALUE, b"last")])
+    writes = execute([overwrite() for _ in range(20)])
+    first = execute([Set(HASH, b"first")])
+    read = node.coordinator.get_many([HASH], TIMEOUT_MS)
+    last = execute([Set(HASH, b"last")])
     await cluster.one("n1", Increment(f"{OWN}counter"))
-    assert node.shard.stored_bytes(VALUE) > SIZE
+    assert isinstance(first, Deferred)
+    assert not first.future.done()
     assert (await resolve(read)).values == [b"first"]
-    await asyncio.gather(*map(resolve, (touches, first, last)))
-    assert await cluster.values("n3", [VALUE]) == [b"last"]
+    await asyncio.gather(*map(resolve, (writes, first, last)))
+    assert await cluster.values("n3", [HASH]) == [b"last"]
 
 
 @pytest.mark.parametrize("via", ["n1", "n3"])
 async def test_work_is_refused_only_after_waiting_and_is_then_not_executed(via: str) -> None:
     cluster = await start()
     cluster.response_ms, began = 100, cluster.clock.now_ms()
-    results = await cluster.execute(via, *[Touch(VALUE, 100_000) for _ in range(200)])
-    done = [each for each in results if isinstance(each, TouchResult)]
+    results = await cluster.execute(via, *[overwrite() for _ in range(200)])
+    done = [each for each in results if isinstance(each, CollectionWritten)]
     assert {type(each) for each in results[len(done) :]} == {Overloaded}
     assert cluster.clock.now_ms() - began > TIMEOUT_MS // 2
-    assert (await cluster.read(via, VALUE)).version == done[-1].version
+    assert cluster.nodes["n1"].shard.stored_version(HASH) == done[-1].version
+    assert not cluster.reported
+
+
+async def test_a_postponed_transaction_has_time_for_large_responses() -> None:
+    cluster = await Cluster(RING).start()
+    operation = command(f"GET {VALUE}")
+    run = operation.run
+
+    def postpone_at_first(keyspace: Keyspace) -> list[bytes]:
+        if sum(each.name == "forward" for each in cluster.requests) == 1:
+            cluster.delays_ms["forward"] = 1_500
+            raise Postponed("not yet")
+        return run(keyspace)
+
+    operation.run = postpone_at_first
+    assert isinstance(await cluster.one("n3", operation), TransactionResult)
     assert not cluster.reported
 
 
@@ -187,6 +231,20 @@ async def test_a_transaction_cannot_store_more_than_the_quota() -> None:
     cluster = await start()
     copies = command(";".join(f"COPY {VALUE} {OWN}{number}" for number in range(9)))
     assert isinstance(await cluster.one("n3", copies), NamespaceFull)
+
+
+@pytest.mark.parametrize(("size", "measures"), [(15_000, False), (1_500, True)])
+async def test_many_small_entries_stay_near_the_quota(size: int, measures: bool) -> None:
+    cluster = await Cluster(RING, max_bytes=1 << 24).start("n1")
+    shard, clock, quota = cluster.nodes["n1"].shard, ManualClock(), Quota("blog", ("blog:",), 20 * SIZE)
+    quotas = Quotas(shard.store, clock, lambda: [quota], Counter(), shard.quota_usage)
+    await cluster.write("n1", VALUE, bytes(size))
+    for _ in quotas.enforce():
+        clock.advance(1)
+    await cluster.execute("n1", *[Set(f"{OWN}{number}", bytes(size)) for number in range(30 * SIZE // size)])
+    if measures:
+        list(quotas.enforce())
+    assert shard.part(VALUE).bytes < 1.3 * quota.max_bytes
 
 
 async def test_entries_that_have_gone_do_not_count_towards_the_quota() -> None:
