@@ -79,6 +79,7 @@ COMMANDS = [
     f"SETRANGE {OWN}# {SIZE} x",
     f"SETBIT {OWN}# {8 * SIZE} 1",
     f"EXPIRE {VALUE} 10#",
+    f"GETEX {VALUE} EX 10#",
     f"GETRANGE {VALUE} 0 9",
     f"COPY {VALUE} {OWN}#; EXPIRE {VALUE} 100",
     f"RENAME {VALUE} {OWN}#; RENAME {OWN}# {VALUE}",
@@ -142,7 +143,7 @@ async def test_work_stays_within_the_buffers_and_evicts_no_other_tenant(name: st
         assert sum(map(len, reads.values)) == len(pages) * SIZE
 
     cluster.requests = deque(maxlen=0)  # type: ignore[assignment]  # It would keep every entry.
-    is_read = name in ("get", "release", "read collection", "mixed")
+    is_read = name in ("get", "release", "read collection", "GETEX", "mixed")
     tracemalloc.start()
     try:
         # The results of reads are the caller's, and this transport has no flow control to bound them.
@@ -155,7 +156,9 @@ async def test_work_stays_within_the_buffers_and_evicts_no_other_tenant(name: st
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
-    assert peak < BUFFERS + stored
+    # Replies that are kept for retries belong to max_memory.
+    tables = sum(node.shard.memory.tables for node in cluster.nodes.values())
+    assert peak < BUFFERS + stored + tables
     assert all(cluster.holders(key) == {"n1", "n2"} for key in pages)
     assert not cluster.reported
 
