@@ -19,7 +19,6 @@ from cacheservice.membership import Member
 from cacheservice.node.node import Node
 from cacheservice.ring import Ring
 from cacheservice.rpc.channel import CallFailed
-from cacheservice.server.auth.access import Access
 from cacheservice.server.config import Settings
 from cacheservice.server.peers.admin import admin_of
 from cacheservice.server.peers.channels import PeerChannels
@@ -50,13 +49,10 @@ class ClusterReport:
         gossip: Gossip,
         channels: PeerChannels,
         own_status: Callable[[], admin_pb2.StatusResponse],
-        access: Access,
     ) -> None:
         self._own_status = own_status
         self._cluster_id = settings.cluster_id
-        self._shows_keys: Callable[[], bool] = lambda: (
-            settings.http_keys == "shown" and access.anybody_may_read("")
-        )
+        self._shows_keys = settings.http_keys == "shown"
         self._timeout = max(STATS_TIMEOUT_SECONDS, settings.forward_timeout_seconds)
         self._node = node
         self._pause = partial(node.shard.scheduler.pause, _JOB)
@@ -97,13 +93,13 @@ class ClusterReport:
         await self._pause()
         report = {
             "cluster_id": self._cluster_id,
-            "shows_keys": self._shows_keys(),
+            "shows_keys": self._shows_keys,
             "status": status,
             "causes": CAUSES,
             "advice": [each.text for each in advise_on(namespaces, stats)],
             "staleness": _staleness(namespaces),
         }
-        if self._shows_keys():
+        if self._shows_keys:
             report["big_keys"] = self._big_keys
             if monotonic() >= self._searches_at:
                 self._searches_at = monotonic() + SEARCH_SECONDS
@@ -170,7 +166,7 @@ class ClusterReport:
         try:
             stats.append(await admin.Stats(admin_pb2.StatsRequest(), timeout=self._timeout))
             report["stats"] = await self._stats_as_dict(stats[-1])
-            if self._shows_keys():
+            if self._shows_keys:
                 request = admin_pb2.HotKeysRequest(limit=MAX_KEYS)
                 report["hot_keys"] = _as_dict(await admin.HotKeys(request, timeout=self._timeout)).get(
                     "keys", []

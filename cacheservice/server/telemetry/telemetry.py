@@ -135,7 +135,7 @@ class NodeTelemetry:
             links,
             status.current,
         )
-        self._report = ClusterReport(self._settings, node, gossip, channels, status.response, self._access)
+        self._report = ClusterReport(self._settings, node, gossip, channels, status.response)
         self._explainer = explainer
         self._delay.start()
         if self._exporter is not None:
@@ -174,8 +174,6 @@ class NodeTelemetry:
         """Returns the lines of `cacheservice why`, for the status page. Raises CacheServiceError."""
         if self._settings.http_keys != "shown":
             raise PermissionDenied('keys are hidden on this port, unless http_keys is "shown"')
-        if not self._access.anybody_may_read(key):
-            raise PermissionDenied("the access file does not let anonymous callers read this key")
         if self._explainer is None:
             raise NotReady("this node is starting")
         timeout_ms = round(self._settings.default_timeout_seconds * 1_000)

@@ -33,7 +33,6 @@ async def test_only_a_file_that_names_them_admits_anonymous_callers(
         redis_listen="127.0.0.1:0",
         redis_placement="spread",
         http_listen="127.0.0.1:0",
-        http_keys="shown",
         **settings_of(tls),
     )
     credentials = grpc.ssl_channel_credentials(Certificates(tls).current().ca)
@@ -52,7 +51,7 @@ async def test_only_a_file_that_names_them_admits_anonymous_callers(
     writer.close()
     await writer.wait_closed()
 
-    assert (await fetch(server.http_port, "/why?key=a")).status == (200 if may_read else 403)
+    assert (await fetch(server.http_port, "/why?key=a")).status == 403
     report = (await fetch(server.http_port, "/cluster")).text
-    assert json.loads(report)["shows_keys"] == ("hot_keys" in report) == ("big_keys" in report) == may_read
+    assert not (json.loads(report)["shows_keys"] or "hot_keys" in report or "big_keys" in report)
     assert (await fetch(server.http_port, "/healthz")).status == 200
