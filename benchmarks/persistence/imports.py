@@ -2,7 +2,7 @@
 
     python -m benchmarks imports [--entries 1000000] [--only redis]
 
-Needs redis-server, valkey-server and memcached; what is not installed is skipped. Three of four entries have
+Needs redis-server and valkey-server; what is not installed is skipped. Three of four entries have
 a time to live. Afterwards their number is compared, and every value and time to live.
 """
 
@@ -12,13 +12,12 @@ import argparse
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, closing, contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from time import perf_counter, time
 
-from pymemcache import Client as Memcached
 from redis import Redis
 
 from benchmarks.harness import servers
@@ -31,7 +30,7 @@ AT_A_TIME = 1_000
 GOAL_SECONDS = 120
 """For a million entries."""
 TOLERANCE_SECONDS = 5
-"""memcached counts whole seconds, and a page of a scan is on its way for a while."""
+"""A page of a scan is on its way for a while."""
 FIRST_EXPIRY = int(time()) + 86_400
 
 
@@ -77,21 +76,10 @@ def rdb_file(entries: int) -> Iterator[str]:
         yield str(Path(folder, "dump.rdb"))
 
 
-@contextmanager
-def memcached_server(entries: int) -> Iterator[str]:
-    with servers.memcached() as address:
-        with closing(Memcached(split_address(address), no_delay=True)) as client:
-            for number in range(entries):
-                client.set(key_of(number), value_of(number), expire=expiry_of(number), noreply=True)
-            client.version()  # Its answer comes when all are stored.
-        yield f"memcached://{address}"
-
-
 SOURCES: dict[str, Callable[[int], AbstractContextManager[str]]] = {
     "redis": partial(redis_server, "redis-server"),
     "valkey": partial(redis_server, "valkey-server"),
     "rdb": rdb_file,
-    "memcached": memcached_server,
 }
 """Each makes a source with so many entries, and yields its name for `import`."""
 

@@ -1,26 +1,21 @@
-"""Commands that bring entries into a cluster from another cache: import, mirror and copy."""
+"""Commands that bring entries into a cluster from another cache: import and copy."""
 
 from __future__ import annotations
 
 import asyncio
-import json as jsonlib
 import os
 import re
 import signal
 import sys
 import time
 from collections.abc import Callable, Coroutine, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from dataclasses import asdict
-from datetime import datetime
-from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple, Protocol
+from typing import Annotated, Any, Final, NamedTuple, Protocol
 
 import typer
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeRemainingColumn
-from rich.status import Status
 
 from cacheservice.cli.connecting import TIMEOUT_SECONDS, AllNodes, fetch_topology, open_client, with_tls_flags
 from cacheservice.cli.early_signals import exit_on_signals
@@ -29,7 +24,6 @@ from cacheservice.cli.output import (
     STOPPED_MESSAGE,
     Json,
     Target,
-    duration_option,
     fail,
     pluralize,
     print_json,
@@ -40,7 +34,7 @@ from cacheservice.cli.output import (
 from cacheservice.cli.tables import print_table
 from cacheservice.client import Client
 from cacheservice.clock import SystemClock
-from cacheservice.tools.importers.addresses import memcached_servers, redis_address
+from cacheservice.tools.importers.addresses import redis_address
 from cacheservice.tools.importers.copier import Copier
 from cacheservice.tools.importers.importer import Importer, ResumeFile, batch_keys
 from cacheservice.tools.importers.key_rules import KeyRules
@@ -49,15 +43,9 @@ from cacheservice.tools.importers.tally import KeyTally
 from cacheservice.tools.importers.writer import EntryWriter
 from cacheservice.v1.admin_pb2 import StatsRequest
 
-if TYPE_CHECKING:
-    from cacheservice.tools.importers.mirror import Mirror
-
 _CLIENT_TIMEOUT_SECONDS: Final = 10.0
 _SOURCE: Final = "SOURCE"
-_SERVERS: Final = "A server is given as redis://HOST:PORT, rediss://HOST:PORT or memcached://HOST:PORT."
-
-_REFRESH_SECONDS = 0.25
-"""Refresh interval of the mirror's status line on a terminal."""
+_SERVERS: Final = "A server is given as redis://HOST:PORT or rediss://HOST:PORT."
 
 _NODES = "HOST:PORT of one node, or of several separated by commas."
 
@@ -90,7 +78,7 @@ def import_(
         str,
         typer.Argument(
             help="redis://HOST:PORT/DATABASE (also for Valkey; rediss:// with TLS),"
-            " memcached://HOST:PORT,HOST:PORT, or the path of an RDB file (- for the standard input).",
+            " or the path of an RDB file (- for the standard input).",
         ),
     ],
     match: MatchOption = None,
@@ -114,7 +102,7 @@ def import_(
     target: Target = DEFAULT_TARGET,
     json: Json = False,
 ) -> None:
-    """Import entries with their times to live from Redis, Valkey or memcached, while all of them are in use.
+    """Import entries with their times to live from Redis or Valkey, while it and the cluster are in use.
 
     Entries that the cluster already has are kept. The exit code is 1 if something was left out or not
     read, or if it was stopped.
@@ -196,10 +184,6 @@ def print_tally(
         ("not selected", tally.not_selected, "-"),
         *((f"left out: {reason}", named.count, named.example) for reason, named in tally.left_out.items()),
         *(
-            (f"imported without their {what}", named.count, named.example)
-            for what, named in tally.incomplete.items()
-        ),
-        *(
             (f"in database {database}, which was not read", count, "-")
             for database, count in other_databases.items()
         ),
@@ -217,7 +201,7 @@ class _OpenedSource(NamedTuple):
 
 def _open_source(source: str, selects: KeyFilter, page: int, database: int | None) -> _OpenedSource:
     """Opens an import source by URL or path. Exits with code 2 if it is invalid, or a package is missing."""
-    scheme, separator, rest = source.partition("://")
+    scheme, separator, _ = source.partition("://")
     scheme = scheme.lower()
     clock = SystemClock()
     try:
@@ -238,10 +222,6 @@ def _open_source(source: str, selects: KeyFilter, page: int, database: int | Non
             name, named = redis_address(source)
             server = RedisSource(source, selects, clock, page, os.environ.get("REDISCLI_AUTH"))
             return _OpenedSource(name, server, database if named is None else named)
-        if scheme == "memcached":
-            from cacheservice.tools.importers.memcached import MemcachedSource
-
-            return _OpenedSource(source, MemcachedSource(memcached_servers(rest), selects, clock, page), None)
     except SourceFailed as error:
         if os.path.exists(source):
             fail(f"{source}: {error}")
@@ -254,117 +234,6 @@ def _open_source(source: str, selects: KeyFilter, page: int, database: int | Non
         raise typer.BadParameter(str(error), param_hint=_SOURCE) from None
     shown = f"{scheme}://" if re.fullmatch(r"[a-z+-]+", scheme) else "its scheme"
     raise typer.BadParameter(f"{shown} is not known. {_SERVERS}", param_hint=_SOURCE)
-
-
-@with_tls_flags
-def mirror(
-    source: Annotated[
-        str, typer.Argument(help="redis://HOST:PORT/DATABASE (also for Valkey; rediss:// with TLS).")
-    ],
-    match: MatchOption = None,
-    rename: MapOption = None,
-    rate: Annotated[int | None, RATE_OPTION] = None,
-    interval: Annotated[
-        float, duration_option("--interval", "Time between reports, such as 5s.", 0.1, 3_600)
-    ] = 10.0,
-    target: Target = DEFAULT_TARGET,
-    json: Json = False,
-) -> None:
-    """Import the entries of Redis or Valkey, and follow their changes until Ctrl-C.
-
-    Changes in the source overwrite the cluster's entries. The exit code is 1 unless the cluster is known to
-    be up to date at the end.
-    """
-    rules = key_rules(match, rename)
-    try:
-        name, database = redis_address(source)
-    except ValueError as error:
-        raise typer.BadParameter(str(error), param_hint="SOURCE") from None
-    run(fetch_topology(target))  # Fail before opening the source if the cluster is down.
-    started_at = time.monotonic()
-
-    async def work() -> Mirror:
-        from cacheservice.tools.importers.mirror import Mirror
-
-        async with open_client(split_targets(target), timeout=_CLIENT_TIMEOUT_SECONDS) as client:
-            password = os.environ.get("REDISCLI_AUTH")
-            follower = Mirror(
-                source, client, rules, password=password, rate=rate, notify=lambda what: notify(what)
-            )
-            notify = partial(_print_mirror_status, follower, json)
-            stop_on_signals(follower.stop)
-            running = asyncio.create_task(follower.run())
-            with _status(json) as status:
-                pause = interval if status is None else _REFRESH_SECONDS
-                while not (await asyncio.wait([running], timeout=pause))[0]:
-                    if status is None:
-                        notify("")
-                    else:
-                        status.update(_mirror_status_line(follower))
-            await running
-            if json:
-                notify("")
-            return follower
-
-    try:
-        done = run(work())
-    except SourceFailed as error:
-        fail(f"{name}: {error}")
-    except ModuleNotFoundError as error:
-        fail(f"{error.name} is missing: pip install 'cacheservice[import]'", code=2)
-    except ValueError as error:
-        raise typer.BadParameter(str(error), param_hint="SOURCE") from None
-    tally = done.tally
-    if not json:
-        print_tally(tally, done.other_databases, time.monotonic() - started_at, as_json=False)
-    problems: list[str] = []
-    if not done.is_complete:
-        reason = f": {done.problem}" if done.problem else ""
-        problems.append(f"stopped before the cluster had caught up{reason}")
-    elif tally.left_out_count:
-        problems.append(f"{pluralize(tally.left_out_count, 'key')} could not be copied")
-    if done.other_databases and database is None:
-        problems.append(f"{unread_databases(done.other_databases)}: name the one to follow, as in {name}/0")
-    if problems:
-        fail("\nerror: ".join(problems))
-
-
-def _status(as_json: bool) -> AbstractContextManager[Status | None]:
-    """Returns a context with a live status line on a terminal, and with None otherwise."""
-    console = Console()
-    return console.status("") if console.is_terminal and not as_json else nullcontext()
-
-
-def _print_mirror_status(mirror: Mirror, as_json: bool, event: str) -> None:
-    """Prints a timestamped line with the event, or with the mirror's progress if `event` is empty."""
-    time = datetime.now().astimezone()
-    if not as_json:
-        print(time.strftime("%H:%M:%S.%f")[:-3], event or _mirror_status_line(mirror), flush=True)
-        return
-    tally, lag = mirror.tally, mirror.lag_seconds
-    report = {
-        "time": time.isoformat(),
-        "state": mirror.state,
-        "problem": mirror.problem and str(mirror.problem),
-        "lag_seconds": None if lag is None else round(lag, 3),
-        "written": tally.imported,
-        "removed": tally.gone,
-        "left_out": {reason: asdict(named) for reason, named in tally.left_out.items()},
-        "other_databases": mirror.other_databases,
-    }
-    print(jsonlib.dumps({**report, "event": event} if event else report, ensure_ascii=False), flush=True)
-
-
-def _mirror_status_line(mirror: Mirror) -> str:
-    tally, lag = mirror.tally, mirror.lag_seconds
-    parts = [mirror.state if mirror.state != "importing" else f"importing {mirror.imported_share():.0%}"]
-    if lag is not None:
-        parts.append(f"{lag:.1f} s behind")
-    parts += [f"{tally.imported:,} written", f"{tally.gone:,} removed"]
-    parts += [f"{named.count:,} left out ({reason})" for reason, named in tally.left_out.items()]
-    if mirror.other_databases:
-        parts.append(unread_databases(mirror.other_databases))
-    return ", ".join(parts) + (f": {mirror.problem}" if mirror.problem else "")
 
 
 @with_tls_flags

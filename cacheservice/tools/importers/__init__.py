@@ -1,1 +1,1 @@
-"""Imports entries from Redis, Valkey, memcached and other cacheservice clusters."""
+"""Imports entries from Redis, Valkey and other cacheservice clusters."""

@@ -10,8 +10,6 @@ import re
 from typing import Final, NamedTuple
 from urllib.parse import parse_qsl, urlsplit
 
-from cacheservice.util.address import split_address
-
 URL_OPTIONS: Final = ("db", "username", "password", "client_name", "socket_timeout", "socket_connect_timeout")
 TLS_OPTIONS: Final = (
     "ssl_ca_certs",
@@ -71,14 +69,3 @@ def _check_option_names(url: str, scheme: str, options: list[tuple[str, str]]) -
             is_a_name = position == 0 and value and "@" not in url and re.fullmatch(r"[a-z_]+", name)
             problem = f"no option {name!r}" if is_a_name else "no such option"
             raise ValueError(f"{scheme}:// has {problem}, only {', '.join(known)}. {_ESCAPING}")
-
-
-def memcached_servers(addresses: str) -> list[tuple[str, int]]:
-    """Returns the hosts and ports in "HOST:PORT,HOST:PORT". Raises ValueError for anything else."""
-    try:
-        servers = [split_address(part) for part in addresses.split(",")]
-    except ValueError:
-        servers = []
-    if not servers or not all(_HOST.fullmatch(host) for host, _ in servers):
-        raise ValueError("it is not memcached://HOST:PORT,HOST:PORT. A user or password is not supported")
-    return servers

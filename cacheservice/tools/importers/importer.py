@@ -71,7 +71,7 @@ class Importer:
         self.position = start
         self.tally = tally or KeyTally()
         self.is_stopped = False
-        self.thread = SourceThread("source")
+        self._thread = SourceThread("source")
         """The thread that makes all calls to the source."""
         self._source = source
         self._writer = writer
@@ -83,7 +83,7 @@ class Importer:
     def stop(self) -> None:
         """Makes `run` return after the batches in flight, or after a grace period if the source hangs."""
         self.is_stopped = True
-        self.thread.stop()
+        self._thread.stop()
 
     async def run(self, on_progress: Callable[[], None] = lambda: None) -> None:
         """Imports until the source ends or `stop` is called. Calls `on_progress` after each batch.
@@ -104,17 +104,13 @@ class Importer:
             for _, task in self._in_flight:
                 task.cancel()
             await asyncio.gather(*(task for _, task in self._in_flight), return_exceptions=True)
-            await self.close()
-
-    async def close(self) -> None:
-        """Closes the source and ends its thread. Needed only if `run` is not called."""
-        await self.thread.close(self._source.close)
+            await self._thread.close(self._source.close)
 
     async def _start_batches(self) -> None:
         batches = self._source.batches(self.position)
-        while not self.is_stopped and (batch := await self.thread.run(lambda: next(batches, None))):
+        while not self.is_stopped and (batch := await self._thread.run(lambda: next(batches, None))):
             await self._pacer.wait(len(batch.keys))
-            self._in_flight.append((batch, asyncio.create_task(self.import_batch(batch))))
+            self._in_flight.append((batch, asyncio.create_task(self._import_batch(batch))))
             await self._drain(MAX_IN_FLIGHT - 1)
 
     async def _drain(self, left: int) -> None:
@@ -127,7 +123,7 @@ class Importer:
             self.position = batch.position
             self._on_progress()
 
-    async def import_batch(self, batch: KeyBatch) -> None:
+    async def _import_batch(self, batch: KeyBatch) -> None:
         """Imports one batch with retries, and counts the outcomes in its tally.
 
         Raises SourceFailed, CacheServiceError, or ImportStopped after `stop`.
@@ -135,7 +131,7 @@ class Importer:
         sources = self._map_keys(batch)
 
         async def read(keys: list[str]) -> Mapping[str, SourceValue]:
-            values = await self.thread.run(lambda: batch.read([sources[key] for key in keys]))
+            values = await self._thread.run(lambda: batch.read([sources[key] for key in keys]))
             return {key: values[sources[key]] for key in keys if sources[key] in values}
 
         loop = asyncio.get_running_loop()

@@ -55,8 +55,6 @@ from cacheservice.tools.importers.source import (
 from cacheservice.tools.importers.tally import KeyTally
 from cacheservice.util.address import join_address
 
-LARGE_BYTES: Final = 128 * 1024
-"""Size above which a mirror defers a collection, so that it does not delay other keys."""
 MAX_DUMPED_BYTES = 8 * 1024 * 1024
 """Size above which a collection is read in pages, because DUMP would block the server for too long."""
 
@@ -98,19 +96,11 @@ class RedisSource:
     """
 
     def __init__(
-        self,
-        url: str,
-        selects: KeyFilter,
-        clock: Clock,
-        page: int,
-        password: str | None = None,
-        *,
-        is_followed: bool = False,
+        self, url: str, selects: KeyFilter, clock: Clock, page: int, password: str | None = None
     ) -> None:
         """Prepares to read a redis:// or rediss:// `url`. Raises ValueError for an invalid URL.
 
-        `password` applies if the URL has none. `page` is the COUNT of each SCAN. With `is_followed`, the
-        caller reads a key again after each change, so a set, sorted set or hash may change while it is read.
+        `password` applies if the URL has none. `page` is the COUNT of each SCAN.
         """
         self.other_databases: dict[int, int] = {}
         self.gaps: list[str] = []
@@ -119,7 +109,6 @@ class RedisSource:
         self._selects = selects
         self._clock = clock
         self._page = page
-        self._is_followed = is_followed
         self._client: AnyRedis = self._connect()
         self._shards: dict[str, AnyRedis] = {}
         self._run = secrets.token_hex(8)
@@ -139,23 +128,6 @@ class RedisSource:
                     done = [*done, address]
             if slots and (any(map(is_migrating, servers.values())) or shards_of(self._client) != slots):
                 self.gaps.append("slots have moved between shards, so keys may be missing: run it again")
-
-    def changed(self, keys: Mapping[bytes, bool], *, with_large: bool) -> tuple[list[KeyBatch], list[bytes]]:
-        """Returns batches that read the current values of changed keys, and a list of deferred keys.
-
-        Collections above LARGE_BYTES are deferred unless `with_large` is set. False in `keys` marks a change
-        of the expiry only; such a key is ignored if its value cannot be imported.
-        """
-        with redis_errors():
-            found = _survey(self._client, list(keys))
-        large = [] if with_large else found.take_large()
-        tally = KeyTally()
-        others = {key: reason for key, reason in found.others.items() if keys[key]}
-        _leave_out(others, tally)
-        batches = list(self._batches(self._client, found, tally, {}, {}))
-        if others:
-            batches.append(KeyBatch(list(others), lambda _: {}, KeyTally(), {}))
-        return batches, large
 
     def progress(self) -> float:
         return self._seen / max(1, self._keys)
@@ -236,19 +208,14 @@ class RedisSource:
         tally.not_selected = len(keys) - len(wanted)
         found = _survey(client, wanted)
         _leave_out(found.others, tally)
-        return self._batches(client, found, tally, before, after)
-
-    def _batches(
-        self, client: AnyRedis, found: _Survey, tally: KeyTally, before: Position, after: Position
-    ) -> Iterator[KeyBatch]:
-        keys = [*found.strings, *found.collections.items()]
-        return split_batches(keys, partial(self._read, client, found), tally, before, after)
+        sized = [*found.strings, *found.collections.items()]
+        return split_batches(sized, partial(self._read, client, found), tally, before, after)
 
     def _read(self, client: AnyRedis, survey: _Survey, keys: list[bytes]) -> dict[bytes, SourceValue]:
         collections = survey.collections
         with redis_errors():
             values, replaced = self._strings(client, [key for key in keys if key not in collections])
-            # Keys whose type changed must not look deleted: a mirror may have copied the new value already.
+            # Keys whose type changed must not look deleted.
             found = _survey(client, replaced)
             values |= {key: SourceValue(b"", 0, skip_reason=why) for key, why in found.others.items() if why}
             dumped = [key for key in keys if key in collections]
@@ -265,8 +232,6 @@ class RedisSource:
             kind = _reply(client, "TYPE", key)
             if kind not in _COUNTS:
                 return None
-            if self._is_followed and kind != b"list":
-                return self._with_expiry(client, key, kind)
             with watched(client, key) as is_unchanged:
                 value = self._with_expiry(client, key, kind) if is_unchanged else None
                 return value if is_unchanged and is_unchanged() else None
@@ -337,13 +302,6 @@ class _Survey:
     collections: dict[bytes, int] = field(default_factory=dict)
     others: dict[bytes, str] = field(default_factory=dict)
     """Reason by key that cannot be imported; "" for a key that no longer exists."""
-
-    def take_large(self) -> list[bytes]:
-        """Removes and returns the keys of large collections."""
-        large = [key for key, size in self.collections.items() if size > LARGE_BYTES]
-        for key in large:
-            del self.collections[key]
-        return large
 
 
 def _survey(client: AnyRedis, keys: Sequence[bytes]) -> _Survey:

@@ -1,4 +1,4 @@
-"""The interface of import sources, such as Redis or memcached. Times are in milliseconds."""
+"""The interface of import sources, such as a Redis server or an RDB file. Times are in milliseconds."""
 
 from __future__ import annotations
 
@@ -40,8 +40,6 @@ class SourceValue(NamedTuple):
     value: bytes
     expires_ms: int
     """Expiry time of the entry, by Clock.now_ms; 0 for never."""
-    lost: str = ""
-    """Name of source metadata that the cluster cannot store, such as memcached's client flags."""
     is_collection: bool = False
     """Whether `value` is a collection in the nodes' storage format."""
     skip_reason: str = ""

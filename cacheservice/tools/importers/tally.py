@@ -29,8 +29,6 @@ class KeyTally:
     not_selected: int = 0
     left_out: dict[str, KeyCount] = field(default_factory=dict)
     """Selected keys that could not be imported, by reason."""
-    incomplete: dict[str, KeyCount] = field(default_factory=dict)
-    """Imported keys that lost metadata, by the name of that metadata."""
 
     @property
     def left_out_count(self) -> int:
@@ -42,10 +40,8 @@ class KeyTally:
         return self.imported + self.kept + self.gone + self.not_selected + self.left_out_count
 
     def leave_out(self, reason: str, key: bytes | str, count: int = 1) -> None:
-        _add_count(self.left_out, reason, key, count)
-
-    def record_loss(self, what: str, key: bytes | str) -> None:
-        _add_count(self.incomplete, what, key, 1)
+        example = key if isinstance(key, str) else key.decode(errors="backslashreplace")
+        self.left_out.setdefault(reason, KeyCount(0, example)).count += count
 
     def add(self, other: KeyTally) -> None:
         self.imported += other.imported
@@ -53,9 +49,7 @@ class KeyTally:
         self.gone += other.gone
         self.not_selected += other.not_selected
         for reason, named in other.left_out.items():
-            _add_count(self.left_out, reason, named.example, named.count)
-        for what, named in other.incomplete.items():
-            _add_count(self.incomplete, what, named.example, named.count)
+            self.leave_out(reason, named.example, named.count)
 
     def as_json(self) -> dict[str, Any]:
         return asdict(self)
@@ -63,22 +57,11 @@ class KeyTally:
     @staticmethod
     def from_json(values: Mapping[str, Any]) -> KeyTally:
         """Reverses `as_json`. Raises TypeError or KeyError for anything else."""
-        named = {
-            name: {reason: KeyCount(**each) for reason, each in values[name].items()}
-            for name in ("left_out", "incomplete")
-        }
-        return KeyTally(**{**values, **named})
+        left_out = {reason: KeyCount(**each) for reason, each in values["left_out"].items()}
+        return KeyTally(**{**values, "left_out": left_out})
 
 
 def reason_of(error: CacheServiceError) -> str:
     """Describes why the cluster has refused an entry."""
     field_, bound = error.metadata.get("field"), error.metadata.get("bound")
     return f"{field_} must be {bound}" if field_ and bound else error.reason
-
-
-def _add_count(counts: dict[str, KeyCount], reason: str, key: bytes | str, count: int) -> None:
-    if (named := counts.get(reason)) is not None:
-        named.count += count
-    else:
-        example = key if isinstance(key, str) else key.decode(errors="backslashreplace")
-        counts[reason] = KeyCount(count, example)

@@ -81,7 +81,7 @@ class EntryWriter:
                 if found is None or found.has_expired(now):
                     tally.gone += 1
                 elif found.skip_reason:
-                    self._leave_out(key, found.skip_reason, tally)
+                    tally.leave_out(found.skip_reason, key)
                 else:
                     requests.append(self._request(key, found, token, now))
                     del unused[key]
@@ -143,7 +143,7 @@ class EntryWriter:
     ) -> Postponed:
         """Sends the writes, and counts the outcomes in `tally`. Returns the keys to retry."""
         small = [request for request in requests if values[request.key].pieces is None]
-        postponed = await self._store_batch(small, values, tally)
+        postponed = await self._store_batch(small, tally)
         for request in requests:
             if values[request.key].pieces is not None:
                 postponed |= await self._store_large(request, values[request.key], tally)
@@ -160,16 +160,14 @@ class EntryWriter:
             self._record_error(key, error, tally, postponed)
         else:
             if response is not None:
-                _record_outcome(key, found, response, tally, postponed)
+                _record_outcome(key, response, tally, postponed)
                 return postponed
             tally.gone += 1
         if not postponed:
             await release_leases(self._nodes, {key: request.lease_token})
         return postponed
 
-    async def _store_batch(
-        self, requests: Sequence[pb.SetRequest], values: Mapping[str, SourceValue], tally: KeyTally
-    ) -> Postponed:
+    async def _store_batch(self, requests: Sequence[pb.SetRequest], tally: KeyTally) -> Postponed:
         if not requests:
             return {}
         batch = pb.BatchSetRequest(requests=requests)
@@ -182,10 +180,10 @@ class EntryWriter:
         except (ResourceExhausted, InvalidArgument):
             # The message as a whole is too large.
             if len(requests) == 1:
-                self._leave_out(requests[0].key, EXCEEDS_MESSAGE_LIMIT, tally)
+                tally.leave_out(EXCEEDS_MESSAGE_LIMIT, requests[0].key)
                 await release_leases(self._nodes, {requests[0].key: requests[0].lease_token})
                 return {}
-            alone = [await self._store_batch([request], values, tally) for request in requests]
+            alone = [await self._store_batch([request], tally) for request in requests]
             return {key: error for postponed in alone for key, error in postponed.items()}
         postponed: Postponed = {}
         refused: dict[str, bytes] = {}
@@ -196,7 +194,7 @@ class EntryWriter:
                 if key not in postponed:
                     refused[key] = request.lease_token
             else:
-                _record_outcome(key, values[key], result.response, tally, postponed)
+                _record_outcome(key, result.response, tally, postponed)
         await release_leases(self._nodes, refused)
         return postponed
 
@@ -207,23 +205,16 @@ class EntryWriter:
         if isinstance(error, TRANSIENT):
             postponed[key] = error
         else:
-            self._leave_out(key, reason_of(error), tally)
-
-    def _leave_out(self, key: str, reason: str, tally: KeyTally) -> None:
-        tally.leave_out(reason, key)
+            tally.leave_out(reason_of(error), key)
 
 
 def _ttl_seconds(found: SourceValue, now: int) -> float:
     return min(MAX_TTL_SECONDS, (found.expires_ms - now) / 1_000) if found.expires_ms else 0
 
 
-def _record_outcome(
-    key: str, found: SourceValue, response: pb.SetResponse, tally: KeyTally, postponed: Postponed
-) -> None:
+def _record_outcome(key: str, response: pb.SetResponse, tally: KeyTally, postponed: Postponed) -> None:
     if response.outcome == pb.SET_OUTCOME_STORED:
         tally.imported += 1
-        if found.lost:
-            tally.record_loss(found.lost, key)
     elif response.reason == pb.NOT_STORED_REASON_LEASE_UNKNOWN:
         postponed[key] = None
     else:

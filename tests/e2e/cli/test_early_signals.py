@@ -28,7 +28,7 @@ AS_PROCESS_1 = ("unshare", "--map-root-user", "--pid", "--fork", "--kill-child")
 
 @pytest.mark.parametrize("prefix", [(), AS_PROCESS_1], ids=["usual", "process 1"])
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-@pytest.mark.parametrize("command", ["serve", "cluster", "mirror"])
+@pytest.mark.parametrize("command", ["serve", "cluster", "import"])
 def test_a_signal_during_the_imports_ends_the_command(
     command: str, number: signal.Signals, prefix: tuple[str, ...]
 ) -> None:
@@ -40,4 +40,4 @@ def test_a_signal_during_the_imports_ends_the_command(
         timeout=60,
     )
     assert (done.stdout, done.stderr) == (b"", b"")
-    assert done.returncode in ((-number, 128 + number) if command == "mirror" else (0,))
+    assert done.returncode in ((-number, 128 + number) if command == "import" else (0,))

@@ -75,7 +75,6 @@ def test_a_miss_is_a_result_too(target: tuple[str, str], command: list[str]) -> 
         *(["invalidate", "--tag", "t"], ["flush", "--cluster-id", "c"], ["drain"], ["snapshot"], ["bench"]),
         ["sql", "FROM entries"],
         ["import", "redis://127.0.0.1:1"],
-        ["mirror", "redis://127.0.0.1:1"],
     ],
     ids=" ".join,
 )

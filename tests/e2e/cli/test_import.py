@@ -23,7 +23,7 @@ from cacheservice.contrib.django import CacheServiceCache
 from cacheservice.testing import NodeProcess, wait_until
 from tests.e2e.importers import conftest as of_importers
 from tests.e2e.importers.contents import assert_same_ttls
-from tests.e2e.importers.servers import COLLECTIONS, EXPIRES_MS, STRINGS, MemcachedProcess, RedisProcess, fill
+from tests.e2e.importers.servers import COLLECTIONS, EXPIRES_MS, STRINGS, RedisProcess, fill
 from tests.e2e.processes import short_leases
 
 SAMPLE = Path(__file__).resolve().parents[1] / "importers" / "samples" / "valkey-9.1.rdb"
@@ -97,8 +97,7 @@ def test_a_compressed_file_through_a_pipe(node: NodeProcess, cache: SyncClient) 
     assert cache.get("tiny") == b"-7"
 
 
-@pytest.mark.parametrize("command", ["import", "mirror"])
-def test_no_password_is_shown_or_saved(node: NodeProcess, tmp_path: Path, command: str) -> None:
+def test_no_password_is_shown_or_saved(node: NodeProcess, tmp_path: Path) -> None:
     file = tmp_path / "position"
     sound = "redis://:hunter2@127.0.0.1:1"
     addresses = [
@@ -112,15 +111,15 @@ def test_no_password_is_shown_or_saved(node: NodeProcess, tmp_path: Path, comman
         "127.0.0.1:1,password=hunter2",
     ]
     for arguments in (
-        *([command, address] for address in addresses),
-        [command, sound, sound],
-        [command, "redis://:x", "hunter2"],
-        [command, "--rate", sound, sound],
-        [command, sound, f"--rate={sound}"],
-        [command, sound, "--target", sound],
+        *(["import", address] for address in addresses),
+        ["import", sound, sound],
+        ["import", "redis://:x", "hunter2"],
+        ["import", "--rate", sound, sound],
+        ["import", sound, f"--rate={sound}"],
+        ["import", sound, "--target", sound],
         [sound],
     ):
-        resume = ["--resume", str(file)] if command == "import" else []
+        resume = ["--resume", str(file)]
         done = CliRunner().invoke(app, [*arguments, *resume], env={"CACHESERVICE_TARGET": node.address})
         assert isinstance(done.exception, SystemExit), arguments
         assert "hunter" not in done.output + (file.read_text() if file.exists() else ""), arguments
@@ -137,59 +136,6 @@ def test_a_file(node: NodeProcess, cache: SyncClient) -> None:
     }
     # Longer than a cluster keeps anything.
     assert EXPIRES_MS > 0 < (cache.lookup("later").ttl or 0) <= 315_360_000
-
-
-def test_memcached(node: NodeProcess, cache: SyncClient) -> None:
-    servers = [MemcachedProcess() for _ in range(2)]
-    try:
-        for number, server in enumerate(servers):
-            server.send(b"set k%d 1 500 1\r\nv\r\n" % number)
-        addresses = ",".join(server.url.removeprefix("memcached://") for server in servers)
-        done = cli(node, f"memcached://{addresses}")
-    finally:
-        for server in servers:
-            server.stop()
-    assert (done.exit_code, done.stderr) == (0, "")
-    assert "imported without their client flags" in done.stdout
-    assert {entry.key: 400 < (entry.ttl or 0) <= 500 for entry in cache.scan()} == {"k0": True, "k1": True}
-
-
-def test_a_key_on_which_memcached_servers_disagree_is_named(node: NodeProcess, cache: SyncClient) -> None:
-    servers = [MemcachedProcess() for _ in range(2)]
-    try:
-        for number, server in enumerate(servers):
-            server.send(b"set same 0 0 1\r\nv\r\nset user:1 0 0 1\r\n%d\r\n" % number)
-        done = cli(node, f"{servers[0].url},127.0.0.1:{servers[1].port}", "--json")
-    finally:
-        for server in servers:
-            server.stop()
-    figures = json.loads(done.stdout)
-    assert (done.exit_code, figures["imported"], figures["kept"]) == (1, 1, 0)
-    assert figures["left_out"] == {"servers have different values": {"count": 1, "example": "user:1"}}
-    assert [entry.key for entry in cache.scan()] == ["same"]
-
-
-def test_every_entry_of_memcached(node: NodeProcess, cache: SyncClient) -> None:
-    chosen = random.Random(7)
-    ttls = [chosen.choice([0, chosen.randrange(600, 10**6)]) for _ in range(500)]
-    items = {f"m{number}": (chosen.randbytes(chosen.randrange(300)), ttl) for number, ttl in enumerate(ttls)}
-    server = MemcachedProcess()
-    try:
-        server.send(
-            b"".join(
-                b"set %s 0 %d %d noreply\r\n%s\r\n" % (key.encode(), ttl, len(value), value)
-                for key, (value, ttl) in items.items()
-            )
-        )
-        done = cli(node, server.url, "--json")
-    finally:
-        server.stop()
-    assert (done.exit_code, json.loads(done.stdout)["imported"]) == (0, len(items))
-    entries = {entry.key: entry for entry in cache.scan(values=True)}
-    assert entries.keys() == items.keys()
-    for key, (value, ttl) in items.items():
-        assert entries[key].value == value
-        assert (entries[key].ttl or 0) == pytest.approx(ttl, abs=120 if ttl else 0)
 
 
 def test_a_django_site_finds_its_entries(node: NodeProcess, cache: SyncClient, server: RedisProcess) -> None:
@@ -304,7 +250,6 @@ def test_missing_packages_are_named(node: NodeProcess, source: str, monkeypatch:
         (["redis://127.0.0.1:1?timeout=3"], 2, "no option 'timeout'"),
         (["redis://127.0.0.1:1?ssl_ca_certs=ca.pem"], 2, "no option 'ssl_ca_certs'"),
         (["redis://127.0.0.1:1", "--database", "3"], 2, "redis://HOST:PORT/3"),
-        (["memcached://localhost"], 2, "HOST:PORT"),
         (["/no/such/file"], 2, "No such file"),
         ([__file__], 1, "not an RDB file"),
         ([str(SAMPLE), "--map", "a"], 2, "OLD=NEW"),
@@ -312,7 +257,6 @@ def test_missing_packages_are_named(node: NodeProcess, source: str, monkeypatch:
         ([str(SAMPLE), "--rate", "0"], 2, "--rate"),
         ([str(SAMPLE), "--resume", "/no/such/folder/file"], 2, "No such file"),
         (["redis://127.0.0.1:1"], 1, "Connection refused"),
-        (["memcached://127.0.0.1:1"], 1, "Connection refused"),
         ([str(SAMPLE), "--target", "127.0.0.1:1"], 1, "UNAVAILABLE"),
     ],
 )

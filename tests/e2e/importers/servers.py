@@ -103,7 +103,7 @@ class RedisProcess(ServerProcess):
     """redis-server or valkey-server, which keeps its files in `folder`."""
 
     def __init__(self, folder: Path, name: str, *options: str) -> None:
-        at_once = ("--repl-diskless-sync-delay", "0")  # Otherwise a mirror waits five seconds for its copy.
+        at_once = ("--repl-diskless-sync-delay", "0")  # Otherwise a replica waits five seconds for its copy.
         super().__init__(name, "--port", "PORT", "--dir", str(folder), "--save", "", *at_once, *options)
         self.url = f"redis://127.0.0.1:{self.port}"
         self.client: Any = redis.Redis(port=self.port)
@@ -116,13 +116,6 @@ class RedisProcess(ServerProcess):
 class MemcachedProcess(ServerProcess):
     def __init__(self) -> None:
         super().__init__("memcached", "-u", "nobody", "-l", "127.0.0.1", "-p", "PORT")
-        self.url = f"memcached://127.0.0.1:{self.port}"
-
-    def send(self, commands: bytes) -> bytes:
-        """Sends commands, and returns their answers."""
-        with socket.create_connection(("127.0.0.1", self.port)) as connection:
-            connection.sendall(commands + b"quit\r\n")
-            return b"".join(iter(lambda: connection.recv(65_536), b""))
 
 
 def fill(client: Any) -> None:

@@ -194,9 +194,8 @@ def test_large_collections_come_in_pieces(
     assert "cmdstat_dump" not in client.info("commandstats")
 
 
-@pytest.mark.parametrize("is_followed", [False, True])
 def test_a_collection_that_changes_between_pages_is_not_torn(
-    server: RedisProcess, monkeypatch: pytest.MonkeyPatch, is_followed: bool
+    server: RedisProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(redis_server, "MAX_DUMPED_BYTES", 1_000)
     server.client.rpush("queue", *range(3_000))
@@ -208,7 +207,7 @@ def test_a_collection_that_changes_between_pages_is_not_torn(
             server.client.rpoplpush("queue", "queue")
 
     monkeypatch.setattr(redis_server, "_pages", rotating)
-    source = RedisSource(server.url, KeyRules().selects, SystemClock(), 1_000, is_followed=is_followed)
+    source = RedisSource(server.url, KeyRules().selects, SystemClock(), 1_000)
     with closing(source):
         [batch] = source.batches(None)
         assert collections_among(batch.read(batch.keys)) == in_server(server.client)

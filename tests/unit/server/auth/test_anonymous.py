@@ -53,5 +53,5 @@ async def test_only_a_file_that_names_them_admits_anonymous_callers(
 
     assert (await fetch(server.http_port, "/why?key=a")).status == 403
     report = (await fetch(server.http_port, "/cluster")).text
-    assert not (json.loads(report)["shows_keys"] or "hot_keys" in report or "big_keys" in report)
+    assert not any((json.loads(report)["shows_keys"], "hot_keys" in report, "big_keys" in report))
     assert (await fetch(server.http_port, "/healthz")).status == 200
