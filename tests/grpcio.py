@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
 import grpc
+import pytest
 
 from cacheservice.errors import CacheServiceError
 from cacheservice.util.certificates import Pems
@@ -23,3 +25,10 @@ def from_rpc_error(error: grpc.aio.AioRpcError) -> CacheServiceError:
     trailers = error.trailing_metadata() or ()
     details = [value for key, value in trailers if key == STATUS_DETAILS_KEY and isinstance(value, bytes)]
     return from_call(error.code().value[0], error.details() or "", details[0] if details else b"")
+
+
+async def error_of(call: Any) -> CacheServiceError:
+    with pytest.raises(grpc.aio.AioRpcError) as caught:
+        await call
+    assert caught.value.code() not in (grpc.StatusCode.UNKNOWN, grpc.StatusCode.INTERNAL)
+    return from_rpc_error(caught.value)

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import os
 import shutil
+from pathlib import Path
 
 import pytest
+
+ROOT = Path(__file__).resolve().parents[1]
 
 
 def installed(name: str, package: str = "") -> str:
@@ -15,3 +18,10 @@ def installed(name: str, package: str = "") -> str:
         pytest.skip(f"{name} is not installed (Debian's package {package or name} has it)")
     assert path, f"{name} is missing"
     return path
+
+
+def program(name: str) -> str:
+    found = shutil.which(name) or shutil.which(name, path=ROOT / ".tools")
+    if found is None:
+        pytest.skip(f"{name} is not installed")
+    return found

@@ -28,7 +28,7 @@ from cacheservice.testing import LocalCluster, ProcessCluster
 from clients.conformance.adapter import Adapter, CallError, polling
 from tests.certificates import NAME, Authority, settings_of
 from tests.e2e.processes import settled, wait_settled
-from tests.unit.client.test_failed_invalidations import NAMESPACES, Coordinator
+from tests.unit.client.invalidations import NAMESPACES, Coordinator
 
 pytestmark = [pytest.mark.e2e, pytest.mark.asyncio(loop_scope="module")]
 

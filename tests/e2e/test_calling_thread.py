@@ -25,7 +25,7 @@ from cacheservice.client.sync import driver, multiplexer
 from cacheservice.errors import OutcomeUnknown
 from cacheservice.testing import ProcessCluster
 from cacheservice.testing.processes import DEADLINE_SECONDS
-from tests.e2e.test_sync_client import run
+from tests.e2e.commands import run
 from tests.unit.client.lone import prepare_lone_call
 
 KEYS = [f"lone:{number}" for number in range(50)]

@@ -25,6 +25,7 @@ from cacheservice.errors import CacheServiceError
 from cacheservice.testing import NodeProcess, ProcessCluster, free_port, wait_until
 from cacheservice.testing.processes import DEADLINE_SECONDS
 from cacheservice.v1.cluster_pb2 import DescribeRequest
+from tests.e2e.commands import cli
 from tests.e2e.processes import PATIENT_VARIABLES, member_address
 from tests.effort import SOAK
 
@@ -280,16 +281,6 @@ async def test_a_client_that_hangs_up_in_mid_batch(own_cluster: ProcessCluster) 
     async with Client(address, timeout=DEADLINE_SECONDS) as cache:
         await cache.set("after", b"v")
         assert await cache.get("after") == b"v"
-
-
-def cli(*arguments: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [sys.executable, "-m", "cacheservice", *arguments],
-        capture_output=True,
-        text=True,
-        timeout=120,
-        check=False,
-    )
 
 
 def invoke(*arguments: str) -> Result:

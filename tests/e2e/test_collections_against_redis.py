@@ -20,11 +20,11 @@ from cacheservice.node.collections.sets import PackedSet
 from tests.e2e.importers.servers import RedisProcess
 from tests.effort import examples
 from tests.unit.node.collections.edits import expiring, made
+from tests.unit.node.collections.hash_machine import HashMachine
 from tests.unit.node.collections.in_redis import RedisHash, RedisList, RedisSet, RedisSortedSet
-from tests.unit.node.collections.test_hashes import HashMachine
-from tests.unit.node.collections.test_lists import ListMachine
-from tests.unit.node.collections.test_sets import SetMachine
-from tests.unit.node.collections.test_sorted_sets import SortedSetMachine
+from tests.unit.node.collections.list_machine import ListMachine
+from tests.unit.node.collections.set_machine import SetMachine
+from tests.unit.node.collections.sorted_set_machine import SortedSetMachine
 
 DOCUMENTATION = Path(__file__).resolve().parents[2] / "docs/guides/collections.md"
 

@@ -11,20 +11,18 @@ from collections.abc import Callable, Iterator
 from configparser import ConfigParser
 from pathlib import Path
 from textwrap import indent
-from typing import Any
 
 import kubernetes_validate
 import pytest
-import typer
 import yaml
 
 from cacheservice import SyncClient
-from cacheservice.cli.main import app
 from cacheservice.server.config import Settings
 from cacheservice.testing import free_port
 from cacheservice.testing.processes import DEADLINE_SECONDS
 from tests import fork_server
 from tests.documents import PORTS, ROOT, Block, Reader, blocks_of, environment
+from tests.e2e.command_table import COMMANDS
 
 PAGES = [
     *(
@@ -36,7 +34,6 @@ PAGES = [
 RUN = {"python", "sh", "console"}
 LANGUAGES = RUN | {"toml", "ini", "yaml", "go", "java", "ts", "xml", "cmake", "cpp", "rust", "text"}
 BLOCKS = {page: blocks_of(page) for page in PAGES}
-COMMANDS: dict[str, Any] = typer.main.get_command(app).commands  # type: ignore[attr-defined]
 TARGETS = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
 
 each_page = pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)

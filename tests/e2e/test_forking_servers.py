@@ -15,7 +15,7 @@ import pytest
 from cacheservice import NearCache, SyncClient
 from cacheservice.testing import ProcessCluster
 from tests.certificates import Authority
-from tests.e2e.test_sync_client import run
+from tests.e2e.commands import run
 
 THREADS_AT_A_FORK = """
 import os, sys, threading

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from random import Random
@@ -13,7 +12,6 @@ import grpc
 import pytest
 
 from cacheservice import Client
-from cacheservice.errors import Overloaded
 from cacheservice.rpc.http2.connection import Stream
 from cacheservice.rpc.http2.headers import request_head
 from cacheservice.rpc.http2.messages import MESSAGE_HEADER_BYTES
@@ -21,11 +19,10 @@ from cacheservice.rpc.http2.protocol import Http2Protocol
 from cacheservice.testing import NodeProcess
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
+from tests.e2e.large_writes import LARGE, write_at_a_time
 from tests.e2e.processes import PATIENT
-from tests.grpcio import from_rpc_error
 from tests.unit.rpc.both_ends import Heard
 
-LARGE = bytes(8_000_000)
 SMALL = b"v" * 1_000
 ENTRIES = 15_000
 
@@ -35,28 +32,6 @@ def send_but_for_a_byte(stream: Stream, message: bytes) -> None:
     data = b"\0" + len(message).to_bytes(MESSAGE_HEADER_BYTES - 1) + message[:-1]
     stream._queue([data])
     stream._connection.sending.add(stream)
-
-
-async def write_at_a_time(address: str, count: int) -> Counter[str]:
-    """Sends so many writes of 8 MB; returns how many were done, and how many refused with which error."""
-    seen: Counter[str] = Counter()
-    options = [("grpc.max_send_message_length", -1)]
-    async with grpc.aio.insecure_channel(address, options=options) as channel:
-        cache: Any = CacheServiceStub(channel)
-
-        async def write(number: int) -> None:
-            try:
-                await cache.Set(pb.SetRequest(key=f"large:{number}", value=LARGE))
-            except grpc.aio.AioRpcError as failure:
-                error = from_rpc_error(failure)
-                if isinstance(error, Overloaded):
-                    assert int(error.metadata["retry_after_ms"]) > 0
-                seen[type(error).__name__] += 1
-            else:
-                seen["done"] += 1
-
-        await asyncio.gather(*map(write, range(count)))
-    return seen
 
 
 @pytest.fixture(scope="module")

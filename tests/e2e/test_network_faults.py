@@ -17,9 +17,9 @@ from cacheservice.testing import NodeProcess, wait_until
 from cacheservice.testing.processes import DEADLINE_SECONDS
 from cacheservice.v1.cache_pb2 import InvalidatePrefixRequest, InvalidatePrefixResponse
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
+from tests.e2e.load import all_owners_have
 from tests.e2e.network import NodesOnHosts, require_privileges
 from tests.e2e.processes import FAILOVER, read_via
-from tests.e2e.test_elasticity import all_owners_have
 from tests.effort import SOAK
 
 TIMEOUT = 20.0

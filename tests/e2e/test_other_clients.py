@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shutil
 from pathlib import Path
 
 import pytest
@@ -11,7 +10,8 @@ import pytest
 from cacheservice import SyncClient
 from cacheservice.testing import ProcessCluster
 from cacheservice.v1 import cache_pb2 as pb
-from tests.e2e.test_ts_client import ROOT, run
+from tests.e2e.ts_package import run
+from tests.programs import program
 
 KEY, VALUE = "other-clients:user", "Ada"
 SERVICE = "cacheservice.v1.CacheService"
@@ -33,19 +33,12 @@ def stored(address: str) -> bytes | None:
         return cache.get(KEY)
 
 
-def program(name: str) -> str:
-    found = shutil.which(name) or shutil.which(name, path=ROOT / ".tools")
-    if found is None:
-        pytest.skip(f"{name} is not installed")
-    return found
-
-
 def test_ghz(address: str, tmp_path: Path) -> None:
     """ghz learns the messages by reflection."""
     report = run(
-        tmp_path,
         *(program("ghz"), "--insecure", "--total", "1", "--concurrency", "1", "--format", "json"),
         *("--call", f"{SERVICE}.Set", "--data", json.dumps({"key": KEY, "value": "Qm9i"}), address),
+        folder=tmp_path,
     )
     assert json.loads(report)["statusCodeDistribution"] == {"OK": 1}
     assert stored(address) == b"Bob"
@@ -55,10 +48,10 @@ def test_h2load(address: str, tmp_path: Path) -> None:
     request = pb.SetRequest(key=KEY, value=b"Bob").SerializeToString()
     (tmp_path / "body").write_bytes(b"\0" + len(request).to_bytes(4) + request)
     report = run(
-        tmp_path,
         *(program("h2load"), "--requests", "1", "--data", "body"),
         *("--header", "content-type: application/grpc", "--header", "te: trailers"),
         f"http://{address}/{SERVICE}/Set",
+        folder=tmp_path,
     )
     assert "1 succeeded, 0 failed" in report
     assert stored(address) == b"Bob"

@@ -13,10 +13,10 @@ from cacheservice.testing import wait_until
 from cacheservice.util.address import join_address
 from tests.e2e.deploy.rendering import Tool, charted, with_prefix
 from tests.e2e.full_caches import TIMEOUT_SECONDS, update_full_pods
+from tests.e2e.large_writes import write_at_a_time
+from tests.e2e.load import COPIES, Load, fill
 from tests.e2e.pods import Kubernetes
 from tests.e2e.processes import read_via, stored_versions
-from tests.e2e.test_elasticity import COPIES, Load, fill
-from tests.e2e.test_memory import write_at_a_time
 
 FILLING_BYTES = 500_000
 NO_WAIT_FOR_SEEDS = "settings.join_timeout_seconds=0"

@@ -11,7 +11,7 @@ import pytest
 
 from cacheservice import Client, SyncClient
 from cacheservice.testing import ProcessCluster
-from tests.e2e.test_sync_client import run
+from tests.e2e.commands import run
 from tests.unit.client.application import Application, application_fixture  # noqa: F401
 
 FORK_IN_A_LOADER = """

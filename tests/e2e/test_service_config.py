@@ -24,8 +24,8 @@ from cacheservice.v1.collections_pb2 import Attempt
 from clients.conformance.adapter import polling
 from clients.conformance.proxy import Proxy
 from tests.documents import ROOT
-from tests.e2e.test_other_clients import program
 from tests.effort import SOAK
+from tests.programs import program
 
 CONFIG = ROOT / "clients/service-config.json"
 NO_HEDGING = ROOT / "clients/service-config-no-hedging.json"

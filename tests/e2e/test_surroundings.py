@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cacheservice.testing import ProcessCluster
-from tests.e2e.test_sync_client import run
+from tests.e2e.commands import run
 
 CONNECT = """
 import atexit, sys, threading

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import gc
 import pickle
-import subprocess
 import sys
 import threading
 from collections.abc import Iterator, Mapping
@@ -22,6 +21,7 @@ from cacheservice.client import Outcome
 from cacheservice.client.sync import forking
 from cacheservice.errors import InvalidArgument, NotACounter, Unavailable
 from cacheservice.testing import ProcessCluster, wait_until
+from tests.e2e.commands import run
 
 
 @pytest.fixture
@@ -187,11 +187,6 @@ def test_in_a_process_of_its_own(shared_cluster: ProcessCluster, script: str) ->
     done = run(script, *shared_cluster.addresses)
     assert (done.stdout, done.returncode) == ("done\n", 0), done.stderr
     assert "Traceback" not in done.stderr
-
-
-def run(script: str, *arguments: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-W", "error", "-W", "ignore::DeprecationWarning", "-c", script, *arguments]
-    return subprocess.run(command, capture_output=True, text=True, timeout=200)
 
 
 def test_iterables_are_read_in_the_callers_thread(cache: SyncClient) -> None:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import json
 import shutil
-import subprocess
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from cacheservice.testing import ProcessCluster
+from tests.e2e.ts_package import run
 from tests.programs import installed
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -26,34 +26,28 @@ def build(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
     installed("npm")
     folder = tmp_path_factory.mktemp("ts") / "ts_client"
     shutil.copytree(Path(__file__).with_name("ts_client"), folder)
-    run(folder, "npm", "install", "--no-audit", "--no-fund", "--ignore-scripts")
+    run("npm", "install", "--no-audit", "--no-fund", "--ignore-scripts", folder=folder)
 
     def built(options: str) -> Path:
         run(
-            folder,
             *(str(ROOT / ".venv-proto/bin/python"), "-m", "grpc_tools.protoc", "-I", str(PROTO)),
             *("--plugin=node_modules/.bin/protoc-gen-ts_proto", "--ts_proto_out=."),
             *(f"--ts_proto_opt={options}", "cacheservice/v1/cache.proto"),
+            folder=folder,
         )
         compiler = ("node_modules/.bin/tsc", "--esModuleInterop", "--strict", "--skipLibCheck")
-        run(folder, *compiler, "--target", "es2022", "--module", "commonjs", "client.ts")
+        run(*compiler, "--target", "es2022", "--module", "commonjs", "client.ts", folder=folder)
         return folder
 
     return built
-
-
-def run(folder: Path, *command: str) -> str:
-    done = subprocess.run(command, cwd=folder, capture_output=True, text=True)
-    assert done.returncode == 0, f"{' '.join(command)}:\n{done.stdout}{done.stderr}"
-    return done.stdout
 
 
 @pytest.mark.soak
 def test_versions_keep_all_their_bits(build: Callable[[str], Path], shared_cluster: ProcessCluster) -> None:
     address = shared_cluster.addresses[0]
     folder = build(f"{OPTIONS},forceLong=bigint")
-    written = json.loads(run(folder, "node", "client.js", address))
+    written = json.loads(run("node", "client.js", address, folder=folder))
     assert (written["value"], written["isSameVersion"]) == ("Ada", True)
     assert int(written["ringEpoch"]) == shared_cluster.nodes[0].topology().ring_epoch
-    read = json.loads(run(folder, "node", "loaded.js", str(PROTO), address))
+    read = json.loads(run("node", "loaded.js", str(PROTO), address, folder=folder))
     assert read == {"value": "Bob", "version": written["version"], "ringEpoch": written["ringEpoch"]}

@@ -10,8 +10,8 @@ import pytest
 
 from cacheservice import SyncClient
 from cacheservice.testing import ProcessCluster
+from tests.e2e.load import Load, drain
 from tests.e2e.processes import PATIENT, settled
-from tests.e2e.test_elasticity import Load, drain
 
 BASELINE = "24616fc83cb202fc15cbe5589d121028d786838d"
 """The commit to upgrade from.

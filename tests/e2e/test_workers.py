@@ -15,9 +15,9 @@ import pytest
 from cacheservice.client import Client
 from cacheservice.ring import Ring, RingMember
 from cacheservice.testing import NodeProcess, free_port, wait_until
+from tests.e2e.commands import cli
+from tests.e2e.load import Load
 from tests.e2e.processes import PATIENT, PATIENT_VARIABLES
-from tests.e2e.test_cluster import cli
-from tests.e2e.test_elasticity import Load
 
 COPIES = 2
 

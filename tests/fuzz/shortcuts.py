@@ -37,7 +37,7 @@ from cacheservice.wire.flat import (
 )
 from cacheservice.wire.format import FieldCounter, parse_large
 from tests.unit.rpc.both_ends import MAX_MESSAGE_BYTES, REQUEST, joining
-from tests.unit.rpc.http2.test_header_reader import expect, read
+from tests.unit.rpc.http2.header_blocks import expect, read
 
 LARGE_BYTES = 20
 """Size from which a field counts as large here: no input has the megabyte that a node asks for."""

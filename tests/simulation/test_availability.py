@@ -14,7 +14,7 @@ from cacheservice.node.cluster.availability import Availability, Cause, Debounce
 from cacheservice.node.operations import Increment
 from cacheservice.node.shard.namespaces import Guarantee, JournalMode, NamespacePolicy, Namespaces
 from cacheservice.server.status import facts_of
-from tests.simulation.test_partitions import call, heal, isolate, simulate
+from tests.simulation.scenarios import call, heal, isolate, simulate
 from tests.simulation.virtual_time import run
 from tests.simulation.world import World
 

@@ -11,10 +11,9 @@ import pytest
 from cacheservice.errors import CacheServiceError
 from cacheservice.node.blocking.lines import SESSION_MS
 from cacheservice.node.blocking.waiters import ADVISORY_MS, PATIENCE_MS
-from cacheservice.node.operations import TransactionResult
-from cacheservice.resp.transaction import build
 from tests.simulation.marks import SEEDS, in_simulation
-from tests.simulation.test_snapshots import simulate
+from tests.simulation.redis_commands import call
+from tests.simulation.restarts import simulate
 from tests.simulation.virtual_time import now
 from tests.simulation.world import SimNode, World
 
@@ -27,14 +26,6 @@ def on(nodes: int, seed: int = 0) -> Callable[[Story], None]:
         assert not world.bugs
 
     return lambda story: simulate(seed, nodes, lambda world: checked(story, world), has_disks=False)
-
-
-async def call(node: SimNode, command: str) -> bytes:
-    [result] = await node.serve(build([command.encode().split()], 2, 0), 5_000)
-    if isinstance(result, CacheServiceError):
-        raise result
-    assert isinstance(result, TransactionResult)
-    return result.response[0]
 
 
 async def pop(node: SimNode, keys: Sequence[str], timeout_ms: int | None = None) -> str | None:

@@ -10,8 +10,8 @@ import pytest
 from cacheservice.node.operations import CollectionOutcome, Get, GetResult
 from cacheservice.server.codecs import collections as codec
 from cacheservice.v1 import collections_pb2 as pb
-from tests.simulation.test_collections import simulate
-from tests.simulation.test_snapshots import TIMEOUT_MS
+from tests.simulation.collection_cluster import simulate
+from tests.simulation.restarts import TIMEOUT_MS
 from tests.simulation.world import World
 
 KEY = "feed"

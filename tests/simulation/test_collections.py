@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import pytest
@@ -15,24 +15,12 @@ from cacheservice.node.operations import Change, CollectionRead, CollectionWritt
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.server.codecs import collections as codec
 from cacheservice.v1 import collections_pb2 as pb
-from tests.simulation.test_snapshots import TIMEOUT_MS, crash_all, start_all, stop_all
-from tests.simulation.virtual_time import run
+from tests.simulation.collection_cluster import simulate
+from tests.simulation.restarts import TIMEOUT_MS, crash_all, start_all, stop_all
 from tests.simulation.world import SimNode, World
 
 KINDS = ("sorted_set", "hash", "list", "set")
 MEMBERS = [f"member-{number:03}" for number in range(100)]
-
-
-def simulate(story: Callable[[World], Awaitable[None]], nodes: int = 2, **options: Any) -> None:
-    async def once() -> None:
-        world = World(0, nodes, **options)
-        try:
-            await world.until_whole(30)
-            await story(world)
-        finally:
-            world.stop()
-
-    run(once())
 
 
 async def call(world: World, request: Any) -> Any:

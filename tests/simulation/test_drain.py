@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from cacheservice.node.cluster.configuration import FINAL
-from tests.simulation.test_snapshots import KEYS, read, simulate, start_all, write
+from tests.simulation.restarts import KEYS, read, simulate, start_all, write
 from tests.simulation.virtual_time import now
 from tests.simulation.world import World
 

@@ -20,25 +20,12 @@ from cacheservice.errors import (
 from cacheservice.node.export import exporter
 from cacheservice.node.node import Node
 from cacheservice.node.operations import Delete, Set
-from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.tasks import resolve
 from cacheservice.server.export import ClusterExport
 from cacheservice.v1.cache_pb2 import ExportRequest, ExportResponse
+from tests.simulation.filled_cluster import KEYS, filled
 from tests.simulation.virtual_time import run
 from tests.simulation.world import World
-
-KEYS = sorted(f"{prefix}{number}" for prefix in ("a:", "a:{hot}", "strict:") for number in range(100))
-
-
-async def filled(seed: int, *, has_strict: bool = False, nodes: int = 5) -> World:
-    namespaces = Namespaces(NamespacePolicy(), {"strict": NamespacePolicy(is_strict=has_strict)})
-    world = World(seed, nodes, namespaces=namespaces)
-    await world.until_whole(60)
-    results = await resolve(
-        world.nodes["n1"].node.coordinator.execute([Set(key, b"v") for key in KEYS], 5_000)
-    )
-    assert not any(isinstance(result, CacheServiceError) for result in results)
-    return world
 
 
 def export_of(world: World, partition: Partition = ALL_KEYS, *, partial: bool = False) -> Export:

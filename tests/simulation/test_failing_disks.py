@@ -11,12 +11,12 @@ from cacheservice.errors import NotOnDisk, NotReady
 from cacheservice.node.operations import Delete, Get, Operation, Set
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.shard.tombstones import RangeKind
-from tests.simulation.test_partitions import MIXED_KEYS, call, invalidate_tag, key_of, simulate
+from tests.simulation.journaled import JOURNALED
+from tests.simulation.scenarios import MIXED_KEYS, call, invalidate_tag, key_of, simulate
 from tests.simulation.world import World
 
 pytestmark = pytest.mark.slow
 
-JOURNALED = Namespaces(NamespacePolicy(journal=JournalMode.WRITE))
 STRICT_CARTS = Namespaces(
     NamespacePolicy(), {"cart": NamespacePolicy(is_strict=True, journal=JournalMode.WRITE)}
 )

@@ -11,21 +11,20 @@ import pytest
 from cacheservice.errors import INVALIDATION_KEY, REFUSED, NoOwnerReachable, ResourceExhausted
 from cacheservice.node.cluster.flushes import MAX_FLUSHES
 from cacheservice.node.invalidation import flusher
-from cacheservice.node.operations import TO_LOAD, Get, GetResult, Increment, Set, Touch
+from cacheservice.node.operations import TO_LOAD, Get, Increment, Set, Touch
 from cacheservice.node.region_messages import RegionsConfig
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces, RegionMode
 from cacheservice.node.shard.tombstones import RANGE_TOMBSTONE_MS, RangeKind, RangeTombstone
-from cacheservice.node.tasks import resolve
+from tests.simulation.pages import KEYS, hits, write
 from tests.simulation.regions.history import History
 from tests.simulation.regions.region import Region
-from tests.simulation.test_partitions import call, heal, isolate
+from tests.simulation.scenarios import call, heal, isolate
 from tests.simulation.virtual_time import now, run
 from tests.simulation.world import NO_NAMESPACES, SimNode, World
 
 pytestmark = pytest.mark.slow
 
 HOUR_MS = 3_600_000
-KEYS = [f"page:{number}" for number in range(400)]
 MIXED = Namespaces(
     NamespacePolicy(),
     {"cart": NamespacePolicy(journal=JournalMode.WRITE), "lock": NamespacePolicy(is_strict=True)},
@@ -58,10 +57,6 @@ def simulate(
     run(once())
 
 
-async def write(world: World, keys: Sequence[str], value: bytes = b"1", tags: tuple[str, ...] = ()) -> None:
-    await asyncio.gather(*(call(world, "n1", Set(key, value, tags=tags)) for key in keys))
-
-
 async def flush(
     world: World, seconds: int, pattern: str = "", kind: RangeKind = RangeKind.PREFIX, node_id: str = "n1"
 ) -> float:
@@ -69,20 +64,6 @@ async def flush(
     host = world.nodes[node_id]
     await host.spawn(host.node.invalidations.invalidate(kind, pattern, 5_000, seconds * 1_000))
     return now()
-
-
-async def hits(world: World, keys: Sequence[str] = KEYS) -> set[str]:
-    host = next(iter(world.nodes.values()))
-
-    async def read() -> list[object]:
-        return list(await resolve(host.node.coordinator.execute([Get(key) for key in keys], 5_000)))
-
-    found = set()
-    for key, result in zip(keys, await host.spawn(read()), strict=True):
-        assert isinstance(result, GetResult), result
-        if result.value:
-            found.add(key)
-    return found
 
 
 def held_by(host: SimNode, prefix: str) -> set[str]:

@@ -8,8 +8,8 @@ import pytest
 
 from cacheservice.errors import NoOwnerReachable
 from cacheservice.node.operations import Get, Set
-from tests.simulation.test_failing_disks import JOURNALED
-from tests.simulation.test_partitions import call, key_of, simulate
+from tests.simulation.journaled import JOURNALED
+from tests.simulation.scenarios import call, key_of, simulate
 from tests.simulation.world import World
 
 pytestmark = pytest.mark.slow

@@ -17,7 +17,7 @@ from cacheservice.node.shard.tombstones import DOUBT_MS, RangeKind, RangeTombsto
 from cacheservice.server.status import facts_of
 from tests.simulation.history import TwoLoaders
 from tests.simulation.marks import in_simulation
-from tests.simulation.test_consistency import tell
+from tests.simulation.stories import tell
 from tests.simulation.virtual_time import run
 from tests.unit.node.cluster import TIMEOUT_MS, Cluster, keys_owned_by
 

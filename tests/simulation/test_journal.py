@@ -16,10 +16,11 @@ from cacheservice.node.shard.namespaces import Guarantee, JournalMode, Namespace
 from cacheservice.node.shard.tombstones import RangeKind
 from cacheservice.persistence.blocks import RANGE_TOMBSTONES
 from cacheservice.server.status import facts_of
+from tests.simulation.journaled import COUNTERS, SKEW_MS, Counters
 from tests.simulation.marks import SEEDS, in_simulation
 from tests.simulation.model import TIMEOUT_MS, ModelClient, check_agreement
-from tests.simulation.test_blocking_pops import call
-from tests.simulation.test_snapshots import read, snapshot_all
+from tests.simulation.redis_commands import call
+from tests.simulation.restarts import read, snapshot_all
 from tests.simulation.virtual_time import run
 from tests.simulation.world import SimNode, World
 
@@ -29,8 +30,6 @@ PAUSE_SECONDS = 0.05
 """Between two operations of a client, on average: at any moment, some are in progress."""
 POWER_CUTS = 4
 HOUR_MS = 3_600_000
-SKEW_MS = 500
-"""How far each node's clock may be off."""
 
 
 class JournalClient(ModelClient):
@@ -170,40 +169,6 @@ def test_nothing_is_lost_that_was_acknowledged_while_a_disk_was_full(seed: int) 
 @pytest.mark.parametrize("has_full_disk", [False, True])
 def test_nothing_is_lost_that_is_older_than_a_second(seed: int, has_full_disk: bool) -> None:
     run(story(seed, JournalMode.SECOND, lose_a_disk=False, has_full_disk=has_full_disk))
-
-
-COUNTERS = [f"{namespace}:{number}" for namespace in ("durable", "strict") for number in range(8)]
-
-
-class Counters:
-    """Increments COUNTERS, and checks each result against the acknowledged and the attempted increments."""
-
-    def __init__(self, seed: int, count: int) -> None:
-        strict = NamespacePolicy(journal=JournalMode.WRITE, is_strict=True)
-        self.world = World(
-            seed,
-            count,
-            max_skew_ms=SKEW_MS,
-            namespaces=Namespaces(NamespacePolicy(journal=JournalMode.WRITE), {"strict": strict}),
-        )
-        self._acknowledged = dict.fromkeys(COUNTERS, 0)
-        self._attempted = dict.fromkeys(COUNTERS, 0)
-
-    async def increment(self) -> int:
-        """Increments all counters through some node, and returns the number of acknowledgements."""
-        nodes = [node for node in self.world.nodes.values() if node.is_open]
-        if not nodes:
-            return 0
-        node = self.world.rng.choice(nodes)
-        calls = [node.spawn(node.serve(Increment(key), 1_000)) for key in COUNTERS]
-        count = 0
-        for key, results in zip(COUNTERS, await asyncio.gather(*calls, return_exceptions=True), strict=True):
-            self._attempted[key] += 1
-            if isinstance(results, list) and isinstance(result := results[0], IncrementResult):
-                assert self._acknowledged[key] < result.value <= self._attempted[key], key
-                self._acknowledged[key] = result.value
-                count += 1
-        return count
 
 
 def step_a_clock(world: World, name: str, random: Random) -> None:

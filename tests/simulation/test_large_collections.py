@@ -18,7 +18,7 @@ from cacheservice.node.tasks import resolve
 from cacheservice.persistence.blocks import PARTS
 from cacheservice.server.codecs import collections as codec
 from cacheservice.v1 import collections_pb2 as pb
-from tests.simulation.test_snapshots import crash_all, snapshot_all, start_all, stop_all
+from tests.simulation.restarts import crash_all, snapshot_all, start_all, stop_all
 from tests.simulation.virtual_time import now, run
 from tests.simulation.workload import transaction
 from tests.simulation.world import SimNode, World

@@ -13,8 +13,7 @@ from cacheservice.node.shard import tombstones, writing
 from cacheservice.node.shard.tombstones import RangeKind
 from cacheservice.server.codecs import collections as codec
 from cacheservice.v1.collections_pb2 import SetRemoveRequest
-from tests.simulation.test_partitions import heal, isolate
-from tests.simulation.test_snapshots import (
+from tests.simulation.restarts import (
     KEYS,
     TIMEOUT_MS,
     crash_all,
@@ -26,6 +25,7 @@ from tests.simulation.test_snapshots import (
     stop_all,
     write,
 )
+from tests.simulation.scenarios import heal, isolate
 from tests.simulation.world import World
 
 OLD = b"7"

@@ -8,7 +8,7 @@ import pytest
 
 from cacheservice.node.cluster.agreement import HEARTBEAT_MS
 from cacheservice.node.operations import Set, SetResult
-from tests.simulation.test_partitions import simulate
+from tests.simulation.scenarios import simulate
 from tests.simulation.world import World
 
 SECONDS = 15

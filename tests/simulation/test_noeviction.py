@@ -22,8 +22,7 @@ from cacheservice.node.operations import (
 )
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.server.status import facts_of
-from tests.simulation.test_partitions import call
-from tests.simulation.test_repair import until
+from tests.simulation.scenarios import call, until
 from tests.simulation.virtual_time import run
 from tests.simulation.workload import transaction
 from tests.simulation.world import World

@@ -13,7 +13,7 @@ from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Set
 from cacheservice.node.shard.sweeps import Sweeps
 from cacheservice.node.shard.tombstones import Applied, RangeKind, RangeTombstone
-from tests.simulation.test_partitions import simulate
+from tests.simulation.scenarios import simulate
 from tests.simulation.workload import transaction
 from tests.simulation.world import SimNode, World
 

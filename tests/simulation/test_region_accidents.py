@@ -11,9 +11,9 @@ import pytest
 from cacheservice.node.operations import Set, Touch
 from cacheservice.node.region_messages import RegionsConfig
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces, RegionMode
+from tests.simulation.pages import KEYS, hits, write
 from tests.simulation.regions.history import History
 from tests.simulation.regions.region import Region
-from tests.simulation.test_flush import KEYS, hits, write
 from tests.simulation.virtual_time import run
 from tests.simulation.world import SimNode
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -13,16 +12,10 @@ from cacheservice.node.cluster.succession import Survey
 from cacheservice.node.operations import Delete, Get, Set
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.tombstones import RangeKind
-from tests.simulation.test_partitions import call, heal, isolate, key_of, simulate
+from tests.simulation.scenarios import call, heal, isolate, key_of, simulate, until
 from tests.simulation.world import World
 
 STRICT = Namespaces(NamespacePolicy(is_strict=True))
-
-
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(60):
-        while not condition():
-            await asyncio.sleep(0.005)
 
 
 def test_a_late_response_does_not_remove_a_newer_hint(monkeypatch: pytest.MonkeyPatch) -> None:

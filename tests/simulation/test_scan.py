@@ -16,7 +16,7 @@ from cacheservice.server.export import ClusterExport
 from cacheservice.server.peers.transport import GrpcTransport
 from cacheservice.server.scan import ClusterScan
 from cacheservice.v1.cache_pb2 import ExportRequest, ScanRequest, ScanResponse
-from tests.simulation.test_export import KEYS, filled
+from tests.simulation.filled_cluster import KEYS, filled
 from tests.simulation.virtual_time import run
 from tests.simulation.world import World
 

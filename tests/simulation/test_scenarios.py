@@ -20,7 +20,7 @@ from cacheservice.node import operations as ops
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.shard.tombstones import RangeKind
 from cacheservice.resp.transaction import build
-from tests.simulation.test_snapshots import snapshot_all
+from tests.simulation.restarts import snapshot_all
 from tests.simulation.virtual_time import now, run
 from tests.simulation.workload import transaction
 from tests.simulation.world import World

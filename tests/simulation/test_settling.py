@@ -13,9 +13,9 @@ import pytest
 from cacheservice.node.operations import Delete, Get, GetResult, Set
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.tombstones import RangeKind
+from tests.simulation.loaders import HOUR_MS, Caller, Origin
 from tests.simulation.marks import in_simulation
-from tests.simulation.test_loading import HOUR_MS, Caller, Origin
-from tests.simulation.test_partitions import call
+from tests.simulation.scenarios import call
 from tests.simulation.virtual_time import run
 from tests.simulation.world import World
 

@@ -14,8 +14,8 @@ from cacheservice.errors import OutcomeUnknown
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.pubsub import topics as pubsub
 from cacheservice.node.pubsub.moves import MOVE_MS
+from tests.simulation.chaos import QUIET_SECONDS, Chaos
 from tests.simulation.marks import SEEDS
-from tests.simulation.test_elasticity import QUIET_SECONDS, Chaos
 from tests.simulation.topics import (
     Listener,
     Publisher,

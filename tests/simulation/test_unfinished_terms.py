@@ -9,7 +9,7 @@ import pytest
 
 from cacheservice.node.cluster.configuration import Message, Status, Step, Vote
 from cacheservice.node.cluster.transport import PeerUnreachable
-from tests.simulation.test_journal import Counters
+from tests.simulation.journaled import Counters
 from tests.simulation.virtual_time import run
 from tests.simulation.world import SimNode, World
 

@@ -12,7 +12,7 @@ from cacheservice.cli.main import app
 from cacheservice.testing import LocalCluster
 from tests.documents import ROOT
 from tests.e2e.cli.nodes import local_cluster
-from tests.e2e.test_docs import COMMANDS
+from tests.e2e.command_table import COMMANDS
 
 
 @pytest.fixture(scope="module")

@@ -7,16 +7,14 @@ import re
 import shutil
 import subprocess
 import sys
-import tarfile
-import tomllib
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
-from urllib.request import urlopen
 
 import pytest
 
 from tests.conftest import ROOT
+from tests.e2e.contrib.downloads import download_tests, uv
 from tests.effort import SOAK
 
 pytest.importorskip("django")
@@ -39,29 +37,8 @@ SUITES = (
     "sessions_tests.tests.CacheDBSessionTests",
     "sessions_tests.tests.CacheDBSessionWithTimeZoneTests",
 )
-NEEDED_FILES = re.compile(r"[^/]+/tests/([^/]+\.py|(cache|sessions_tests|templates)/.+)")
 NOT_FOR_US = {"Culling isn't implemented."}
 """Why some are skipped: they are for caches that count entries in the application's process."""
-
-
-def uv(*arguments: str, stdin: str = "") -> str:
-    return subprocess.check_output([sys.executable, "-m", "uv", *arguments], input=stdin, text=True)
-
-
-def download_tests(python: str, folder: Path) -> Path:
-    """Unpacks the tests of the installed Django. `pip download` would first build its metadata, slowly."""
-    [pinned] = re.findall(r"(?m)^django==.*", uv("pip", "freeze", "--python", python))
-    lock = uv("pip", "compile", "--python", python, "--no-deps", "--format=pylock.toml", "-", stdin=pinned)
-    [package] = tomllib.loads(lock)["packages"]
-    with (
-        urlopen(package["sdist"]["url"], timeout=300) as response,
-        tarfile.open(fileobj=response, mode="r|gz") as archive,
-    ):
-        archive.extractall(
-            folder, (file for file in archive if NEEDED_FILES.fullmatch(file.name)), filter="data"
-        )
-    [tests] = folder.glob("*/tests")
-    return tests
 
 
 def python_for(version: str, folder: Path) -> str:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import subprocess
 from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
@@ -13,8 +12,8 @@ import yaml
 
 from cacheservice.status import RUNBOOK
 from tests.documents import runbook_entries
+from tests.e2e.deploy.promtool import check_alerts, check_query
 from tests.e2e.deploy.rendering import MONITORING, Object, Tool, charted, of_kind
-from tests.programs import installed
 
 FILE = MONITORING / "alerts.yaml"
 GROUPS = yaml.safe_load(FILE.read_text())["groups"]
@@ -199,31 +198,6 @@ def samples(namespace: str, series: Mapping[str, str]) -> list[Object]:
         labelled = f'{name}{{job="{job}", namespace="{namespace}", {instance}{labels}}}'
         found.append({"series": labelled, "values": values.strip()})
     return found
-
-
-def check_alerts(folder: Path, groups: list[Object], series: list[Object], fired: Mapping[str, str]) -> None:
-    """Checks that exactly these alerts fire, by namespace, and that no others do."""
-    firing = (
-        'label_replace(max_over_time(ALERTS{alertstate="firing"}[1h]), "namespace", "$1", "job", "(.*)/.*")'
-    )
-    alerts = []
-    for namespace, names in fired.items():
-        label = f'namespace="{namespace}"' if namespace else ""
-        alerts += [
-            {"labels": f'{{alertname="Cacheservice{name}", {label}}}', "value": 1} for name in names.split()
-        ]
-    check_query(folder, groups, series, f"group by (alertname, namespace) ({firing})", alerts)
-
-
-def check_query(
-    folder: Path, groups: list[Object], series: list[Object], query: str, result: list[Object]
-) -> None:
-    """Checks the result of a query at the end of the hour."""
-    expected = {"expr": query, "eval_time": "59m", "exp_samples": result}
-    test = {"interval": "1m", "input_series": series, "promql_expr_test": [expected]}
-    (folder / "rules.yaml").write_text(json.dumps({"groups": groups}))
-    (folder / "test.yaml").write_text(json.dumps({"rule_files": ["rules.yaml"], "tests": [test]}))
-    subprocess.run([installed("promtool", "prometheus"), "test", "rules", folder / "test.yaml"], check=True)
 
 
 def test_exactly_the_expected_alerts_fire(tmp_path: Path) -> None:

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 import yaml
 
+from tests.e2e.deploy.promtool import check_alerts
 from tests.e2e.deploy.rendering import MONITORING, Tool, charted, of_kind, rules
 from tests.e2e.deploy.schemas import validate
-from tests.e2e.deploy.test_alerts import check_alerts
 
 FOLLOW = {"enabled": True, "urlSecret": {"name": "db"}, "mapping": '[tables.t]\nkeys = ["t:{{{id}}}"]\n'}
 

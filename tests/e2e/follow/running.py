@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -126,3 +127,7 @@ def removed(
     database.sql(statement)
     follower.catch_up()
     return " ".join(key for key in keys.split() if cache.get(key) is None)
+
+
+def statements(output: str) -> list[str]:
+    return re.findall(r"(?m)^    (.*);$", output)

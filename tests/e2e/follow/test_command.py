@@ -21,6 +21,7 @@ from cacheservice.testing.postgres import Postgres
 from cacheservice.testing.processes import free_port
 from tests.certificates import NAME, Authority, flags_of, settings_of
 from tests.documents import ROOT, blocks_of
+from tests.e2e.follow.running import statements
 
 Check = Callable[..., Any]
 PLAIN = "CREATE TABLE t (id int PRIMARY KEY, x int);"
@@ -38,10 +39,6 @@ def check(database: Postgres, node: NodeProcess, tmp_path: Path) -> Check:
         return CliRunner().invoke(app, arguments, catch_exceptions=False)
 
     return run
-
-
-def statements(output: str) -> list[str]:
-    return re.findall(r"(?m)^    (.*);$", output)
 
 
 @pytest.mark.parametrize(

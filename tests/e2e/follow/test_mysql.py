@@ -32,8 +32,8 @@ from tests.e2e.follow.running import (
     relay_to,
     removed,
     source_of,
+    statements,
 )
-from tests.e2e.follow.test_command import statements
 
 BOTH = "user:1 user:2"
 TABLES = parse_mapping(USERS, "shop")

@@ -3,22 +3,19 @@
 from __future__ import annotations
 
 import io
-from contextlib import closing, suppress
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cacheservice.clock import ManualClock
 from cacheservice.limits import MAX_TTL_SECONDS
-from cacheservice.tools.importers.key_rules import KeyRules
 from cacheservice.tools.importers.lzf import decompress
 from cacheservice.tools.importers.rdb import UnreadableRdb, check
-from cacheservice.tools.importers.redis_files import FileSource
-from cacheservice.tools.importers.source import KeyBatch, Position, SourceFailed, SourceValue
-from cacheservice.tools.importers.tally import KeyTally
+from cacheservice.tools.importers.source import SourceFailed, SourceValue
 from tests.e2e.importers.contents import collections_among, field_times, unpacked
+from tests.e2e.importers.rdb_files import NOW_MS, SAMPLES, WALL_MS, opened, read
 from tests.e2e.importers.servers import (
     COLLECTIONS,
     EXPIRES_MS,
@@ -29,30 +26,9 @@ from tests.e2e.importers.servers import (
     STRINGS,
 )
 
-SAMPLES = {path.stem: path for path in sorted((Path(__file__).parent / "samples").glob("*.rdb"))}
-NOW_MS, WALL_MS = 5_000, 1_700_000_000_000
 ONLY_IN = {"redis-8.8": {"array": 1, "module": 1}}
 
 each_sample = pytest.mark.parametrize("name", SAMPLES)
-
-
-def opened(
-    path: Path, *match: str, wall_ms: int = WALL_MS, page: int = 1_000, database: int = 0
-) -> FileSource:
-    return FileSource(path, KeyRules(match).selects, ManualClock(NOW_MS, wall_ms), page, database)
-
-
-def read(
-    source: FileSource, start: Position | None = None
-) -> tuple[dict[bytes, SourceValue], KeyTally, list[KeyBatch]]:
-    with closing(source):
-        batches = list(source.batches(start))
-    tally = KeyTally()
-    found: dict[bytes, SourceValue] = {}
-    for batch in batches:
-        tally.add(batch.tally)
-        found |= batch.read(batch.keys)
-    return found, tally, batches
 
 
 @each_sample

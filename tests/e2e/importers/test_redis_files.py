@@ -18,8 +18,8 @@ from cacheservice.cli.main import app
 from cacheservice.testing import ProcessCluster, wait_until
 from cacheservice.tools.importers.source import SourceFailed
 from tests.e2e.importers.contents import Contents, unpacked
+from tests.e2e.importers.rdb_files import SAMPLES, opened, read
 from tests.e2e.importers.servers import RedisProcess, ServerProcess
-from tests.e2e.importers.test_rdb import SAMPLES, opened, read
 
 
 def contents(path: Path) -> dict[bytes, Contents | bytes]:

@@ -25,14 +25,13 @@ import pytest
 import redis
 
 from tests.documents import ROOT, Block, Reader, blocks_of
-from tests.e2e.contrib.test_django_suite import download_tests, uv
+from tests.e2e.contrib.downloads import download_tests, uv
 from tests.e2e.go_program import BUILD_SECONDS, GO_SETTINGS, run
 from tests.e2e.importers.servers import RedisProcess
 from tests.e2e.processes import patient_cluster
 from tests.e2e.resp.balancer import balancer as threaded_balancer
-from tests.e2e.test_other_clients import program
 from tests.effort import SOAK
-from tests.programs import installed
+from tests.programs import installed, program
 
 IN_CI = {
     "python": "redis_py redis_py_pipeline redis_py_lock redis_py_cache django_cache django_redis"

@@ -16,7 +16,7 @@ from cacheservice.server.codecs import collections as codec
 from cacheservice.testing import LocalCluster
 from cacheservice.v1 import collections_pb2 as pb
 from cacheservice.v1.collections_pb2_grpc import CollectionServiceStub
-from tests.unit.frontends.resp.test_blocking import until_blocked
+from tests.unit.frontends.resp.clients import until_blocked
 
 
 @pytest.fixture

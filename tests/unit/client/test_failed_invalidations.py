@@ -4,44 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from cacheservice import Client, SyncClient
 from cacheservice.client.client import ClientHost
 from cacheservice.client.sync import forking
-from cacheservice.errors import CacheServiceError, NotReady
+from cacheservice.errors import NotReady
 from cacheservice.testing import LocalCluster, wait_until
-
-NAMESPACES = {"cart": {"journal": "write"}}
-
-
-class Coordinator:
-    """Makes a node's invalidations take `seconds`, and then fail with `error`, if there is one."""
-
-    def __init__(self, cluster: LocalCluster) -> None:
-        self.address = cluster.addresses[0]
-        self.error: CacheServiceError | None = NotReady("n2 did not confirm the invalidation in time")
-        self.seconds = 0.0
-        self.calls = self.executed = 0
-        self.attempts: list[tuple[float, float]] = []
-        """The start and the timeout of each call, in seconds."""
-        invalidations: Any = cluster.servers["n1"]._node.invalidations
-        self._execute, invalidations.invalidate = invalidations.invalidate, self._invalidate
-
-    async def _invalidate(self, *arguments: Any) -> Any:
-        self.calls += 1
-        self.attempts.append((asyncio.get_running_loop().time(), arguments[2] / 1_000))
-        executing = self._execute(*arguments)  # Its deadline counts from here.
-        try:
-            await asyncio.sleep(self.seconds)
-            if self.error is not None:
-                raise self.error.copy()
-            self.executed += 1
-            return await executing
-        finally:
-            executing.close()
+from tests.unit.client.invalidations import NAMESPACES, Coordinator
 
 
 async def test_equal_invalidations_share_repeats_and_locks_are_renewed_meanwhile(tmp_path: Path) -> None:

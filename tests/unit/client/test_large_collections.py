@@ -12,7 +12,7 @@ from cacheservice.errors import CollectionTooLarge, InvalidArgument
 from cacheservice.limits import MAX_BATCH, MAX_WHOLE_READ
 from cacheservice.v1 import collections_pb2 as pb
 from cacheservice.v1.collections_pb2_grpc import CollectionServiceStub
-from tests.unit.frontends.grpc.test_cache import error_of
+from tests.grpcio import error_of
 from tests.unit.server.serving import address_of, channel_to, started
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("ignore_stalls")]

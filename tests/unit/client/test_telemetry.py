@@ -26,7 +26,7 @@ from tests.unit.client.application import (
     identity,
     parent,
 )
-from tests.unit.client.test_failed_invalidations import NAMESPACES, Coordinator
+from tests.unit.client.invalidations import NAMESPACES, Coordinator
 from tests.waiting import until
 
 

@@ -26,12 +26,9 @@ from cacheservice.contrib.django import CacheServiceCache
 from cacheservice.errors import DeadlineExceeded, Unavailable
 from cacheservice.v1.cache_pb2 import ExplainRequest
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
-from tests.e2e.test_sync_client import run
+from tests.e2e.commands import run
 from tests.unit.contrib.conftest import NOBODY
-
-
-def cache_at(address: str, prefix: str = "", **options: Any) -> CacheServiceCache:
-    return CacheServiceCache(address, {"KEY_PREFIX": prefix, "OPTIONS": {"timeout": 10, **options}})
+from tests.unit.contrib.django_cache import cache_at
 
 
 def miss_cause(address: str, cache: CacheServiceCache, key: str) -> str:

@@ -10,15 +10,11 @@ import pytest
 
 pytest.importorskip("dogpile.cache")
 
-from dogpile.cache import CacheRegion, make_region
 from dogpile.cache.api import NO_VALUE
 
-from tests.e2e.test_sync_client import run
+from tests.e2e.commands import run
 from tests.unit.contrib.conftest import NOBODY
-
-
-def region_at(address: str, **arguments: Any) -> CacheRegion:
-    return make_region().configure("cacheservice", arguments={"targets": address, "timeout": 10, **arguments})
+from tests.unit.contrib.dogpile_region import region_at
 
 
 def test_one_thread_of_two_regions_makes_a_value(node: str) -> None:

@@ -19,10 +19,10 @@ from cacheservice.contrib import failed_writes, shared_client
 from cacheservice.contrib.django import CacheServiceCache
 from cacheservice.contrib.fastapi import ResponseCache
 from cacheservice.testing import NodeProcess, wait_until
-from tests.e2e.test_sync_client import run
+from tests.e2e.commands import run
 from tests.unit.contrib.conftest import NOBODY
-from tests.unit.contrib.test_django import cache_at
-from tests.unit.contrib.test_dogpile import region_at
+from tests.unit.contrib.django_cache import cache_at
+from tests.unit.contrib.dogpile_region import region_at
 
 
 @pytest.fixture(autouse=True)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -16,7 +15,7 @@ from cacheservice.errors import (
     OutcomeUnknown,
     Unavailable,
 )
-from cacheservice.node.operations import TO_LOAD, GetOutcome, Increment, Transaction, TransactionResult
+from cacheservice.node.operations import TO_LOAD, GetOutcome, Increment, TransactionResult
 from cacheservice.node.shard import writing
 from cacheservice.node.shard.disk.journal import DurableTags, Journal
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
@@ -26,24 +25,12 @@ from cacheservice.resp.protocol import encode
 from cacheservice.resp.transaction import EXPIRY_ONLY, build
 from cacheservice.server.auth.access import required_rights
 from tests.unit.node.cluster import Cluster, key_owned_by
-from tests.unit.node.shard.test_compression import Fixture, record
+from tests.unit.node.shard.compressing import Fixture, record
+from tests.unit.node.transactions import STRICT, run, transaction
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
 A, B = (f"{{{key_owned_by('n2', 'n3')}}}{name}" for name in "ab")
-STRICT = Namespaces(NamespacePolicy(is_strict=True))
-
-
-def transaction(*commands: str) -> Transaction:
-    return build([each.encode().split() for each in commands], 2, 0)
-
-
-async def run(cluster: Cluster, *commands: str, via: str = "n1") -> Any:
-    """Returns the last line of each reply, or the error."""
-    result = await cluster.one(via, transaction(*commands))
-    if not isinstance(result, TransactionResult):
-        return result
-    return [reply.decode().splitlines()[-1] for reply in result.response]
 
 
 async def test_a_retry_at_the_next_primary_gets_the_first_response(cluster: Cluster) -> None:

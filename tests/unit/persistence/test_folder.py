@@ -17,39 +17,15 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from cacheservice.clock import ManualClock, uptime
-from cacheservice.persistence.blocks import SnapshotBlock, SnapshotTime
-from cacheservice.persistence.disk_clock import DiskClock
 from cacheservice.persistence.files import LOCK, DataFolder, UnusableFiles, lock_folder
 from tests.effort import SOAK
+from tests.unit.persistence.folders import BLOCKS, folder_at, write
 
-_RANDOM = Random(1)
-ROWS = [(f"key:{number}", _RANDOM.randbytes(1_000)) for number in range(1_000)]
 NOBODY = 65_534
-BLOCKS = [SnapshotBlock("entries", warmth, ROWS) for warmth in range(4)]
-
-
-def folder_at(path: Path, kept: int = 2, share: float = 1.0) -> DataFolder:
-    folder = DataFolder(path, "cluster", "n1", kept, share)
-    folder.clock = DiskClock(ManualClock(), uptime)
-    return folder
 
 
 def suffixes(path: Path) -> list[str]:
     return [file.suffix for file in path.iterdir() if file.suffix and file.stem != "manifest"]
-
-
-def write(folder: DataFolder, wall_ms: int) -> Path:
-    taken = SnapshotTime(wall_ms, 0)
-    writer = folder.begin(taken)
-    try:
-        for block in BLOCKS:
-            folder.add(writer, block)
-        path, _ = folder.complete(writer, taken)
-    except OSError:
-        folder.discard(writer)
-        raise
-    return path
 
 
 def latest(folder: DataFolder) -> int | None:
@@ -111,7 +87,7 @@ def test_snapshots_stay_within_their_share_and_the_last_one_stays(tmp_path: Path
 WRITER = """
 import resource, sys
 from pathlib import Path
-from tests.unit.persistence.test_folder import folder_at, write
+from tests.unit.persistence.folders import folder_at, write
 if len(sys.argv) > 3:
     resource.setrlimit(resource.RLIMIT_FSIZE, (int(sys.argv[3]),) * 2)
 folder, wall_ms = folder_at(Path(sys.argv[1])), int(sys.argv[2])

@@ -16,7 +16,6 @@ from typing import Any
 
 import pytest
 
-from cacheservice.client import Client
 from cacheservice.clock import SystemClock
 from cacheservice.errors import NotOnDisk, ResourceExhausted
 from cacheservice.node.shard import tombstones
@@ -25,32 +24,12 @@ from cacheservice.server.app import NodeServer
 from cacheservice.server.config import Settings
 from cacheservice.testing.local import TEST_SETTINGS
 from tests.resource_limits import limited
-from tests.unit.persistence.test_snapshots import snapshot
-from tests.unit.server.serving import address_of, started
+from tests.unit.persistence.nodes import KEYS, left_by, serving, snapshot
 from tests.waiting import until
 
-KEYS = [f"cart:{number}" for number in range(300)]
 OTHERS = ["page:1", "page:2"]
 HOUR_MS = 3_600_000
 CARTS_ONLY = {"cart": {"journal": "write"}}
-
-
-async def left_by(folder: Path, keys: list[str] = KEYS, **settings: Any) -> dict[str, bytes]:
-    """What a node finds that starts from a copy of the folder as it is now, as after a power cut."""
-    copy = folder.with_name(f"{folder.name}-copy")
-    shutil.rmtree(copy, ignore_errors=True)
-    shutil.copytree(folder, copy)
-    async with AsyncExitStack() as stack:
-        _, client = await serving(stack, copy, **settings)
-        found = await client.get_many(keys)
-    return {key: value for key, value in found.items() if value is not None}
-
-
-async def serving(
-    stack: AsyncExitStack, folder: Path, journal: str = "write", **settings: Any
-) -> tuple[NodeServer, Client]:
-    server = await started(stack, data_dir=folder, journal=journal, **settings)
-    return server, await stack.enter_async_context(Client(address_of(server), timeout=20))
 
 
 def is_flushed(server: NodeServer) -> bool:

@@ -11,8 +11,7 @@ import pytest
 
 from cacheservice.node.shard import merging
 from tests.unit.persistence.lives import life
-from tests.unit.persistence.test_journal import KEYS, left_by, serving
-from tests.unit.persistence.test_snapshots import snapshot
+from tests.unit.persistence.nodes import KEYS, left_by, serving, snapshot
 
 
 class Disk:

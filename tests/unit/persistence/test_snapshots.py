@@ -20,13 +20,12 @@ from cacheservice.persistence.blocks import SnapshotBlock
 from cacheservice.persistence.files import DataFolder
 from cacheservice.persistence.format import SnapshotReader
 from cacheservice.persistence.recovery import Recovery, Stage
-from cacheservice.rpc.http2.calls import CallFailed
 from cacheservice.server.app import NodeServer
 from cacheservice.server.config import Settings
 from cacheservice.testing.local import TEST_SETTINGS
-from cacheservice.v1.admin_pb2 import HotKeysRequest, SnapshotRequest, SnapshotResponse
-from cacheservice.wire.status import from_call
+from cacheservice.v1.admin_pb2 import HotKeysRequest
 from tests.resource_limits import limited
+from tests.unit.persistence.nodes import snapshot
 from tests.unit.server.serving import address_of, started
 from tests.waiting import until
 
@@ -57,13 +56,6 @@ def files_in(folder: Path) -> list[Path]:
 
 async def fill(_: NodeServer, client: Client) -> None:
     await client.set_many(VALUES)
-
-
-async def snapshot(server: NodeServer, client: Client) -> SnapshotResponse:
-    try:
-        return await client.nodes.at(address_of(server)).admin.Snapshot(SnapshotRequest())
-    except CallFailed as error:
-        raise from_call(*error.status) from None
 
 
 @pytest.mark.slow

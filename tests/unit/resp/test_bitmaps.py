@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from cacheservice.resp.bitmaps import STEP_BYTES
-from tests.unit.resp.test_collections import Node
+from tests.unit.resp.node import Node
 
 STEP = 8 * STEP_BYTES
 

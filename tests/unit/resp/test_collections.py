@@ -3,57 +3,16 @@
 from __future__ import annotations
 
 import tracemalloc
-from random import Random
-from typing import Any
 
-import hiredis
 import pytest
 
-from cacheservice.clock import ManualClock
 from cacheservice.node.collections.checks import check
 from cacheservice.node.collections.stored import start_of
-from cacheservice.node.operations import Change, TransactionResult
-from cacheservice.node.shard.namespaces import Namespaces
-from cacheservice.node.shard.shard import Shard
-from cacheservice.node.shard.transactions import execute
 from cacheservice.resp import database, slices
-from cacheservice.resp.rows import ROWS_FOLLOW, CopiedRows
-from cacheservice.resp.transaction import build
-from cacheservice.store import Store, value_start
 from tests.unit.node.collections.tiny import tiny_sizes
+from tests.unit.resp.node import Node
 
-MAX_BYTES = 2**22
 NAMES = " ".join(map(str, range(1_000, 1_400)))
-
-
-class Node:
-    """Runs commands on a shard with a manual clock."""
-
-    def __init__(self) -> None:
-        self.clock = ManualClock()
-        self.shard = Shard("n1", Store(2**24), self.clock, Namespaces(), Random(1), MAX_BYTES)
-        self.shard.makes_deltas = True
-        self.changes: list[Change] = []
-
-    def __call__(self, command: str) -> Any:
-        """Returns the reply in RESP3. Only an error is a str."""
-        result, self.changes = execute(
-            self.shard, self.clock, build([command.encode().split()], 3, 0), MAX_BYTES
-        )
-        assert isinstance(result, TransactionResult)
-        reader = hiredis.Reader()
-        data = result.response[0]
-        if data.startswith(ROWS_FOLLOW):
-            rows = CopiedRows(data)
-            data = rows.first_line + b"".join(map(rows.encoded, rows.runs))
-        reader.feed(data)
-        reply = reader.gets()
-        return str(reply) if isinstance(reply, hiredis.ReplyError) else reply
-
-    def value(self, key: str) -> bytes:
-        packed = self.shard.store.peek(key, self.clock.now_ms())
-        assert packed is not None
-        return packed[value_start(packed) :]
 
 
 @pytest.fixture

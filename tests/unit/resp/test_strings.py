@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.unit.resp.test_collections import Node
+from tests.unit.resp.node import Node
 
 
 def test_a_range_that_ends_before_its_start_is_empty() -> None:

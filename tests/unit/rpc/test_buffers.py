@@ -22,7 +22,7 @@ from tests.loop_time import let_pass
 from tests.unit.rpc.both_ends import Heard
 from tests.unit.rpc.handlers import add_handlers, pipelined
 from tests.unit.rpc.methods import SERVICE, Servicer
-from tests.unit.rpc.test_direct_stream import Work
+from tests.unit.rpc.work import Work
 from tests.waiting import until
 
 MiB = 1024 * 1024

@@ -11,47 +11,21 @@ import grpc
 import pytest
 
 from cacheservice.errors import InvalidArgument
-from cacheservice.node.deferred import Deferred
 from cacheservice.rpc.builtin.pipelines import MAX_IN_FLIGHT, MAX_UNSENT_BYTES, Pipelines
 from cacheservice.rpc.http2 import frames
 from cacheservice.rpc.http2.calls import CallFailed, ClientCall
 from cacheservice.rpc.http2.headers import request_head
 from cacheservice.rpc.http2.protocol import Http2Protocol
 from cacheservice.rpc.http2.server import Server
-from cacheservice.rpc.server import PendingResponse
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire.status import from_call
 from tests.loop_time import let_pass
 from tests.unit.rpc.handlers import pipelined
+from tests.unit.rpc.work import Work
 from tests.waiting import until
 
 MiB = 1024 * 1024
 METHOD = "/test/Method"
-
-
-class Work:
-    """What is begun: by its key, each is answered at once, later, or not at all."""
-
-    def __init__(self) -> None:
-        self.begun: list[str] = []
-        self.done: list[str] = []
-        self.let_go = asyncio.Event()
-
-    def begin(self, asked: pb.GetRequest) -> Any:
-        self.begun.append(asked.key)
-        if asked.key == "defect":
-            raise ZeroDivisionError("secret")
-        if asked.key.startswith("slow"):
-            later = Deferred[bytes](asyncio.create_task(self._later(asked.key)))
-            return PendingResponse(later.future, later.result)
-        return pb.GetResponse(value=asked.key.encode() * max(1, asked.known_version)).SerializeToString()
-
-    async def _later(self, key: str) -> bytes:
-        await self.let_go.wait()
-        self.done.append(key)
-        if key == "slow defect":
-            raise ZeroDivisionError("secret")
-        return pb.GetResponse(value=key.encode()).SerializeToString()
 
 
 class Caller:

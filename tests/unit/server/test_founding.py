@@ -21,8 +21,8 @@ from cacheservice.server.peers.seeds import Seeds
 from cacheservice.store import Entry, pack
 from cacheservice.testing import LocalCluster
 from tests.unit.persistence.lives import life
+from tests.unit.server.joins import NOBODY, joining, refused
 from tests.unit.server.serving import address_of, started
-from tests.unit.server.test_refusals import NOBODY, joining, refused
 from tests.waiting import until
 
 

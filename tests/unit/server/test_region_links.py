@@ -24,7 +24,7 @@ from cacheservice.server.regions.payloads import Payloads
 from cacheservice.testing.relay import Relay
 from cacheservice.v1.cache_pb2 import SetRequest
 from tests.certificates import NAME, Authority, settings_of
-from tests.unit.server.auth.test_access import hashed
+from tests.unit.server.auth.access import hashed
 from tests.unit.server.serving import address_of, started
 from tests.unit.server.telemetry.fetching import samples_of
 

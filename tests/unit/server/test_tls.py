@@ -25,8 +25,8 @@ from cacheservice.util.certificates import Certificates, Tls
 from cacheservice.v1.cache_pb2 import GetRequest
 from tests.certificates import NAME, Authority, settings_of
 from tests.grpcio import open_channel
+from tests.unit.server.joins import joining
 from tests.unit.server.serving import address_of, started
-from tests.unit.server.test_refusals import joining
 from tests.waiting import until
 
 pytestmark = pytest.mark.usefixtures("transport")

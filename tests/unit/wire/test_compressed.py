@@ -12,7 +12,7 @@ from zstandard import ZstdCompressionDict, ZstdDecompressor, ZstdError
 
 from cacheservice.store import Dictionary, Entry, is_compressed, pack, train, value_start
 from cacheservice.wire.compressed import MAX_COMPRESSIBLE_BYTES, Decompressor, decompressed_size
-from tests.unit.node.shard.test_compression import record
+from tests.unit.node.shard.compressing import record
 
 DATA = train([record(number) for number in range(100)], None) or b""
 DICTIONARY = Dictionary(DATA, 7)

@@ -13,15 +13,8 @@ from cacheservice.v1 import collections_pb2
 from cacheservice.wire import flat
 from cacheservice.wire.flat import MAX_FLAT_BYTES, FlatRequest, FlatResponse
 from tests.fuzz.shortcuts import flat_seeds, read_flat
+from tests.unit.wire.strategies import COMMON, RESPONSES, UNSIGNED, integers
 
-
-def integers(lowest: int, highest: int) -> st.SearchStrategy[int]:
-    middle = (lowest + highest) // 2
-    return st.sampled_from([lowest, middle, middle + 1, highest]) | st.integers(lowest, highest)
-
-
-UNSIGNED, SIGNED = integers(0, 2**64 - 1), integers(-(2**63), 2**63 - 1)
-COMMON = {"batch_id": UNSIGNED, "first": SIGNED, "second": SIGNED, "third": SIGNED, "value": st.binary()}
 REQUESTS = st.fixed_dictionaries(
     {
         **COMMON,
@@ -29,13 +22,6 @@ REQUESTS = st.fixed_dictionaries(
         "timeout_ms": integers(0, 2**32 - 1),
         "kind": st.sampled_from(pb.FlatKind.values()),
         "key": st.text(),
-    }
-)
-RESPONSES = st.fixed_dictionaries(
-    {
-        **COMMON,
-        **dict.fromkeys(["ring_epoch", "clock_ms", "version"], UNSIGNED),
-        "outcome": integers(0, 2**31 - 1),
     }
 )
 

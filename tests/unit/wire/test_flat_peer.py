@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from cacheservice.v1 import peer_pb2
 from cacheservice.wire import flat
 from cacheservice.wire.flat import PEER_RESPONSE_TAG, FlatPeerRequest, FlatResponse
-from tests.unit.wire.test_flat import RESPONSES, UNSIGNED, integers
+from tests.unit.wire.strategies import RESPONSES, UNSIGNED, integers
 
 FIELDS = list(peer_pb2.FlatPeerRequest.DESCRIPTOR.fields_by_name)
 BYTES = st.binary() | st.sampled_from([127, 128, 16_383, 16_384]).map(bytes)

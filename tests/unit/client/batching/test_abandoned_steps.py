@@ -15,7 +15,7 @@ from cacheservice.client import Client, SyncClient
 from cacheservice.client.loading.load import CachingOptions
 from cacheservice.testing.relay import Relay
 from cacheservice.util.address import split_address
-from tests.unit.client.batching.test_abandoned import cancel_in_flight
+from tests.unit.client.batching.delays import cancel_in_flight
 from tests.unit.client.nodes import Connect, address_of, connect_fixture  # noqa: F401
 from tests.unit.server.serving import started
 

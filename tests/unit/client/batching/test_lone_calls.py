@@ -18,7 +18,8 @@ from cacheservice.errors import NotReady, OutcomeUnknown, Unavailable
 from cacheservice.testing.relay import Relay
 from cacheservice.util.address import split_address
 from cacheservice.v1 import cache_pb2 as pb
-from tests.unit.client.batching.test_abandoned import (
+from tests.unit.client.batching.answers import cut, does, failing
+from tests.unit.client.batching.delays import (
     Call,
     DelayedCall,
     cancel_in_flight,
@@ -27,7 +28,6 @@ from tests.unit.client.batching.test_abandoned import (
     relayed_pair,
     replay,
 )
-from tests.unit.client.batching.test_once import cut, does, failing
 from tests.unit.client.lone import prepare_lone_call
 from tests.unit.client.nodes import (
     Connect,

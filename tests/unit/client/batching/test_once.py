@@ -11,7 +11,6 @@ import pytest
 
 from cacheservice.client import Client, SyncClient
 from cacheservice.errors import (
-    CacheServiceError,
     NoOwnerReachable,
     NotReady,
     OutcomeUnknown,
@@ -20,6 +19,7 @@ from cacheservice.errors import (
 )
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire.status import to_status
+from tests.unit.client.batching.answers import RESULTS, cut, does, failing
 from tests.unit.client.nodes import (
     Connect,
     Play,
@@ -48,37 +48,6 @@ REPEATABLE: dict[str, Operation] = {
     "touch": lambda cache: cache.touch("k", 60),
     "tags": lambda cache: cache.set("k", b"v", tags=["t"]),
 }
-RESULTS = {
-    "get": pb.KeyResult(get=pb.GetResponse(outcome=pb.GET_OUTCOME_HIT)),
-    "set": pb.KeyResult(set=pb.SetResponse(outcome=pb.SET_OUTCOME_STORED, version=1, replicas=1)),
-    "touch": pb.KeyResult(touch=pb.TouchResponse(outcome=pb.TOUCH_OUTCOME_TOUCHED)),
-    "increment": pb.KeyResult(increment=pb.IncrementResponse(value=1)),
-}
-
-
-def does(request: pb.ExchangeRequest) -> pb.ExchangeResponse:
-    """Says that it has done all operations."""
-    response = pb.ExchangeResponse()
-    for operation in request.operations.operations:
-        response.operations.results.append(RESULTS[str(operation.WhichOneof("operation"))])
-    return response
-
-
-def cut(_: pb.ExchangeRequest) -> Answer:
-    return Unavailable("cut")
-
-
-def failing(error: CacheServiceError) -> Script:
-    """Has this error for each operation."""
-
-    def fail(request: pb.ExchangeRequest) -> pb.ExchangeResponse:
-        response = pb.ExchangeResponse()
-        for row, _ in enumerate(request.operations.operations):
-            response.operations.results.add()
-            response.errors.add(index=row, status=to_status(error))
-        return response
-
-    return fail
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack
-from typing import Any, Literal
+from typing import Any
 
 import pytest
 
@@ -18,70 +18,12 @@ from cacheservice.client.batching.batch import ReadBatch, VersionedReadBatch
 from cacheservice.client.batching.callers import MultiKeyCaller
 from cacheservice.client.batching.router import Router
 from cacheservice.ring import Ring, RingMember
-from cacheservice.server.app import NodeServer
 from cacheservice.testing import LocalCluster, wait_until
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.v1.admin_pb2 import StatsRequest
 from tests.unit.client.leaving import TIMES, pending, request_of, taken
-from tests.unit.server.serving import started
+from tests.unit.client.near_cache.cluster import DEADLINE_SECONDS, Cluster, Routing, copies_of, hears, until
 
 NAMES = ("n1", "n2", "n3")
-DEADLINE_SECONDS = 20
-Routing = Literal["direct", "proxy"]
-
-
-class Cluster:
-    """Real nodes in this process, and clients of them."""
-
-    def __init__(self, stack: AsyncExitStack) -> None:
-        self._stack = stack
-        self.servers: dict[str, NodeServer] = {}
-
-    async def start(self, *names: str) -> None:
-        for name in names:
-            seeds = tuple(f"127.0.0.1:{server.port}" for server in self.servers.values())
-            self.servers[name] = await started(self._stack, node_id=name, seeds=seeds, zone=name)
-        for server in reversed(self.servers.values()):
-            await server.until_ready()
-        nodes = [server._node.ownership for server in self.servers.values()]
-        await until(lambda: all(each.is_stable and each.term == nodes[0].term for each in nodes))
-
-    def address(self, name: str) -> str:
-        return f"127.0.0.1:{self.servers[name].port}"
-
-    async def client(self, **options: Any) -> Client:
-        return await self._stack.enter_async_context(Client(self.address("n1"), timeout=10, **options))
-
-    async def near(self, routing: Routing = "direct", **options: Any) -> Client:
-        """A client with a near cache that hears all nodes."""
-        near_cache = NearCache(prefixes=("near:",))
-        cache = await self.client(routing=routing, near_cache=near_cache, **options)
-        await hears(cache)
-        return cache
-
-    async def asked(self, cache: Client) -> int:
-        """How often nodes have looked for an entry."""
-        stats = [
-            await cache.nodes.at(self.address(name)).admin.Stats(StatsRequest()) for name in self.servers
-        ]
-        return sum(answer.hits + answer.misses for answer in stats)
-
-
-def copies_of(cache: Client) -> Any:
-    assert cache._near is not None
-    return cache._near.copies
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(DEADLINE_SECONDS):
-        while not condition():
-            await asyncio.sleep(0.01)
-
-
-async def hears(cache: Client) -> None:
-    async with asyncio.timeout(DEADLINE_SECONDS):
-        while not (copies_of(cache).live_until and copies_of(cache).ring_epoch):
-            await cache.get_many([f"near:none{number}" for number in range(30)])
 
 
 async def kept(cache: Client, key: str) -> bytes | None:

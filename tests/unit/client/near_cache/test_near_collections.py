@@ -19,8 +19,8 @@ from cacheservice.limits import MAX_MEMBER_BYTES
 from cacheservice.node.operations import CollectionRead
 from cacheservice.server.codecs import collections as codec
 from cacheservice.v1 import collections_pb2 as pb
-from tests.unit.client.near_cache.test_near_cache import DEADLINE_SECONDS, Cluster, Routing, copies_of, until
-from tests.unit.client.near_cache.test_near_copies import live
+from tests.unit.client.near_cache.cluster import DEADLINE_SECONDS, Cluster, Routing, copies_of, until
+from tests.unit.client.near_cache.copies import live
 
 KEY = "near:1"
 Read = Callable[[], Awaitable[Any]]

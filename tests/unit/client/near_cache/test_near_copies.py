@@ -20,32 +20,16 @@ from cacheservice.client.near_cache.store import COPY_BYTES, NearCacheStore, Tic
 from cacheservice.client.near_cache.watch import LIVE_SECONDS, NearWatch, TrackedStream
 from cacheservice.v1 import cache_pb2 as pb
 from tests.effort import examples
+from tests.unit.client.near_cache.copies import FOR_EVER, live
 
 KEYS = ("a", "b")
 NODES = ("n1", "n2")
-FOR_EVER = 1e12
 TRACKED = pb.ExchangeResponse(track=pb.TrackResponse())
 
 
 @pytest.fixture(autouse=True)
 def _no_stalls() -> None:
     """Leaves LIVE_SECONDS as it is, since these tests have their own time."""
-
-
-class Time:
-    def __init__(self) -> None:
-        self.now = 1_000.0
-
-    def __call__(self) -> float:
-        return self.now
-
-
-def live(max_bytes: int = 1 << 20) -> tuple[NearCacheStore, Time]:
-    """Copies that are served until told otherwise."""
-    time = Time()
-    copies = NearCacheStore(max_bytes, time)
-    copies.live_until, copies.ring_epoch = FOR_EVER, 1
-    return copies, time
 
 
 def found(version: int = 1, value: bytes = b"v", **fields: Any) -> Versioned:

@@ -14,7 +14,6 @@ from google.rpc.status_pb2 import Status
 
 from cacheservice.errors import (
     AnswerTooLarge,
-    CacheServiceError,
     FailedPrecondition,
     InvalidArgument,
     ResourceExhausted,
@@ -30,7 +29,7 @@ from cacheservice.v1.admin_pb2_grpc import AdminServiceStub
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from cacheservice.v1.peer_pb2_grpc import PeerServiceStub
 from cacheservice.wire.status import from_status
-from tests.grpcio import from_rpc_error
+from tests.grpcio import error_of
 from tests.unit.server.conftest import StartNode
 from tests.unit.server.serving import address_of, started
 
@@ -48,13 +47,6 @@ async def channel(start_node: StartNode) -> grpc.aio.Channel:
 @pytest.fixture
 def cache(channel: grpc.aio.Channel) -> Any:
     return CacheServiceStub(channel)
-
-
-async def error_of(call: Any) -> CacheServiceError:
-    with pytest.raises(grpc.aio.AioRpcError) as caught:
-        await call
-    assert caught.value.code() not in (grpc.StatusCode.UNKNOWN, grpc.StatusCode.INTERNAL)
-    return from_rpc_error(caught.value)
 
 
 async def test_set_get_touch_delete(cache: Any) -> None:

@@ -17,7 +17,7 @@ from cacheservice.v1 import cache_pb2
 from cacheservice.v1 import collections_pb2 as pb
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from cacheservice.v1.collections_pb2_grpc import CollectionServiceStub
-from tests.unit.frontends.grpc.test_cache import error_of
+from tests.grpcio import error_of
 from tests.unit.server.serving import address_of, settled, started
 
 pytestmark = pytest.mark.usefixtures("transport")

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from typing import Any
 
 import grpc
@@ -12,10 +10,7 @@ import pytest
 
 from cacheservice.errors import AnswerTooLarge, EntryTooLarge, InvalidArgument, NotReady, Overloaded
 from cacheservice.limits import MAX_BATCH
-from cacheservice.node.operations import GetOutcome
-from cacheservice.node.shard.columns import Reads
-from cacheservice.rpc.builtin.calls import Methods
-from cacheservice.rpc.builtin.pipelines import MAX_IN_FLIGHT, Pipelines
+from cacheservice.rpc.builtin.pipelines import MAX_IN_FLIGHT
 from cacheservice.rpc.http2.memory_budget import MemoryBudget
 from cacheservice.rpc.timing import QueueDelayEstimator
 from cacheservice.server.admission import Admission
@@ -23,20 +18,12 @@ from cacheservice.server.app import NodeServer
 from cacheservice.server.config import Settings
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
-from cacheservice.wire.status import EXCHANGE, from_status
+from cacheservice.wire.status import from_status
 from tests.grpcio import from_rpc_error
-from tests.unit.frontends.grpc.scripted import cache_methods
+from tests.unit.frontends.grpc.exchanges import HIT, MISS, STALE, MiB, SlowBatches, exchange, reads, serving
 from tests.unit.server.conftest import StartNode
-from tests.unit.server.serving import serving as serving_methods
 
 pytestmark = pytest.mark.usefixtures("transport")
-
-MiB = 1024 * 1024
-HIT, MISS, STALE = pb.GET_OUTCOME_HIT, pb.GET_OUTCOME_MISS, pb.GET_OUTCOME_STALE
-
-
-def reads(number: int, *keys: str, **options: Any) -> pb.ExchangeRequest:
-    return pb.ExchangeRequest(batch_id=number, get=pb.GetColumns(keys=keys, **options))
 
 
 def writes(number: int, entries: dict[str, bytes], **columns: Any) -> pb.ExchangeRequest:
@@ -46,17 +33,6 @@ def writes(number: int, entries: dict[str, bytes], **columns: Any) -> pb.Exchang
 
 def removals(number: int, *keys: str) -> pb.ExchangeRequest:
     return pb.ExchangeRequest(batch_id=number, delete=pb.DeleteColumns(keys=keys))
-
-
-async def exchange(channel: grpc.aio.Channel, *requests: pb.ExchangeRequest) -> list[pb.ExchangeResponse]:
-    """Sends everything at once; the answers in the order of their batches."""
-    call: Any = CacheServiceStub(channel).Exchange()
-    for request in requests:
-        await call.write(request)
-    await call.done_writing()
-    answers = [answer async for answer in call]
-    assert await call.code() is grpc.StatusCode.OK
-    return sorted(answers, key=lambda answer: int(answer.batch_id))
 
 
 async def test_batches_are_done_in_the_order_in_which_they_were_sent(start_node: StartNode) -> None:
@@ -302,52 +278,6 @@ async def test_a_node_that_stops_answers_what_it_has_read_and_ends_the_stream() 
             await server.stop()
         assert await call.read() is grpc.aio.EOF
         assert await call.code() is grpc.StatusCode.OK
-
-
-class SlowBatches:
-    """Answers reads: of the key "slow" only when let go."""
-
-    def __init__(self) -> None:
-        self.begun = 0
-        self.let_go = asyncio.Event()
-        self._waiting = 0
-        self.timeouts_ms: dict[str, int] = {}
-        """What each batch was allowed, by its first key."""
-
-    async def get_many(self, keys: list[str], timeout_ms: int, *, values_only: bool) -> Reads:
-        self.timeouts_ms[keys[0]] = timeout_ms
-        if keys == ["large"]:
-            return Reads([HIT], [bytes(2 * MiB)])
-        answer = Reads([int(GetOutcome.MISS)] * len(keys), [b""] * len(keys))
-        return await self._later(answer) if keys == ["slow"] else answer
-
-    async def waiting(self, count: int) -> None:
-        async with asyncio.timeout(10):
-            while self._waiting != count:
-                await asyncio.sleep(0)
-
-    async def _later(self, answer: Reads) -> Reads:
-        self.begun += 1
-        self._waiting += 1
-        await self.let_go.wait()
-        self._waiting -= 1
-        return answer
-
-
-@asynccontextmanager
-async def serving(
-    batches: SlowBatches,
-    admission: Admission | None = None,
-    buffers: MemoryBudget | None = None,
-    arrivals: QueueDelayEstimator | None = None,
-) -> AsyncIterator[Any]:
-    if admission is None:
-        admission = Admission(1_000)
-        admission.is_open = True
-    methods = Methods()
-    methods.handlers[EXCHANGE] = Pipelines(arrivals).handler(cache_methods(batches, admission)[EXCHANGE])
-    async with serving_methods(methods, buffers) as channel:
-        yield CacheServiceStub(channel)
 
 
 async def test_a_large_answer_for_which_there_is_no_memory_is_refused_alone() -> None:

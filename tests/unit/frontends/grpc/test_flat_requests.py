@@ -20,7 +20,7 @@ from cacheservice.wire import flat
 from cacheservice.wire.flat import MAX_FLAT_BYTES
 from cacheservice.wire.format import CHECKED_BYTES
 from cacheservice.wire.status import from_status
-from tests.unit.frontends.grpc.test_exchange import exchange
+from tests.unit.frontends.grpc.exchanges import exchange
 from tests.unit.server.conftest import StartNode
 from tests.unit.server.serving import channel_to
 from tests.unit.wire.flat_model import as_batch, as_batch_response

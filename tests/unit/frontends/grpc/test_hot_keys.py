@@ -11,7 +11,7 @@ from cacheservice.v1.admin_pb2 import HotKey, HotKeysRequest
 from cacheservice.v1.admin_pb2_grpc import AdminServiceStub
 from cacheservice.v1.cluster_pb2_grpc import ClusterServiceStub
 from tests.grpcio import from_rpc_error
-from tests.unit.frontends.grpc.test_exchange import exchange, reads
+from tests.unit.frontends.grpc.exchanges import exchange, reads
 from tests.unit.server.conftest import StartNode
 
 pytestmark = pytest.mark.usefixtures("transport")

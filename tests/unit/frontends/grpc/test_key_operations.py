@@ -27,7 +27,7 @@ from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.admin_pb2 import StatsRequest
 from cacheservice.v1.admin_pb2_grpc import AdminServiceStub
 from cacheservice.wire.status import from_status
-from tests.unit.frontends.grpc.test_exchange import MiB, exchange, reads, serving
+from tests.unit.frontends.grpc.exchanges import MiB, exchange, reads, serving
 from tests.unit.server.conftest import StartNode
 from tests.unit.server.serving import channel_to, two_settled
 

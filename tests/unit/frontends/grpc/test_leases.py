@@ -23,7 +23,7 @@ from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from cacheservice.v1.collections_pb2 import SetAddRequest, SetMembersRequest
 from cacheservice.v1.collections_pb2_grpc import CollectionServiceStub
 from tests.grpcio import from_rpc_error
-from tests.unit.frontends.grpc.test_exchange import exchange
+from tests.unit.frontends.grpc.exchanges import exchange
 from tests.unit.server.conftest import StartNode
 from tests.unit.server.serving import channel_to, two_settled
 

@@ -17,7 +17,7 @@ from cacheservice.v1.admin_pb2_grpc import AdminServiceStub
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from cacheservice.v1.cluster_pb2_grpc import ClusterServiceStub
 from cacheservice.wire.status import from_status
-from tests.unit.frontends.grpc.test_exchange import exchange, reads
+from tests.unit.frontends.grpc.exchanges import exchange, reads
 from tests.unit.server.conftest import StartNode
 
 pytestmark = pytest.mark.usefixtures("transport")

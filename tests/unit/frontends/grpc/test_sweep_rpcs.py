@@ -14,7 +14,7 @@ from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.admin_pb2_grpc import AdminServiceStub
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from cacheservice.v1.cluster_pb2_grpc import ClusterServiceStub
-from tests.unit.frontends.grpc.test_cache import error_of
+from tests.grpcio import error_of
 from tests.unit.server.conftest import StartNode
 
 pytestmark = pytest.mark.usefixtures("transport")

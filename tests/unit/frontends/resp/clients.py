@@ -70,3 +70,8 @@ async def redis_cluster(nodes: int = 1, **settings: Any) -> AsyncIterator[RedisC
         finally:
             for client in cluster.clients:
                 client.writer.transport.abort()
+
+
+async def until_blocked(cluster: LocalCluster, count: int) -> None:
+    while sum(server._gateway.blocked_callers() for server in cluster.servers.values()) != count:
+        await asyncio.sleep(0.001)

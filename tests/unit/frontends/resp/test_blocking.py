@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import sys
 from collections.abc import AsyncIterator
 from typing import Any
@@ -13,18 +12,13 @@ from cacheservice.frontends.resp import blocking
 from cacheservice.frontends.resp.clients import LARGE_BYTES
 from cacheservice.frontends.resp.connection import Connection
 from cacheservice.testing import LocalCluster
-from tests.unit.frontends.resp.clients import RedisClient, RedisCluster, redis_cluster
+from tests.unit.frontends.resp.clients import RedisClient, RedisCluster, redis_cluster, until_blocked
 
 
 @pytest.fixture
 async def three() -> AsyncIterator[RedisCluster]:
     async with redis_cluster(3) as running:
         yield running
-
-
-async def until_blocked(cluster: LocalCluster, count: int) -> None:
-    while sum(server._gateway.blocked_callers() for server in cluster.servers.values()) != count:
-        await asyncio.sleep(0.001)
 
 
 async def blocked(cluster: RedisCluster, command: str, node_id: str = "n1", count: int = 1) -> RedisClient:

@@ -17,7 +17,7 @@ from cacheservice.node.collections.lists import PackedList
 from cacheservice.node.collections.sets import PackedSet
 from cacheservice.node.collections.sorted_sets import PackedSortedSet, fingerprint_of
 from tests.unit.node.collections.edits import made
-from tests.unit.node.collections.test_strings import packed as strings
+from tests.unit.node.collections.packed_strings import packed as strings
 
 NAMES = st.one_of(st.text("abcäö", min_size=1, max_size=3), st.text("ab", min_size=2, max_size=2)).map(
     str.encode

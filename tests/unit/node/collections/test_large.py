@@ -23,10 +23,10 @@ from cacheservice.node.collections.sorted_sets import LargeSortedSet, PackedSort
 from cacheservice.node.collections.tree import encode_row, rows_between
 from tests.effort import examples
 from tests.unit.node.collections.edits import made
-from tests.unit.node.collections.test_hashes import HashMachine
-from tests.unit.node.collections.test_lists import ListMachine
-from tests.unit.node.collections.test_sets import SetMachine
-from tests.unit.node.collections.test_sorted_sets import SortedSetMachine
+from tests.unit.node.collections.hash_machine import HashMachine
+from tests.unit.node.collections.list_machine import ListMachine
+from tests.unit.node.collections.set_machine import SetMachine
+from tests.unit.node.collections.sorted_set_machine import SortedSetMachine
 from tests.unit.node.collections.tiny import tiny_sizes
 
 

@@ -8,24 +8,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cacheservice.node.collections import strings as strings_module
-from cacheservice.node.collections.edit import Cut, Edit
 from cacheservice.node.collections.strings import BULK_LOOKUP_THRESHOLD, PackedStrings, end_of
+from tests.unit.node.collections.packed_strings import NO_STRINGS, changed, packed
 
 ROWS = st.one_of(
     st.lists(st.binary(max_size=4), min_size=1, max_size=12),
     st.integers(0, 3).flatmap(lambda width: st.lists(st.binary(min_size=width, max_size=width), min_size=1)),
 )
 HEAD = b"head"
-NO_STRINGS = bytes(8)
-
-
-def packed(rows: list[bytes]) -> bytes:
-    return changed(b"", [], [(0, 0, len(rows))], rows)
-
-
-def changed(old: bytes, held: list[bytes], cuts: list[Cut], new: list[bytes]) -> bytes:
-    buffer = old or NO_STRINGS
-    return Edit(buffer, PackedStrings(buffer, 0, len(held)).spliced(cuts, new)).value()
 
 
 @given(ROWS)

@@ -10,7 +10,7 @@ import pytest
 from cacheservice.node.operations import TO_LOAD, Delete, Set
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.tombstones import RangeKind
-from tests.unit.node.regions.test_regions import NAMESPACES, World
+from tests.unit.node.regions.world import NAMESPACES, World
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 

@@ -16,25 +16,13 @@ from cacheservice.persistence.snapshot import capture
 from cacheservice.store import Dictionary
 from cacheservice.wire.compressed import MAX_DICTIONARIES
 from tests.effort import examples
-from tests.unit.node.shard.test_compression import Fixture, record
+from tests.unit.node.shard.compressing import Fixture, after_training, dictionary_of, record
 from tests.unit.store.books import check_books
 
 
 def copy(key: str, sender: Fixture, receiver: Fixture) -> None:
     if change := sender.shard.change(key):
         merging.merge(receiver.shard, change)
-
-
-def dictionary_of(at: Fixture, namespace: str = "a") -> Dictionary:
-    dictionary = at.compression.dictionary_for(namespace)
-    assert dictionary is not None
-    return dictionary
-
-
-def after_training(kind: str = "person") -> Fixture:
-    at = Fixture()
-    at.write("a", range(20), kind)
-    return at
 
 
 def test_a_new_node_holds_its_first_entry_as_the_sender_has_compressed_it() -> None:

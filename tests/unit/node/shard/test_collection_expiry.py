@@ -17,7 +17,7 @@ from cacheservice.server.config import Settings
 from cacheservice.server.from_settings import namespaces_of
 from cacheservice.store import unpack
 from cacheservice.v1 import collections_pb2 as pb
-from tests.unit.node.shard.test_shard import Fixture
+from tests.unit.node.shard.plain import Fixture
 
 
 def write(node: Fixture, name: str, field_ttl: float = 0, **terms: Any) -> None:

@@ -1,13 +1,12 @@
 from __future__ import annotations
 
 from itertools import permutations
-from random import Random
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cacheservice.clock import LOGICAL_BITS, MAX_AHEAD_MS, MAX_FOLLOWED_MS, ManualClock
+from cacheservice.clock import LOGICAL_BITS, MAX_AHEAD_MS, MAX_FOLLOWED_MS
 from cacheservice.errors import CounterOverflow, EntryTooLarge, NotACounter
 from cacheservice.node.operations import (
     Change,
@@ -19,43 +18,22 @@ from cacheservice.node.operations import (
     Increment,
     IncrementResult,
     NotStored,
-    Operation,
     Set,
     SetResult,
-    Success,
     Touch,
     TouchResult,
 )
 from cacheservice.node.shard import merging, reading, writing
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
-from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import (
     TOMBSTONE_MS,
     RangeKind,
     RangeTombstone,
 )
 from cacheservice.node.shard.version_table import EXPIRATIONS_PER_STEP, ROW_BYTES
-from cacheservice.store import Entry, Packed, Store, unpack
+from cacheservice.store import Entry, Packed, unpack
+from tests.unit.node.shard.plain import Fixture
 from tests.unit.store.entries import entry_with
-
-
-class Fixture:
-    def __init__(self, max_bytes: int = 1 << 20, namespaces: Namespaces | None = None) -> None:
-        self.clock = ManualClock()
-        store = Store(max_bytes)
-        self.shard = Shard("n1", store, self.clock, namespaces or Namespaces(), Random(1))
-
-    def do(self, operation: Operation) -> Success:
-        return writing.apply(self.shard, operation)[0]
-
-    def set(self, key: str, value: bytes = b"v", **fields: object) -> SetResult:
-        result = self.do(Set(key, value, **fields))  # type: ignore[arg-type]
-        assert isinstance(result, SetResult)
-        return result
-
-    def value(self, key: str) -> bytes | None:
-        found = reading.get(self.shard, Get(key))
-        return None if found.outcome is GetOutcome.MISS else bytes(found.value)
 
 
 @pytest.fixture

@@ -2,37 +2,19 @@
 
 from __future__ import annotations
 
-import math
-
 import pytest
 from hpack import Decoder, Encoder, HPACKError, NeverIndexedHeaderTuple
 from hypothesis import given
 from hypothesis import strategies as st
 
 from cacheservice.rpc.http2.frames import ProtocolError
-from cacheservice.rpc.http2.header_reader import HeaderBlock, HeaderReader
-from cacheservice.rpc.http2.headers import parse_timeout
+from cacheservice.rpc.http2.header_reader import HeaderReader
+from tests.unit.rpc.http2.header_blocks import expect, read
 
 NAMES = st.sampled_from([":path", "te", "user-agent", "x-id", "grpc-timeout"])
 VALUES = st.sampled_from(["", "a", "/b", "trailers", "100m", "999u", "soon", "c" * 100, "d" * 126, "e" * 300])
 FIELDS = st.lists(st.tuples(NAMES, VALUES), max_size=4)
 REQUEST = [(":method", "POST"), (":scheme", "http"), (":path", "/a")]
-
-
-def read(reader: HeaderReader, block: bytes) -> HeaderBlock:
-    found = reader.read(block, is_last=True)
-    assert found is not None
-    return found
-
-
-def expect(found: HeaderBlock, fields: list[tuple[str, str]]) -> None:
-    timeouts = [value for name, value in fields if name == "grpc-timeout"]
-    seconds = parse_timeout(timeouts[-1]) if timeouts else None
-    if seconds is not None:
-        fields = [field for field in fields if field[0] != "grpc-timeout"]
-    assert found.timeout == (math.inf if seconds is None else seconds)
-    assert found.common.fields == fields
-    assert found.common.by_name == dict(fields)
 
 
 @given(

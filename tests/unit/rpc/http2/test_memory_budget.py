@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gzip
-from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -27,31 +26,11 @@ from cacheservice.rpc.http2.messages import MESSAGE_HEADER_BYTES
 from cacheservice.rpc.http2.receiver import NULL_RECEIVER
 from tests.effort import examples
 from tests.unit.rpc.both_ends import MAX_MESSAGE_BYTES, BothEnds, Heard
+from tests.unit.rpc.http2.callbacks import Soon
 
 WINDOW = 20_000
 LIMIT = 300_000
 FULL = CallStatus(RESOURCE_EXHAUSTED, "full")
-
-
-class Soon:
-    """Calls what it is given when it is told to, as an event loop does in its next round."""
-
-    def __init__(self) -> None:
-        self._calls: deque[Callable[[], None]] = deque()
-
-    def __call__(self, call: Callable[[], None]) -> None:
-        self._calls.append(call)
-
-    def step(self) -> None:
-        """Runs what is due in one turn of an event loop."""
-        for _ in range(len(self._calls)):
-            self._calls.popleft()()
-
-    def run(self) -> bool:
-        has_run = bool(self._calls)
-        while self._calls:
-            self._calls.popleft()()
-        return has_run
 
 
 class Shared:

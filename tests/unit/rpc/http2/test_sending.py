@@ -10,7 +10,7 @@ from cacheservice.rpc.http2.connection import SLICE_BYTES
 from cacheservice.rpc.http2.headers import DONE, trailers
 from cacheservice.rpc.http2.memory_budget import MemoryBudget
 from tests.unit.rpc.both_ends import BothEnds
-from tests.unit.rpc.http2.test_memory_budget import Soon
+from tests.unit.rpc.http2.callbacks import Soon
 
 MESSAGE = bytes(SLICE_BYTES // 8)
 COUNT = 4 * SLICE_BYTES // len(MESSAGE)

@@ -17,7 +17,7 @@ from cacheservice.server.telemetry.telemetry import NodeTelemetry
 from cacheservice.util.certificates import Certificates, Tls
 from tests.certificates import NAME
 from tests.grpcio import open_channel
-from tests.unit.server.auth.test_access import Start, authority, identity, rules, start
+from tests.unit.server.auth.access import Start, authority, identity, rules, start
 from tests.unit.server.serving import address_of
 
 __all__ = ["authority", "identity", "rules", "start"]

@@ -31,8 +31,8 @@ from cacheservice.wire import flat
 from cacheservice.wire.status import from_status
 from tests.certificates import NAME
 from tests.grpcio import open_channel
-from tests.unit.client.test_dictionaries import Compressing
-from tests.unit.server.auth.test_access import Start, authority, hashed, identity, rules, start, write
+from tests.unit.client.compressing import Compressing
+from tests.unit.server.auth.access import Start, authority, hashed, identity, rules, start, write
 from tests.unit.server.serving import address_of
 
 __all__ = ["authority", "identity", "rules", "start"]

@@ -20,7 +20,7 @@ from cacheservice.util.certificates import Certificates, Tls
 from cacheservice.v1 import cache_pb2
 from cacheservice.wire.status import from_call
 from tests.unit.rpc.handlers import only_builtin
-from tests.unit.server.auth.test_access import RULES, Start, authority, hashed, identity, rules, start, write
+from tests.unit.server.auth.access import RULES, Start, authority, hashed, identity, rules, start, write
 from tests.unit.server.serving import address_of, started
 from tests.waiting import until
 

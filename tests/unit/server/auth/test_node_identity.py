@@ -22,9 +22,9 @@ from cacheservice.v1 import peer_pb2
 from cacheservice.wire.flat import PEER_GET, FlatPeerRequest
 from cacheservice.wire.status import PEER_EXCHANGE
 from tests.certificates import NAME, Authority, settings_of
-from tests.unit.server.auth.test_access import RULES, Start, authority, identity, rules, start, write
+from tests.unit.server.auth.access import RULES, Start, authority, identity, rules, start, write
+from tests.unit.server.joins import joining
 from tests.unit.server.serving import address_of, started
-from tests.unit.server.test_refusals import joining
 from tests.waiting import until
 
 __all__ = ["authority", "identity", "rules", "start"]

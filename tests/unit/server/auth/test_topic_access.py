@@ -12,7 +12,7 @@ from cacheservice import Client, TopicMessage
 from cacheservice.errors import Overloaded, PermissionDenied
 from cacheservice.node.pubsub import topics
 from cacheservice.util.certificates import Tls
-from tests.unit.server.auth.test_access import (
+from tests.unit.server.auth.access import (
     RULES,
     Start,
     authority,  # noqa: F401

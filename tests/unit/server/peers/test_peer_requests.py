@@ -10,7 +10,6 @@ import pytest
 
 from cacheservice.errors import ClusterIdMismatch
 from cacheservice.limits import MAX_COMBINED, MAX_COMBINED_BYTES
-from cacheservice.rpc.deadlines import ServerClock
 from cacheservice.rpc.http2.calls import CallFailed, ConnectFailed
 from cacheservice.rpc.http2.headers import UNAVAILABLE, CallStatus
 from cacheservice.rpc.traces import TRACES
@@ -21,47 +20,7 @@ from cacheservice.server.peers.requests import CustomRequest, PeerRequest, Reque
 from cacheservice.v1 import peer_pb2
 from cacheservice.wire.status import to_status
 from tests.loop_time import let_pass
-
-
-class Call:
-    """A stream whose other end is the test."""
-
-    is_blocked = False
-    is_in_outage = False
-    patience = 0.0
-
-    def __init__(self, on_message: Callable[[bytes], None]) -> None:
-        self.sent: asyncio.Queue[peer_pb2.PeerServiceExchangeRequest] = asyncio.Queue()
-        self.stream = self
-        self.is_cancelled = False
-        self.clock = ServerClock()
-        self.respond = on_message
-        self.end: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-
-    def send(self, message: bytes, is_alone: bool = False) -> None:
-        self.sent.put_nowait(peer_pb2.PeerServiceExchangeRequest.FromString(message))
-
-    def send_parts(self, parts: list[bytes | memoryview]) -> None:
-        self.parts = parts
-        self.send(b"".join(parts))
-
-    async def finished(self) -> None:
-        await asyncio.shield(self.end)
-
-    def is_backing_off(self) -> bool:
-        return self.is_in_outage
-
-    def cancel(self) -> None:
-        self.is_cancelled = True
-
-    async def close(self) -> None:
-        self.cancel()
-
-    def answer(self, request: peer_pb2.PeerServiceExchangeRequest) -> None:
-        """Answers each copy with its version."""
-        response = peer_pb2.PeerServiceExchangeResponse(request_id=request.request_id)
-        response.replicate.versions.extend(entry.version for entry in request.replicate.copies.others)
-        self.respond(response.SerializeToString())
+from tests.unit.server.peers.streams import Call, submit
 
 
 class Calls:
@@ -92,11 +51,6 @@ def copies(*versions: int, kind: str = "replicate", size: int = 0, timeout_ms: i
 
     rows = [peer_pb2.ReplicaEntry(key="k", version=version) for version in versions]
     return CustomRequest(kind, rows, size, timeout_ms, to_request, rows_of)
-
-
-def submit(batcher: RequestBatcher, request: PeerRequest) -> asyncio.Future[list[Any]]:
-    batcher.submit(request)
-    return request.future
 
 
 async def asking(stream: PeerStream, *requests: PeerRequest) -> list[asyncio.Future[list[Any]]]:

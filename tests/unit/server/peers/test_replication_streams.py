@@ -21,8 +21,8 @@ from cacheservice.store import Dictionary, Entry, pack
 from cacheservice.v1 import peer_pb2
 from cacheservice.wire.flat import MAX_FLAT_BYTES
 from cacheservice.wire.status import to_status
-from tests.unit.server.peers.test_compressed_replication import CHANGES, MiB, held_change
-from tests.unit.server.peers.test_peer_requests import Call, submit
+from tests.unit.server.peers.changes import CHANGES, MiB, held_change
+from tests.unit.server.peers.streams import Call, submit
 
 
 class Link:

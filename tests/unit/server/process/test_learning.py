@@ -10,7 +10,7 @@ from threading import get_ident
 import pytest
 
 from cacheservice.server.process.background import TrainingThread
-from tests.unit.node.shard.test_compression import Fixture
+from tests.unit.node.shard.compressing import Fixture
 from tests.waiting import until
 
 

@@ -1,0 +1,11 @@
+"""The subcommands of `cacheservice`, by name."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import typer
+
+from cacheservice.cli.main import app
+
+COMMANDS: dict[str, Any] = typer.main.get_command(app).commands  # type: ignore[attr-defined]

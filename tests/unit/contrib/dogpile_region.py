@@ -1,0 +1,11 @@
+"""Builds a dogpile.cache region for a node."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from dogpile.cache import CacheRegion, make_region
+
+
+def region_at(address: str, **arguments: Any) -> CacheRegion:
+    return make_region().configure("cacheservice", arguments={"targets": address, "timeout": 10, **arguments})
