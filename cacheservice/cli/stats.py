@@ -123,28 +123,33 @@ _PACKAGE = "cacheservice.v1."
 
 
 @with_tls_flags
-def stats(target: Target = DEFAULT_TARGET, json: Json = False) -> None:
-    """Show the statistics of all nodes, and any problems. The exit code is 1 if a node did not respond."""
+def stats(
+    counters: Annotated[
+        bool, typer.Option("--counters", help="Also show the raw counters of each node.")
+    ] = False,
+    target: Target = DEFAULT_TARGET,
+    json: Json = False,
+) -> None:
+    """Show hit ratio, memory use and any problems. The exit code is 1 if a node did not respond."""
     status = run(status_of_targets(split_targets(target)))
     try:
-        _print_stats(target, status, json)
+        _print_stats(target, status, json=json, counters=counters)
     finally:
         if not json:
             print_problems(status)
 
 
-def _print_stats(target: str, status: ClusterStatus, json: bool) -> None:
+def _print_stats(target: str, status: ClusterStatus, *, json: bool, counters: bool) -> None:
     responses, failures = run(
         query_all_nodes(target, lambda node: node.Stats(StatsRequest(), timeout=TIMEOUT_SECONDS))
     )
     found = list(responses.values())
-    hit_ratio = _overall_hit_ratio(found)
     colocated = colocated_usage(run(fetch_topology(target)), found)
     if json:
         print_json(
             {
                 "nodes": [_as_dict(response) for response in found],
-                "hit_ratio": hit_ratio,
+                "hit_ratio": _overall_hit_ratio(found),
                 "advice": [each._asdict() for each in advise(found)],
                 **({"colocated": [each._asdict() for each in colocated]} if colocated else {}),
                 "silent": failures,
@@ -152,13 +157,14 @@ def _print_stats(target: str, status: ClusterStatus, json: bool) -> None:
             }
         )
     else:
-        _print_counters(found)
+        _print_summary(found)
         _print_usage(found)
         _print_colocated(colocated)
         _print_regions(found)
         _print_refusals(found)
         _print_slow_calls(found)
-        print(f"overall hit ratio: {'-' if hit_ratio is None else f'{hit_ratio:.2%}'}")
+        if counters:
+            _print_counters(found)
     exit_if_incomplete(failures)
 
 
@@ -167,10 +173,28 @@ def _overall_hit_ratio(found: Sequence[StatsResponse]) -> float | None:
     return hits / (hits + misses) if hits + misses else None
 
 
+def _print_summary(found: Sequence[StatsResponse]) -> None:
+    hits, misses = sum(each.hits for each in found), sum(each.misses for each in found)
+    reads = f"{format_hit_ratio(hits, misses)} of {pluralize(hits + misses, 'read')}"
+    used, room = sum(each.bytes for each in found) / _MIB, sum(each.max_bytes for each in found) / _MIB
+    entries = pluralize(sum(each.entries for each in found), "entry", "entries")
+    lines = {"hit ratio": f"{reads if hits + misses else 'no reads'} since the nodes started"}
+    if saved := sum(usage.saved_seconds for each in found for usage in each.namespaces):
+        lines["database time saved"] = _duration(saved)
+    lines["memory"] = (
+        f"{used:,.1f} of {room:,.0f} MiB on {pluralize(len(found), 'node')}, with {entries} including copies"
+    )
+    if flush := max((each.flush_remaining_seconds for each in found), default=0):
+        lines["gradual flush"] = f"{_duration(flush)} left"
+    for name, text in lines.items():
+        print(f"{name + ':':{max(map(len, lines)) + 1}} {text}")
+
+
 def _print_counters(found: Sequence[StatsResponse]) -> None:
     nodes = [_as_dict(response) for response in found]
     names = [name for name in (nodes[0] if nodes else ()) if name not in _NON_COUNTER_FIELDS]
     rows = [[name, *(_rounded(node[name]) for node in nodes)] for name in names]
+    print()
     print_table(("", *(node["node_id"] for node in nodes)), rows)
 
 

@@ -250,7 +250,8 @@ def test_stats_report_what_moves(cache: SyncClient, target: tuple[str, str]) -> 
     for node in figures_of(*target).values():
         assert {"handed_off", "let_go", "left_to_hand_off", "too_far_ahead"} <= node.keys()
         assert (node["left_to_hand_off"], node["too_far_ahead"]) == (0, 0)
-    assert "left_to_hand_off" in cli("stats", *target).stdout
+    assert "left_to_hand_off" not in cli("stats", *target).stdout
+    assert "left_to_hand_off" in cli("stats", "--counters", *target).stdout
 
 
 @pytest.fixture
@@ -273,6 +274,10 @@ def test_stats_report_what_the_cache_has_saved(unused_cluster: LocalCluster) -> 
     slow = [each for each in told if each["namespace"] == "slow"]
     assert [sum(each[name] for each in slow) for name in ("hits", "misses", "saved_seconds")] == [3, 1, 270]
     printed = cli("stats", *target).stdout
+    assert printed.splitlines()[:2] == [
+        "hit ratio:           75.0% of 4 reads since the nodes started",
+        "database time saved: 4.5 min",
+    ]
     assert "at 2x memory" in printed
     assert ["billing", "3", "0", "100.0%", "4.5", "min"] in map(str.split, printed.splitlines())
     line = next(line for line in printed.splitlines() if line.startswith("slow "))

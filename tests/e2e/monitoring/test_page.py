@@ -271,7 +271,7 @@ async def test_a_killed_node_is_shown_in_words_and_in_red(
     await browser_page.goto(f"http://127.0.0.1:{first.http_port}/")
     await asyncio.to_thread(victim.wait_ready)
     banner = browser_page.get_by_role("status")
-    await expect(banner).to_have_text("All 2 nodes are up. Default keys are served.", timeout=3 * WAIT_MS)
+    await expect(banner).to_have_text("All 2 nodes are up. Reads and writes work.", timeout=3 * WAIT_MS)
 
     victim.kill()
     await expect(banner).to_have_text(re.compile(r"n2 is (not responding|down)\. 1 of 2 nodes is up"))
@@ -288,7 +288,7 @@ async def test_keys_that_are_refused_are_shown_with_what_to_do(
     node = await started(stack, http_listen="127.0.0.1:0", namespaces={"cart": {"consistency": "strict"}})
     await browser_page.goto(f"http://127.0.0.1:{node.http_port}/")
     banner = browser_page.get_by_role("status")
-    await expect(banner).to_contain_text("Strict keys are not served. Default keys are served.")
+    await expect(banner).to_contain_text("Strict keys are not served. All other keys are served.")
     await expect(banner).to_have_css("background-color", RED)
     await expect(browser_page.locator("#problems p").first).to_contain_text(
         "To do: add nodes on other machines"
