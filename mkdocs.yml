@@ -64,9 +64,7 @@ nav:
           - guides/testing.md
           - guides/hit-ratio-and-staleness.md
           - Command line: guides/command-line.md
-          - guides/redis-protocol.md
           - guides/replacing-redis.md
-          - guides/redis.md
       - Frameworks:
           - guides/django.md
           - guides/fastapi.md
@@ -114,7 +112,9 @@ nav:
   - Reference:
       - Settings: reference/settings.md
       - Commands: reference/commands.md
-      - Redis commands: reference/redis-commands.md
+      - Redis:
+          - Protocol: reference/redis-protocol.md
+          - Commands: reference/redis-commands.md
       - Python:
           - reference/python/client.md
           - reference/python/sync-client.md
@@ -146,6 +146,7 @@ nav:
       - Tracking: design/tracking.md
       - Client core and drivers: design/client-core.md
   - Benchmarks:
+      - Overview: benchmarks/index.md
       - Performance: benchmarks/performance.md
       - Faults: benchmarks/faults.md
       - Accidents: benchmarks/accidents.md

@@ -31,7 +31,7 @@ _SET_OPTIONS = {"ex": "--ttl 60", "px": "--ttl 500ms", "nx": "--if-absent", "xx"
 def command_hint(name: str) -> str:
     """Returns the replacement for a Redis command; "" for other names."""
     if name.lower() in _CLIENT_ONLY.split():
-        return "Use a client library for it: see docs/guides/redis.md."
+        return "Use a client library for it: see docs/guides/replacing-redis.md."
     usage = next((usage for names, usage in _EQUIVALENTS.items() if name.lower() in names.split()), "")
     return usage and f"Use `cacheservice {usage}`."
 

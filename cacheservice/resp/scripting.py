@@ -45,7 +45,7 @@ SCAN_STEPS: Final = 4
 """Number of steps through the store, of some thousand keys each, after which a page of SCAN ends."""
 SCRIPT_COMMANDS: Final = (b"eval", b"eval_ro", b"evalsha", b"evalsha_ro")
 DISABLED: Final = "ERR scripts are disabled; set redis_scripts = true on every node"
-DIFFERENCES: Final = "Needs `redis_scripts`; see [scripts](../guides/redis-protocol.md#lua-scripts)."
+DIFFERENCES: Final = "Needs `redis_scripts`; see [scripts](redis-protocol.md#lua-scripts)."
 
 _DROPPED_BITS: Final = 38
 """Low bits of a position that a cursor leaves out, so that it is exact as a number in Lua."""

@@ -527,7 +527,7 @@ class RedisRefusal(_message.Message):
     command: _builtins.str
     """The command in lower case, such as "xadd" or "config|set"; "other" if its name is not known."""
     reason: _builtins.str
-    """Such as "unknown_command" or "cross_slot"; docs/guides/redis-protocol.md has the list."""
+    """Such as "unknown_command" or "cross_slot"; docs/reference/redis-protocol.md has the list."""
     count: _builtins.int
     """How often it was refused."""
     seconds_ago: _builtins.float

@@ -19,7 +19,7 @@ _log = logging.getLogger(__name__)
 
 _NILS = (encode(NULL_ARRAY, 2), encode(None, 2), encode(None, 3))
 _NO_REPLY = Encoded(b"")
-_GUIDE = "See [blocking pops](../guides/redis-protocol.md#blocking-pops)."
+_GUIDE = "See [blocking pops](redis-protocol.md#blocking-pops)."
 
 
 async def blocking_pop(connection: Connection, args: list[bytes]) -> Reply:

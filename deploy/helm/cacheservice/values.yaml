@@ -30,7 +30,7 @@ settings:
   # Pods that are cut off from most others, or start without them, serve possibly outdated values after some seconds.
   # To refuse all calls instead, give a majority of the pods here (docs/operations/runbook.md).
   # min_members: 2
-  # Stampede protection for Redis clients, here or for a namespace (docs/guides/redis-protocol.md).
+  # Stampede protection for Redis clients, here or for a namespace (docs/reference/redis-protocol.md).
   # redis_load_wait_seconds: 0.5
   # The longest lag of your database replicas, here or for a namespace (docs/guides/replica-lag.md).
   # settle_seconds: 5
@@ -166,7 +166,7 @@ networkPolicy:
   #       ports: [{port: 4318, protocol: TCP}]
   extraEgress: []
 
-# Port 6379, which speaks the Redis protocol (docs/guides/redis-protocol.md), with the same TLS, access rules and
+# Port 6379, which speaks the Redis protocol (docs/reference/redis-protocol.md), with the same TLS, access rules and
 # networkPolicy.clients as gRPC.
 redis:
   enabled: false

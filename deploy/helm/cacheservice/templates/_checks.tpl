@@ -12,7 +12,7 @@
 {{- include "cacheservice.checkMetrics" .Values.metrics -}}
 {{- include "cacheservice.checkPassword" .Values -}}
 {{- if and (.Values.redis).enabled (not .Values.redis.placement) -}}
-  {{- fail "redis.enabled needs redis.placement: choose \"colocated\" if the cluster only replaces a Redis, so that each database behaves like one Redis, with the memory and the core of one pod. Choose \"spread\" if it has gRPC callers or only caches, so that keys use all pods, but most transactions and scripts on unrelated keys are refused (docs/guides/redis-protocol.md)." -}}
+  {{- fail "redis.enabled needs redis.placement: choose \"colocated\" if the cluster only replaces a Redis, so that each database behaves like one Redis, with the memory and the core of one pod. Choose \"spread\" if it has gRPC callers or only caches, so that keys use all pods, but most transactions and scripts on unrelated keys are refused (docs/reference/redis-protocol.md)." -}}
 {{- end -}}
 {{- include "cacheservice.checkSettings" . -}}
 {{- end -}}
