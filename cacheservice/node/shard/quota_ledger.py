@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import Final
 
+from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.store import Store
 
 LARGE_BYTES: Final = 1 << 10
@@ -24,7 +25,12 @@ class QuotaLedger:
     """
 
     def __init__(
-        self, application: str, prefixes: tuple[str, ...], max_bytes: int, evicted: Counter[str]
+        self,
+        application: str,
+        prefixes: tuple[str, ...],
+        max_bytes: int,
+        evicted: Counter[str],
+        namespaces: Namespaces,
     ) -> None:
         self.application = application
         self.prefixes = prefixes
@@ -33,11 +39,12 @@ class QuotaLedger:
         """Bytes passed to `add` since `Quotas` last measured, of the entries that are too small for a row."""
         self._min_bytes = max(LARGE_BYTES, max_bytes // MAX_ROWS)
         self._evicted = evicted
+        self._namespaces = namespaces
         self._rows: dict[str, tuple[Store, int]] = {}
         """The partition and size of each entry, the least recently written first."""
         self._total = self._kept = 0
         self._trim_at = self._max_total = max_bytes + max_bytes // 4
-        """Up to here, `Quotas` chooses the victims, because it knows which entries are being read."""
+        """Up to here, `Quotas` chooses the victims, because it knows the small entries too."""
 
     def add(self, part: Store, key: str, size: int) -> None:
         """Counts an entry that is about to be stored. Evicts others if they are well beyond the quota.
@@ -60,13 +67,24 @@ class QuotaLedger:
 
     def _trim(self) -> None:
         self._recount()
-        is_over = self._total > (self.max_bytes + self._max_total) // 2
-        for key, (part, _) in list(self._rows.items()):
-            if is_over and part.evicts and self._total > self.max_bytes:
+        if self._total > (self.max_bytes + self._max_total) // 2:
+            for key in self._victims():
+                if self._total <= self.max_bytes:
+                    break
+                self._rows[key][0].evict(key)
                 self.remove(key)
-                part.evict(key)
                 self._evicted[self.application] += 1
         self._trim_at = max(self._max_total, self._kept + self.max_bytes // 4)
+
+    def _victims(self) -> list[str]:
+        """Returns the keys that may be evicted, the coldest first, and journaled ones after all others."""
+        rows = [(key, part) for key, (part, _) in self._rows.items() if part.evicts]
+        ranks: dict[str, float] = {}
+        for each in {part for _, part in rows}:
+            ranks.update(each.ranks([key for key, part in rows if part is each]))
+        return sorted(
+            [key for key, _ in rows], key=lambda key: (self._namespaces.of(key).is_retained, -ranks[key])
+        )
 
     def _recount(self) -> None:
         rows, self._rows = self._rows, {}

@@ -136,7 +136,8 @@ class Quotas:
         self._kept_due = {quota: self._kept_due.get(quota, _Due(0, 0)) for quota in self._due}
         usage.kept = {quota: size for quota, size in usage.kept.items() if quota in self._due}
         self._ledgers = {
-            quota: self._ledgers.get(quota) or QuotaLedger(*quota, self._evicted) for quota in self._due
+            quota: self._ledgers.get(quota) or QuotaLedger(*quota, self._evicted, usage.namespaces)
+            for quota in self._due
         }
         usage.ledgers[:] = self._ledgers.values()
         for quota, due in self._due.items():

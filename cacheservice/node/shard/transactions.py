@@ -89,6 +89,8 @@ def merge(shard: Shard, group: list[Change]) -> list[int]:
         return [NO_BASE if each.kind == UNRESOLVED else NOT_APPLIED for each in group]
     if shard.has_noeviction and not _fits(shard, group):
         return [min(shard.stored_version(each.key), each.version - 1) for each in group]
+    if shard.quota_ledgers:
+        _release_quotas(shard, [each.key for each in group if not shard.holds(each.key, each.version)])
     versions = merging.merge_many(shard, group)
     shard.disk.keep_together([each.key for each in group])
     return versions
@@ -109,6 +111,13 @@ def resolved(shard: Shard, group: list[Change]) -> list[Change]:
         else:
             changes.append(change)
     return changes
+
+
+def _release_quotas(shard: Shard, keys: list[str]) -> None:
+    """Stops counting what a transaction replaces or deletes, or its writes would evict others for it."""
+    for ledger in shard.quota_ledgers:
+        for key in keys:
+            ledger.remove(key)
 
 
 def _fits(shard: Shard, changes: list[Change]) -> bool:
@@ -220,10 +229,8 @@ def _store(
     staged, now = keyspace.staged, keyspace.now
     changes: list[Change] = []
     sources = _sources(shard, operation) if len(operation.keys) > 1 else {}
-    for ledger in shard.quota_ledgers:
-        for key in staged:
-            if key not in entries:  # Or the writes before its deletion would evict others for it.
-                ledger.remove(key)
+    if shard.quota_ledgers:
+        _release_quotas(shard, list(staged))
     for key in [*staged, *[key for key in operation.keys if key not in staged]]:
         if key in entries and (contents := large_in(entries[key])) is not None:
             source = sources.get(contents.base, key)

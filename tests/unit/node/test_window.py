@@ -38,7 +38,7 @@ from cacheservice.node.operations import (
     TransactionResult,
 )
 from cacheservice.node.shard.keyspace import Keyspace
-from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
+from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.shard.quotas import Quota, Quotas
 from cacheservice.node.tasks import resolve
 from cacheservice.resp.transaction import build
@@ -55,7 +55,7 @@ OWN = f"blog:{TAG}"
 VALUE, HASH, MEMBERS = f"{OWN}value", f"{OWN}hash", f"{OWN}members"
 SIZE = 100_000
 BUFFERS = 20 * SIZE
-QUOTA = Quota("blog", ("blog:",), 8 * SIZE)
+QUOTA = Quota("blog", ("blog:", "cart:"), 8 * SIZE)
 CALLERS = 60
 
 
@@ -266,3 +266,23 @@ async def test_an_exhausted_quota_refuses_copies_but_no_pop_move_or_deletion() -
         result = await cluster.one("n1", command(text.replace("@", OWN)))
         assert isinstance(result, TransactionResult)
         assert not result.response[0].startswith(b"-")
+
+
+@pytest.mark.parametrize("rest", ["DEL @old#", "SET @old# x"])
+async def test_a_transaction_that_ends_within_the_quota_evicts_on_no_node(rest: str) -> None:
+    cluster = await start()
+    await cluster.execute("n1", *[Set(f"{OWN}old{number}", bytes(SIZE)) for number in range(6)])
+    texts = [text.replace("#", str(number)) for text in ("COPY @old# @new#", rest) for number in range(6)]
+    await cluster.one("n1", command(";".join(texts).replace("@", OWN)))
+    for key in [VALUE, *[f"{OWN}new{number}" for number in range(6)]]:
+        assert cluster.holders(key) == {"n1", "n2"}
+
+
+async def test_an_application_far_beyond_its_quota_keeps_what_is_read_or_journaled() -> None:
+    cluster = await start(Namespaces(NamespacePolicy(), {"cart": NamespacePolicy(journal=JournalMode.WRITE)}))
+    await cluster.write("n1", f"cart:{TAG}", bytes(SIZE))
+    for number in range(20):
+        await cluster.write("n1", f"{OWN}{number}", bytes(SIZE))
+        assert (await cluster.read("n1", VALUE)).value
+    assert cluster.holders(f"cart:{TAG}") == {"n1", "n2"}
+    assert not cluster.holders(f"{OWN}0")

@@ -16,9 +16,8 @@ from cacheservice.node.collections.encoding import LIST
 from cacheservice.node.collections.large import Large
 from cacheservice.node.collections.tree import encode_row
 from cacheservice.node.export.pins import EXPIRY_MS, MAX_PINS, Pins
-from cacheservice.node.operations import Delete, Set, Transaction, Upload
-from cacheservice.node.shard import transactions, uploads, writing
-from cacheservice.node.shard.keyspace import Keyspace
+from cacheservice.node.operations import Delete, Set, Upload
+from cacheservice.node.shard import uploads, writing
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.quotas import Quota, Quotas
 from cacheservice.node.shard.shard import Shard
@@ -170,23 +169,3 @@ async def test_an_application_takes_no_pins_from_the_operator(
         site.pins.put(account, b"more", "list", entry)
     for number in range(3):
         site.pins.put("", b"%d" % number, "list", entry)
-
-
-def test_a_transaction_that_ends_within_the_quota_evicts_nothing() -> None:
-    site, value = Site(), bytes(QUOTA // 8)
-    list(site.quotas.enforce())
-    old, new = ([f"blog:{{a}}{name}{number}" for number in range(6)] for name in ("old", "new"))
-    for key in ["blog:other", *old]:
-        writing.apply(site.shard, Set(key, value))
-
-    def replace(keyspace: Keyspace) -> list[bytes]:
-        for key in new:
-            keyspace.set(key, value)
-        for key in old:
-            keyspace.delete(key)
-        return []
-
-    transactions.execute(
-        site.shard, site.clock, Transaction({}, dict.fromkeys(new + old), replace, None), SIZE
-    )
-    assert set(site.shard.store) == {"blog:other", *new}
