@@ -95,7 +95,7 @@ def test_entries_that_must_be_kept_move_during_a_flood_and_none_is_lost(policy: 
         cluster.add("n4")
         for _ in range(5):
             await asyncio.sleep(0.3)
-            await invalidate(cluster, RangeKind.TAG, *(f"t{number}" for number in range(12)))
+            await invalidate(cluster, RangeKind.PREFIX, *(f"s:t{number}" for number in range(12)))
         assert assess(facts_of(cluster.nodes["n4"])).warns_of(Cause.INVALIDATIONS)
         await asyncio.sleep(DOUBT_MS / 1_000)
         await cluster.settle()
@@ -173,7 +173,7 @@ def test_a_restarted_node_gets_its_entries_while_other_keys_are_invalidated(
     async def story() -> None:
         cluster = await Cluster(namespaces=Namespaces(DEFAULT, {"s": POLICIES[policy]})).start()
         keys = keys_owned_by("n3", prefix="s:")[:5]
-        await cluster.execute("n1", *(Set(key, b"v", tags=("user:1",)) for key in keys))
+        await cluster.execute("n1", *(Set(key, b"v", tags=("page:1",)) for key in keys))
         cluster.crash("n3")
         node = cluster.add("n3")
         for turn in range(100):

@@ -6,7 +6,6 @@ drop expired ones. Those stay in force until the node's background work calls `e
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
@@ -18,6 +17,7 @@ from cacheservice.clock import LOGICAL_BITS, Clock
 from cacheservice.keys import is_in_database_0
 from cacheservice.node.budgets import UNRESTRICTED, Budgets, text_bytes
 from cacheservice.node.shard.namespaces import Guarantee, NamespacePolicy, Namespaces, RegionMode
+from cacheservice.node.shard.recent_names import RecentNames
 from cacheservice.node.shard.version_table import ROW_BYTES, VersionTable
 from cacheservice.store import source_version_of, tags_of
 
@@ -295,19 +295,9 @@ def _group_of(kind: RangeKind, pattern: str) -> tuple[int, RangeKind]:
     return -1 if kind in _TAG_KINDS else len(pattern), kind
 
 
-_TAG_FAMILIES = 4_096
-_DIGIT = re.compile("[0-9]")
-
-
-def _tag_family(tag: str) -> int:
-    """Returns a hash of the tag without its id, which begins at the last colon or the first digit."""
-    stem = _DIGIT.split(tag.rpartition(":")[0] or tag, maxsplit=1)[0]
-    return xxh3_64_intdigest(stem.encode()) % _TAG_FAMILIES
-
-
-def _key_family(policy: NamespacePolicy) -> int:
+def _key_class(policy: NamespacePolicy) -> str:
     """Tells the keys that may be dropped in doubt from those that a node has to wait for."""
-    return -2 if policy.is_retained or policy.is_strict else -1
+    return "\0retained" if policy.is_retained else "\0default"
 
 
 class RangeTombstones:
@@ -331,8 +321,8 @@ class RangeTombstones:
         """Highest version of the dropped range tombstones, by kind and by their application's key prefix."""
         self._doubted_until: dict[tuple[RangeKind, str], int] = {}
         """With the same keys as `_forgotten`: until when an entry that those covered may still arrive."""
-        self._doubted_families: dict[int, int] = {}
-        """The same times by `_tag_family` or `_key_family`. An entry is in doubt only if both say so."""
+        self._doubted_names = RecentNames(DOUBT_MS)
+        """Their tags, and the `_key_class` of their prefixes. An entry is in doubt only if both say so."""
         self._highest = 0
         self._overflows_until = clock.now_ms()
         self._budgets = budgets or Budgets()
@@ -473,9 +463,8 @@ class RangeTombstones:
     def is_in_doubt(self, key: str, packed: bytes) -> bool:
         """Whether an entry from another node may be invalid, by a range tombstone that was evicted so early
         that the entry may have been on its way. Call `has_doubts` first."""
-        now, families = self._clock.now_ms(), self._doubted_families
-        tags = [tag for tag in tags_of(packed) if now < families.get(_tag_family(tag), now)]
-        keys = [key] if now < families.get(_key_family(self._namespaces.of(key)), now) else []
+        tags = [tag for tag in tags_of(packed) if self._doubted_names.may_have(tag)]
+        keys = [key] if self._doubted_names.may_have(_key_class(self._namespaces.of(key))) else []
         for kind, prefix in self._doubted_until:
             names = tags if kind in _TAG_KINDS else keys
             if (
@@ -504,6 +493,7 @@ class RangeTombstones:
 
     def expire(self) -> bool:
         """Drops a bounded number of expired range tombstones; returns whether there may be more."""
+        self._doubted_names.expire(self._clock.now_ms())
         return self._table.count > 0 and self._table.expire(self._clock.now_ms())
 
     def _dropped(self, name: str, version: int, time: int) -> None:
@@ -515,19 +505,18 @@ class RangeTombstones:
             self._overflows_until = max(self._overflows_until, time + DOUBT_MS)
             if not self._is_old(version):
                 self._doubted_until[scope] = max(self._doubted_until.get(scope, time), time + DOUBT_MS)
-                families = self._doubted_families
-                for family in self._families_of(kind, pattern):
-                    families[family] = max(families.get(family, time), time + DOUBT_MS)
+                for each in self._names_of(kind, pattern):
+                    self._doubted_names.add(each, self._clock.now_ms())
         group = _group_of(kind, pattern)
         self._groups[group] -= 1
         if not self._groups[group]:
             del self._groups[group]
 
-    def _families_of(self, kind: RangeKind, pattern: str) -> list[int]:
+    def _names_of(self, kind: RangeKind, pattern: str) -> list[str]:
         if kind in _TAG_KINDS:
-            return [_tag_family(pattern)]
+            return [pattern]
         covered = covered_policies(RangeTombstone(kind, pattern, 0), self._namespaces)
-        return [_key_family(policy) for policy in covered]
+        return [_key_class(policy) for policy in covered]
 
     def _scope_of(self, kind: RangeKind, pattern: str) -> tuple[RangeKind, str]:
         return kind, self._budgets.accounts.prefix_of(pattern)
