@@ -36,11 +36,12 @@ from cacheservice.persistence.blocks import (
 from cacheservice.persistence.disk_clock import FileTime, Reading
 from cacheservice.persistence.threads import batch_scheduling, yield_cpu
 from cacheservice.store import Dictionary
+from cacheservice.store.entry import LAYOUT
 from cacheservice.util.files import create_private
 
 MAGIC: Final = b"cacheservice snapshot "
-FORMAT: Final = 3
-"""Of snapshots and journals. Files with another number are refused."""
+FORMAT: Final = 3 + LAYOUT
+"""Of snapshots and journals; it grows with the layout of entries. Files with another number are refused."""
 FIRST_LINE: Final = MAGIC + b"%d\n" % FORMAT
 COMPRESSION_LEVEL: Final = 1
 STEP_BYTES: Final = 64 * 1024

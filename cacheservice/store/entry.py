@@ -12,18 +12,18 @@ Functions that read only metadata take `bytes`; functions that need the original
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from enum import IntEnum
-from itertools import repeat
-from operator import add
 from struct import Struct
-from struct import unpack as unpack_all
 from typing import Final, NewType, TypeGuard
 
 from librt.strings import BytesWriter, read_i64_be, write_i64_be
 
 from cacheservice.store.record import Record
 from cacheservice.store.table import SMALL_BYTES
+
+LAYOUT: Final = 1
+"""Number of this layout, which snapshots, journals and other nodes rely on. Raise it with every change."""
 
 _HEADER = Struct(">QQqB")
 _OPTIONS: Final = Struct(">QQQH")
@@ -38,14 +38,17 @@ _IS_COLLECTION: Final = 4
 _IS_COMPRESSED: Final = 8
 _IS_PROVISIONAL: Final = 16
 _HAS_SOURCE_VERSION: Final = 32
-_SOURCE_VERSION_BYTES: Final = 8
-"""A source version precedes the tags, and counts towards their size."""
-_FLAG_BYTES: Final = [bytes((flags,)) for flags in range(64)]
+_OUTLIVES_FIELDS: Final = 64
+_RARE_BYTES: Final = 8
+"""Size of a number that few entries have. These precede the tags, and count towards their size."""
+_FLAG_BYTES: Final = [bytes((flags,)) for flags in range(256)]
 _VERSION_START: Final = 8
 _CREATED_START: Final = 16
 _STALE_IF_ERROR_START: Final = _HEADER_SIZE + 8
 _LOAD_MS_START: Final = _HEADER_SIZE + 16
 _NEVER: Final = 2**64 - 1
+_SLICED_BYTES: Final = 8 * 1024
+"""Size below which a second copy costs less than a memoryview."""
 
 FLAGS: Final = _HEADER.size - 1
 """Offset of the flags byte in a packed entry. It is 0 if the entry has nothing but a header and a value."""
@@ -58,6 +61,8 @@ VIEWED_BYTES: Final = 1024 * 1024
 
 MAX_TIME = 2**63
 """Latest time, in ms, that an entry may contain."""
+MAX_DURATION_MS: Final = 2**48
+"""Longest age, time to live or other duration of an entry from another node."""
 
 
 class Entry(Record):
@@ -77,6 +82,7 @@ class Entry(Record):
         collection: bool = False,
         provisional: bool = False,
         source_version: int = 0,
+        outlives_fields_ms: int = 0,
     ) -> None:
         self.value = value
         self.version = version
@@ -87,7 +93,7 @@ class Entry(Record):
         self.stale_ms = stale_ms
         """How long after `expires` the entry is still served as stale."""
         self.load_ms = load_ms
-        """How long the value took to load. A hash keeps an expiry offset here; see `expire_with_fields`."""
+        """How long the value took to load."""
         self.tags = tags
         self.stale_if_error_ms = stale_if_error_ms
         """How long after `expires` the entry is kept for callers that fail to load the value
@@ -100,6 +106,8 @@ class Entry(Record):
         """Whether the value may come from a lagging origin, so that nothing may extend its life."""
         self.source_version = source_version
         """A lower version that invalidations compare instead, or 0; see shard/source_versions.py."""
+        self.outlives_fields_ms = outlives_fields_ms
+        """For a hash that `expires` with its last field: how much later its own time to live ends."""
 
     @property
     def is_plain(self) -> bool:
@@ -113,6 +121,7 @@ class Entry(Record):
             or self.collection
             or self.provisional
             or self.source_version
+            or self.outlives_fields_ms
         )
 
     @property
@@ -152,9 +161,12 @@ def pack(entry: Entry) -> Packed:
     tag_bytes = "\0".join(entry.tags).encode() if entry.tags else b""
     flags = _HAS_OPTIONS | _IS_ABSENT * entry.absent | _IS_COLLECTION * entry.collection
     flags |= _IS_PROVISIONAL * entry.provisional
+    if entry.outlives_fields_ms:
+        flags |= _OUTLIVES_FIELDS
+        tag_bytes = entry.outlives_fields_ms.to_bytes(_RARE_BYTES) + tag_bytes
     if entry.source_version:
         flags |= _HAS_SOURCE_VERSION
-        tag_bytes = entry.source_version.to_bytes(_SOURCE_VERSION_BYTES) + tag_bytes
+        tag_bytes = entry.source_version.to_bytes(_RARE_BYTES) + tag_bytes
     header = _header(expires + entry.kept_ms if expires else 0, entry.version, entry.created, flags)
     write_i64_be(header, _signed(entry.stale_ms))
     write_i64_be(header, _signed(entry.stale_if_error_ms))
@@ -180,23 +192,6 @@ def _header(dies: int, version: int, created: int, flags: int) -> BytesWriter:
     return header
 
 
-def pack_all_plain(
-    values: Sequence[bytes], versions: Sequence[int], created: Iterable[int], expires: Iterable[int]
-) -> list[Packed]:
-    """Packs columns of entries without optional fields; faster than calling `pack_plain` for each."""
-    dead_at = [time or _NEVER for time in expires]
-    headers = map(_pack_header, dead_at, versions, created, repeat(0))
-    return list(map(add, headers, values))
-
-
-def unpack_all_plain(plain: Sequence[bytes]) -> tuple[list[bytes], list[int], list[int]]:
-    """Unpacks entries without optional fields into columns: values, creation times and expiry times."""
-    # Each header has three numbers. Read as signed, _NEVER is -1.
-    numbers = list(unpack_all(f">{3 * len(plain)}q", b"".join([packed[:FLAGS] for packed in plain])))
-    expires = [0 if time == -1 else time & _NEVER for time in numbers[::3]]
-    return [packed[_HEADER_SIZE:] for packed in plain], numbers[2::3], expires
-
-
 def unpack(packed: Packed) -> Entry:
     dead_at, version, created, flags = _unpack_header(packed)
     expires = 0 if dead_at == _NEVER else dead_at
@@ -218,7 +213,49 @@ def unpack(packed: Packed) -> Entry:
         flags & _IS_COLLECTION > 0,
         flags & _IS_PROVISIONAL > 0,
         source_version_of(packed) if flags & _HAS_SOURCE_VERSION else 0,
+        _uint64_at(packed, _tags_start(flags) - _RARE_BYTES) if flags & _OUTLIVES_FIELDS else 0,
     )
+
+
+def received(block: bytes, start: int, end: int, sent_at: int, now: int) -> Packed:
+    """Checks the entry `block[start:end]` from another node, and returns it with its times on this clock.
+
+    The sender's clock showed `sent_at` when this one showed `now`. Raises ValueError unless `pack` could have
+    written the entry, because all other functions here trust their input.
+    """
+    if end - start < _HEADER_SIZE:
+        raise ValueError("its header is cut off")
+    flags = block[start + FLAGS]
+    kept_ms = _checked_head(block, start, end).kept_ms if flags else 0
+    dies: int = read_i64_be(block, start)
+    created: int = read_i64_be(block, start + _CREATED_START)
+    if dies < -1 or dies - kept_ms - sent_at > MAX_DURATION_MS or sent_at - created > MAX_DURATION_MS:
+        raise ValueError(f"its age and time to live must be at most {MAX_DURATION_MS} ms")
+    # An expiry before this clock's origin must not become 0, which means never.
+    dies = 0 if dies == -1 else max(kept_ms + 1, dies + now - sent_at)
+    header = _header(dies, version_at(block, start), now - max(0, sent_at - created), flags).getvalue()
+    if end - start < _SLICED_BYTES:
+        return Packed(header + block[start + _HEADER_SIZE : end])
+    return Packed(b"".join((header, memoryview(block)[start + _HEADER_SIZE : end])))
+
+
+def _checked_head(block: bytes, start: int, end: int) -> Entry:
+    """Unpacks an untrusted entry with optional fields, without its value. Raises ValueError."""
+    size = value_start(block[start : start + _OPTIONS_END]) if end - start >= _OPTIONS_END else 0
+    if not _tags_start(block[start + FLAGS]) <= size <= end - start:
+        raise ValueError("its optional fields are cut off")
+    packed = Packed(block[start : start + size])
+    head = unpack(packed)
+    if max(head.kept_ms, head.load_ms, head.outlives_fields_ms) > MAX_DURATION_MS:
+        raise ValueError(f"its durations must be at most {MAX_DURATION_MS} ms")
+    if head.source_version >= head.version or pack(head)[FLAGS:] != packed[FLAGS:]:
+        raise ValueError("its flags or its source version do not match its other fields")
+    return head
+
+
+def version_at(block: bytes, start: int) -> int:
+    """Reads the version of the entry that begins at `start`."""
+    return _uint64_at(block, start + _VERSION_START)
 
 
 def version_of(packed: bytes) -> int:
@@ -372,8 +409,13 @@ def dead_before(time: int) -> bytes:
 
 def tags_of(packed: bytes) -> tuple[str, ...]:
     end = value_start(packed)
-    start = _OPTIONS_END + (_SOURCE_VERSION_BYTES if packed[FLAGS] & _HAS_SOURCE_VERSION else 0)
+    start = _tags_start(packed[FLAGS])
     return tuple(packed[start:end].decode().split("\0")) if end > start else ()
+
+
+def _tags_start(flags: int) -> int:
+    start = _OPTIONS_END + (_RARE_BYTES if flags & _HAS_SOURCE_VERSION else 0)
+    return start + (_RARE_BYTES if flags & _OUTLIVES_FIELDS else 0)
 
 
 def _never_dies(packed: bytes) -> bool:

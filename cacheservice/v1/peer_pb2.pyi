@@ -35,10 +35,6 @@ class _FlatPeerKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_FlatPeer
     """Not valid."""
     FLAT_PEER_KIND_GET: _FlatPeerKind.ValueType  # 1
     """As `owned`, reads the value of `key` -> `outcome` is a GetOutcome, and `value`."""
-    FLAT_PEER_KIND_PLAIN_COPY: _FlatPeerKind.ValueType  # 3
-    """As `replicate`, stores a plain entry: `version`, `value`, `ttl_ms`, `age_ms` and `completions` -> `version`."""
-    FLAT_PEER_KIND_OTHER_COPY: _FlatPeerKind.ValueType  # 4
-    """As `replicate`, stores the ReplicaEntry that is serialised in `value`, with `completions` -> `version`."""
     FLAT_PEER_KIND_GET_ENTRY: _FlatPeerKind.ValueType  # 5
     """As `forward` with one hop left, a Get of `key` whose known_version is `version` -> `outcome`, `value`, `version`,
     the time to live in `first`, the age in `second`, and held_bytes in `third`. Any other result is a ForwardResponse.
@@ -47,6 +43,8 @@ class _FlatPeerKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_FlatPeer
     """As `forward` with one hop left, the first attempt of a write of `key`. `value` is a serialised ExchangeRequest with
     only `flat`, which has the request id and the deadline -> as for that FlatKind. An error is in a ForwardResponse.
     """
+    FLAT_PEER_KIND_COPY: _FlatPeerKind.ValueType  # 7
+    """As `replicate`. `value` is the `block` of Copies, with one change -> `version`."""
 
 class FlatPeerKind(_FlatPeerKind, metaclass=_FlatPeerKindEnumTypeWrapper):
     """What a FlatPeerRequest asks for. Any other outcome than the one described gets the response of `owned` or
@@ -57,10 +55,6 @@ FLAT_PEER_KIND_UNSPECIFIED: FlatPeerKind.ValueType  # 0
 """Not valid."""
 FLAT_PEER_KIND_GET: FlatPeerKind.ValueType  # 1
 """As `owned`, reads the value of `key` -> `outcome` is a GetOutcome, and `value`."""
-FLAT_PEER_KIND_PLAIN_COPY: FlatPeerKind.ValueType  # 3
-"""As `replicate`, stores a plain entry: `version`, `value`, `ttl_ms`, `age_ms` and `completions` -> `version`."""
-FLAT_PEER_KIND_OTHER_COPY: FlatPeerKind.ValueType  # 4
-"""As `replicate`, stores the ReplicaEntry that is serialised in `value`, with `completions` -> `version`."""
 FLAT_PEER_KIND_GET_ENTRY: FlatPeerKind.ValueType  # 5
 """As `forward` with one hop left, a Get of `key` whose known_version is `version` -> `outcome`, `value`, `version`,
 the time to live in `first`, the age in `second`, and held_bytes in `third`. Any other result is a ForwardResponse.
@@ -69,6 +63,8 @@ FLAT_PEER_KIND_WRITE: FlatPeerKind.ValueType  # 6
 """As `forward` with one hop left, the first attempt of a write of `key`. `value` is a serialised ExchangeRequest with
 only `flat`, which has the request id and the deadline -> as for that FlatKind. An error is in a ForwardResponse.
 """
+FLAT_PEER_KIND_COPY: FlatPeerKind.ValueType  # 7
+"""As `replicate`. `value` is the `block` of Copies, with one change -> `version`."""
 Global___FlatPeerKind: _TypeAlias = FlatPeerKind  # noqa: Y015
 
 @_typing.final
@@ -535,11 +531,8 @@ class FlatPeerRequest(_message.Message):
     TERM_FIELD_NUMBER: _builtins.int
     KIND_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
-    TTL_MS_FIELD_NUMBER: _builtins.int
-    AGE_MS_FIELD_NUMBER: _builtins.int
     KEY_FIELD_NUMBER: _builtins.int
     VALUE_FIELD_NUMBER: _builtins.int
-    COMPLETIONS_FIELD_NUMBER: _builtins.int
     request_id: _builtins.int
     """As in PeerServiceExchangeRequest."""
     timeout_ms: _builtins.int
@@ -549,17 +542,11 @@ class FlatPeerRequest(_message.Message):
     kind: Global___FlatPeerKind.ValueType
     """The request."""
     version: _builtins.int
-    """As in Copies."""
-    ttl_ms: _builtins.int
-    """As in Copies."""
-    age_ms: _builtins.int
-    """As in Copies."""
+    """As known_version of GetRequest."""
     key: _builtins.str
     """The key."""
     value: _builtins.bytes
     """See FlatPeerKind."""
-    completions: _builtins.bytes
-    """As in Copies."""
     def __init__(
         self,
         *,
@@ -568,20 +555,13 @@ class FlatPeerRequest(_message.Message):
         term: _builtins.int | None = ...,
         kind: Global___FlatPeerKind.ValueType | None = ...,
         version: _builtins.int | None = ...,
-        ttl_ms: _builtins.int | None = ...,
-        age_ms: _builtins.int | None = ...,
         key: _builtins.str | None = ...,
         value: _builtins.bytes | None = ...,
-        completions: _builtins.bytes | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_age_ms", b"_age_ms", "_completions", b"_completions", "_key", b"_key", "_kind", b"_kind", "_request_id", b"_request_id", "_term", b"_term", "_timeout_ms", b"_timeout_ms", "_ttl_ms", b"_ttl_ms", "_value", b"_value", "_version", b"_version", "age_ms", b"age_ms", "completions", b"completions", "key", b"key", "kind", b"kind", "request_id", b"request_id", "term", b"term", "timeout_ms", b"timeout_ms", "ttl_ms", b"ttl_ms", "value", b"value", "version", b"version"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "_kind", b"_kind", "_request_id", b"_request_id", "_term", b"_term", "_timeout_ms", b"_timeout_ms", "_value", b"_value", "_version", b"_version", "key", b"key", "kind", b"kind", "request_id", b"request_id", "term", b"term", "timeout_ms", b"timeout_ms", "value", b"value", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_age_ms", b"_age_ms", "_completions", b"_completions", "_key", b"_key", "_kind", b"_kind", "_request_id", b"_request_id", "_term", b"_term", "_timeout_ms", b"_timeout_ms", "_ttl_ms", b"_ttl_ms", "_value", b"_value", "_version", b"_version", "age_ms", b"age_ms", "completions", b"completions", "key", b"key", "kind", b"kind", "request_id", b"request_id", "term", b"term", "timeout_ms", b"timeout_ms", "ttl_ms", b"ttl_ms", "value", b"value", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "_kind", b"_kind", "_request_id", b"_request_id", "_term", b"_term", "_timeout_ms", b"_timeout_ms", "_value", b"_value", "_version", b"_version", "key", b"key", "kind", b"kind", "request_id", b"request_id", "term", b"term", "timeout_ms", b"timeout_ms", "value", b"value", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType__age_ms: _TypeAlias = _typing.Literal["age_ms"]  # noqa: Y015
-    _WhichOneofArgType__age_ms: _TypeAlias = _typing.Literal["_age_ms", b"_age_ms"]  # noqa: Y015
-    _WhichOneofReturnType__completions: _TypeAlias = _typing.Literal["completions"]  # noqa: Y015
-    _WhichOneofArgType__completions: _TypeAlias = _typing.Literal["_completions", b"_completions"]  # noqa: Y015
     _WhichOneofReturnType__key: _TypeAlias = _typing.Literal["key"]  # noqa: Y015
     _WhichOneofArgType__key: _TypeAlias = _typing.Literal["_key", b"_key"]  # noqa: Y015
     _WhichOneofReturnType__kind: _TypeAlias = _typing.Literal["kind"]  # noqa: Y015
@@ -592,16 +572,10 @@ class FlatPeerRequest(_message.Message):
     _WhichOneofArgType__term: _TypeAlias = _typing.Literal["_term", b"_term"]  # noqa: Y015
     _WhichOneofReturnType__timeout_ms: _TypeAlias = _typing.Literal["timeout_ms"]  # noqa: Y015
     _WhichOneofArgType__timeout_ms: _TypeAlias = _typing.Literal["_timeout_ms", b"_timeout_ms"]  # noqa: Y015
-    _WhichOneofReturnType__ttl_ms: _TypeAlias = _typing.Literal["ttl_ms"]  # noqa: Y015
-    _WhichOneofArgType__ttl_ms: _TypeAlias = _typing.Literal["_ttl_ms", b"_ttl_ms"]  # noqa: Y015
     _WhichOneofReturnType__value: _TypeAlias = _typing.Literal["value"]  # noqa: Y015
     _WhichOneofArgType__value: _TypeAlias = _typing.Literal["_value", b"_value"]  # noqa: Y015
     _WhichOneofReturnType__version: _TypeAlias = _typing.Literal["version"]  # noqa: Y015
     _WhichOneofArgType__version: _TypeAlias = _typing.Literal["_version", b"_version"]  # noqa: Y015
-    @_typing.overload
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__age_ms) -> _WhichOneofReturnType__age_ms | None: ...
-    @_typing.overload
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__completions) -> _WhichOneofReturnType__completions | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__key) -> _WhichOneofReturnType__key | None: ...
     @_typing.overload
@@ -612,8 +586,6 @@ class FlatPeerRequest(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__term) -> _WhichOneofReturnType__term | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__timeout_ms) -> _WhichOneofReturnType__timeout_ms | None: ...
-    @_typing.overload
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__ttl_ms) -> _WhichOneofReturnType__ttl_ms | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__value) -> _WhichOneofReturnType__value | None: ...
     @_typing.overload
@@ -1266,298 +1238,32 @@ class StageResponse(_message.Message):
 Global___StageResponse: _TypeAlias = StageResponse  # noqa: Y015
 
 @_typing.final
-class ReplicaEntry(_message.Message):
-    """A replicated entry or tombstone."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    KEY_FIELD_NUMBER: _builtins.int
-    VERSION_FIELD_NUMBER: _builtins.int
-    REMOVED_FIELD_NUMBER: _builtins.int
-    VALUE_FIELD_NUMBER: _builtins.int
-    TTL_MS_FIELD_NUMBER: _builtins.int
-    STALE_MS_FIELD_NUMBER: _builtins.int
-    LOAD_MS_FIELD_NUMBER: _builtins.int
-    AGE_MS_FIELD_NUMBER: _builtins.int
-    TAGS_FIELD_NUMBER: _builtins.int
-    STALE_FIELD_NUMBER: _builtins.int
-    STALE_IF_ERROR_MS_FIELD_NUMBER: _builtins.int
-    ABSENT_FIELD_NUMBER: _builtins.int
-    COLLECTION_FIELD_NUMBER: _builtins.int
-    IS_ABSENCE_FIELD_NUMBER: _builtins.int
-    IS_CHECK_FIELD_NUMBER: _builtins.int
-    PROVISIONAL_FIELD_NUMBER: _builtins.int
-    SOURCE_VERSION_FIELD_NUMBER: _builtins.int
-    key: _builtins.str
-    """The key."""
-    version: _builtins.int
-    """The version that the primary assigned."""
-    removed: _builtins.bool
-    """True: the entry was removed; only key and version count."""
-    value: _builtins.bytes
-    """The value."""
-    ttl_ms: _builtins.int
-    """Milliseconds until it expires, counted from receipt; 0 for never. A duration, not a time of day, so
-    that the nodes' clocks need not agree.
-    """
-    stale_ms: _builtins.int
-    """Milliseconds past that during which it is served as STALE."""
-    load_ms: _builtins.int
-    """Milliseconds that its value took to load."""
-    age_ms: _builtins.int
-    """Milliseconds since its value was written."""
-    stale: _builtins.bool
-    """True: the entry has outlived its time to live, and stale_ms and stale_if_error_ms are what remains of
-    those windows.
-    """
-    stale_if_error_ms: _builtins.int
-    """Milliseconds past the time to live during which it is kept for the case that its value cannot be loaded."""
-    absent: _builtins.bool
-    """True for a negative entry."""
-    is_absence: _builtins.bool
-    """With `removed`: the primary has no entry, for instance after its expiry. The receiver drops any older one."""
-    is_check: _builtins.bool
-    """With `removed`: nothing changes. The receiver only reports the version of its entry."""
-    provisional: _builtins.bool
-    """True: the value was loaded within a settle window, and nothing may extend its time to live."""
-    source_version: _builtins.int
-    """If not 0, the lower version of the entry from which this one derives. Range tombstones compare it instead."""
-    @_builtins.property
-    def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Its tags."""
-
-    @_builtins.property
-    def collection(self) -> Global___CollectionCopy:
-        """Present: the entry is a collection, or a patch. `version` is 0 then, and `value` empty."""
-
-    def __init__(
-        self,
-        *,
-        key: _builtins.str = ...,
-        version: _builtins.int = ...,
-        removed: _builtins.bool = ...,
-        value: _builtins.bytes = ...,
-        ttl_ms: _builtins.int = ...,
-        stale_ms: _builtins.int = ...,
-        load_ms: _builtins.int = ...,
-        age_ms: _builtins.int = ...,
-        tags: _abc.Iterable[_builtins.str] | None = ...,
-        stale: _builtins.bool = ...,
-        stale_if_error_ms: _builtins.int = ...,
-        absent: _builtins.bool = ...,
-        collection: Global___CollectionCopy | None = ...,
-        is_absence: _builtins.bool = ...,
-        is_check: _builtins.bool = ...,
-        provisional: _builtins.bool = ...,
-        source_version: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent", b"absent", "age_ms", b"age_ms", "collection", b"collection", "is_absence", b"is_absence", "is_check", b"is_check", "key", b"key", "load_ms", b"load_ms", "provisional", b"provisional", "removed", b"removed", "source_version", b"source_version", "stale", b"stale", "stale_if_error_ms", b"stale_if_error_ms", "stale_ms", b"stale_ms", "tags", b"tags", "ttl_ms", b"ttl_ms", "value", b"value", "version", b"version"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___ReplicaEntry: _TypeAlias = ReplicaEntry  # noqa: Y015
-
-@_typing.final
-class CollectionCopy(_message.Message):
-    """The fields of a replicated entry that are specific to collections and patches."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    VERSION_FIELD_NUMBER: _builtins.int
-    VALUE_FIELD_NUMBER: _builtins.int
-    PATCH_FIELD_NUMBER: _builtins.int
-    IS_VALUE_FIELD_NUMBER: _builtins.int
-    version: _builtins.int
-    """The version that the primary assigned."""
-    value: _builtins.bytes
-    """Its packed value, or the summary and deltas of a large one; see cacheservice/node/collections. Empty when there is
-    a patch. A receiver that lacks the base of the deltas returns the version 2, and 3 for the rest of their group.
-    """
-    is_value: _builtins.bool
-    """With `patch`: the entry is no collection, but a value that was touched."""
-    @_builtins.property
-    def patch(self) -> Global___ValuePatch:
-        """Present: the write as a delta. A receiver without the base version returns its own version, and is then sent
-        the whole value.
-        """
-
-    def __init__(
-        self,
-        *,
-        version: _builtins.int = ...,
-        value: _builtins.bytes = ...,
-        patch: Global___ValuePatch | None = ...,
-        is_value: _builtins.bool = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["patch", b"patch"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_value", b"is_value", "patch", b"patch", "value", b"value", "version", b"version"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___CollectionCopy: _TypeAlias = CollectionCopy  # noqa: Y015
-
-@_typing.final
-class ValuePatch(_message.Message):
-    """A delta. The new value is the concatenation of old[starts[i]:ends[i]] and inserts[i], for each i."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    BASE_VERSION_FIELD_NUMBER: _builtins.int
-    STARTS_FIELD_NUMBER: _builtins.int
-    ENDS_FIELD_NUMBER: _builtins.int
-    INSERTS_FIELD_NUMBER: _builtins.int
-    base_version: _builtins.int
-    """The version of the old value."""
-    @_builtins.property
-    def starts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Where each span of the old value starts."""
-
-    @_builtins.property
-    def ends(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Where it ends."""
-
-    @_builtins.property
-    def inserts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """The new bytes that follow it."""
-
-    def __init__(
-        self,
-        *,
-        base_version: _builtins.int = ...,
-        starts: _abc.Iterable[_builtins.int] | None = ...,
-        ends: _abc.Iterable[_builtins.int] | None = ...,
-        inserts: _abc.Iterable[_builtins.bytes] | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_version", b"base_version", "ends", b"ends", "inserts", b"inserts", "starts", b"starts"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___ValuePatch: _TypeAlias = ValuePatch  # noqa: Y015
-
-@_typing.final
 class Copies(_message.Message):
-    """A batch of replicated entries. Plain entries, with no option but a time to live, are in columns."""
+    """A batch of replicated entries and deletions."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    KEYS_FIELD_NUMBER: _builtins.int
-    VERSIONS_FIELD_NUMBER: _builtins.int
-    VALUES_FIELD_NUMBER: _builtins.int
-    TTL_MS_FIELD_NUMBER: _builtins.int
-    AGE_MS_FIELD_NUMBER: _builtins.int
-    OTHERS_FIELD_NUMBER: _builtins.int
-    OTHER_POSITIONS_FIELD_NUMBER: _builtins.int
-    COMPLETIONS_FIELD_NUMBER: _builtins.int
-    GROUPS_FIELD_NUMBER: _builtins.int
+    BLOCK_FIELD_NUMBER: _builtins.int
     OUTBOX_RECORDS_FIELD_NUMBER: _builtins.int
-    REPLACING_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The keys of the plain entries."""
-
-    @_builtins.property
-    def versions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Their versions."""
-
-    @_builtins.property
-    def values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """Their values."""
-
-    @_builtins.property
-    def ttl_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Milliseconds until each expires, counted from receipt; 0 for never. Empty when none expires."""
-
-    @_builtins.property
-    def age_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Milliseconds since each value was written. Empty for 0."""
-
-    @_builtins.property
-    def others(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReplicaEntry]:
-        """All other entries, and tombstones."""
-
-    @_builtins.property
-    def other_positions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The position of each of `others` in the whole batch, from 0."""
-
-    @_builtins.property
-    def completions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """The completion records that go with each entry of the whole batch; see cacheservice/node/shard/completions.py.
-        Empty if no entry has any.
-        """
-
-    @_builtins.property
-    def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___CopyGroup]:
-        """The entries that must be stored all or none, in ascending order."""
-
+    block: _builtins.bytes
+    """The entries as the store packs them; see cacheservice/server/codecs/replication.py."""
     @_builtins.property
     def outbox_records(self) -> Global___OutboxRecords:
         """For the entries of the whole batch, what other regions have yet to learn of them."""
 
-    @_builtins.property
-    def replacing(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Without a majority: the positions of the plain writes and deletions. The other changes count as edits in a merge."""
-
     def __init__(
         self,
         *,
-        keys: _abc.Iterable[_builtins.str] | None = ...,
-        versions: _abc.Iterable[_builtins.int] | None = ...,
-        values: _abc.Iterable[_builtins.bytes] | None = ...,
-        ttl_ms: _abc.Iterable[_builtins.int] | None = ...,
-        age_ms: _abc.Iterable[_builtins.int] | None = ...,
-        others: _abc.Iterable[Global___ReplicaEntry] | None = ...,
-        other_positions: _abc.Iterable[_builtins.int] | None = ...,
-        completions: _abc.Iterable[_builtins.bytes] | None = ...,
-        groups: _abc.Iterable[Global___CopyGroup] | None = ...,
+        block: _builtins.bytes = ...,
         outbox_records: Global___OutboxRecords | None = ...,
-        replacing: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["outbox_records", b"outbox_records"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "completions", b"completions", "groups", b"groups", "keys", b"keys", "other_positions", b"other_positions", "others", b"others", "outbox_records", b"outbox_records", "replacing", b"replacing", "ttl_ms", b"ttl_ms", "values", b"values", "versions", b"versions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["block", b"block", "outbox_records", b"outbox_records"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Copies: _TypeAlias = Copies  # noqa: Y015
-
-@_typing.final
-class CopyGroup(_message.Message):
-    """Adjacent entries whose keys are linked by transactions that some replica may lack."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    START_FIELD_NUMBER: _builtins.int
-    END_FIELD_NUMBER: _builtins.int
-    VERSION_FIELD_NUMBER: _builtins.int
-    CONFIRMED_BELOW_FIELD_NUMBER: _builtins.int
-    start: _builtins.int
-    """The position of the first entry in the whole batch, from 0."""
-    end: _builtins.int
-    """The position after the last entry."""
-    version: _builtins.int
-    """The version of the latest of these transactions."""
-    confirmed_below: _builtins.int
-    """All replicas have the sender's transactions below this version."""
-    def __init__(
-        self,
-        *,
-        start: _builtins.int = ...,
-        end: _builtins.int = ...,
-        version: _builtins.int = ...,
-        confirmed_below: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["confirmed_below", b"confirmed_below", "end", b"end", "start", b"start", "version", b"version"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___CopyGroup: _TypeAlias = CopyGroup  # noqa: Y015
 
 @_typing.final
 class ReplicateRequest(_message.Message):
@@ -1595,6 +1301,7 @@ class ReplicateResponse(_message.Message):
         """The receiver's version of each key afterwards. A higher version than the one sent is that of a later
         write. 0 if the entry could not be stored, for instance because it is larger than the store.
         1 if it needs journal = "write" and is not on the disk, which fails the write.
+        2 if the base of a large collection's deltas is missing, and 3 for the rest of its group.
         """
 
     def __init__(

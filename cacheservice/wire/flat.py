@@ -36,17 +36,16 @@ HASH_SET: Final = 13
 
 # The values of FlatPeerKind.
 PEER_GET: Final = 1
-PLAIN_COPY: Final = 3
-OTHER_COPY: Final = 4
 PEER_GET_ENTRY: Final = 5
 PEER_WRITE: Final = 6
+PEER_COPY: Final = 7
 
 _FLAT_TAG: Final = 0x7A
 """The tag of `flat` in ExchangeRequest and in ExchangeResponse. Other tags are literals below."""
 PEER_RESPONSE_TAG: Final = 0x72
 """The tag of `flat` in PeerServiceExchangeResponse."""
 _REQUEST_BYTES: Final = 71
-_PEER_REQUEST_BYTES: Final = 53
+_PEER_REQUEST_BYTES: Final = 35
 _RESPONSE_BYTES: Final = 69
 """The size of the numbers, with the tag that follows them."""
 _TWO_TO_THE_64: Final = 1 << 64
@@ -136,23 +135,20 @@ def request_from_proto(sent: pb.FlatRequest) -> FlatRequest:
 class FlatPeerRequest:
     """The fields of a FlatPeerRequest in peer.proto. Its reader checks only their encoding."""
 
-    def __init__(self, kind: int, key: str, value: bytes = b"", ttl_ms: int = 0) -> None:
+    def __init__(self, kind: int, key: str, value: bytes = b"") -> None:
         self.kind = kind
         self.key = key
         self.value = value
-        self.ttl_ms = ttl_ms
         self.header = b""
         """The serialised PeerHeader."""
         self.request_id = 0
         self.timeout_ms = 0
         self.term = 0
         self.version = 0
-        self.age_ms = 0
-        self.completions = b""
 
     @property
     def is_copy(self) -> bool:
-        return self.kind == PLAIN_COPY or self.kind == OTHER_COPY
+        return self.kind == PEER_COPY
 
     def serialize(self) -> bytes:
         """Returns a PeerServiceExchangeRequest with nothing but the header and this request."""
@@ -160,19 +156,16 @@ class FlatPeerRequest:
         _write_delimited(out, 0x7A, self.header)
         out.append(0xC2)
         out.append(0x01)
-        size = _delimited_bytes(key) + _delimited_bytes(self.value) + _delimited_bytes(self.completions)
-        _write_length(out, _PEER_REQUEST_BYTES + size + 2)
+        size = _delimited_bytes(key) + _delimited_bytes(self.value)
+        _write_length(out, _PEER_REQUEST_BYTES + size + 1)
         _write_unsigned(out, 0x09, self.request_id)
         _write_unsigned32(out, 0x15, self.timeout_ms)
         _write_unsigned(out, 0x21, self.term)
         out.append(0x28)
         out.append(self.kind)
         _write_unsigned(out, 0x31, self.version)
-        _write_unsigned(out, 0x39, self.ttl_ms)
-        _write_unsigned(out, 0x49, self.age_ms)
         _write_delimited(out, 0x52, key)
         _write_delimited(out, 0x5A, self.value)
-        _write_delimited(out, 0x62, self.completions)
         return out.getvalue()
 
 
@@ -189,8 +182,7 @@ def read_peer_request(message: bytes) -> FlatPeerRequest | None:
         return None
     key_start, key_end = _span_at(message, at + _PEER_REQUEST_BYTES)
     value_start, value_end = _span_at(message, key_end + 1)
-    start, end = _span_at(message, value_end + 1)
-    if end != size or message[key_end] != 0x5A or message[value_end] != 0x62:
+    if value_end != size or message[key_end] != 0x5A:
         return None
     try:
         key = message[key_start:key_end].decode()
@@ -202,9 +194,6 @@ def read_peer_request(message: bytes) -> FlatPeerRequest | None:
     request.timeout_ms = int(read_i32_le(message, at + 10)) & 0xFFFF_FFFF
     request.term = _unsigned_at(message, at + 15)
     request.version = _unsigned_at(message, at + 26)
-    request.ttl_ms = _unsigned_at(message, at + 35)
-    request.age_ms = _unsigned_at(message, at + 44)
-    request.completions = message[start:]
     return request
 
 
@@ -213,7 +202,7 @@ def _has_peer_tags(message: bytes, at: int) -> bool:
     return (
         (message[at] == 0x09 and message[at + 9] == 0x15 and message[at + 14] == 0x21)
         and (message[at + 23] == 0x28 and message[at + 24] < 0x80 and message[at + 25] == 0x31)
-        and (message[at + 34] == 0x39 and message[at + 43] == 0x49 and message[at + 52] == 0x52)
+        and message[at + 34] == 0x52
     )
 
 

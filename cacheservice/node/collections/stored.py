@@ -27,6 +27,7 @@ from cacheservice.node.collections.sets import LargeSet, PackedSet, SetView
 from cacheservice.node.collections.sorted_sets import LargeSortedSet, PackedSortedSet, SortedSetView
 from cacheservice.store import Entry, Packed, is_collection, pack, unpack
 from cacheservice.store import value_start as value_start_of
+from cacheservice.store.entry import MAX_DURATION_MS
 
 MAX_IDS: Final = 1_000
 """Number of writes whose ids are remembered with a collection."""
@@ -182,7 +183,7 @@ def unpack_head(packed: bytes, value_start: int) -> Entry:
     """Returns an entry without its value. A collection's expiry is its own, regardless of its fields."""
     head = unpack(Packed(packed[:value_start]))
     if head.collection:
-        head.expires, head.load_ms = own_expiry(head.expires, head.load_ms), 0
+        head.expires, head.outlives_fields_ms = own_expiry(head), 0
     return head
 
 
@@ -201,8 +202,8 @@ def pack_collection(head: Entry, value: Edit, now: int, wall_ms: int) -> Packed:
     return Packed(value.value(pack(head)))
 
 
-_NO_OWN_EXPIRY: Final = 2**48 - 1
-"""Value of `load_ms` for a hash in which only fields expire. Replicas accept durations up to 2**48 ms."""
+_NO_OWN_EXPIRY: Final = MAX_DURATION_MS
+"""Value of `outlives_fields_ms` for a hash in which only fields expire."""
 
 
 def expire_with_fields(entry: Entry, packed: bytes, start: int, now: int, wall_ms: int) -> bool:
@@ -211,20 +212,20 @@ def expire_with_fields(entry: Entry, packed: bytes, start: int, now: int, wall_m
     `entry.expires` must be the collection's own expiry. The collection begins at `start` in `packed`.
 
     This way the store, replicas and snapshots need no rule for fields. A later write may add a field that
-    lives longer, so the hash's own expiry must survive: the difference is kept in `load_ms`, which
-    collections do not otherwise use, and which travels with the entry.
+    lives longer, so the hash's own expiry must survive: the difference is kept in `outlives_fields_ms`.
     """
-    entry.load_ms = 0
+    entry.outlives_fields_ms = 0
     if not has_expiring_fields(packed, start):
         return False
     ttl_ms = open_hash(packed, start, wall_ms).longest_ttl_ms()
     if not ttl_ms or 0 < entry.expires <= now + ttl_ms:
         return False
-    entry.load_ms = entry.expires - now - ttl_ms if entry.expires else _NO_OWN_EXPIRY
+    entry.outlives_fields_ms = entry.expires - now - ttl_ms if entry.expires else _NO_OWN_EXPIRY
     entry.expires = now + ttl_ms
     return True
 
 
-def own_expiry(expires: int, load_ms: int) -> int:
-    """Returns when a collection expires regardless of its fields, from the entry's times; 0 for never."""
-    return 0 if not expires or load_ms == _NO_OWN_EXPIRY else expires + load_ms
+def own_expiry(entry: Entry) -> int:
+    """Returns when a collection expires regardless of its fields; 0 for never."""
+    later_ms = entry.outlives_fields_ms
+    return 0 if not entry.expires or later_ms == _NO_OWN_EXPIRY else entry.expires + later_ms

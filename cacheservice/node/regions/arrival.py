@@ -189,14 +189,13 @@ class Arrival:
         max_ttl_ms = shard.namespaces.of(key).max_ttl_ms
         if max_ttl_ms and not 0 < entry.expires <= self._now + max_ttl_ms:
             entry.expires = self._now + max_ttl_ms
-            if entry.collection:
-                entry.load_ms = 0  # See `own_expiry`.
+            entry.outlives_fields_ms = 0
         if entry.expires and entry.expires + entry.kept_ms <= self._now:
             return None
         if not cold:  # Warming would be in vain, because all keys of a new node are in a window.
             shard.settling.limit(key, entry, self._now)
-        if entry.provisional and entry.collection:
-            entry.load_ms = 0  # A hash must not outlive the window through a later field.
+        if entry.provisional:
+            entry.outlives_fields_ms = 0  # A hash must not outlive the window through a later field.
         packed = pack(entry)
         try:
             room.check_write(shard, key, packed)

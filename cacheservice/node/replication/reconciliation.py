@@ -272,7 +272,7 @@ class Reconciliation:
         prepared = await self._copies.prepare(primary, offer, if_room=kind is OfferKind.COPIES)
         if prepared is not None or entry is None:
             return prepared or offer
-        entry.value, entry.collection, entry.absent, entry.load_ms = b"", False, True, 0
+        entry.value, entry.collection, entry.absent, entry.outlives_fields_ms = b"", False, True, 0
         return Change.of(offer.key, entry)
 
     def _by_primary(self, changes: Iterable[Change]) -> dict[str, list[Change]]:
@@ -487,4 +487,4 @@ def _is_plain(offer: Change) -> bool:
 
 def _valid_at(entry: Entry) -> int:
     """Returns when the entry was written or, if it was loaded, when the load began."""
-    return entry.created - (0 if entry.collection else entry.load_ms)
+    return entry.created - entry.load_ms

@@ -1,15 +1,13 @@
-"""Binary encoding of (key, value) rows, used by snapshots, journals and read statistics."""
+"""Binary encoding of (key, value) rows, used by snapshots, journals, replication and read statistics."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from struct import Struct, pack, unpack_from
-from typing import Final
+
+from librt.strings import BytesWriter, read_i32_le, write_i32_le
 
 SnapshotRow = tuple[str, bytes]
 """A key and its binary value."""
-
-_SIZES: Final = Struct("<II")
 
 
 def pack_rows(rows: Iterable[SnapshotRow]) -> bytes:
@@ -23,23 +21,51 @@ def pack_rows(rows: Iterable[SnapshotRow]) -> bytes:
     for key, value in rows:
         keys.append(key)
         values.append(value)
+    head = BytesWriter()
+    write_head(head, keys, values)
+    return b"".join([head.getvalue(), *values])
+
+
+def write_head(out: BytesWriter, keys: list[str], values: list[bytes]) -> None:
+    """Writes all of a block that precedes its values."""
     encoded = "".join(keys).encode()
-    lengths = [len(key) for key in keys] + [len(value) for value in values]
-    sizes = _SIZES.pack(len(keys), len(encoded)) + pack(f"<{len(lengths)}I", *lengths)
-    return b"".join([sizes, encoded, *values])
+    write_i32_le(out, len(keys))
+    write_i32_le(out, len(encoded))
+    for key in keys:
+        write_i32_le(out, len(key))
+    for value in values:
+        write_i32_le(out, len(value))
+    out.write(encoded)
+
+
+def read_head(block: bytes, start: int) -> tuple[list[str], list[int]]:
+    """Returns the keys of the rows in `block[start:]`, and the offsets before and after all their values.
+
+    Raises ValueError or IndexError if the block is malformed.
+    """
+    count, lengths = size_at(block, start), start + 8
+    keys_start = lengths + 8 * count
+    offset = keys_start + size_at(block, start + 4)
+    text = block[keys_start:offset].decode()
+    keys: list[str] = []
+    offsets, begin = [offset], 0
+    for at in range(lengths, lengths + 4 * count, 4):
+        end = begin + (int(read_i32_le(block, at)) & 0xFFFF_FFFF)
+        offset += int(read_i32_le(block, at + 4 * count)) & 0xFFFF_FFFF
+        keys.append(text[begin:end])
+        offsets.append(offset)
+        begin = end
+    if begin != len(text) or offset != len(block):
+        raise ValueError("the lengths of the rows do not add up")
+    return keys, offsets
+
+
+def size_at(block: bytes, at: int) -> int:
+    """Reads a size or count of four bytes. Raises IndexError."""
+    return int(read_i32_le(block, at)) & 0xFFFF_FFFF
 
 
 def unpack_rows(block: bytes) -> list[SnapshotRow]:
     """Decodes a block made by `pack_rows` into (key, value) rows."""
-    sizes: tuple[int, ...] = _SIZES.unpack_from(block)
-    count, size = sizes
-    lengths: tuple[int, ...] = unpack_from(f"<{2 * count}I", block, _SIZES.size)
-    start = _SIZES.size + 8 * count
-    keys = block[start : start + size].decode()
-    rows: list[SnapshotRow] = []
-    begin, first = 0, start + size
-    for row in range(count):
-        end, last = begin + lengths[row], first + lengths[count + row]
-        rows.append((keys[begin:end], block[first:last]))
-        begin, first = end, last
-    return rows
+    keys, offsets = read_head(block, 0)
+    return [(key, block[offsets[row] : offsets[row + 1]]) for row, key in enumerate(keys)]

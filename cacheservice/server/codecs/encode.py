@@ -238,9 +238,8 @@ def _add_entry(
     response: pb.ScanResponse, key: str, entry: Entry, held_bytes: int, now: int, with_value: bool
 ) -> None:
     """Adds an entry to the response. Skips fields that keep their default, because setting one is slow."""
-    value, kind, expires, load_ms = entry.value, "", entry.expires, entry.load_ms
+    value, kind, expires, load_ms = entry.value, "", own_expiry(entry), entry.load_ms
     if entry.collection:
-        expires, load_ms = own_expiry(expires, load_ms), 0
         value = value[start_of(value, 0) :]
         kind = kind_at(value, 0)
     info = response.entries.add()

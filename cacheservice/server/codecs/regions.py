@@ -61,7 +61,6 @@ def response_from_proto(message: peer_pb2.RegionResponse, now: int, bounds: deco
 
 
 def _entries(message: peer_pb2.Copies, now: int, bounds: decode.Bounds) -> list[Change]:
-    _check_sizes(entries=range(replication.size_of(message)))
     changes = filter(None, replication.from_proto(message, now, bounds))
     return [change for change in changes if change.patch is None and change.version < decode.MAX_VERSION]
 

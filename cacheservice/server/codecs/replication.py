@@ -1,138 +1,92 @@
-"""Encodes and decodes the batches of replicated entries that nodes send to each other.
+"""Encodes and decodes the changes that nodes send to each other for replication, handoff and repair.
 
-Plain entries are sent as columns, because one message object per entry would cost more than all the rest.
-Entries that are stale or have optional fields are sent as one message each.
+An entry travels as the store packs it, so nothing here knows its fields. One change or many are one block:
+
+1. the entries' LAYOUT (1 byte), the sender's clock (8 bytes), and the size of the notes (4 bytes);
+2. a note for each change that is more than a whole entry: its position (4 bytes), a byte of the flags below,
+   and the parts that they announce;
+3. the keys and entries, as a snapshot has them (node/shard/rows.py). A deletion has an empty entry.
+
+Numbers begin with their least significant byte. The receiver shifts the entries' times to its own clock.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import MutableMapping, Sequence
+from struct import Struct
+from struct import error as StructError  # noqa: N812
+from typing import Final
 
+from librt.strings import BytesWriter, read_i64_le, write_i32_le, write_i64_le
 from zstandard import ZstdError
 
 from cacheservice.errors import InvalidArgument, Unavailable
-from cacheservice.limits import MAX_KEY_BYTES
+from cacheservice.limits import MAX_BATCH, MAX_KEY_BYTES
 from cacheservice.node.collections.edit import Patch
+from cacheservice.node.collections.stored import MAX_IDS_BYTES
 from cacheservice.node.operations import ABSENCE, CHECK, WRITE, Change, GroupMark
 from cacheservice.node.outbox_records import REMOVAL
+from cacheservice.node.shard.rows import read_head, size_at, write_head
 from cacheservice.server.codecs import decode, outbox_records
-from cacheservice.server.codecs.columns import are_between, are_no_longer, are_plain, dictionaries_in, listed
+from cacheservice.server.codecs.columns import dictionaries_in, listed
 from cacheservice.store import (
     CompressedEntry,
     Dictionary,
-    Entry,
     Packed,
-    created_at,
-    dead_before,
     is_collection,
-    pack_all_plain,
-    pack_plain,
-    ttl_of,
-    unpack_all_plain,
-    value_of,
+    tags_of,
+    value_size,
     value_start,
 )
-from cacheservice.store.entry import FLAGS
+from cacheservice.store.entry import FLAGS, LAYOUT, received, version_at
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import peer_pb2
 from cacheservice.wire.compressed import DICTIONARY_BYTES, MAX_DICTIONARIES, dictionary_number
-from cacheservice.wire.flat import OTHER_COPY, PLAIN_COPY, FlatPeerRequest
-from cacheservice.wire.format import parse_request, tag, varint
+from cacheservice.wire.flat import PEER_COPY, FlatPeerRequest
+from cacheservice.wire.format import MAX_MESSAGE_FIELDS, tag, varint
 
 _log = logging.getLogger(__name__)
 
+_NO_ENTRY: Final = 1
+_HAS_COMPLETIONS: Final = 2
+_HAS_PATCH: Final = 4
+_BEGINS_GROUP: Final = 8
+_CONTINUES_GROUP: Final = 16
+_REPLACES: Final = 32
+_ALL_FLAGS: Final = 63
 
-def size_of(batch: peer_pb2.Copies) -> int:
-    """Returns the number of entries and tombstones in a replication batch."""
-    return len(batch.keys) + len(batch.others)
+_NOTES_START: Final = 13
+_KIND_AND_VERSION: Final = Struct("<BQ")
+_PATCH: Final = Struct("<QI")
+"""The base version, and the number of spans. Each has its start, its end, and its insert after its size."""
+_GROUP: Final = Struct("<QQ")
 
 
 def fill(
-    message: peer_pb2.Copies, changes: Sequence[Change], now: int, views: list[memoryview] | None = None
+    message: peer_pb2.Copies, changes: Sequence[Change], now: int, parts: list[bytes] | None = None
 ) -> None:
     """Puts the changes into an empty message.
 
     The message should already be part of its request, because protobuf copies a message that is added later.
-    If `views` is given, the values of plain entries are added to it and not to the message. The caller sends
-    them with `values_in_parts`.
+    If `parts` is given, the block is added to it and not to the message. The caller sends it with `in_parts`.
     """
-    keys: list[str] = []
-    versions: list[int] = []
-    plain: list[Packed] = []
-    other_positions: list[int] = []
-    fresh = dead_before(now + 1)
-    entries = Change.whole_entries(changes)
-    for position, change in enumerate(changes):
-        packed = entries[position]
-        if packed is not None and packed >= fresh and not packed[FLAGS]:
-            keys.append(change.key)
-            versions.append(change.version)
-            plain.append(packed)
-        else:
-            other_positions.append(position)
-    if plain:
-        _fill_columns(message, keys, versions, plain, now, views)
-    if other_positions:
-        message.other_positions.extend(other_positions)
-        add = message.others.add
-        for position in other_positions:
-            _fill_entry(add(), changes[position], now)
-    _fill_attachments(message, changes)
-
-
-def _fill_attachments(message: peer_pb2.Copies, changes: Sequence[Change]) -> None:
-    """Adds what travels with the entries: marks, groups, completion records, and records of the outbox."""
-    has_completions = has_records = False
-    for position, change in enumerate(changes):
-        has_completions = has_completions or len(change.completions) > 0
-        has_records = has_records or change.outbox_record is not None
-        if change.replaces:
-            message.replacing.append(position)
-        if (group := change.group) is not None:
-            if not position or changes[position - 1].group is not group:
-                message.groups.add(
-                    start=position, version=group.version, confirmed_below=group.confirmed_below
-                )
-            message.groups[-1].end = position + 1
-    if has_completions:
-        message.completions.extend([change.completions for change in changes])
-    if has_records:
+    if parts is None:
+        message.block = b"".join(_block(changes, now))
+    else:
+        parts.extend(_block(changes, now))
+    if any(change.outbox_record is not None for change in changes):
         outbox_records.fill(message.outbox_records, [change.outbox_record for change in changes])
 
 
-def _fill_columns(
-    message: peer_pb2.Copies,
-    keys: list[str],
-    versions: list[int],
-    plain: list[Packed],
-    now: int,
-    views: list[memoryview] | None,
-) -> None:
-    if views is not None:
-        views.extend([memoryview(packed)[value_start(packed) :] for packed in plain])
-        plain = [Packed(packed[: value_start(packed)]) for packed in plain]
-    values, created, expires = unpack_all_plain(plain)
-    message.keys.extend(keys)
-    message.versions.extend(versions)
-    if views is None:
-        message.values.extend(values)
-    if any(expires):
-        message.ttl_ms.extend([time - now if time else 0 for time in expires])
-    if any(time < now for time in created):
-        message.age_ms.extend([now - time if time < now else 0 for time in created])
+def in_parts(block: list[bytes]) -> list[bytes | memoryview]:
+    """Returns a serialised request with only the block, whose entries are not copied.
 
-
-def values_in_parts(values: list[memoryview]) -> list[bytes | memoryview]:
-    """Returns a serialised request with only a column of values, which are not copied.
-
-    Protobuf parses concatenated messages as one. It would copy each value four times to serialise it.
+    Protobuf parses concatenated messages as one. It would copy each entry four times to serialise it.
     """
-    parts: list[bytes | memoryview] = []
-    for value in values:
-        parts.append(tag(peer_pb2.Copies.VALUES_FIELD_NUMBER) + varint(len(value)))
-        parts.append(value)
+    parts: list[bytes | memoryview] = [memoryview(part) for part in block if part]
     for field in (
+        peer_pb2.Copies.BLOCK_FIELD_NUMBER,
         peer_pb2.ReplicateRequest.COPIES_FIELD_NUMBER,
         peer_pb2.PeerServiceExchangeRequest.REPLICATE_FIELD_NUMBER,
     ):
@@ -140,248 +94,193 @@ def values_in_parts(values: list[memoryview]) -> list[bytes | memoryview]:
     return parts
 
 
-def from_proto(batch: peer_pb2.Copies, now: int, bounds: decode.Bounds) -> list[Change | None]:
-    """Decodes the changes in order, with None for each one that violates a limit and is therefore rejected.
+def to_flat(change: Change, now: int) -> FlatPeerRequest | None:
+    """Encodes a change that travels alone. Returns None if it needs more than a block."""
+    if change.outbox_record is not None or change.compressed is not None:
+        return None
+    return FlatPeerRequest(PEER_COPY, "", b"".join(_block([change], now)))
 
-    Raises InvalidArgument if the columns do not match each other.
-    """
-    changes = _entries_from_proto(batch, now, bounds)
-    completions: list[bytes] = listed(batch.completions)
-    if completions and len(completions) != len(changes):
-        raise InvalidArgument.of("copies.completions", f"none, or {len(changes)}", str(len(completions)))
-    for row, sent in enumerate(completions):
-        change = changes[row]
-        if change is not None:
-            change.completions = sent
+
+def _block(changes: Sequence[Change], now: int) -> list[bytes]:
+    """Returns a block in parts: all that precedes the entries, and then each entry."""
+    keys: list[str] = []
+    entries: list[bytes] = []
+    notes, head = BytesWriter(), BytesWriter()
+    group: GroupMark | None = None
+    for change in changes:
+        packed = change.packed
+        flags = (_NO_ENTRY if packed is None else 0) | (_HAS_COMPLETIONS if change.completions else 0)
+        flags |= (0 if change.patch is None else _HAS_PATCH) | (_REPLACES if change.replaces else 0)
+        if change.group is not None:
+            flags |= _CONTINUES_GROUP if change.group is group else _BEGINS_GROUP
+        group = change.group
+        if flags:
+            _write_note(notes, len(keys), flags, change)
+        keys.append(change.key)
+        entries.append(b"" if packed is None else packed)
+    head.append(LAYOUT)
+    write_i64_le(head, now)
+    _write_sized(head, notes.getvalue())
+    write_head(head, keys, entries)
+    entries.insert(0, head.getvalue())
+    return entries
+
+
+def _write_note(out: BytesWriter, position: int, flags: int, change: Change) -> None:
+    write_i32_le(out, position)
+    out.append(flags)
+    if flags & _NO_ENTRY:
+        out.write(_KIND_AND_VERSION.pack(change.kind, change.version))
+    if flags & _HAS_COMPLETIONS:
+        _write_sized(out, change.completions)
+    if (patch := change.patch) is not None:
+        out.write(_PATCH.pack(patch.base, len(patch.spans)))
+        for index, (start, end) in enumerate(patch.spans):
+            write_i32_le(out, start)
+            write_i32_le(out, end)
+            _write_sized(out, patch.inserts[index])
+    if (group := change.group) is not None and flags & _BEGINS_GROUP:
+        out.write(_GROUP.pack(group.version, group.confirmed_below))
+
+
+def _write_sized(out: BytesWriter, data: bytes) -> None:
+    write_i32_le(out, len(data))
+    out.write(data)
+
+
+def from_proto(batch: peer_pb2.Copies, now: int, bounds: decode.Bounds) -> list[Change | None]:
+    """The reverse of `fill`; see `from_block`."""
+    block: bytes = batch.block
+    changes = from_block(block, now, bounds) if block else []
     if batch.HasField("outbox_records"):
         keys = ["" if change is None else change.key for change in changes]
         for position, carried in enumerate(outbox_records.from_proto(batch.outbox_records, keys, REMOVAL)):
             change = changes[position]
             if change is not None:
                 change.outbox_record = carried
-    for position in listed(batch.replacing):
-        if position >= len(changes):
-            raise InvalidArgument.of("copies.replacing", f"below {len(changes)}", str(position))
-        change = changes[position]
-        if change is not None:
-            change.replaces = True
-    if batch.groups:
-        _mark_groups(changes, listed(batch.groups))
     return changes
 
 
-def to_flat(change: Change, now: int) -> FlatPeerRequest | None:
-    """Encodes a change that travels alone. Returns None if it has a part that only `fill` can encode."""
-    if change.replaces or change.group is not None:
-        return None
-    if change.outbox_record is not None or change.compressed is not None:
-        return None
-    packed = change.packed if change.patch is None else None
-    if packed is not None and not packed[FLAGS] and packed >= dead_before(now + 1):
-        request = FlatPeerRequest(PLAIN_COPY, change.key, value_of(packed), ttl_of(packed, now))
-        request.version, request.age_ms = change.version, max(0, now - created_at(packed))
-    else:
-        entry = peer_pb2.ReplicaEntry()
-        _fill_entry(entry, change, now)
-        request = FlatPeerRequest(OTHER_COPY, "", entry.SerializeToString())
-    request.completions = change.completions
-    return request
+def from_block(block: bytes, now: int, bounds: decode.Bounds) -> list[Change | None]:
+    """Decodes the changes in order, with None for each that is invalid, and for the rest of its group.
+
+    Raises InvalidArgument if the block as a whole is malformed, or has another layout.
+    """
+    changes, offsets = _without_entries(block)
+    sent_at: int = read_i64_le(block, 1)
+    valid: list[Change | None] = []
+    broken: list[GroupMark] = []
+    for row, change in enumerate(changes):
+        try:
+            decode.key_(change.key)
+            if not 1 <= change.version <= decode.MAX_VERSION:
+                raise ValueError(f"its version must be 1 to {decode.MAX_VERSION}")
+            if offsets[row] < offsets[row + 1]:
+                change.set_entry(
+                    _bounded(received(block, offsets[row], offsets[row + 1], sent_at, now), bounds)
+                )
+            valid.append(change)
+        except (InvalidArgument, ValueError) as error:
+            _log.warning("rejected a replicated entry: %s", error)
+            valid.append(None)
+            if change.group is not None:
+                broken.append(change.group)
+    if not broken:
+        return valid
+    groups = set(broken)
+    return [None if change.group in groups else valid[row] for row, change in enumerate(changes)]
 
 
-def from_flat(request: FlatPeerRequest, now: int, bounds: decode.Bounds) -> Change | None:
-    """Decodes a flat change. Returns None if it violates a limit; raises InvalidArgument if malformed."""
-    version, ttl_ms = request.version, request.ttl_ms
-    change: Change | None
-    if (
-        request.kind == PLAIN_COPY
-        and are_plain([request.key])
-        and len(request.value) <= bounds.max_value_bytes
-        and 1 <= version <= decode.MAX_VERSION
-        and max(ttl_ms, request.age_ms) <= decode.MAX_AGE_MS
-    ):
-        packed = pack_plain(request.value, version, now - request.age_ms, now + ttl_ms if ttl_ms else 0)
-        change = Change(request.key, version, packed)
-    else:
-        change = _checked(entry_in(request), now, bounds)
-    if change is not None:
-        change.completions = request.completions
-    return change
+def rejected(block: bytes, changes: Sequence[Change | None]) -> dict[int, tuple[str, int]]:
+    """Returns, by position, the key and version of each change decoded as None, if these two are valid."""
+    return {
+        row: (sent.key, sent.version)
+        for row, sent in enumerate(_without_entries(block)[0])
+        if changes[row] is None
+        and 0 < len(sent.key) <= MAX_KEY_BYTES
+        and 0 < sent.version <= decode.MAX_VERSION
+    }
 
 
-def entry_in(request: FlatPeerRequest) -> peer_pb2.ReplicaEntry:
-    """Returns the entry of a flat copy as a message. Raises InvalidArgument if it is malformed."""
-    if request.kind == PLAIN_COPY:
-        return _row(request.key, request.version, request.value, request.ttl_ms, request.age_ms)
-    entry: peer_pb2.ReplicaEntry = parse_request(peer_pb2.ReplicaEntry.FromString, request.value)
-    return entry
+def _bounded(packed: Packed, bounds: decode.Bounds) -> Packed:
+    """Checks an entry against the same limits as a client's write."""
+    if value_size(packed) > bounds.max_value_bytes + (MAX_IDS_BYTES if is_collection(packed) else 0):
+        raise ValueError(f"its value must have at most {bounds.max_value_bytes} bytes")
+    if packed[FLAGS]:
+        decode.tags(tags_of(packed))
+    return packed
 
 
-def _mark_groups(changes: list[Change | None], groups: list[peer_pb2.CopyGroup]) -> None:
-    """Marks the changes of each group, or rejects them all if one is rejected."""
-    end = 0
-    for group in groups:
-        if not end <= group.start < group.end <= len(changes):
-            bound = f"ascending ranges within 0 to {len(changes)}"
-            raise InvalidArgument.of("copies.groups", bound, f"{group.start} to {group.end}")
-        start, end, mark = group.start, group.end, GroupMark(group.version, group.confirmed_below)
-        valid = [change for change in changes[start:end] if change is not None]
-        for change in valid:
-            change.group = mark
-        if len(valid) < end - start:
-            changes[start:end] = [None] * (end - start)
-
-
-def rejected(batch: peer_pb2.Copies, changes: Sequence[Change | None]) -> dict[int, tuple[str, int]]:
-    """Returns, by position, the key and version of each entry decoded as None, if these two are valid."""
-    others = dict(zip(batch.other_positions, batch.others, strict=True))
-    plain = iter(zip(batch.keys, batch.versions, strict=True))
-    found: dict[int, tuple[str, int]] = {}
-    for position, change in enumerate(changes):
-        other = others.get(position)
-        key, version = (
-            next(plain) if other is None else (other.key, other.collection.version or other.version)
-        )
-        if change is None and 0 < len(key) <= MAX_KEY_BYTES and 0 < version <= decode.MAX_VERSION:
-            found[position] = key, version
-    return found
-
-
-def _entries_from_proto(batch: peer_pb2.Copies, now: int, bounds: decode.Bounds) -> list[Change | None]:
-    changes = _columns_from_proto(batch, now, bounds)
-    positions, entries = listed(batch.other_positions), listed(batch.others)
-    if not (positions or entries):
-        return changes
-    size = len(changes) + len(entries)
-    if len(positions) != len(entries) or len({at for at in positions if at < size}) != len(positions):
-        bound = f"{len(entries)} positions, from 0 to {size - 1}"
-        raise InvalidArgument.of("copies.other_positions", bound, str(positions[:10]))
-    others = {position: entries[row] for row, position in enumerate(positions)}
-    plain = iter(changes)
-    return [
-        _checked(others[position], now, bounds) if position in others else next(plain)
-        for position in range(size)
-    ]
-
-
-def _columns_from_proto(batch: peer_pb2.Copies, now: int, bounds: decode.Bounds) -> list[Change | None]:
-    keys, versions, values = listed(batch.keys), listed(batch.versions), listed(batch.values)
-    ttl_ms = listed(batch.ttl_ms) or [0] * len(keys)
-    age_ms = listed(batch.age_ms) or [0] * len(keys)
-    _check_length("versions", len(versions), len(keys))
-    _check_length("values", len(values), len(keys))
-    _check_length("ttl_ms", len(ttl_ms), len(keys))
-    _check_length("age_ms", len(age_ms), len(keys))
-    if not keys:
-        return []
-    if not (
-        are_plain(keys)
-        and are_no_longer(values, bounds.max_value_bytes)
-        and are_between(versions, 1, decode.MAX_VERSION)
-        and are_between(ttl_ms, 0, decode.MAX_AGE_MS)
-        and are_between(age_ms, 0, decode.MAX_AGE_MS)
-    ):
-        rows = zip(keys, versions, values, ttl_ms, age_ms, strict=True)
-        return [_checked(_row(*row), now, bounds) for row in rows]
-    created = [now - age for age in age_ms]
-    expires = [now + ttl if ttl else 0 for ttl in ttl_ms]
-    entries = pack_all_plain(values, versions, created, expires)
-    return [Change(key, versions[row], entries[row]) for row, key in enumerate(keys)]
-
-
-def _check_length(field: str, length: int, keys: int) -> None:
-    if length != keys:
-        raise InvalidArgument.of(f"copies.{field}", f"as many as keys, {keys}", str(length))
-
-
-def _row(key: str, version: int, value: bytes, ttl_ms: int, age_ms: int) -> peer_pb2.ReplicaEntry:
-    return peer_pb2.ReplicaEntry(key=key, version=version, value=value, ttl_ms=ttl_ms, age_ms=age_ms)
-
-
-def _checked(replica: peer_pb2.ReplicaEntry, now: int, bounds: decode.Bounds) -> Change | None:
+def _without_entries(block: bytes) -> tuple[list[Change], list[int]]:
+    """Returns the changes of a block without their entries, and the offsets of those."""
     try:
-        decode.replica(replica, bounds)
-    except InvalidArgument as error:
-        _log.warning("rejected a replicated entry: %s", error)
-        return None
-    return _entry_from_proto(replica, now)
+        if block[0] != LAYOUT:
+            raise ValueError(f"layout {block[0]}")
+        rows_start = _NOTES_START + size_at(block, _NOTES_START - 4)
+        if size_at(block, rows_start) > MAX_BATCH:
+            raise ValueError(f"{size_at(block, rows_start)} entries")
+        keys, offsets = read_head(block, rows_start)
+        changes = [
+            Change(
+                key, version_at(block, offsets[row]) if offsets[row + 1] - offsets[row] > FLAGS else 0, None
+            )
+            for row, key in enumerate(keys)
+        ]
+        _read_notes(block, rows_start, changes, offsets)
+    except (ValueError, IndexError, StructError) as error:
+        bound = f"a block of at most {MAX_BATCH} entries in layout {LAYOUT}"
+        raise InvalidArgument.of("copies", bound, str(error)) from None
+    return changes, offsets
 
 
-def _fill_entry(message: peer_pb2.ReplicaEntry, change: Change, now: int) -> None:
-    """Encodes a change into an empty message. Skips defaults, since setting any field takes time."""
-    message.key = change.key
-    entry = change.entry
-    if entry is None:
-        message.version, message.removed = change.version, True
-        if change.kind != WRITE:
-            message.is_absence, message.is_check = change.kind == ABSENCE, change.kind == CHECK
-        return
-    if entry.collection:
-        _fill_collection(message.collection, change, entry.value)
-    elif change.patch is not None:
-        _fill_collection(message.collection, change, b"")
-        message.collection.is_value = True
-    else:
-        message.version, message.value = change.version, entry.value
-    if entry.expires:
-        message.ttl_ms, message.stale = max(0, entry.expires - now), entry.expires <= now
-    if entry.stale_ms or entry.stale_if_error_ms:
-        message.stale_ms = _remaining_ms(entry, entry.stale_ms, now)
-        message.stale_if_error_ms = _remaining_ms(entry, entry.stale_if_error_ms, now)
-    if entry.absent or entry.load_ms:
-        message.absent, message.load_ms = entry.absent, entry.load_ms
-    if entry.provisional:
-        message.provisional = True
-    if entry.source_version:
-        message.source_version = entry.source_version
-    if entry.created < now:
-        message.age_ms = now - entry.created
-    if entry.tags:
-        message.tags.extend(entry.tags)
+def _read_notes(block: bytes, end: int, changes: list[Change], offsets: list[int]) -> None:
+    at, previous, spans_left = _NOTES_START, -1, MAX_MESSAGE_FIELDS
+    while at < end:
+        row, flags = size_at(block, at), block[at + 4]
+        change, is_empty = changes[row], offsets[row] == offsets[row + 1]
+        if row <= previous or flags > _ALL_FLAGS or is_empty != (flags & _NO_ENTRY > 0):
+            raise ValueError("a note that is out of order, or has wrong flags")
+        at, previous = at + 5, row
+        if is_empty:
+            change.kind, change.version = _KIND_AND_VERSION.unpack_from(block, at)
+            at += _KIND_AND_VERSION.size
+            if change.kind not in (WRITE, ABSENCE, CHECK) or flags & _HAS_PATCH:
+                raise ValueError("an unknown kind of change")
+        if flags & _HAS_COMPLETIONS:
+            change.completions, at = _read_sized(block, at)
+        if flags & _HAS_PATCH:
+            patch, at = _read_patch(block, at, spans_left)
+            change.patch, spans_left = patch, spans_left - len(patch.spans)
+        if flags & _BEGINS_GROUP:
+            change.group = GroupMark(*_GROUP.unpack_from(block, at))
+            at += _GROUP.size
+        elif flags & _CONTINUES_GROUP:
+            change.group = changes[row - 1].group
+            if change.group is None:
+                raise ValueError("a group without a beginning")
+        change.replaces = flags & _REPLACES > 0
+    if at != end:
+        raise ValueError("a note that is cut off")
 
 
-def _fill_collection(message: peer_pb2.CollectionCopy, change: Change, value: bytes) -> None:
-    message.version = change.version
-    if change.patch is None:
-        message.value = value
-        return
-    patch = message.patch
-    patch.base_version = change.patch.base
-    patch.starts.extend([start for start, _ in change.patch.spans])
-    patch.ends.extend([end for _, end in change.patch.spans])
-    patch.inserts.extend(change.patch.inserts)
+def _read_patch(block: bytes, at: int, max_spans: int) -> tuple[Patch, int]:
+    """Returns a patch and its end. Its offsets are checked when it is applied."""
+    base, count = _PATCH.unpack_from(block, at)
+    if not 1 <= count <= max_spans:
+        raise ValueError(f"a patch of {count} spans")
+    at += _PATCH.size
+    spans: list[tuple[int, int]] = []
+    inserts: list[bytes] = []
+    for _ in range(count):
+        spans.append((size_at(block, at), size_at(block, at + 4)))
+        insert, at = _read_sized(block, at + 8)
+        inserts.append(insert)
+    return Patch(base, spans, inserts), at
 
 
-def _remaining_ms(entry: Entry, past_expiry_ms: int, now: int) -> int:
-    """Returns how much is left of a period that begins when the entry expires."""
-    return past_expiry_ms if entry.is_fresh(now) else max(0, entry.expires + past_expiry_ms - now)
-
-
-def _entry_from_proto(replica: peer_pb2.ReplicaEntry, now: int) -> Change:
-    if replica.removed:
-        kind = CHECK if replica.is_check else ABSENCE if replica.is_absence else WRITE
-        return Change(replica.key, replica.version, None, kind=kind)
-    is_collection = replica.HasField("collection")
-    sent = replica.collection if is_collection else replica
-    entry = Entry(
-        sent.value,
-        sent.version,
-        created=now - replica.age_ms,
-        expires=now + replica.ttl_ms if replica.ttl_ms or replica.stale else 0,
-        stale_ms=replica.stale_ms,
-        load_ms=replica.load_ms,
-        tags=tuple(listed(replica.tags)),
-        stale_if_error_ms=replica.stale_if_error_ms,
-        absent=replica.absent,
-        provisional=replica.provisional,
-        source_version=replica.source_version,
-        collection=is_collection and not replica.collection.is_value,
-    )
-    change = Change.of(replica.key, entry)
-    if is_collection and replica.collection.HasField("patch"):
-        patch = replica.collection.patch
-        spans = list(zip(listed(patch.starts), listed(patch.ends), strict=True))
-        change.patch = Patch(patch.base_version, spans, listed(patch.inserts))
-    return change
+def _read_sized(block: bytes, at: int) -> tuple[bytes, int]:
+    end = at + 4 + size_at(block, at)
+    return block[at + 4 : end], end
 
 
 class ReplicaCompressor:
@@ -416,15 +315,7 @@ class ReplicaCompressor:
                 used[number] = self._sent[number] = dictionary.id
                 has_room = has_room and not is_new
             if used[number] == dictionary.id:
-                sent[position] = Change(
-                    change.key,
-                    change.version,
-                    stored.as_sent(),
-                    completions=change.completions,
-                    group=change.group,
-                    outbox_record=change.outbox_record,
-                    replaces=change.replaces,
-                )
+                sent[position] = change.with_entry(stored.as_sent())
                 positions.append(position)
         message.positions.extend(positions)
         return sent
@@ -506,12 +397,4 @@ class ReplicaDecompressor:
             _log.warning("rejected a replicated entry that is compressed: %r", error)
             return None
         stored = CompressedEntry.of(Packed(packed[:start] + value), compressed, dictionary)
-        return Change(
-            change.key,
-            change.version,
-            stored,
-            completions=change.completions,
-            group=change.group,
-            outbox_record=change.outbox_record,
-            replaces=change.replaces,
-        )
+        return change.with_entry(stored)

@@ -172,7 +172,6 @@ class PeerServicer:
 
     async def _offer(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:
         offer = request.offer
-        decode.batch_size("copies", range(replication.size_of(offer.copies)))
         # The entries' ages decide between conflicting writes, so count them from the time of sending.
         left_ms = remaining_ms(request.timeout_ms, request.deadline_ms) or 0
         sent_at = self._node.now_ms() - max(0, request.timeout_ms - left_ms)

@@ -115,7 +115,7 @@ def test_so_are_the_dictionaries(tmp_path: Path) -> None:
 
 def test_a_recorded_file_of_this_format_keeps_its_meaning() -> None:
     """If this fails because entries are packed differently now, the format needs a new number."""
-    range_tombstones, tombstones, entries = read(Path(__file__).with_name("format_3.snapshot"))
+    range_tombstones, tombstones, entries = read(Path(__file__).with_name("format_4.snapshot"))
     assert [range_tombstone_from(row) for row in range_tombstones.rows] == [
         RangeTombstone(RangeKind.PREFIX, "old:", 10)
     ]

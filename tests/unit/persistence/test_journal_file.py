@@ -192,7 +192,7 @@ def test_there_may_be_more_files_than_a_process_may_open(tmp_path: Path) -> None
 def test_a_recorded_file_of_this_format_keeps_its_meaning() -> None:
     """If this fails because something is written differently now, the format needs a new number."""
     range_tombstones, let_go, tombstones, entries, parts, summaries = read(
-        Path(__file__).with_name("format_3.journal")
+        Path(__file__).with_name("format_4.journal")
     )
     assert [range_tombstone_from(row) for row in range_tombstones.rows] == [
         RangeTombstone(RangeKind.PREFIX, "old:", 10)

@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 from cacheservice.errors import InvalidArgument
 from cacheservice.limits import MAX_BATCH, MAX_TAGS
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.v1 import peer_pb2
 from cacheservice.wire.format import (
     CHECKED_BYTES,
     FIELDS_PER_STEP,
@@ -47,18 +46,10 @@ def test_a_message_of_too_many_parts_is_refused(name: str) -> None:
 def test_the_largest_batches_pass() -> None:
     tags = [f"tag {number}" for number in range(MAX_TAGS)]
     entry = pb.SetRequest(key="k", value=b"v" * 50, ttl_seconds=1, stale_seconds=1, tags=tags, min_replicas=2)
-    copy = peer_pb2.ReplicaEntry(
-        key="k", value=b"v", version=2**60, ttl_ms=1, stale_ms=1, load_ms=1, age_ms=1, tags=tags
-    )
     largest = [
         pb.BatchSetRequest(requests=[entry] * MAX_BATCH),
         pb.ExchangeRequest(
             set=pb.SetColumns(keys=["k"] * MAX_BATCH, values=[b""] * MAX_BATCH, ttl_ms=[2**60] * MAX_BATCH)
-        ),
-        peer_pb2.PeerServiceExchangeRequest(
-            replicate=peer_pb2.ReplicateRequest(
-                copies=peer_pb2.Copies(others=[copy] * MAX_BATCH, other_positions=range(MAX_BATCH))
-            )
         ),
     ]
     for message in largest:

@@ -22,10 +22,9 @@ REQUESTS = st.fixed_dictionaries(
         "kind": st.sampled_from(peer_pb2.FlatPeerKind.values()),
         "key": st.text(),
         "value": BYTES,
-        "completions": BYTES,
     }
 )
-SMALL = {**dict.fromkeys(FIELDS, 1), "key": "k\xe4", "value": b"value", "completions": b"done"}
+SMALL = {**dict.fromkeys(FIELDS, 1), "key": "k\xe4", "value": b"value"}
 
 
 def serialized(fields: dict[str, Any], caller: str) -> bytes:
@@ -82,6 +81,6 @@ def test_a_damaged_request_is_refused_or_read_as_protobuf_reads_it() -> None:
 
 
 def test_the_kinds_are_those_of_the_contract() -> None:
-    kinds = [flat.PEER_GET, flat.PLAIN_COPY, flat.OTHER_COPY]
-    names = ["GET", "PLAIN_COPY", "OTHER_COPY"]
+    kinds = [flat.PEER_GET, flat.PEER_GET_ENTRY, flat.PEER_WRITE, flat.PEER_COPY]
+    names = ["GET", "GET_ENTRY", "WRITE", "COPY"]
     assert kinds == [peer_pb2.FlatPeerKind.Value(f"FLAT_PEER_KIND_{name}") for name in names]

@@ -20,9 +20,11 @@ from cacheservice.errors import (
 )
 from cacheservice.limits import MAX_BATCH, MAX_KEY_BYTES
 from cacheservice.membership import PROTOCOL
+from cacheservice.node.operations import Change
 from cacheservice.node.shard.disk.disk import NOT_DURABLE
 from cacheservice.rpc.deadlines import clock_ms
 from cacheservice.server.peers.requests import PeerHeaders
+from cacheservice.store import Entry
 from cacheservice.v1 import admin_pb2, cluster_pb2, peer_pb2
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.admin_pb2_grpc import AdminServiceStub
@@ -30,6 +32,7 @@ from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from cacheservice.v1.peer_pb2_grpc import PeerServiceStub
 from cacheservice.wire.status import from_status
 from tests.grpcio import error_of
+from tests.unit.server.codecs.copies import copies_of
 from tests.unit.server.conftest import StartNode
 from tests.unit.server.serving import address_of, started
 
@@ -332,11 +335,8 @@ async def test_a_rejected_replica_drops_its_predecessor_or_fails_the_write(
         channel = await stack.enter_async_context(grpc.aio.insecure_channel(address_of(server)))
         cache: Any = CacheServiceStub(channel)
         version = (await cache.Set(pb.SetRequest(key="k", value=b"old"))).version + 1
-        replicate = peer_pb2.ReplicateRequest(
-            copies=peer_pb2.Copies(
-                keys=["a", "k"], versions=[version] * 2, values=[b"v"] * 2, ttl_ms=[0, 1 << 62]
-            ),
-        )
+        changes = [Change.of("a", Entry(b"v", version, 0)), Change.of("k", Entry(b"v", version, 0, 1 << 62))]
+        replicate = peer_pb2.ReplicateRequest(copies=copies_of(changes))
         request = peer_pb2.PeerServiceExchangeRequest(replicate=replicate, term=server._node.ownership.term)
         answer = await asked(PeerServiceStub(channel), request)
         assert answer.replicate.versions == [version, response], answer
@@ -405,6 +405,6 @@ async def test_an_offer_does_not_become_younger_by_arriving_late(
     await cache.Get(pb.GetRequest(key="k"))
     # Only one minute of its hour is left.
     request = peer_pb2.PeerServiceExchangeRequest(timeout_ms=3_600_000, deadline_ms=clock_ms() + 60_000)
-    request.offer.copies.CopyFrom(peer_pb2.Copies(keys=["k"], versions=[1], values=[b"old"]))
+    request.offer.copies.CopyFrom(copies_of([Change.of("k", Entry(b"old", 1, 0))]))
     assert not (await asked(PeerServiceStub(channel), request)).HasField("error")
     assert (await cache.Get(pb.GetRequest(key="k"))).value == b"new"

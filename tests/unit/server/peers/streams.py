@@ -9,6 +9,7 @@ from typing import Any
 from cacheservice.rpc.deadlines import ServerClock
 from cacheservice.server.peers.requests import PeerRequest, RequestBatcher
 from cacheservice.v1 import peer_pb2
+from tests.unit.server.codecs.copies import changes_in
 
 
 class Call:
@@ -48,7 +49,7 @@ class Call:
     def answer(self, request: peer_pb2.PeerServiceExchangeRequest) -> None:
         """Answers each copy with its version."""
         response = peer_pb2.PeerServiceExchangeResponse(request_id=request.request_id)
-        response.replicate.versions.extend(entry.version for entry in request.replicate.copies.others)
+        response.replicate.versions.extend(entry.version for entry in changes_in(request))
         self.respond(response.SerializeToString())
 
 

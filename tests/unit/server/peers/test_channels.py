@@ -25,6 +25,7 @@ from cacheservice.server.peers.transport import GrpcTransport
 from cacheservice.store import Entry
 from cacheservice.v1 import peer_pb2
 from cacheservice.v1.peer_pb2_grpc import PeerServiceServicer, add_PeerServiceServicer_to_server
+from tests.unit.server.codecs.copies import changes_in
 
 SMALL, LARGE = 1, 2
 """Versions of copies."""
@@ -43,7 +44,7 @@ class Peer(PeerServiceServicer):
         try:
             async for request in requests:
                 self.was_asked.set()
-                versions = request.replicate.copies.versions or [request.flat.version]
+                versions = [change.version for change in changes_in(request)]
                 if versions != [SMALL]:
                     await self.may_answer.wait()
                 request_id = request.request_id or request.flat.request_id

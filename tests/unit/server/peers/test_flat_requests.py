@@ -33,7 +33,7 @@ from cacheservice.server.codecs.flat import write_request
 from cacheservice.server.peers.dispatcher import ForwardRequest, Route
 from cacheservice.store import Entry, Packed, unpack
 from cacheservice.v1.peer_pb2 import PeerServiceExchangeResponse
-from cacheservice.wire.flat import MAX_FLAT_BYTES, PEER_GET, PLAIN_COPY, FlatPeerRequest
+from cacheservice.wire.flat import MAX_FLAT_BYTES, PEER_COPY, PEER_GET, FlatPeerRequest
 from tests.unit.server.serving import two_settled
 
 PATIENT: Any = {"timeout_ms": 60_000}
@@ -149,7 +149,7 @@ async def test_copies(servers: list[NodeServer]) -> None:
 
 async def test_a_late_read_is_refused_but_a_late_copy_is_not(servers: list[NodeServer]) -> None:
     exchange, key = servers[1]._peer._exchange, key_of(servers[1])
-    read, copy = FlatPeerRequest(PEER_GET, key), FlatPeerRequest(PLAIN_COPY, key)
+    read, copy = FlatPeerRequest(PEER_GET, key), FlatPeerRequest(PEER_COPY, key)
     read.timeout_ms = copy.timeout_ms = 1_500
     assert exchange.shed(copy, 2.0, 2.0) is None
     assert (exchange.shed(read, 1.0, 1.0), read.timeout_ms) == (None, 500)

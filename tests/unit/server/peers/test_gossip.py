@@ -150,10 +150,10 @@ async def test_nodes_whose_versions_are_too_far_apart_refuse_each_other(
     )
     await peer.Gossip(later)
     later.oldest_protocol = PROTOCOL + 1
-    with pytest.raises(grpc.aio.AioRpcError, match=r"version 9\.0 \(protocol 9\)") as caught:
+    with pytest.raises(grpc.aio.AioRpcError, match=rf"version 9\.0 \(protocol {PROTOCOL}\)") as caught:
         await peer.Gossip(later)
     assert isinstance(from_rpc_error(caught.value), ProtocolMismatch)
-    monkeypatch.setattr("cacheservice.membership.member.OLDEST_PROTOCOL", 10)
+    monkeypatch.setattr("cacheservice.membership.member.OLDEST_PROTOCOL", PROTOCOL + 1)
     later.oldest_protocol = 0
     with pytest.raises(grpc.aio.AioRpcError, match="too far apart"):
         await peer.Gossip(later)

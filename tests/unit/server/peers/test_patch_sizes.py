@@ -13,6 +13,7 @@ from cacheservice.server.peers.dispatcher import ReplicateRequest, Route
 from cacheservice.server.peers.requests import PeerHeaders, RequestBatcher
 from cacheservice.store.entry import Entry, pack
 from cacheservice.v1.peer_pb2 import PeerServiceExchangeRequest
+from tests.unit.server.codecs.copies import changes_in
 
 
 async def first_message(inserts: list[bytes]) -> PeerServiceExchangeRequest:
@@ -39,10 +40,13 @@ async def test_small_patch_travels_flat() -> None:
 
 async def test_patch_that_is_too_large_for_a_flat_message_travels_as_a_batch() -> None:
     insert = bytes(2 * 1024 * 1024)
-    [entry] = (await first_message([insert])).replicate.copies.others
-    assert entry.collection.patch.inserts == [insert]
+    message = await first_message([insert])
+    [change] = changes_in(message)
+    assert message.HasField("replicate")
+    assert change.patch is not None
+    assert change.patch.inserts == [insert]
 
 
 async def test_waiting_patches_are_combined_only_up_to_the_limit() -> None:
     message = await first_message([bytes(MAX_COMBINED_BYTES // 2)] * 10)
-    assert len(message.replicate.copies.others) == 2
+    assert len(changes_in(message)) == 2

@@ -10,6 +10,7 @@ import pytest
 
 from cacheservice.errors import ClusterIdMismatch
 from cacheservice.limits import MAX_COMBINED, MAX_COMBINED_BYTES
+from cacheservice.node.operations import Change
 from cacheservice.rpc.http2.calls import CallFailed, ConnectFailed
 from cacheservice.rpc.http2.headers import UNAVAILABLE, CallStatus
 from cacheservice.rpc.traces import TRACES
@@ -20,6 +21,7 @@ from cacheservice.server.peers.requests import CustomRequest, PeerRequest, Reque
 from cacheservice.v1 import peer_pb2
 from cacheservice.wire.status import to_status
 from tests.loop_time import let_pass
+from tests.unit.server.codecs.copies import changes_in, copies_of
 from tests.unit.server.peers.streams import Call, submit
 
 
@@ -43,13 +45,13 @@ class Calls:
 
 def copies(*versions: int, kind: str = "replicate", size: int = 0, timeout_ms: int = 60_000) -> PeerRequest:
     def to_request(rows: list[Any]) -> peer_pb2.PeerServiceExchangeRequest:
-        replicate = peer_pb2.ReplicateRequest(copies=peer_pb2.Copies(others=rows))
+        replicate = peer_pb2.ReplicateRequest(copies=copies_of(rows))
         return peer_pb2.PeerServiceExchangeRequest(replicate=replicate)
 
     def rows_of(answer: peer_pb2.PeerServiceExchangeResponse) -> list[int]:
         return list(answer.replicate.versions)
 
-    rows = [peer_pb2.ReplicaEntry(key="k", version=version) for version in versions]
+    rows = [Change("k", version, None) for version in versions]
     return CustomRequest(kind, rows, size, timeout_ms, to_request, rows_of)
 
 
@@ -64,7 +66,7 @@ async def test_what_waits_together_leaves_as_one_and_comes_back_apart() -> None:
     stream = PeerStream(calls)
     tasks = await asking(stream, copies(1, 2), copies(3), copies(4, kind="other"), copies(5))
     sent = [await (await calls.last()).sent.get() for _ in range(2)]
-    assert [[entry.version for entry in request.replicate.copies.others] for request in sent] == [
+    assert [[entry.version for entry in changes_in(request)] for request in sent] == [
         [1, 2, 3, 5],
         [4],
     ]
@@ -115,7 +117,7 @@ async def test_bounds_of_what_leaves_together() -> None:
     stream = PeerStream(calls)
     many = [1] * (MAX_COMBINED - 1)
     await asking(stream, copies(*many), copies(2), copies(3), copies(4, size=MAX_COMBINED_BYTES), copies(5))
-    sizes = [len((await (await calls.last()).sent.get()).replicate.copies.others) for _ in range(3)]
+    sizes = [len(changes_in(await (await calls.last()).sent.get())) for _ in range(3)]
     assert sizes == [MAX_COMBINED, 2, 1]
     await stream.close()
 
@@ -141,7 +143,7 @@ async def test_others_wait_for_those_in_flight_but_not_for_slow_ones(monkeypatch
     await let_pass(30)
     async with asyncio.timeout(10):
         request = await (await calls.last()).sent.get()
-    assert [entry.version for entry in request.replicate.copies.others] == [8, 9]
+    assert [entry.version for entry in changes_in(request)] == [8, 9]
     await stream.close()
 
 
@@ -155,10 +157,10 @@ async def test_kinds_do_not_wait_for_each_other(monkeypatch: pytest.MonkeyPatch)
     await asking(stream, *waiting)
     (await calls.last()).answer(second)
     request = await (await calls.last()).sent.get()
-    assert [entry.version for entry in request.replicate.copies.others] == [3, 5, 7]
+    assert [entry.version for entry in changes_in(request)] == [3, 5, 7]
     (await calls.last()).answer(first)
     request = await (await calls.last()).sent.get()
-    assert [entry.version for entry in request.replicate.copies.others] == [4, 6, 8]
+    assert [entry.version for entry in changes_in(request)] == [4, 6, 8]
     await stream.close()
 
 
