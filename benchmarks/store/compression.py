@@ -1,7 +1,7 @@
 """What compression with dictionaries costs: `python -m benchmarks compression [speed] [copies] [steps]`.
 
 What it saves is in store_memory.py. Needs the group `benchmark`. For `speed`, clients with JsonCodec and 100
-callers ask in turn: a node without compression, and one with it, with the work in the node and in the client.
+callers ask in turn: a node without compression, and one with it.
 For `copies` they write to two nodes, which both hold each entry. Processor time and bytes are for each key,
 as Linux reports them.
 """
@@ -47,14 +47,6 @@ class Nodes(NamedTuple):
             received += int(counters["rchar"])
             sent += int(counters["wchar"])
         return seconds, received, sent
-
-
-class Way(NamedTuple):
-    """Who compresses and expands."""
-
-    nodes: Nodes
-    options: dict[str, Any]
-    """Of the client."""
 
 
 class Round(NamedTuple):
@@ -120,16 +112,14 @@ def _report(name: str, rounds: dict[str, list[Round]]) -> None:
         )
 
 
-async def compare(ways: dict[str, Way], names: Iterable[str]) -> None:
+async def compare(ways: dict[str, Nodes], names: Iterable[str]) -> None:
     """Measures the operations with these names. One of the ways must be "off"."""
     records = [city for city in cities() if LEAST_BYTES <= len(json.dumps(city)) <= MOST_BYTES][:20_000]
     entries = [(f"city:{number}", record) for number, record in enumerate(records)]
     operations = {}
     async with AsyncExitStack() as stack:
-        for way, (nodes, options) in ways.items():
-            client = await stack.enter_async_context(
-                Client(nodes.address, codec=JsonCodec(), timeout=10, **options)
-            )
+        for way, nodes in ways.items():
+            client = await stack.enter_async_context(Client(nodes.address, codec=JsonCodec(), timeout=10))
             for start in [*range(0, len(entries), 1_000)] * 2:
                 await client.set_many(dict(entries[start : start + 1_000]))
             operations[way] = dict(zip(SPEED_GOALS, _operations(client, records), strict=True))
@@ -139,7 +129,7 @@ async def compare(ways: dict[str, Way], names: Iterable[str]) -> None:
             rounds: dict[str, list[Round]] = {way: [] for way in ways}
             for number in range(ROUNDS):
                 for way in list(ways)[:: 1 if number % 2 else -1]:
-                    rounds[way].append(await _round(operations[way][name], ways[way].nodes))
+                    rounds[way].append(await _round(operations[way][name], ways[way]))
             _report(name, rounds)
 
 
@@ -150,12 +140,7 @@ def _started(stack: ExitStack, compression: str, size: int) -> Nodes:
 
 def _compare(size: int, names: Iterable[str]) -> None:
     with ExitStack() as stack:
-        off, dictionary = (_started(stack, compression, size) for compression in ("off", "dictionary"))
-        ways = {
-            "off": Way(off, {}),
-            "in the node": Way(dictionary, {"expand_values": False}),
-            "in the client": Way(dictionary, {}),
-        }
+        ways = {compression: _started(stack, compression, size) for compression in ("off", "dictionary")}
         asyncio.run(compare(ways, names))
 
 

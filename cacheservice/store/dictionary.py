@@ -14,14 +14,14 @@ from typing import Final
 from xxhash import xxh3_64_intdigest
 from zstandard import ZstdError, train_dictionary
 
-from cacheservice.store.entry import Packed, toggle_compression, value_start, version_of
-from cacheservice.wire.compressed import (
+from cacheservice.store.compressed import (
     DICTIONARY_BYTES,
     Compressor,
     Decompressor,
     decompressed_size,
     dictionary_number,
 )
+from cacheservice.store.entry import Packed, toggle_compression, value_start, version_of
 
 MIN_SAVING: Final = 1 / 4
 """Minimum fraction of the values' size that a dictionary must save."""

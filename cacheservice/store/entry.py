@@ -283,14 +283,6 @@ def plain_values(found: list[Packed | None]) -> list[bytes | None]:
     return [packed[_HEADER_SIZE:] if packed and not packed[FLAGS] else None for packed in found]
 
 
-def stored_values(found: list[bytes | None]) -> list[bytes | None]:
-    """Returns the stored value of each entry, compressed or not; None if it is missing or has optional
-    fields."""
-    return [
-        stored[_HEADER_SIZE:] if stored and not stored[FLAGS] & _HAS_OPTIONS else None for stored in found
-    ]
-
-
 def is_plain(packed: bytes) -> TypeGuard[Packed]:
     """Whether the entry has nothing but a value, a version and times. It is then fresh until it is dead."""
     return not packed[FLAGS]

@@ -360,7 +360,7 @@ class _FlatKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_FlatKind.Val
     """Not valid."""
     FLAT_KIND_GET: _FlatKind.ValueType  # 1
     """Reads the value -> `outcome` is a GetOutcome, and `value`. A read that reports more, such as a
-    compressed value or a lease, gets GetResultColumns instead.
+    lease, gets GetResultColumns instead.
     """
     FLAT_KIND_GET_NEAREST: _FlatKind.ValueType  # 2
     """As GET, with READ_PREFERENCE_NEAREST."""
@@ -409,7 +409,7 @@ FLAT_KIND_UNSPECIFIED: FlatKind.ValueType  # 0
 """Not valid."""
 FLAT_KIND_GET: FlatKind.ValueType  # 1
 """Reads the value -> `outcome` is a GetOutcome, and `value`. A read that reports more, such as a
-compressed value or a lease, gets GetResultColumns instead.
+lease, gets GetResultColumns instead.
 """
 FLAT_KIND_GET_NEAREST: FlatKind.ValueType  # 2
 """As GET, with READ_PREFERENCE_NEAREST."""
@@ -2282,7 +2282,6 @@ class GetResultColumns(_message.Message):
     FROM_REPLICA_FIELD_NUMBER: _builtins.int
     LEASES_FIELD_NUMBER: _builtins.int
     LOAD_FAILURES_FIELD_NUMBER: _builtins.int
-    COMPRESSED_FIELD_NUMBER: _builtins.int
     TICKETS_FIELD_NUMBER: _builtins.int
     REFRESH_MS_FIELD_NUMBER: _builtins.int
     @_builtins.property
@@ -2314,10 +2313,6 @@ class GetResultColumns(_message.Message):
         """The loads that failed, as load_failure of GetResponse."""
 
     @_builtins.property
-    def compressed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Positions from 0 of the values that are compressed; see Dictionary. Empty unless the caller has asked for it."""
-
-    @_builtins.property
     def tickets(self) -> _containers.RepeatedCompositeFieldContainer[Global___TicketAt]:
         """As `ticket` of GetResponse."""
 
@@ -2335,13 +2330,12 @@ class GetResultColumns(_message.Message):
         from_replica: _abc.Iterable[_builtins.bool] | None = ...,
         leases: _abc.Iterable[Global___LeaseAt] | None = ...,
         load_failures: _abc.Iterable[Global___LoadFailureAt] | None = ...,
-        compressed: _abc.Iterable[_builtins.int] | None = ...,
         tickets: _abc.Iterable[Global___TicketAt] | None = ...,
         refresh_ms: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["compressed", b"compressed", "from_replica", b"from_replica", "leases", b"leases", "load_failures", b"load_failures", "outcomes", b"outcomes", "refresh_ms", b"refresh_ms", "tickets", b"tickets", "ttl_ms", b"ttl_ms", "values", b"values", "versions", b"versions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["from_replica", b"from_replica", "leases", b"leases", "load_failures", b"load_failures", "outcomes", b"outcomes", "refresh_ms", b"refresh_ms", "tickets", b"tickets", "ttl_ms", b"ttl_ms", "values", b"values", "versions", b"versions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2349,9 +2343,8 @@ Global___GetResultColumns: _TypeAlias = GetResultColumns  # noqa: Y015
 
 @_typing.final
 class Dictionary(_message.Message):
-    """A compression dictionary for the values of an Exchange stream with the header `cacheservice-dictionaries: zstd`.
-    It is sent before the first response that needs it, and is valid until the stream ends or another dictionary with
-    the same number arrives.
+    """A compression dictionary, which only nodes send to each other. It is valid until their stream ends, or another
+    dictionary with the same number arrives.
 
     A compressed value has that number (1 byte), the size of the value (2 bytes, most significant first, 1 to
     16,384), and the blocks of a zstandard frame (RFC 8878). The frame's header is left out: it is 28 B5 2F FD A0 and
@@ -2370,13 +2363,11 @@ class Dictionary(_message.Message):
     data: _builtins.bytes
     """A zstandard dictionary of at most 16 KiB."""
     namespace: _builtins.str
-    """The dictionary's namespace; empty for keys without one. This and the following fields are set only between
-    nodes.
-    """
+    """The dictionary's namespace; empty for keys without one."""
     id: _builtins.int
     """Identifies the dictionary across all nodes."""
     generation: _builtins.int
-    """Only between nodes, which prefer the dictionary with the higher generation, and then with the higher id."""
+    """Nodes prefer the dictionary with the higher generation, and then with the higher id."""
     def __init__(
         self,
         *,
@@ -2686,7 +2677,6 @@ class ExchangeResponse(_message.Message):
     TRACK_FIELD_NUMBER: _builtins.int
     ERRORS_FIELD_NUMBER: _builtins.int
     REFUSED_FIELD_NUMBER: _builtins.int
-    DICTIONARY_FIELD_NUMBER: _builtins.int
     CHANGES_FIELD_NUMBER: _builtins.int
     CLOCK_MS_FIELD_NUMBER: _builtins.int
     batch_id: _builtins.int
@@ -2730,10 +2720,6 @@ class ExchangeResponse(_message.Message):
         """Present: the whole batch was refused, nothing of it was done, and there are no results."""
 
     @_builtins.property
-    def dictionary(self) -> Global___Dictionary:
-        """Present: this message carries only a dictionary, and belongs to no batch."""
-
-    @_builtins.property
     def changes(self) -> Global___Changes:
         """Present: this message carries only changes and ring_epoch, and belongs to no batch. See TrackRequest."""
 
@@ -2750,13 +2736,12 @@ class ExchangeResponse(_message.Message):
         track: Global___TrackResponse | None = ...,
         errors: _abc.Iterable[Global___ExchangeError] | None = ...,
         refused: _status_pb2.Status | None = ...,
-        dictionary: Global___Dictionary | None = ...,
         changes: Global___Changes | None = ...,
         clock_ms: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "changes", b"changes", "delete", b"delete", "dictionary", b"dictionary", "flat", b"flat", "get", b"get", "operations", b"operations", "refused", b"refused", "set", b"set", "track", b"track"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "changes", b"changes", "delete", b"delete", "flat", b"flat", "get", b"get", "operations", b"operations", "refused", b"refused", "set", b"set", "track", b"track"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "batch_id", b"batch_id", "changes", b"changes", "clock_ms", b"clock_ms", "delete", b"delete", "dictionary", b"dictionary", "errors", b"errors", "flat", b"flat", "get", b"get", "operations", b"operations", "refused", b"refused", "ring_epoch", b"ring_epoch", "set", b"set", "track", b"track"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "batch_id", b"batch_id", "changes", b"changes", "clock_ms", b"clock_ms", "delete", b"delete", "errors", b"errors", "flat", b"flat", "get", b"get", "operations", b"operations", "refused", b"refused", "ring_epoch", b"ring_epoch", "set", b"set", "track", b"track"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_batch: _TypeAlias = _typing.Literal["get", "set", "delete", "operations", "flat", "track"]  # noqa: Y015
     _WhichOneofArgType_batch: _TypeAlias = _typing.Literal["batch", b"batch"]  # noqa: Y015

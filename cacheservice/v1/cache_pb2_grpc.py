@@ -209,7 +209,6 @@ class CacheServiceServicer(object):
         stops reading at 64 batches in flight, or 1 MiB of unread responses. The stream ends with OK when the node
         drains: batches without a response were not executed.
 
-        With the header `cacheservice-dictionaries: zstd`, the caller decompresses values itself; see Dictionary.
         tests/e2e/go_client/main.go has an example in Go.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

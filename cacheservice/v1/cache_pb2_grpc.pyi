@@ -111,7 +111,6 @@ class CacheServiceStub:
     stops reading at 64 batches in flight, or 1 MiB of unread responses. The stream ends with OK when the node
     drains: batches without a response were not executed.
 
-    With the header `cacheservice-dictionaries: zstd`, the caller decompresses values itself; see Dictionary.
     tests/e2e/go_client/main.go has an example in Go.
     """
     ReleaseLease: _grpc.UnaryUnaryMultiCallable[_cache_pb2.ReleaseLeaseRequest, _cache_pb2.ReleaseLeaseResponse]
@@ -198,7 +197,6 @@ class CacheServiceAsyncStub(CacheServiceStub):
     stops reading at 64 batches in flight, or 1 MiB of unread responses. The stream ends with OK when the node
     drains: batches without a response were not executed.
 
-    With the header `cacheservice-dictionaries: zstd`, the caller decompresses values itself; see Dictionary.
     tests/e2e/go_client/main.go has an example in Go.
     """
     ReleaseLease: _aio.UnaryUnaryMultiCallable[_cache_pb2.ReleaseLeaseRequest, _cache_pb2.ReleaseLeaseResponse]  # type: ignore[assignment]
@@ -342,7 +340,6 @@ class CacheServiceServicer(metaclass=_abc_1.ABCMeta):
         stops reading at 64 batches in flight, or 1 MiB of unread responses. The stream ends with OK when the node
         drains: batches without a response were not executed.
 
-        With the header `cacheservice-dictionaries: zstd`, the caller decompresses values itself; see Dictionary.
         tests/e2e/go_client/main.go has an example in Go.
         """
 

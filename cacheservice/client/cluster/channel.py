@@ -35,11 +35,9 @@ class NodeStubs:
         certificates: Certificates | None = None,
         traceparent: Callable[[], str] = str,
         more_headers: Callable[[], bytes] = bytes,
-        exchange_header: Callable[[], bytes] = bytes,
         channel_type: type[Channel | BlockingChannel] = Channel,
     ) -> None:
-        """The callables return a call's trace context, its extra headers, and those of Exchange streams."""
-        self._exchange_header = exchange_header
+        """The callables return a call's trace context and its extra headers."""
         self.address = address
         self.connector = node_connector(MAX_MESSAGE_BYTES, certificates, more_headers=more_headers)
         channel = channel_type(address, self.connector, traceparent)
@@ -72,9 +70,7 @@ class NodeStubs:
 
     def exchange_head(self) -> bytes:
         """Returns the encoded request headers of a new Exchange stream."""
-        return self.connector.authorized(
-            self.connector.head(EXCHANGE, self.address) + self._exchange_header()
-        )
+        return self.connector.authorized(self.connector.head(EXCHANGE, self.address))
 
     async def exchange(
         self, on_message: Callable[[bytes], None], on_writable: Callable[[], None], seconds: float
@@ -82,7 +78,7 @@ class NodeStubs:
         """Opens an Exchange stream on a connection of its own; raises ConnectFailed if that fails."""
         try:
             call = await self.connector.open_pipeline(
-                self.address, EXCHANGE, on_message, on_writable, seconds, self._exchange_header()
+                self.address, EXCHANGE, on_message, on_writable, seconds
             )
         except ConnectFailed as failure:
             self.connect_error = from_call(*failure.status).message

@@ -10,7 +10,6 @@ from typing import TypeVar
 from urllib.parse import quote
 
 from cacheservice.client.cluster.channel import NodeStubs
-from cacheservice.client.cluster.dictionaries import dictionaries_header
 from cacheservice.errors import (
     CacheServiceError,
     DeadlineExceeded,
@@ -67,13 +66,8 @@ class Nodes:
         timeout: float,
         certificates: Certificates | None = None,
         traceparent: Callable[[], str] = str,
-        *,
-        decompresses: bool = True,
     ) -> None:
-        """`traceparent` returns a call's trace context.
-
-        With `decompresses`, nodes may send compressed values.
-        """
+        """`traceparent` returns a call's trace context."""
         if not targets:
             raise ValueError("a client needs the address (HOST:PORT) of at least one node")
         self.targets = tuple(dict.fromkeys(map(_checked, targets)))
@@ -81,8 +75,6 @@ class Nodes:
         self.time = self.channel_type.time
         self.certificates = certificates
         self._traceparent = traceparent
-        self._exchange_header: Callable[[], bytes] = dictionaries_header if decompresses else bytes
-        """Returns the additional request header of Exchange streams."""
         self._stubs: dict[str, NodeStubs] = {}
         self.addresses: Sequence[str] = self.targets
         """Addresses of all known nodes."""
@@ -247,7 +239,6 @@ class Nodes:
                 self.certificates,
                 self._traceparent,
                 partial(self._headers_for, address),
-                self._exchange_header,
                 self.channel_type,
             )
             node = self._stubs.setdefault(address, node)

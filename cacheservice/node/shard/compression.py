@@ -29,7 +29,7 @@ from cacheservice.store import (
     train,
     value_size,
 )
-from cacheservice.wire.compressed import MAX_COMPRESSIBLE_BYTES, MAX_DICTIONARIES, MIN_COMPRESSIBLE_BYTES
+from cacheservice.store.compressed import MAX_COMPRESSIBLE_BYTES, MAX_DICTIONARIES, MIN_COMPRESSIBLE_BYTES
 
 SAMPLE_BYTES: Final = 1024 * 1024
 """Total size of the sample values on which a dictionary is trained."""
@@ -72,11 +72,6 @@ def train_inline(job: TrainingJob, on_done: Callable[[bytes | None], None]) -> N
 def size_of(stored: bytes) -> int:
     """Returns the uncompressed size of a stored entry in bytes."""
     return len(stored) + bytes_saved(stored) if is_compressed(stored) else len(stored)
-
-
-def prefix_of(dictionary: Dictionary) -> str:
-    """Returns the key prefix of all values whose content may appear in the dictionary."""
-    return "" if dictionary.namespace in ("", OTHERS) else f"{dictionary.namespace}:"
 
 
 def _is_compressible(stored: bytes) -> bool:
@@ -232,14 +227,6 @@ class Compression:
         if not self.is_on:
             return cast("list[Packed | None]", found)
         return [None if stored is None else self.decompress(stored) for stored in found]
-
-    def dictionaries_of(self, found: Sequence[bytes | None]) -> dict[int, Dictionary]:
-        """Returns the dictionary of each compressed entry in `found`, by position."""
-        return {
-            row: self._dictionaries[number_in(stored)]
-            for row, stored in enumerate(found)
-            if stored is not None and is_compressed(stored)
-        }
 
     def attach_dictionary(self, stored: bytes) -> Packed | CompressedEntry:
         """Pairs a compressed entry with its dictionary, for lazy decompression. Returns others unchanged."""

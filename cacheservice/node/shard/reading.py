@@ -44,7 +44,6 @@ from cacheservice.store import (
     pack,
     plain_values,
     split_value,
-    stored_values,
     ttl_of,
     unpack,
     value_of,
@@ -134,30 +133,26 @@ def get_many(
     *,
     values_only: bool = False,
     lease: int = 0,
-    keep_compressed: bool = False,
     max_bytes: int = 0,
 ) -> Reads:
     """Reads the keys like `get` and returns columns, with as many values as fit into one response.
 
-    With `keep_compressed`, values are returned as stored, but still count with their uncompressed size.
     `max_bytes`, unless 0, is a further limit for the values.
     """
     now = shard.clock.now_ms()
-    return _columns(
-        shard, keys, shard.store.get_many(keys, now), now, values_only, lease, keep_compressed, max_bytes
-    )
+    return _columns(shard, keys, shard.store.get_many(keys, now), now, values_only, lease, max_bytes)
 
 
-def get_value(shard: Shard, key: str, lease: int, keep_compressed: bool) -> bytes | Reads:
+def get_value(shard: Shard, key: str, lease: int) -> bytes | Reads:
     """Reads one key like `get_many` with `values_only`. If that says only "hit", returns just the value."""
     now = shard.clock.now_ms()
     packed = shard.store.get(key, now)
     may_verify = lease & VERIFIES and shard.verifier.is_on and shard.namespaces.of(key).verify
     if packed is None or may_verify or is_compressed(packed):
-        return _columns(shard, [key], [packed], now, True, lease, keep_compressed)
+        return _columns(shard, [key], [packed], now, True, lease)
     horizon = EARLIEST_LOADS * shard.max_early_refresh if lease else 0.0
     if not (is_plain(packed) or is_fresh_for_loads(packed, now, horizon)):
-        return _columns(shard, [key], [packed], now, True, lease, keep_compressed)
+        return _columns(shard, [key], [packed], now, True, lease)
     if shard.recent_traffic.sampled(1, now):
         shard.recent_traffic.record((key,), (_HIT,), (load_ms_of(packed),), now)
     return value_of(Packed(packed))
@@ -170,7 +165,6 @@ def _columns(
     now: int,
     values_only: bool,
     lease: int,
-    keep_compressed: bool,
     max_bytes: int = 0,
 ) -> Reads:
     """Turns the `stored` entries of the keys into columns. Plain hits take no step of their own."""
@@ -182,11 +176,8 @@ def _columns(
     if max_bytes:
         limit = min(limit, max_bytes + ROW_BYTES * len(stored))
     omitted = _omit_overflow(shard, stored, limit) if size > limit else []
-    if keep_compressed:
-        found, plain = cast("list[Packed | None]", stored), stored_values(stored)
-    else:
-        found = shard.compression.decompress_all(stored)
-        plain = plain_values(found)
+    found = shard.compression.decompress_all(stored)
+    plain = plain_values(found)
     reads = Reads([_HIT] * len(found), cast("list[bytes]", plain))
     if not all(plain):
         for row, value in enumerate(plain):
@@ -201,8 +192,6 @@ def _columns(
         reads.ttl_ms = [0 if packed is None else ttl_of(packed, now) for packed in found]
         if lease:
             reads.refresh_ms = [_refresh_ms(shard, key, found[row]) for row, key in enumerate(keys)]
-    if keep_compressed:
-        reads.compressed = shard.compression.dictionaries_of(found)
     if omitted:
         reads.leave_out(omitted)
     return reads

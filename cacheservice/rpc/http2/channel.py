@@ -122,10 +122,9 @@ class Connector:
         on_message: Callable[[bytes], None],
         on_writable: Callable[[], None],
         timeout: float,
-        headers: bytes = b"",
     ) -> ClientCall:
         """Like `open`, but then waits for the response headers, with the server's clock."""
-        call = await self.open(target, path, on_message, on_writable, timeout, headers)
+        call = await self.open(target, path, on_message, on_writable, timeout)
         try:
             done, _ = await asyncio.wait(
                 (call.accepted, call.ended), timeout=HANDSHAKE_SECONDS, return_when=asyncio.FIRST_COMPLETED

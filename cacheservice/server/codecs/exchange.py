@@ -1,4 +1,4 @@
-"""Encodes what the responses on Exchange streams share: common fields, size limits and dictionaries."""
+"""Encodes what the responses on Exchange streams share: common fields and size limits."""
 
 from __future__ import annotations
 
@@ -9,14 +9,11 @@ from cacheservice.errors import CacheServiceError, InvalidArgument
 from cacheservice.limits import POP_HEADROOM_BYTES
 from cacheservice.node.deferred import Deferred
 from cacheservice.node.operations import GetResult, Operation, ReleaseResult, Result
-from cacheservice.node.shard.columns import Reads
-from cacheservice.node.shard.compression import prefix_of
 from cacheservice.node.shard.response_size import ROW_BYTES, pop_limit, without_reads
 from cacheservice.rpc.deadlines import clock_ms
 from cacheservice.rpc.server import PendingResponse, internal_error, no_room
 from cacheservice.server.codecs import columns
 from cacheservice.server.codecs.decode import Decoded
-from cacheservice.store import Dictionary
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.peer_pb2 import PeerServiceExchangeResponse
 from cacheservice.wire.format import varint
@@ -109,44 +106,3 @@ def shortened_results(batch: Decoded, results: Sequence[Result], limit: ReceiveL
 def without_values(results: Sequence[Result]) -> list[Result]:
     """Replaces the results that can carry a value with Overloaded, when there is no memory to send them."""
     return [no_room() if isinstance(result, GetResult | ReleaseResult) else result for result in results]
-
-
-class SentDictionaries:
-    """Tracks the compression dictionaries that have been sent on one stream.
-
-    Each dictionary is a message of its own, so it arrives even if the response that needed it is refused.
-    """
-
-    def __init__(self, send: Callable[[bytes], None], may_read: Callable[[str], bool]) -> None:
-        """`may_read` tells whether the caller may read all keys with a prefix."""
-        self._send = send
-        self._may_read = may_read
-        self._ids: dict[int, int] = {}
-        """Dictionary ids by number. Holding the dictionaries would let an idle stream keep them in memory."""
-
-    def make_readable(self, reads: Reads) -> list[int]:
-        """Sends the dictionaries that the caller lacks; decompresses values whose dictionary it may not read.
-
-        Returns the positions of the values that stay compressed. Their response must be sent next.
-        """
-        compressed = reads.compressed
-        if not compressed:
-            return []
-        withheld = [each for each in set(compressed.values()) if not self._share(each)]
-        if not withheld:
-            return list(compressed)
-        for row, dictionary in compressed.items():
-            if dictionary in withheld:
-                reads.values[row] = dictionary.decompressor.decompress(reads.values[row])
-        return [row for row, dictionary in compressed.items() if dictionary not in withheld]
-
-    def _share(self, dictionary: Dictionary) -> bool:
-        """Sends the dictionary if that is necessary and allowed; returns whether the caller has it now."""
-        if self._ids.get(dictionary.number) == dictionary.id:
-            return True
-        if not self._may_read(prefix_of(dictionary)):
-            return False
-        message = pb.Dictionary(number=dictionary.number, data=dictionary.data)
-        self._send(pb.ExchangeResponse(dictionary=message).SerializeToString())
-        self._ids[dictionary.number] = dictionary.id
-        return True

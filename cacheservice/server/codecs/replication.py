@@ -39,10 +39,10 @@ from cacheservice.store import (
     value_size,
     value_start,
 )
+from cacheservice.store.compressed import DICTIONARY_BYTES, MAX_DICTIONARIES, dictionary_number
 from cacheservice.store.entry import FLAGS, LAYOUT, received, version_at
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import peer_pb2
-from cacheservice.wire.compressed import DICTIONARY_BYTES, MAX_DICTIONARIES, dictionary_number
 from cacheservice.wire.flat import PEER_COPY, FlatPeerRequest
 from cacheservice.wire.format import MAX_MESSAGE_FIELDS, tag, varint
 
@@ -98,7 +98,7 @@ def to_flat(change: Change, now: int) -> FlatPeerRequest | None:
     """Encodes a change that travels alone. Returns None if it needs more than a block."""
     if change.outbox_record is not None or change.compressed is not None:
         return None
-    return FlatPeerRequest(PEER_COPY, "", b"".join(_block([change], now)))
+    return FlatPeerRequest(PEER_COPY, change.key, b"".join(_block([change], now)))
 
 
 def _block(changes: Sequence[Change], now: int) -> list[bytes]:

@@ -601,7 +601,7 @@ const (
 	// Not valid.
 	FlatKind_FLAT_KIND_UNSPECIFIED FlatKind = 0
 	// Reads the value -> `outcome` is a GetOutcome, and `value`. A read that reports more, such as a
-	// compressed value or a lease, gets GetResultColumns instead.
+	// lease, gets GetResultColumns instead.
 	FlatKind_FLAT_KIND_GET FlatKind = 1
 	// As GET, with READ_PREFERENCE_NEAREST.
 	FlatKind_FLAT_KIND_GET_NEAREST FlatKind = 2
@@ -4249,8 +4249,6 @@ type GetResultColumns struct {
 	Leases []*LeaseAt `protobuf:"bytes,6,rep,name=leases,proto3" json:"leases,omitempty"`
 	// The loads that failed, as load_failure of GetResponse.
 	LoadFailures []*LoadFailureAt `protobuf:"bytes,7,rep,name=load_failures,json=loadFailures,proto3" json:"load_failures,omitempty"`
-	// Positions from 0 of the values that are compressed; see Dictionary. Empty unless the caller has asked for it.
-	Compressed []uint32 `protobuf:"varint,10,rep,packed,name=compressed,proto3" json:"compressed,omitempty"`
 	// As `ticket` of GetResponse.
 	Tickets []*TicketAt `protobuf:"bytes,11,rep,name=tickets,proto3" json:"tickets,omitempty"`
 	// As in GetResponse; empty with values_only, and possibly when all are 0.
@@ -4338,13 +4336,6 @@ func (x *GetResultColumns) GetLoadFailures() []*LoadFailureAt {
 	return nil
 }
 
-func (x *GetResultColumns) GetCompressed() []uint32 {
-	if x != nil {
-		return x.Compressed
-	}
-	return nil
-}
-
 func (x *GetResultColumns) GetTickets() []*TicketAt {
 	if x != nil {
 		return x.Tickets
@@ -4359,9 +4350,8 @@ func (x *GetResultColumns) GetRefreshMs() []uint64 {
 	return nil
 }
 
-// A compression dictionary for the values of an Exchange stream with the header `cacheservice-dictionaries: zstd`.
-// It is sent before the first response that needs it, and is valid until the stream ends or another dictionary with
-// the same number arrives.
+// A compression dictionary, which only nodes send to each other. It is valid until their stream ends, or another
+// dictionary with the same number arrives.
 //
 // A compressed value has that number (1 byte), the size of the value (2 bytes, most significant first, 1 to
 // 16,384), and the blocks of a zstandard frame (RFC 8878). The frame's header is left out: it is 28 B5 2F FD A0 and
@@ -4372,12 +4362,11 @@ type Dictionary struct {
 	Number uint32 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`
 	// A zstandard dictionary of at most 16 KiB.
 	Data []byte `protobuf:"bytes,2,opt,name=data,proto3" json:"data,omitempty"`
-	// The dictionary's namespace; empty for keys without one. This and the following fields are set only between
-	// nodes.
+	// The dictionary's namespace; empty for keys without one.
 	Namespace string `protobuf:"bytes,3,opt,name=namespace,proto3" json:"namespace,omitempty"`
 	// Identifies the dictionary across all nodes.
 	Id uint64 `protobuf:"fixed64,4,opt,name=id,proto3" json:"id,omitempty"`
-	// Only between nodes, which prefer the dictionary with the higher generation, and then with the higher id.
+	// Nodes prefer the dictionary with the higher generation, and then with the higher id.
 	Generation    uint64 `protobuf:"varint,5,opt,name=generation,proto3" json:"generation,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -5079,8 +5068,6 @@ type ExchangeResponse struct {
 	Errors []*ExchangeError `protobuf:"bytes,6,rep,name=errors,proto3" json:"errors,omitempty"`
 	// Present: the whole batch was refused, nothing of it was done, and there are no results.
 	Refused *status.Status `protobuf:"bytes,7,opt,name=refused,proto3" json:"refused,omitempty"`
-	// Present: this message carries only a dictionary, and belongs to no batch.
-	Dictionary *Dictionary `protobuf:"bytes,10,opt,name=dictionary,proto3" json:"dictionary,omitempty"`
 	// Present: this message carries only changes and ring_epoch, and belongs to no batch. See TrackRequest.
 	Changes *Changes `protobuf:"bytes,13,opt,name=changes,proto3" json:"changes,omitempty"`
 	// The node's monotonic clock in milliseconds, from an arbitrary start; see deadline_ms of ExchangeRequest. The
@@ -5205,13 +5192,6 @@ func (x *ExchangeResponse) GetErrors() []*ExchangeError {
 func (x *ExchangeResponse) GetRefused() *status.Status {
 	if x != nil {
 		return x.Refused
-	}
-	return nil
-}
-
-func (x *ExchangeResponse) GetDictionary() *Dictionary {
-	if x != nil {
-		return x.Dictionary
 	}
 	return nil
 }
@@ -7623,7 +7603,7 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"deadlineMs\x122\n" +
 	"\aattempt\x18\r \x01(\v2\x18.cacheservice.v1.AttemptR\aattempt\x12'\n" +
 	"\x0frequest_offsets\x18\x0e \x03(\rR\x0erequestOffsetsB\a\n" +
-	"\x05batchJ\x04\b\a\x10\bR\fjoin_answers\"\xbd\x03\n" +
+	"\x05batchJ\x04\b\a\x10\bR\fjoin_answers\"\xa3\x03\n" +
 	"\x10GetResultColumns\x127\n" +
 	"\boutcomes\x18\x01 \x03(\x0e2\x1b.cacheservice.v1.GetOutcomeR\boutcomes\x12\x16\n" +
 	"\x06values\x18\x02 \x03(\fR\x06values\x12\x1a\n" +
@@ -7631,15 +7611,11 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\x06ttl_ms\x18\x04 \x03(\x04R\x05ttlMs\x12!\n" +
 	"\ffrom_replica\x18\x05 \x03(\bR\vfromReplica\x120\n" +
 	"\x06leases\x18\x06 \x03(\v2\x18.cacheservice.v1.LeaseAtR\x06leases\x12C\n" +
-	"\rload_failures\x18\a \x03(\v2\x1e.cacheservice.v1.LoadFailureAtR\floadFailures\x12\x1e\n" +
-	"\n" +
-	"compressed\x18\n" +
-	" \x03(\rR\n" +
-	"compressed\x123\n" +
+	"\rload_failures\x18\a \x03(\v2\x1e.cacheservice.v1.LoadFailureAtR\floadFailures\x123\n" +
 	"\atickets\x18\v \x03(\v2\x19.cacheservice.v1.TicketAtR\atickets\x12\x1d\n" +
 	"\n" +
-	"refresh_ms\x18\f \x03(\x04R\trefreshMsJ\x04\b\b\x10\tJ\x04\b\t\x10\n" +
-	"R\x03hotR\x06hot_ms\"\x86\x01\n" +
+	"refresh_ms\x18\f \x03(\x04R\trefreshMsJ\x04\b\b\x10\vR\x03hotR\x06hot_msR\n" +
+	"compressed\"\x86\x01\n" +
 	"\n" +
 	"Dictionary\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\rR\x06number\x12\x12\n" +
@@ -7687,7 +7663,7 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\aresults\x18\x01 \x03(\v2\x1a.cacheservice.v1.KeyResultR\aresults\"Q\n" +
 	"\rExchangeError\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\rR\x05index\x12*\n" +
-	"\x06status\x18\x02 \x01(\v2\x12.google.rpc.StatusR\x06status\"\xc5\x05\n" +
+	"\x06status\x18\x02 \x01(\v2\x12.google.rpc.StatusR\x06status\"\x9a\x05\n" +
 	"\x10ExchangeResponse\x12\x19\n" +
 	"\bbatch_id\x18\x01 \x01(\x04R\abatchId\x12\x1d\n" +
 	"\n" +
@@ -7701,14 +7677,12 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\x04flat\x18\x0f \x01(\v2\x1d.cacheservice.v1.FlatResponseH\x00R\x04flat\x126\n" +
 	"\x05track\x18\x10 \x01(\v2\x1e.cacheservice.v1.TrackResponseH\x00R\x05track\x126\n" +
 	"\x06errors\x18\x06 \x03(\v2\x1e.cacheservice.v1.ExchangeErrorR\x06errors\x12,\n" +
-	"\arefused\x18\a \x01(\v2\x12.google.rpc.StatusR\arefused\x12;\n" +
-	"\n" +
-	"dictionary\x18\n" +
-	" \x01(\v2\x1b.cacheservice.v1.DictionaryR\n" +
-	"dictionary\x122\n" +
+	"\arefused\x18\a \x01(\v2\x12.google.rpc.StatusR\arefused\x122\n" +
 	"\achanges\x18\r \x01(\v2\x18.cacheservice.v1.ChangesR\achanges\x12\x19\n" +
 	"\bclock_ms\x18\f \x01(\x04R\aclockMsB\a\n" +
-	"\x05batchJ\x04\b\b\x10\tJ\x04\b\v\x10\fR\x04moreR\x10write_dictionary\"P\n" +
+	"\x05batchJ\x04\b\n" +
+	"\x10\vJ\x04\b\b\x10\tJ\x04\b\v\x10\fR\n" +
+	"dictionaryR\x04moreR\x10write_dictionary\"P\n" +
 	"\fTrackRequest\x12\x1a\n" +
 	"\bprefixes\x18\x01 \x03(\tR\bprefixes\x12$\n" +
 	"\x0ethis_node_only\x18\x02 \x01(\bR\fthisNodeOnly\"\xb7\x01\n" +
@@ -8158,62 +8132,61 @@ var file_cacheservice_v1_cache_proto_depIdxs = []int32{
 	61,  // 75: cacheservice.v1.ExchangeResponse.track:type_name -> cacheservice.v1.TrackResponse
 	58,  // 76: cacheservice.v1.ExchangeResponse.errors:type_name -> cacheservice.v1.ExchangeError
 	88,  // 77: cacheservice.v1.ExchangeResponse.refused:type_name -> google.rpc.Status
-	50,  // 78: cacheservice.v1.ExchangeResponse.dictionary:type_name -> cacheservice.v1.Dictionary
-	62,  // 79: cacheservice.v1.ExchangeResponse.changes:type_name -> cacheservice.v1.Changes
-	84,  // 80: cacheservice.v1.TrackResponse.strict_namespaces:type_name -> cacheservice.v1.TrackResponse.StrictNamespacesEntry
-	64,  // 81: cacheservice.v1.WatchResponse.invalidation:type_name -> cacheservice.v1.Invalidation
-	65,  // 82: cacheservice.v1.WatchResponse.heartbeat:type_name -> cacheservice.v1.Heartbeat
-	66,  // 83: cacheservice.v1.WatchResponse.gap:type_name -> cacheservice.v1.Gap
-	85,  // 84: cacheservice.v1.WatchResponse.strict_namespaces:type_name -> cacheservice.v1.WatchResponse.StrictNamespacesEntry
-	75,  // 85: cacheservice.v1.EntryInfo.piece:type_name -> cacheservice.v1.Piece
-	73,  // 86: cacheservice.v1.ScanResponse.entries:type_name -> cacheservice.v1.EntryInfo
-	77,  // 87: cacheservice.v1.ExportResponse.columns:type_name -> cacheservice.v1.ExportColumn
-	75,  // 88: cacheservice.v1.ExportResponse.piece:type_name -> cacheservice.v1.Piece
-	86,  // 89: cacheservice.v1.ExplainResponse.rules:type_name -> cacheservice.v1.ExplainResponse.RulesEntry
-	81,  // 90: cacheservice.v1.ExplainResponse.entry:type_name -> cacheservice.v1.ExplainedEntry
-	83,  // 91: cacheservice.v1.ExplainResponse.miss:type_name -> cacheservice.v1.ExplainedMiss
-	82,  // 92: cacheservice.v1.ExplainResponse.loads:type_name -> cacheservice.v1.ExplainedLoads
-	12,  // 93: cacheservice.v1.CacheService.Get:input_type -> cacheservice.v1.GetRequest
-	14,  // 94: cacheservice.v1.CacheService.Set:input_type -> cacheservice.v1.SetRequest
-	23,  // 95: cacheservice.v1.CacheService.Delete:input_type -> cacheservice.v1.DeleteRequest
-	25,  // 96: cacheservice.v1.CacheService.Touch:input_type -> cacheservice.v1.TouchRequest
-	27,  // 97: cacheservice.v1.CacheService.Increment:input_type -> cacheservice.v1.IncrementRequest
-	29,  // 98: cacheservice.v1.CacheService.RateLimit:input_type -> cacheservice.v1.RateLimitRequest
-	31,  // 99: cacheservice.v1.CacheService.BatchGet:input_type -> cacheservice.v1.BatchGetRequest
-	34,  // 100: cacheservice.v1.CacheService.BatchSet:input_type -> cacheservice.v1.BatchSetRequest
-	37,  // 101: cacheservice.v1.CacheService.BatchDelete:input_type -> cacheservice.v1.BatchDeleteRequest
-	48,  // 102: cacheservice.v1.CacheService.Exchange:input_type -> cacheservice.v1.ExchangeRequest
-	17,  // 103: cacheservice.v1.CacheService.ReleaseLease:input_type -> cacheservice.v1.ReleaseLeaseRequest
-	21,  // 104: cacheservice.v1.CacheService.RenewLeases:input_type -> cacheservice.v1.RenewLeasesRequest
-	63,  // 105: cacheservice.v1.CacheService.Watch:input_type -> cacheservice.v1.WatchRequest
-	68,  // 106: cacheservice.v1.CacheService.InvalidateTag:input_type -> cacheservice.v1.InvalidateTagRequest
-	70,  // 107: cacheservice.v1.CacheService.InvalidatePrefix:input_type -> cacheservice.v1.InvalidatePrefixRequest
-	72,  // 108: cacheservice.v1.CacheService.Scan:input_type -> cacheservice.v1.ScanRequest
-	76,  // 109: cacheservice.v1.CacheService.Export:input_type -> cacheservice.v1.ExportRequest
-	79,  // 110: cacheservice.v1.CacheService.Explain:input_type -> cacheservice.v1.ExplainRequest
-	13,  // 111: cacheservice.v1.CacheService.Get:output_type -> cacheservice.v1.GetResponse
-	16,  // 112: cacheservice.v1.CacheService.Set:output_type -> cacheservice.v1.SetResponse
-	24,  // 113: cacheservice.v1.CacheService.Delete:output_type -> cacheservice.v1.DeleteResponse
-	26,  // 114: cacheservice.v1.CacheService.Touch:output_type -> cacheservice.v1.TouchResponse
-	28,  // 115: cacheservice.v1.CacheService.Increment:output_type -> cacheservice.v1.IncrementResponse
-	30,  // 116: cacheservice.v1.CacheService.RateLimit:output_type -> cacheservice.v1.RateLimitResponse
-	33,  // 117: cacheservice.v1.CacheService.BatchGet:output_type -> cacheservice.v1.BatchGetResponse
-	36,  // 118: cacheservice.v1.CacheService.BatchSet:output_type -> cacheservice.v1.BatchSetResponse
-	39,  // 119: cacheservice.v1.CacheService.BatchDelete:output_type -> cacheservice.v1.BatchDeleteResponse
-	59,  // 120: cacheservice.v1.CacheService.Exchange:output_type -> cacheservice.v1.ExchangeResponse
-	19,  // 121: cacheservice.v1.CacheService.ReleaseLease:output_type -> cacheservice.v1.ReleaseLeaseResponse
-	22,  // 122: cacheservice.v1.CacheService.RenewLeases:output_type -> cacheservice.v1.RenewLeasesResponse
-	67,  // 123: cacheservice.v1.CacheService.Watch:output_type -> cacheservice.v1.WatchResponse
-	69,  // 124: cacheservice.v1.CacheService.InvalidateTag:output_type -> cacheservice.v1.InvalidateTagResponse
-	71,  // 125: cacheservice.v1.CacheService.InvalidatePrefix:output_type -> cacheservice.v1.InvalidatePrefixResponse
-	74,  // 126: cacheservice.v1.CacheService.Scan:output_type -> cacheservice.v1.ScanResponse
-	78,  // 127: cacheservice.v1.CacheService.Export:output_type -> cacheservice.v1.ExportResponse
-	80,  // 128: cacheservice.v1.CacheService.Explain:output_type -> cacheservice.v1.ExplainResponse
-	111, // [111:129] is the sub-list for method output_type
-	93,  // [93:111] is the sub-list for method input_type
-	93,  // [93:93] is the sub-list for extension type_name
-	93,  // [93:93] is the sub-list for extension extendee
-	0,   // [0:93] is the sub-list for field type_name
+	62,  // 78: cacheservice.v1.ExchangeResponse.changes:type_name -> cacheservice.v1.Changes
+	84,  // 79: cacheservice.v1.TrackResponse.strict_namespaces:type_name -> cacheservice.v1.TrackResponse.StrictNamespacesEntry
+	64,  // 80: cacheservice.v1.WatchResponse.invalidation:type_name -> cacheservice.v1.Invalidation
+	65,  // 81: cacheservice.v1.WatchResponse.heartbeat:type_name -> cacheservice.v1.Heartbeat
+	66,  // 82: cacheservice.v1.WatchResponse.gap:type_name -> cacheservice.v1.Gap
+	85,  // 83: cacheservice.v1.WatchResponse.strict_namespaces:type_name -> cacheservice.v1.WatchResponse.StrictNamespacesEntry
+	75,  // 84: cacheservice.v1.EntryInfo.piece:type_name -> cacheservice.v1.Piece
+	73,  // 85: cacheservice.v1.ScanResponse.entries:type_name -> cacheservice.v1.EntryInfo
+	77,  // 86: cacheservice.v1.ExportResponse.columns:type_name -> cacheservice.v1.ExportColumn
+	75,  // 87: cacheservice.v1.ExportResponse.piece:type_name -> cacheservice.v1.Piece
+	86,  // 88: cacheservice.v1.ExplainResponse.rules:type_name -> cacheservice.v1.ExplainResponse.RulesEntry
+	81,  // 89: cacheservice.v1.ExplainResponse.entry:type_name -> cacheservice.v1.ExplainedEntry
+	83,  // 90: cacheservice.v1.ExplainResponse.miss:type_name -> cacheservice.v1.ExplainedMiss
+	82,  // 91: cacheservice.v1.ExplainResponse.loads:type_name -> cacheservice.v1.ExplainedLoads
+	12,  // 92: cacheservice.v1.CacheService.Get:input_type -> cacheservice.v1.GetRequest
+	14,  // 93: cacheservice.v1.CacheService.Set:input_type -> cacheservice.v1.SetRequest
+	23,  // 94: cacheservice.v1.CacheService.Delete:input_type -> cacheservice.v1.DeleteRequest
+	25,  // 95: cacheservice.v1.CacheService.Touch:input_type -> cacheservice.v1.TouchRequest
+	27,  // 96: cacheservice.v1.CacheService.Increment:input_type -> cacheservice.v1.IncrementRequest
+	29,  // 97: cacheservice.v1.CacheService.RateLimit:input_type -> cacheservice.v1.RateLimitRequest
+	31,  // 98: cacheservice.v1.CacheService.BatchGet:input_type -> cacheservice.v1.BatchGetRequest
+	34,  // 99: cacheservice.v1.CacheService.BatchSet:input_type -> cacheservice.v1.BatchSetRequest
+	37,  // 100: cacheservice.v1.CacheService.BatchDelete:input_type -> cacheservice.v1.BatchDeleteRequest
+	48,  // 101: cacheservice.v1.CacheService.Exchange:input_type -> cacheservice.v1.ExchangeRequest
+	17,  // 102: cacheservice.v1.CacheService.ReleaseLease:input_type -> cacheservice.v1.ReleaseLeaseRequest
+	21,  // 103: cacheservice.v1.CacheService.RenewLeases:input_type -> cacheservice.v1.RenewLeasesRequest
+	63,  // 104: cacheservice.v1.CacheService.Watch:input_type -> cacheservice.v1.WatchRequest
+	68,  // 105: cacheservice.v1.CacheService.InvalidateTag:input_type -> cacheservice.v1.InvalidateTagRequest
+	70,  // 106: cacheservice.v1.CacheService.InvalidatePrefix:input_type -> cacheservice.v1.InvalidatePrefixRequest
+	72,  // 107: cacheservice.v1.CacheService.Scan:input_type -> cacheservice.v1.ScanRequest
+	76,  // 108: cacheservice.v1.CacheService.Export:input_type -> cacheservice.v1.ExportRequest
+	79,  // 109: cacheservice.v1.CacheService.Explain:input_type -> cacheservice.v1.ExplainRequest
+	13,  // 110: cacheservice.v1.CacheService.Get:output_type -> cacheservice.v1.GetResponse
+	16,  // 111: cacheservice.v1.CacheService.Set:output_type -> cacheservice.v1.SetResponse
+	24,  // 112: cacheservice.v1.CacheService.Delete:output_type -> cacheservice.v1.DeleteResponse
+	26,  // 113: cacheservice.v1.CacheService.Touch:output_type -> cacheservice.v1.TouchResponse
+	28,  // 114: cacheservice.v1.CacheService.Increment:output_type -> cacheservice.v1.IncrementResponse
+	30,  // 115: cacheservice.v1.CacheService.RateLimit:output_type -> cacheservice.v1.RateLimitResponse
+	33,  // 116: cacheservice.v1.CacheService.BatchGet:output_type -> cacheservice.v1.BatchGetResponse
+	36,  // 117: cacheservice.v1.CacheService.BatchSet:output_type -> cacheservice.v1.BatchSetResponse
+	39,  // 118: cacheservice.v1.CacheService.BatchDelete:output_type -> cacheservice.v1.BatchDeleteResponse
+	59,  // 119: cacheservice.v1.CacheService.Exchange:output_type -> cacheservice.v1.ExchangeResponse
+	19,  // 120: cacheservice.v1.CacheService.ReleaseLease:output_type -> cacheservice.v1.ReleaseLeaseResponse
+	22,  // 121: cacheservice.v1.CacheService.RenewLeases:output_type -> cacheservice.v1.RenewLeasesResponse
+	67,  // 122: cacheservice.v1.CacheService.Watch:output_type -> cacheservice.v1.WatchResponse
+	69,  // 123: cacheservice.v1.CacheService.InvalidateTag:output_type -> cacheservice.v1.InvalidateTagResponse
+	71,  // 124: cacheservice.v1.CacheService.InvalidatePrefix:output_type -> cacheservice.v1.InvalidatePrefixResponse
+	74,  // 125: cacheservice.v1.CacheService.Scan:output_type -> cacheservice.v1.ScanResponse
+	78,  // 126: cacheservice.v1.CacheService.Export:output_type -> cacheservice.v1.ExportResponse
+	80,  // 127: cacheservice.v1.CacheService.Explain:output_type -> cacheservice.v1.ExplainResponse
+	110, // [110:128] is the sub-list for method output_type
+	92,  // [92:110] is the sub-list for method input_type
+	92,  // [92:92] is the sub-list for extension type_name
+	92,  // [92:92] is the sub-list for extension extendee
+	0,   // [0:92] is the sub-list for field type_name
 }
 
 func init() { file_cacheservice_v1_cache_proto_init() }

@@ -119,7 +119,6 @@ type CacheServiceClient interface {
 	// stops reading at 64 batches in flight, or 1 MiB of unread responses. The stream ends with OK when the node
 	// drains: batches without a response were not executed.
 	//
-	// With the header `cacheservice-dictionaries: zstd`, the caller decompresses values itself; see Dictionary.
 	// tests/e2e/go_client/main.go has an example in Go.
 	Exchange(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[ExchangeRequest, ExchangeResponse], error)
 	// Releases a key's lease, because its value could not be loaded or is no longer needed. Idempotent.
@@ -397,7 +396,6 @@ type CacheServiceServer interface {
 	// stops reading at 64 batches in flight, or 1 MiB of unread responses. The stream ends with OK when the node
 	// drains: batches without a response were not executed.
 	//
-	// With the header `cacheservice-dictionaries: zstd`, the caller decompresses values itself; see Dictionary.
 	// tests/e2e/go_client/main.go has an example in Go.
 	Exchange(grpc.BidiStreamingServer[ExchangeRequest, ExchangeResponse]) error
 	// Releases a key's lease, because its value could not be loaded or is no longer needed. Idempotent.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cacheservice.node.operations import Delete, Set
+from cacheservice.node.operations import Set
 from cacheservice.node.shard import writing
 from cacheservice.node.shard.compression import train_inline
 from cacheservice.server.app import NodeServer
@@ -44,13 +44,3 @@ class Compressing:
 
     def stop_training(self) -> None:
         self.compression._run_training = lambda _training, _then: None
-
-    def forget(self, entries: dict[str, bytes]) -> None:
-        """Deletes the entries of a namespace, and has their dictionaries dropped."""
-        for key in list(entries):
-            writing.apply(self.shard, Delete(key))
-        self.compression._trainers.clear()
-        self.compression._needs_sweep = True
-        while self.compression.maintain():
-            pass
-        assert not self.compression.dictionaries

@@ -165,8 +165,8 @@ def test_only_callers_that_ask_for_it_verify() -> None:
     for key in ("a", "b", "c"):
         service.do(Set(key, b"1"))
     assert service.read().lease is None
-    assert reading.get_value(service.shard, "a", TO_LOAD, False) == b"1"
-    lone = reading.get_value(service.shard, "a", TO_LOAD | VERIFIES, False)
+    assert reading.get_value(service.shard, "a", TO_LOAD) == b"1"
+    lone = reading.get_value(service.shard, "a", TO_LOAD | VERIFIES)
     assert isinstance(lone, Reads)
     batch = reading.get_many(service.shard, ["missing", "b", "b", "c"], lease=TO_LOAD | VERIFIES)
     assert {row: lease.verify for row, lease in batch.leases.items()} == {0: False, 1: True, 3: True}

@@ -14,7 +14,7 @@ from cacheservice.node.shard.compression import MAX_NAMESPACES, TrainingJob
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.persistence.snapshot import capture
 from cacheservice.store import Dictionary
-from cacheservice.wire.compressed import MAX_DICTIONARIES
+from cacheservice.store.compressed import MAX_DICTIONARIES
 from tests.effort import examples
 from tests.unit.node.shard.compressing import Fixture, after_training, dictionary_of, record
 from tests.unit.store.books import check_books

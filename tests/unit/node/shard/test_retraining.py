@@ -17,7 +17,7 @@ from cacheservice.node.shard.compression import (
 )
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.store import Dictionary, train
-from cacheservice.wire.compressed import MAX_DICTIONARIES
+from cacheservice.store.compressed import MAX_DICTIONARIES
 from tests.unit.node.shard.compressing import Fixture, after_training, dictionary_of, record
 from tests.unit.store.books import check_books
 

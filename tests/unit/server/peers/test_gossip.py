@@ -144,7 +144,7 @@ async def test_nodes_whose_versions_are_too_far_apart_refuse_each_other(
     later = peer_pb2.GossipRequest(
         cluster_id="cacheservice",
         sender=gossip_codec.member_to_proto(
-            Member("n3", "127.0.0.1:1", version="9.0", virtual_nodes=256, protocol=9)
+            Member("n3", "127.0.0.1:1", version="9.0", virtual_nodes=256, protocol=PROTOCOL)
         ),
         oldest_protocol=PROTOCOL,
     )

@@ -20,6 +20,7 @@ async def first_message(inserts: list[bytes]) -> PeerServiceExchangeRequest:
     """Queues a patch for each insert, opens the stream, and returns the first message on it."""
     sent: asyncio.Queue[bytes] = asyncio.Queue()
     stream = SimpleNamespace(is_blocked=False, send=lambda message, _is_alone: sent.put_nowait(message))
+    stream.send_parts = lambda parts: sent.put_nowait(b"".join(parts))
     call: Any = SimpleNamespace(stream=stream, clock=ServerClock())
     batcher, route = RequestBatcher(lambda: None), Route(PeerHeaders("cluster", "n1"), "n2", 1, "")
     head = pack(Entry(b"", 2, created=1, collection=True))

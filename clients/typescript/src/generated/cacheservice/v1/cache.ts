@@ -431,7 +431,6 @@ export interface GetResultColumns {
   fromReplica: boolean[];
   leases: LeaseAt[];
   loadFailures: LoadFailureAt[];
-  compressed: number[];
   tickets: TicketAt[];
   refreshMs: bigint[];
 }
@@ -504,7 +503,6 @@ export interface ExchangeResponse {
   track?: TrackResponse | undefined;
   errors: ExchangeError[];
   refused: Status | undefined;
-  dictionary: Dictionary | undefined;
   changes: Changes | undefined;
   clockMs: bigint;
 }
@@ -5108,7 +5106,6 @@ function createBaseGetResultColumns(): GetResultColumns {
     fromReplica: [],
     leases: [],
     loadFailures: [],
-    compressed: [],
     tickets: [],
     refreshMs: [],
   };
@@ -5158,13 +5155,6 @@ export const GetResultColumns: MessageFns<GetResultColumns> = {
     }
     for (const v of message.loadFailures) {
       LoadFailureAt.encode(v!, writer.uint32(58).fork()).join();
-    }
-    if (message.compressed.length !== 0) {
-      writer.uint32(82).fork();
-      for (const v of message.compressed) {
-        writer.uint32(v);
-      }
-      writer.join();
     }
     for (const v of message.tickets) {
       TicketAt.encode(v!, writer.uint32(90).fork()).join();
@@ -5291,24 +5281,6 @@ export const GetResultColumns: MessageFns<GetResultColumns> = {
             message.loadFailures.push(LoadFailureAt.decode(reader, reader.uint32()));
             continue;
           }
-          case 10: {
-            if (tag === 80) {
-              message.compressed.push(reader.uint32());
-
-              continue;
-            }
-
-            if (tag === 82) {
-              const end2 = reader.uint32() + reader.pos;
-              while (reader.pos < end2) {
-                message.compressed.push(reader.uint32());
-              }
-
-              continue;
-            }
-
-            break;
-          }
           case 11: {
             if (tag !== 90) {
               break;
@@ -5359,7 +5331,6 @@ export const GetResultColumns: MessageFns<GetResultColumns> = {
     message.fromReplica = object.fromReplica?.map((e) => e) || [];
     message.leases = object.leases?.map((e) => LeaseAt.fromPartial(e)) || [];
     message.loadFailures = object.loadFailures?.map((e) => LoadFailureAt.fromPartial(e)) || [];
-    message.compressed = object.compressed?.map((e) => e) || [];
     message.tickets = object.tickets?.map((e) => TicketAt.fromPartial(e)) || [];
     message.refreshMs = object.refreshMs?.map((e) => BigInt(e)) || [];
     return message;
@@ -6224,7 +6195,6 @@ function createBaseExchangeResponse(): ExchangeResponse {
     track: undefined,
     errors: [],
     refused: undefined,
-    dictionary: undefined,
     changes: undefined,
     clockMs: 0n,
   };
@@ -6267,9 +6237,6 @@ export const ExchangeResponse: MessageFns<ExchangeResponse> = {
     }
     if (message.refused !== undefined) {
       Status.encode(message.refused, writer.uint32(58).fork()).join();
-    }
-    if (message.dictionary !== undefined) {
-      Dictionary.encode(message.dictionary, writer.uint32(82).fork()).join();
     }
     if (message.changes !== undefined) {
       Changes.encode(message.changes, writer.uint32(106).fork()).join();
@@ -6376,14 +6343,6 @@ export const ExchangeResponse: MessageFns<ExchangeResponse> = {
             message.refused = Status.decode(reader, reader.uint32());
             continue;
           }
-          case 10: {
-            if (tag !== 82) {
-              break;
-            }
-
-            message.dictionary = Dictionary.decode(reader, reader.uint32());
-            continue;
-          }
           case 13: {
             if (tag !== 106) {
               break;
@@ -6440,9 +6399,6 @@ export const ExchangeResponse: MessageFns<ExchangeResponse> = {
     message.errors = object.errors?.map((e) => ExchangeError.fromPartial(e)) || [];
     message.refused = (object.refused !== undefined && object.refused !== null)
       ? Status.fromPartial(object.refused)
-      : undefined;
-    message.dictionary = (object.dictionary !== undefined && object.dictionary !== null)
-      ? Dictionary.fromPartial(object.dictionary)
       : undefined;
     message.changes = (object.changes !== undefined && object.changes !== null)
       ? Changes.fromPartial(object.changes)

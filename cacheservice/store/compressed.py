@@ -1,18 +1,22 @@
-"""Encoding of dictionary-compressed values, in a node's memory and on the network.
+"""Encoding of dictionary-compressed values, in a node's memory and between nodes.
 
 Each has its dictionary's number, its original size, and the blocks of a zstandard frame (RFC 8878). The
 frame's header follows from the size, and is left out.
-
-The zstandard package is optional for clients, so it is imported on first use.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from importlib import import_module
 from struct import Struct
 from struct import error as StructError  # noqa: N812
 from typing import Final
+
+from zstandard import (
+    ZstdCompressionDict,
+    ZstdCompressionParameters,
+    ZstdCompressor,
+    ZstdDecompressor,
+    ZstdError,
+)
 
 MAX_DICTIONARIES: Final = 64
 """Maximum number of dictionaries of a node, including earlier ones that entries still need."""
@@ -56,15 +60,6 @@ def decompressed_size(data: bytes, start: int = 0) -> int:
     return size
 
 
-def has_zstandard() -> bool:
-    """Whether zstandard is installed with a backend that supports batch operations."""
-    try:
-        features = set(getattr(import_module("zstandard"), "backend_features", ()))
-    except ImportError:
-        return False
-    return "multi_decompress_to_buffer" in features
-
-
 class Compressor:
     """Compresses values of 1 to MAX_COMPRESSIBLE_BYTES with a dictionary. Not thread-safe.
 
@@ -72,8 +67,6 @@ class Compressor:
     """
 
     def __init__(self, dictionary: bytes, number: int) -> None:
-        from zstandard import ZstdCompressionDict, ZstdCompressionParameters, ZstdCompressor
-
         parameters = ZstdCompressionParameters.from_level(
             _LEVEL,
             source_size=MAX_COMPRESSIBLE_BYTES,
@@ -103,15 +96,12 @@ class Compressor:
 class Decompressor:
     """Decompresses values that were compressed with one dictionary. Not thread-safe.
 
-    On malformed input, `decompress_checked` raises ValueError; the other methods may also raise struct.error
+    On malformed input, `decompress_checked` raises ValueError; `decompress` may also raise struct.error
     or ZstdError.
     """
 
     def __init__(self, dictionary: bytes) -> None:
-        from zstandard import ZstdCompressionDict, ZstdDecompressor, ZstdError
-
         self._decompressor = ZstdDecompressor(dict_data=ZstdCompressionDict(dictionary))
-        self._errors: tuple[type[Exception], ...] = StructError, ZstdError
 
     def decompress(self, data: bytes, start: int = 0) -> bytes:
         """Decompresses the value that begins at offset `start` of `data`."""
@@ -124,22 +114,11 @@ class Decompressor:
         """
         try:
             value = self._decompressor.decompress(_frame(data, 0), allow_extra_data=False)
-        except self._errors as error:
+        except (StructError, ZstdError) as error:
             raise ValueError(str(error)) from None
         if len(value) <= len(data):
             raise ValueError(f"a value of {len(value)} bytes must not be compressed to {len(data)}")
         return value
-
-    def decompress_all(self, values: Sequence[bytes]) -> list[bytes]:
-        """Decompresses one or more values, releasing the GIL only once.
-
-        Next to a CPU-bound thread, reacquiring the GIL takes 5 ms, which would be half a second for 100
-        values.
-        """
-        if len(values) == 1:
-            return [self.decompress(values[0])]
-        decompressed = self._decompressor.multi_decompress_to_buffer([_frame(value, 0) for value in values])
-        return [decompressed[index].tobytes() for index in range(len(values))]
 
 
 def _frame(data: bytes, start: int) -> bytes:

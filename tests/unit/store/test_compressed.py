@@ -1,4 +1,4 @@
-"""The form of compressed values, which nodes write and clients read."""
+"""The form of compressed values."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from zstandard import ZstdCompressionDict, ZstdDecompressor, ZstdError
 
 from cacheservice.store import Dictionary, Entry, is_compressed, pack, train, value_start
-from cacheservice.wire.compressed import MAX_COMPRESSIBLE_BYTES, Decompressor, decompressed_size
+from cacheservice.store.compressed import MAX_COMPRESSIBLE_BYTES, Decompressor, decompressed_size
 from tests.unit.node.shard.compressing import record
 
 DATA = train([record(number) for number in range(100)], None) or b""
@@ -32,7 +32,7 @@ def compressed(value: bytes) -> bytes:
 
 @given(st.lists(VALUES, min_size=1, max_size=5))
 def test_the_data_of_the_dictionary_is_all_that_it_takes_to_decompress(values: list[bytes]) -> None:
-    assert Decompressor(DATA).decompress_all(list(map(compressed, values))) == values
+    assert [Decompressor(DATA).decompress(compressed(value)) for value in values] == values
 
 
 def test_the_form_is_as_the_proto_file_says() -> None:
@@ -43,23 +43,19 @@ def test_the_form_is_as_the_proto_file_says() -> None:
     assert ZstdDecompressor(dict_data=ZstdCompressionDict(DATA)).decompress(frame) == value
 
 
-@pytest.mark.parametrize("count", [1, 2])
 @pytest.mark.parametrize("size", [0, 100, MAX_COMPRESSIBLE_BYTES, MAX_COMPRESSIBLE_BYTES + 1])
-def test_a_value_must_have_the_size_that_it_claims(size: int, count: int) -> None:
+def test_a_value_must_have_the_size_that_it_claims(size: int) -> None:
     data = b"\x07" + size.to_bytes(2, "big") + compressed(record(1) * 3)[3:]
     with pytest.raises((ValueError, ZstdError)):
-        Decompressor(DATA).decompress_all([data] * count)
+        Decompressor(DATA).decompress(data)
 
 
-@given(VALUES, st.integers(0, 60), st.binary(max_size=4), st.integers(0, 60), st.integers(1, 2))
-def test_a_damaged_value_stays_within_the_bound(
-    value: bytes, place: int, damage: bytes, lost: int, count: int
-) -> None:
+@given(VALUES, st.integers(0, 60), st.binary(max_size=4), st.integers(0, 60))
+def test_a_damaged_value_stays_within_the_bound(value: bytes, place: int, damage: bytes, lost: int) -> None:
     whole, decompressor = compressed(value), Decompressor(DATA)
     data = whole[:place] + damage + whole[place + lost :]
     with suppress(ValueError, struct.error, ZstdError):
-        for decompressed in decompressor.decompress_all([data] * count):
-            assert len(decompressed) == decompressed_size(data) <= MAX_COMPRESSIBLE_BYTES
+        assert len(decompressor.decompress(data)) == decompressed_size(data) <= MAX_COMPRESSIBLE_BYTES
     with suppress(ValueError):
         assert len(decompressor.decompress_checked(data)) == decompressed_size(data)
     assert decompressor.decompress(whole) == value
