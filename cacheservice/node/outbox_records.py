@@ -27,7 +27,7 @@ WARMING: Final = 5
 class OutboxRecord:
     """One change. It is never modified. `version`, `serial` and `known` have a meaning only in a cluster.
 
-    COMPARE, HOLD and TRIM requests reuse some fields for other numbers; see `region_messages.Action`.
+    COMPARE, HOLD and TRIM requests reuse some fields for other numbers; see `regions.messages.Action`.
     """
 
     __slots__ = ("kind", "known", "name", "over_ms", "path", "serial", "stamp", "version", "written")

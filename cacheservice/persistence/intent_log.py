@@ -140,8 +140,8 @@ class OutdatedEntries:
         """The keys that were left out because their last change had not reached the journal."""
         found, number = _read(folder), 0 if snapshot is None else number_of(snapshot)
         is_backup = snapshot is not None and folder.is_from_elsewhere(snapshot)
-        self._keeps_only_local = is_backup and bool(namespaces.region_modes())
-        """Other regions do not repeat the changes since a backup, and would pull its old entries."""
+        policies = namespaces.default, *namespaces.by_name.values()
+        self._skips_namespaces = is_backup and not all(each.restores_backups for each in policies)
         doubt, is_excused = _doubt(found, number, config, is_backup=is_backup)
         is_allowed = is_excused or config.restore_after_crash or (folder.is_new and found is None)
         is_final = folder.manifest.content.is_final and (found is None or found.is_closed)
@@ -163,9 +163,9 @@ class OutdatedEntries:
         )
         for block in blocks:
             current = self.filter(block)
-            if self._keeps_only_local and block.kind in (ENTRIES, REPLACED, PARTS):
-                local = [row for row in current.rows if not self._namespaces.of(row[0]).regions]
-                current = current._replace(rows=local)
+            if self._skips_namespaces and block.kind in (ENTRIES, REPLACED, PARTS):
+                kept = [row for row in current.rows if self._namespaces.of(row[0]).restores_backups]
+                current = current._replace(rows=kept)
             left_out.add(CHANGED, 0 if block.kind == PARTS else len(block.rows) - len(current.rows))
             yield current
 

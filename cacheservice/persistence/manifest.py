@@ -41,7 +41,7 @@ class Manifest(BaseModel):
     is_final: bool = False
     """Whether that snapshot was taken after all nodes had stopped accepting writes."""
     is_outbox_empty: bool = False
-    """With `is_final`: whether the other regions had acknowledged all changes that the node knew."""
+    """With `is_final`: `ClusterObserver.is_empty` when the node stopped."""
     durable: dict[str, bool] = {}
     """Whether writes wait for the journal, by namespace; "" stands for all other keys."""
     modes: dict[str, tuple[JournalMode, bool]] = {}

@@ -317,8 +317,7 @@ class Restorer:
         except OSError as error:
             raise startup_error({"its folder": reason_of(error)}) from None
         await self._open_intent_log(node.shard, folder.intents_path)
-        if node.regions is not None:
-            node.regions.was_empty = manifest.is_final and manifest.is_outbox_empty
+        node.observer.restarted(was_empty=manifest.is_final and manifest.is_outbox_empty)
         restored = restored if is_restored else min(self.snapshot_ms, INCOMPLETE)
         await recovery.finish(Recovered(restored, has_gap, self._uncertain_ms), self._wait_seconds * 1_000)
         if manifest.is_final:  # The first vote clears it too, but writes do not wait for a slow disk.

@@ -385,8 +385,7 @@ class Snapshots:
                 stop = self._stop = ClusterStop(node)
                 await self._write_or_log(node)
                 if self.stats.written > written and stop.observe(node.ownership.configuration):
-                    is_empty = node.regions is None or node.regions.is_empty
-                    manifest.stage(is_final=True, is_outbox_empty=is_empty)
+                    manifest.stage(is_final=True, is_outbox_empty=node.observer.is_empty)
                     with suppress(OSError):
                         await asyncio.wrap_future(self._voting.submit(manifest.sync))
         except TimeoutError:

@@ -5,16 +5,14 @@ from __future__ import annotations
 import logging
 import ssl
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 
-from cacheservice.keys import FOLLOWER_NAMESPACE
 from cacheservice.node.node import NodeConfig
-from cacheservice.node.region_messages import RegionsConfig
-from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces, RegionMode
+from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.persistence.config import PersistenceConfig
 from cacheservice.server.auth.access import Access
 from cacheservice.server.auth.rules import AccessFile
 from cacheservice.server.config import Settings
+from cacheservice.server.regions.settings import with_modes
 from cacheservice.server.services import FOR_NODES, FOR_OPERATORS, FOR_REGIONS, OPEN_TO_ALL
 from cacheservice.store import PartitionedStore, Store
 
@@ -42,16 +40,6 @@ def access_of(settings: Settings, own_names: Callable[[], Sequence[str]]) -> Acc
 
 
 def node_config(settings: Settings) -> NodeConfig:
-    copies = max(2, settings.replication_factor)
-    queue_bytes = int(settings.region_queue_bytes / (copies + 0.5))
-    regions = RegionsConfig(
-        settings.region,
-        tuple(sorted(settings.regions)),
-        queue_bytes,
-        int(settings.region_warm_bytes_per_second),
-        lingering_bytes=queue_bytes // 2,
-        backup_bytes=queue_bytes * (copies - 1),
-    )
     return NodeConfig(
         settings.node_id,
         settings.min_members,
@@ -59,7 +47,6 @@ def node_config(settings: Settings) -> NodeConfig:
         forward_timeout_ms=round(settings.forward_timeout_seconds * 1_000),
         handoff_bytes_per_second=settings.handoff_rate,
         max_lease_waiters=settings.max_in_flight // 2,
-        regions=regions if regions.peers else None,
         buffer_bytes=settings.buffer_bytes,
     )
 
@@ -105,10 +92,7 @@ def _store(max_bytes: int, policy: str) -> Store:
 
 def namespaces_of(settings: Settings) -> Namespaces:
     default, by_name = _policy(settings, ""), {name: _policy(settings, name) for name in settings.namespaces}
-    if settings.regions_default != "local":
-        follower = by_name.get(FOLLOWER_NAMESPACE, NamespacePolicy(is_noeviction=not default.evicts))
-        by_name[FOLLOWER_NAMESPACE] = replace(follower, regions=RegionMode.LOCAL)
-    return Namespaces(default, by_name)
+    return with_modes(Namespaces(default, by_name), settings)
 
 
 def log_strict_requirements(settings: Settings) -> None:
@@ -121,17 +105,6 @@ def log_strict_requirements(settings: Settings) -> None:
     )
     if settings.data_dir is None:
         _log.warning("strict consistency (%s) needs a data_dir to survive the loss of a majority", names)
-
-
-def log_inherited_regions(settings: Settings) -> None:
-    """Warns if a namespace that asks for durability inherits a setting that exports its keys."""
-    for name, own in settings.namespaces.items():
-        is_inherited = "regions" not in own.model_fields_set and settings.regions_default != "local"
-        if is_inherited and own.journal != "none":
-            _log.warning(
-                "the journaled namespace %s inherits regions = %r; set it there, to 'local' for none",
-                *(name, settings.regions_default),
-            )
 
 
 def _policy(node: Settings, namespace: str) -> NamespacePolicy:
@@ -147,7 +120,6 @@ def _policy(node: Settings, namespace: str) -> NamespacePolicy:
         absent_ttl_ms=_milliseconds(settings.absent_ttl_seconds),
         early_refresh=settings.early_refresh,
         load_wait_ms=_milliseconds(settings.redis_load_wait_seconds),
-        nx_is_fill=settings.redis_nx_is_fill,
         settle_ms=_milliseconds(settings.settle_seconds),
         lease_ms=round(settings.lease_seconds * 1_000),
         retry_ms=round(settings.retry_seconds * 1_000),
@@ -161,7 +133,6 @@ def _policy(node: Settings, namespace: str) -> NamespacePolicy:
         is_compressed=settings.compression == "dictionary",
         is_strict=is_strict,
         is_noeviction=settings.policy == "noeviction",
-        regions=RegionMode[settings.regions.upper()],
     )
 
 

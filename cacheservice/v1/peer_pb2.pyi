@@ -2558,7 +2558,7 @@ Global___MemberRegionRequest: _TypeAlias = MemberRegionRequest  # noqa: Y015
 
 @_typing.final
 class RegionRequest(_message.Message):
-    """A request of replication between regions; see cacheservice/node/region_messages.py."""
+    """A request of replication between regions; see cacheservice/node/regions/messages.py."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -12,8 +12,9 @@ from cacheservice.errors import INVALIDATION_KEY, REFUSED, NoOwnerReachable, Res
 from cacheservice.node.cluster.flushes import MAX_FLUSHES
 from cacheservice.node.invalidation import flusher
 from cacheservice.node.operations import TO_LOAD, Get, Increment, Set, Touch
-from cacheservice.node.region_messages import RegionsConfig
-from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces, RegionMode
+from cacheservice.node.regions.messages import RegionsConfig
+from cacheservice.node.regions.modes import RegionMode, with_mode
+from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.shard.tombstones import RANGE_TOMBSTONE_MS, RangeKind, RangeTombstone
 from tests.simulation.pages import KEYS, hits, write
 from tests.simulation.regions.history import History
@@ -356,7 +357,7 @@ def simulate_regions(story: Callable[[Region, Region], Awaitable[None]]) -> None
     """Tells the story in two regions that copy KEYS, and have each written them with the tag "t"."""
 
     async def once() -> None:
-        namespaces = Namespaces(by_name={"page": NamespacePolicy(regions=RegionMode.COPY)})
+        namespaces = Namespaces(by_name={"page": with_mode(NamespacePolicy(), RegionMode.COPY)})
         regions: dict[str, Region] = {}
         for seed, (name, peer) in enumerate((("eu", "us"), ("us", "eu"))):
             config = RegionsConfig(name, (peer,), 1 << 20, lingering_bytes=1 << 20, backup_bytes=1 << 20)

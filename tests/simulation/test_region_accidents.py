@@ -9,8 +9,9 @@ from itertools import count, permutations
 import pytest
 
 from cacheservice.node.operations import Set, Touch
-from cacheservice.node.region_messages import RegionsConfig
-from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces, RegionMode
+from cacheservice.node.regions.messages import RegionsConfig
+from cacheservice.node.regions.modes import RegionMode, with_mode
+from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from tests.simulation.pages import KEYS, hits, write
 from tests.simulation.regions.history import History
 from tests.simulation.regions.region import Region
@@ -27,7 +28,7 @@ async def keep_writing(host: SimNode) -> None:
 
 
 async def in_two_regions(mode: RegionMode, story: Callable[[Region, Region], Awaitable[None]]) -> None:
-    namespaces = Namespaces(by_name={"page": NamespacePolicy(regions=mode)})
+    namespaces = Namespaces(by_name={"page": with_mode(NamespacePolicy(), mode)})
     regions: dict[str, Region] = {}
     for seed, (name, peer, size) in enumerate((("eu", "us", 3), ("us", "eu", 1))):
         config = RegionsConfig(name, (peer,), 1 << 20, lingering_bytes=1 << 20, backup_bytes=1 << 20)

@@ -206,7 +206,7 @@ class Invalidations:
     def invalidate_here(
         self, kind: RangeKind, patterns: list[str], timeout_ms: int, over_ms: int = 0
     ) -> Coroutine[Any, Any, InvalidationResult]:
-        """Like `invalidate`, but only in this region: the observer does not learn of it."""
+        """Like `invalidate`, but the observer does not learn of it."""
         asked = Invalidation(kind, patterns, timeout_ms, self._clock.now_ms() + timeout_ms)
         return self._flush(asked, over_ms) if over_ms else self._invalidate(asked)
 
@@ -237,7 +237,7 @@ class Invalidations:
         return result
 
     def _account_for(self, kind: RangeKind, pattern: str) -> str:
-        """Returns the account for a gradual flush. Another region does not tell who has asked for one."""
+        """Returns the account for a gradual flush. An observer does not tell who has asked for one."""
         is_local = kind is plain_kind(kind)
         return self._shard.account() if is_local else self._shard.budgets.accounts.of(pattern)
 

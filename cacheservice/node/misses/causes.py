@@ -22,7 +22,7 @@ from cacheservice.node.operations import DeleteCause
 from cacheservice.node.shard.colocation import Colocation
 from cacheservice.node.shard.observer import Deleter, ShardObserver
 from cacheservice.node.shard.stats.traffic import CALLER, MAX_NAME_LENGTH
-from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone, plain_kind
+from cacheservice.node.shard.tombstones import OPT_IN_KINDS, RangeKind, RangeTombstone, plain_kind
 from cacheservice.store import (
     PartitionedStore,
     Store,
@@ -62,14 +62,6 @@ _NOTED: Final = (
     MissCause.INVALIDATED_TAG,
     MissCause.INVALIDATED_PREFIX,
     MissCause.INVALIDATED_FOLLOWER,
-)
-_FROM_REGIONS: Final = (
-    RangeKind.SHARED_TAG,
-    RangeKind.SHARED_PREFIX,
-    RangeKind.UNCOPIED,
-    RangeKind.SHARED_DATABASE_0,
-    RangeKind.FLUSHED_SHARED_TAG,
-    RangeKind.FLUSHED_SHARED_PREFIX,
 )
 
 
@@ -181,7 +173,7 @@ class MissCauses(ShardObserver):
         self.removals.put(key, MissCause[cause.name], self._clock.now_ms())
 
     def invalidated(self, key: str, tombstone: RangeTombstone) -> None:
-        if tombstone.kind in _FROM_REGIONS:
+        if tombstone.kind in OPT_IN_KINDS:
             self.removals.put(key, MissCause.INVALIDATED_REGION, self._clock.now_ms())
         else:
             is_tag = plain_kind(tombstone.kind) is RangeKind.TAG

@@ -14,4 +14,6 @@ A write passes these modules in turn:
     outbox_replication   tells the replicas at the origin to drop their copies
 
 Tags, prefixes and gaps pass through `invalidations`. `comparison` and `warming` repair a gap.
+
+The core does not import this package. `Regions` observes a node, and `modes` adapts the namespaces' policies.
 """

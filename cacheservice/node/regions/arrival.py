@@ -18,10 +18,10 @@ from cacheservice.errors import CollectionTooLarge, InvalidArgument, ResourceExh
 from cacheservice.node.collections.checks import check_stored
 from cacheservice.node.operations import Change
 from cacheservice.node.outbox_records import REMOVAL, VALUE, OutboxRecord
-from cacheservice.node.region_messages import TIMEOUT_MS
+from cacheservice.node.regions.messages import TIMEOUT_MS
+from cacheservice.node.regions.modes import RegionMode, mode_of
 from cacheservice.node.regions.outbox.outbox import PENDING, Outbox, Peer, Slot
 from cacheservice.node.shard import merging, room
-from cacheservice.node.shard.namespaces import RegionMode
 from cacheservice.node.shard.observer import Deleter
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import Packed, is_collection, pack, tags_of, unpack, value_of
@@ -79,7 +79,7 @@ class Arrival:
         mismatched = 0
         for position, record in enumerate(records):
             self._position = position
-            mode = self._shard.namespaces.of(record.name).regions
+            mode = mode_of(self._shard.namespaces, record.name)
             if mode is not RegionMode.COPY:
                 mismatched += mode is RegionMode.LOCAL or record.kind == VALUE
                 if mode is RegionMode.INVALIDATE and not is_fill:

@@ -8,7 +8,7 @@ from typing import Final
 from cacheservice.node.collections.stored import summary_start
 from cacheservice.node.operations import Change
 from cacheservice.node.outbox_records import TAG, VALUE, OutboxRecord
-from cacheservice.node.region_messages import BATCH_BYTES, BATCH_RECORDS
+from cacheservice.node.regions.messages import BATCH_BYTES, BATCH_RECORDS
 from cacheservice.node.regions.outbox.outbox import PENDING, Outbox, Peer, Queue, Slot
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import Packed, source_version_of, split_value, tags_of, unpack, version_of

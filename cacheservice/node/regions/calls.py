@@ -9,8 +9,8 @@ from dataclasses import replace
 from cacheservice.clock import Clock
 from cacheservice.errors import CacheServiceError
 from cacheservice.node.cluster.ownership import Ownership
-from cacheservice.node.cluster.transport import PeerUnreachable, Transport
-from cacheservice.node.region_messages import TIMEOUT_MS, RegionTransport, Request, Response
+from cacheservice.node.cluster.transport import PeerUnreachable
+from cacheservice.node.regions.messages import TIMEOUT_MS, MemberTransport, RegionTransport, Request, Response
 from cacheservice.node.regions.outbox.outbox import Peer
 from cacheservice.node.regions.parts import Part, by_primary
 from cacheservice.util.remote_clock import MAX_DRIFT
@@ -28,7 +28,7 @@ class Members:
         self,
         node_id: str,
         ownership: Ownership,
-        transport: Transport,
+        transport: MemberTransport,
         handle: Callable[[str, Request, int, int], Awaitable[Response]],
     ) -> None:
         """`handle` is `Regions.handle_member`."""

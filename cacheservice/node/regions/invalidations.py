@@ -29,9 +29,10 @@ from cacheservice.node.cluster.peers import attempt_ms
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.invalidation.coordination import Invalidations
 from cacheservice.node.outbox_records import GAP, PREFIX, TAG, OutboxRecord
-from cacheservice.node.region_messages import Action, Request
 from cacheservice.node.regions.arrival import is_repetition
 from cacheservice.node.regions.calls import MEMBER_TIMEOUT_MS, Members
+from cacheservice.node.regions.messages import Action, Request
+from cacheservice.node.regions.modes import modes_in
 from cacheservice.node.regions.outbox.outbox import Outbox
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import FLUSHED_KINDS, InvalidationResult, RangeKind, RangeTombstone
@@ -150,7 +151,7 @@ class RegionInvalidations:
                 patterns.setdefault((kind, record.over_ms if kind in FLUSHED_KINDS else 0), []).append(
                     record.name
                 )
-            elif record.kind == PREFIX and self._shard.namespaces.region_modes(record.name):
+            elif record.kind == PREFIX and modes_in(self._shard.namespaces, record.name):
                 patterns.setdefault((RangeKind.SHARED_PREFIX, record.over_ms), []).append(record.name)
 
         async def remove(kind: RangeKind, over_ms: int, names: list[str]) -> None:

@@ -17,12 +17,12 @@ from cacheservice.node.outbox_records import GAP, REMOVAL, TAG, VALUE, OutboxRec
 from cacheservice.node.primary import Primary
 from cacheservice.node.rebalancing.plan import batches
 from cacheservice.node.rebalancing.steps import Steps
-from cacheservice.node.region_messages import BATCH_RECORDS, TIMEOUT_MS, Action, Request
 from cacheservice.node.regions.calls import MEMBER_TIMEOUT_MS, RETRY_SECONDS, Members
+from cacheservice.node.regions.messages import BATCH_RECORDS, TIMEOUT_MS, Action, Request
+from cacheservice.node.regions.modes import RegionMode, mode_of, modes_in
 from cacheservice.node.regions.outbox.backups import Backups
 from cacheservice.node.regions.outbox.outbox import Outbox, Slot
 from cacheservice.node.shard import merging
-from cacheservice.node.shard.namespaces import RegionMode
 from cacheservice.node.shard.observer import Deleter
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tasks import resolve
@@ -148,7 +148,7 @@ class OutboxReplication:
         """
         placed = self._ownership.configuration.volatile
         holders = map(placed.in_sync, shared_ring(placed.ring).owner_lists(placed.copies))
-        return bool(self._shard.namespaces.region_modes()) and any(
+        return bool(modes_in(self._shard.namespaces)) and any(
             not in_sync or (is_restored and self._members.node_id in in_sync) for in_sync in holders
         )
 
@@ -185,7 +185,7 @@ class OutboxReplication:
         if is_undone := self._is_undone(record):
             record = _with_version(record, shard.next_version())
             shard.remove(record.name, record.version, Deleter.REGION)
-        lingers = shard.namespaces.of(record.name).regions is RegionMode.COPY
+        lingers = mode_of(shard.namespaces, record.name) is RegionMode.COPY
         own = record.reissued(shard.version_above(record.stamp), record.known)
         slot = outbox.add(own, self._clock.now_ms(), lingers)
         if is_undone or outbox.is_pending(slot):

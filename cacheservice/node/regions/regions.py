@@ -8,39 +8,36 @@ from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import replace
 from typing import Any
 
-from cacheservice.clock import Clock
 from cacheservice.errors import InvalidArgument, NotReady
-from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.configuration import FINAL, Configuration
-from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import RequestBudget
-from cacheservice.node.cluster.transport import PeerUnreachable, Transport
-from cacheservice.node.invalidation.coordination import Invalidations
+from cacheservice.node.cluster.transport import PeerUnreachable
+from cacheservice.node.node import Node
 from cacheservice.node.observer import ClusterObserver
 from cacheservice.node.operations import Change
 from cacheservice.node.outbox_records import GAP, TAG, WARMING, OutboxRecord
-from cacheservice.node.primary import Primary
-from cacheservice.node.region_messages import (
+from cacheservice.node.regions.arrival import Arrival, removal
+from cacheservice.node.regions.authority import Authority
+from cacheservice.node.regions.calls import Link, Members
+from cacheservice.node.regions.comparison import Comparison, differs
+from cacheservice.node.regions.invalidations import RegionInvalidations
+from cacheservice.node.regions.messages import (
     BATCH_RECORDS,
     TIMEOUT_MS,
     Action,
+    MemberTransport,
     PeerStatus,
     RegionsConfig,
     RegionTransport,
     Request,
     Response,
 )
-from cacheservice.node.regions.arrival import Arrival, removal
-from cacheservice.node.regions.authority import Authority
-from cacheservice.node.regions.calls import Link, Members
-from cacheservice.node.regions.comparison import Comparison, differs
-from cacheservice.node.regions.invalidations import RegionInvalidations
+from cacheservice.node.regions.modes import modes_in
 from cacheservice.node.regions.outbox.outbox import PENDING, UNNEEDED, Outbox, Peer
 from cacheservice.node.regions.outbox.recorder import Recorder
 from cacheservice.node.regions.outbox_replication import OutboxReplication
 from cacheservice.node.regions.sender import Sender
 from cacheservice.node.regions.warming import Warming
-from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import InvalidationResult, RangeKind, RangeTombstone
 from cacheservice.node.tasks import resolve
 
@@ -57,20 +54,11 @@ class Regions(ClusterObserver):
     """One node's part in the replication between regions. `run` must run in the background all the time."""
 
     def __init__(
-        self,
-        config: RegionsConfig,
-        node_id: str,
-        shard: Shard,
-        clock: Clock,
-        transport: Transport,
-        region_transport: RegionTransport,
-        ownership: Ownership,
-        agreement: Agreement,
-        primary: Primary,
-        invalidations: Invalidations,
-        has_offers: Callable[[], bool],
+        self, config: RegionsConfig, node: Node, transport: MemberTransport, region_transport: RegionTransport
     ) -> None:
-        """`has_offers` is passed to `OutboxReplication`."""
+        """Becomes the observer of the node, which must not be running yet."""
+        shard, clock, ownership = node.shard, node.shard.clock, node.ownership
+        agreement, primary, invalidations = node.agreement, node.primary, node.invalidations
         self._shard = shard
         self._clock = clock
         self._ownership = ownership
@@ -81,15 +69,21 @@ class Regions(ClusterObserver):
         self._unlisted: set[str] = set()
         self._unsent_to: frozenset[str] = frozenset()
         self._paused_at = clock.now_ms()
-        self.was_empty = False
-        """Whether the node's previous process is known to have stopped with `is_empty`."""
+        self._was_empty = False
         self.outbox = outbox = Outbox(config, clock)
-        self._members = members = Members(node_id, ownership, transport, self.handle_member)
+        self._members = members = Members(node.node_id, ownership, transport, self.handle_member)
         links = {peer.name: Link(peer, region_transport, clock) for peer in outbox.peers}
         self.outbox_replication = OutboxReplication(
-            shard, clock, outbox, members, primary, config.backup_bytes, has_offers, agreement.reconsider
+            shard,
+            clock,
+            outbox,
+            members,
+            primary,
+            config.backup_bytes,
+            lambda: node.reconciliation.is_pending,
+            agreement.reconsider,
         )
-        self.recorder = Recorder(shard, clock, outbox, self.outbox_replication.backups)
+        node.observe(Recorder(shard, clock, outbox, self.outbox_replication.backups), self)
         self._comparison = Comparison(shard, clock, outbox, members, links, invalidations, self._authority)
         self._warming = warming = Warming(shard, clock, outbox, members, links, config.warm_bytes_per_second)
         self._invalidations = RegionInvalidations(
@@ -134,7 +128,7 @@ class Regions(ClusterObserver):
         is_holder = current.volatile.is_present(self._members.node_id, current.records)
         is_founder = is_first and is_holder and not (has_served or current.lost_in)
         has_disk = has_served or (self._agreement.recovered.restored > 0 and not is_founder)
-        is_lost = self._handle_lost_records(before, is_restored=is_first and has_disk and not self.was_empty)
+        is_lost = self._handle_lost_records(before, is_restored=is_first and has_disk and not self._was_empty)
         self.outbox_replication.term_began(before)
         self._invalidations.repeat(repeated)
         if is_founder or is_lost:
@@ -168,7 +162,7 @@ class Regions(ClusterObserver):
     ) -> Coroutine[Any, Any, InvalidationResult]:
         """Executes an invalidation, and queues it for other regions unless it covers only local keys."""
         prefixes = patterns if kind is RangeKind.PREFIX else [""]
-        if any(map(self._shard.namespaces.region_modes, prefixes)):
+        if any(modes_in(self._shard.namespaces, prefix) for prefix in prefixes):
             return self._invalidations.invalidate(kind, patterns, self._clock.now_ms() + timeout_ms, over_ms)
         return invalidate_here(kind, patterns, timeout_ms, over_ms)
 
@@ -180,7 +174,10 @@ class Regions(ClusterObserver):
     def is_empty(self) -> bool:
         """Whether this node knows that it holds no change that another region lacks, even as a replica."""
         has_records = self.outbox_replication.backups.size or any(each.records for each in self.status())
-        return (self._has_joined or self.was_empty) and not (has_records or self.has_backlog)
+        return (self._has_joined or self._was_empty) and not (has_records or self.has_backlog)
+
+    def restarted(self, *, was_empty: bool) -> None:
+        self._was_empty = was_empty
 
     def unsent_to(self) -> frozenset[str]:
         """Returns the regions that have lacked a change of this node for UNSENT_MS.
@@ -330,3 +327,20 @@ class Regions(ClusterObserver):
             is_comparing=any(path[0] == peer.name for path in self._comparison.paths()),
             is_warming=warming is not None,
         )
+
+
+def regions_of(node: Node) -> Regions | None:
+    """Returns None if the node's settings list no other regions."""
+    return node.observer if isinstance(node.observer, Regions) else None
+
+
+async def handle_member(node: Node, sender: str, request: Request, term: int, timeout_ms: int) -> Response:
+    """Executes another member's request; see `Regions.handle_member`.
+
+    A node without regions ignores the others' bookkeeping, so that a rolling restart can turn them on.
+    """
+    if (regions := regions_of(node)) is not None:
+        return await regions.handle_member(sender, request, term, timeout_ms)
+    if request.action < Action.HOLD:
+        raise NotReady(f"{node.node_id} has no regions in its settings")
+    return Response()

@@ -8,10 +8,10 @@ from collections.abc import Callable
 from cacheservice.clock import Clock
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.outbox_records import GAP
-from cacheservice.node.region_messages import Action, Request
 from cacheservice.node.regions.authority import Authority
 from cacheservice.node.regions.batch import Batch
 from cacheservice.node.regions.calls import RETRY_SECONDS, Link
+from cacheservice.node.regions.messages import Action, Request
 from cacheservice.node.regions.outbox.outbox import Outbox, Queue
 from cacheservice.node.shard.shard import Shard
 

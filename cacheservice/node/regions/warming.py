@@ -11,7 +11,9 @@ from cacheservice.errors import NotReady
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Change, bytes_in
 from cacheservice.node.outbox_records import VALUE, WARMING, OutboxRecord
-from cacheservice.node.region_messages import (
+from cacheservice.node.regions.batch import may_leave, valid_entry
+from cacheservice.node.regions.calls import RETRY_SECONDS, Link, Members
+from cacheservice.node.regions.messages import (
     BATCH_BYTES,
     BATCH_RECORDS,
     RECORDS_PER_STEP,
@@ -20,10 +22,8 @@ from cacheservice.node.region_messages import (
     Request,
     Response,
 )
-from cacheservice.node.regions.batch import may_leave, valid_entry
-from cacheservice.node.regions.calls import RETRY_SECONDS, Link, Members
+from cacheservice.node.regions.modes import RegionMode, mode_of, modes_in
 from cacheservice.node.regions.outbox.outbox import PENDING, Outbox, Slot
-from cacheservice.node.shard.namespaces import RegionMode
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import version_of
 
@@ -64,7 +64,7 @@ class Warming:
 
     def begin(self, region: str) -> None:
         """Asks the leader to pull from the region, from the start even if it is pulling already."""
-        if self._bytes_per_second and RegionMode.COPY in self._shard.namespaces.region_modes():
+        if self._bytes_per_second and RegionMode.COPY in modes_in(self._shard.namespaces):
             outbox, stamp = self._outbox, self._shard.next_version()
             outbox.share(
                 outbox.add(OutboxRecord(WARMING, region, stamp, stamp, outbox.here), self._clock.now_ms())
@@ -174,7 +174,7 @@ class Warming:
     def _may_travel(self, key: str) -> bool:
         slot = self._outbox.values.get(key)
         return (
-            self._shard.namespaces.of(key).regions is RegionMode.COPY
+            mode_of(self._shard.namespaces, key) is RegionMode.COPY
             and (slot is None or slot.is_committed or len(slot.record.path) > 1)
             and self._ownership.may_serve((key,))
         )

@@ -23,7 +23,6 @@ from cacheservice.node.collections.stored import NO_IDS, StoredCollection, has_r
 from cacheservice.node.operations import GetOutcome, Transaction
 from cacheservice.node.shard import expiry, large, reading
 from cacheservice.node.shard.collections import next_expiry_ms
-from cacheservice.node.shard.namespaces import RegionMode
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.stats.traffic import DELETE, WRITE
 from cacheservice.store import Entry, value_start
@@ -156,15 +155,13 @@ class Keyspace:
         self._stage(key, Item("value", self._next_head(key, False), value))
 
     def check_counter(self, key: str) -> None:
-        """Raises InvalidArgument if another region could replace the key, and so undo increments."""
-        self._shard.namespaces.check_local(key)
+        """Raises InvalidArgument if the key's namespace refuses counters."""
+        self._shard.namespaces.check_counter(key)
 
     def check_nx(self, key: str) -> None:
-        """Raises InvalidArgument if SET NX may take a lock that another region could replace or remove."""
-        policy = self._shard.namespaces.of(key)
-        if policy.regions is not RegionMode.LOCAL and not policy.nx_is_fill:
-            bound = 'in a namespace with regions = "local" for SET NX, or redis_nx_is_fill if it is no lock'
-            raise InvalidArgument.of("key", bound, format_key(key))
+        """Raises InvalidArgument if the key's namespace refuses SET NX."""
+        if refusal := self._shard.namespaces.of(key).nx_refusal:
+            raise InvalidArgument.of("key", refusal, format_key(key))
 
     def check_value_size(self, key: str, size: int) -> None:
         """Raises InvalidArgument if a value of `size` bytes would be too large."""

@@ -26,7 +26,7 @@ from cacheservice.node.operations import (
 )
 from cacheservice.node.shard import large
 from cacheservice.node.shard.disk.disk import NOT_DURABLE
-from cacheservice.node.shard.namespaces import Guarantee, RegionMode
+from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.observer import Deleter
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import (
@@ -304,7 +304,7 @@ def as_touch(shard: Shard, change: Change, base: int) -> Change:
     """Returns a change that has kept the value of version `base` as a patch, where that pays.
 
     The patch is no `delta` of the whole change, or each touch in flight would hold a copy of the value.
-    The exception is a key that is copied to other regions, which may be sent the value of the change itself.
+    The exception is a namespace with `needs_whole_changes`.
     A key of an unconfirmed transaction only travels whole.
     """
     is_patch = shard.makes_deltas and change.size >= MIN_TOUCH_BYTES
@@ -314,7 +314,7 @@ def as_touch(shard: Shard, change: Change, base: int) -> Change:
     start = value_start(packed)
     patch = Patch(base, [(0, len(packed) - start)], [b""])
     touch = Change(change.key, change.version, Packed(packed[:start]), patch)
-    if shard.namespaces.of(change.key).regions is not RegionMode.COPY:
+    if not shard.namespaces.of(change.key).needs_whole_changes:
         return touch
     change.delta = touch
     return change

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum
+from typing import Any
 from zlib import crc32
 
 from cacheservice.errors import InvalidArgument, format_key
@@ -30,16 +31,6 @@ class Guarantee(IntEnum):
     """A key is refused while all its up-to-date owners are unreachable, because their disks may return."""
     STRICT = 2
     """Like DURABLE, but only a majority ever serves, and reads are confirmed by the replicas."""
-
-
-class RegionMode(IntEnum):
-    """What a write or deletion does in the other regions."""
-
-    LOCAL = 0
-    INVALIDATE = 1
-    """It removes the key there."""
-    COPY = 2
-    """It is repeated there, and so is a load."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,9 +78,18 @@ class NamespacePolicy:
     """Whether all operations on a key are linearizable, and entries are never evicted."""
     is_noeviction: bool = False
     """Whether writes are refused when the namespace's memory is full, so that entries are never evicted."""
-    regions: RegionMode = RegionMode.LOCAL
-    nx_is_fill: bool = False
-    """Whether SET NX only fills the cache and takes no locks, so that it may travel to other regions."""
+    counter_refusal: str = ""
+    """If set, counters, rate limits and locks are refused. It completes the message "key must be"."""
+    nx_refusal: str = ""
+    """Likewise for Redis's SET NX, which may take a lock."""
+    opted_in: frozenset[int] = frozenset()
+    """Those of `tombstones.OPT_IN_KINDS` that cover these keys."""
+    needs_whole_changes: bool = False
+    """Whether the change of a touch must contain the value, although replicas get only a patch."""
+    restores_backups: bool = True
+    """Whether entries are restored from a snapshot that was copied from another data folder."""
+    observer_setting: Any = None
+    """Belongs to the node's `CommitObserver`. The core never reads it."""
 
     @property
     def evicts(self) -> bool:
@@ -155,11 +155,6 @@ class Namespaces:
         """Returns the highest `journal` of all keys."""
         return max([policy.journal for policy in (self.default, *self.by_name.values())])
 
-    def region_modes(self, prefix: str = "") -> set[RegionMode]:
-        """Returns the modes other than LOCAL of all keys that may begin with the prefix."""
-        named = [policy for name, policy in self.by_name.items() if name.startswith(prefix)]
-        return {policy.regions for policy in (self.of(prefix), *named) if policy.regions}
-
     @property
     def max_early_refresh(self) -> float:
         """The highest `early_refresh` of all policies."""
@@ -177,11 +172,10 @@ class Namespaces:
             for policy in (self.default, *self.by_name.values())
         )
 
-    def check_local(self, key: str) -> None:
-        """Raises InvalidArgument if another region could replace or remove the key."""
-        if self.of(key).regions is not RegionMode.LOCAL:
-            bound = 'in a namespace with regions = "local" for a counter, rate limit or lock'
-            raise InvalidArgument.of("key", bound, format_key(key))
+    def check_counter(self, key: str) -> None:
+        """Raises InvalidArgument if the key's namespace refuses counters, rate limits and locks."""
+        if refusal := self.of(key).counter_refusal:
+            raise InvalidArgument.of("key", refusal, format_key(key))
 
     def check_expiring_fields(self, key: str) -> None:
         """Raises InvalidArgument for a strict key, because hash fields expire by the primary's wall clock."""

@@ -9,14 +9,14 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import NamedTuple, assert_never
+from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
 from cacheservice.clock import LOGICAL_BITS, Clock
 from cacheservice.keys import is_in_database_0
 from cacheservice.node.budgets import UNRESTRICTED, Budgets, text_bytes
-from cacheservice.node.shard.namespaces import Guarantee, NamespacePolicy, Namespaces, RegionMode
+from cacheservice.node.shard.namespaces import Guarantee, NamespacePolicy, Namespaces
 from cacheservice.node.shard.recent_names import RecentNames
 from cacheservice.node.shard.version_table import ROW_BYTES, VersionTable
 from cacheservice.store import source_version_of, tags_of
@@ -162,16 +162,15 @@ class RangeKind(IntEnum):
     TAG = 1
     PREFIX = 2
     SHARED_TAG = 3
-    """A tag, or with SHARED_PREFIX a prefix, from another region. Spares this region's local namespaces."""
+    """The SHARED kinds are like those without that word, but are among the OPT_IN_KINDS."""
     SHARED_PREFIX = 4
     UNCOPIED = 5
-    """Covers all keys of the namespaces with `RegionMode.INVALIDATE`. Its pattern is empty."""
+    """Covers all keys of the namespaces that opt in to it. Its pattern is empty."""
     VOLATILE_TAG = 6
     """Spares strict keys and those with `journal = "write"`, so it needs none of their holders."""
     DATABASE_0 = 7
     """Covers all keys except those of the other Redis databases. Its pattern is empty."""
     SHARED_DATABASE_0 = 8
-    """Like DATABASE_0, but from another region."""
     FLUSHED_TAG = 9
     """The FLUSHED kinds end a gradual flush. They cover only volatile keys, and each node makes its own."""
     FLUSHED_PREFIX = 10
@@ -182,6 +181,17 @@ class RangeKind(IntEnum):
     DURABLE_PREFIX = 14
 
 
+OPT_IN_KINDS: frozenset[int] = frozenset(
+    (
+        RangeKind.SHARED_TAG,
+        RangeKind.SHARED_PREFIX,
+        RangeKind.UNCOPIED,
+        RangeKind.SHARED_DATABASE_0,
+        RangeKind.FLUSHED_SHARED_TAG,
+        RangeKind.FLUSHED_SHARED_PREFIX,
+    )
+)
+"""The kinds that a `ClusterObserver` issues. Each covers only the namespaces that have it in `opted_in`."""
 DATABASE_0_KINDS = (RangeKind.DATABASE_0, RangeKind.SHARED_DATABASE_0)
 FLUSHED_KINDS = {
     RangeKind.TAG: RangeKind.FLUSHED_TAG,
@@ -212,19 +222,13 @@ def spares(kind: RangeKind, key: str, namespaces: Namespaces) -> bool:
     if kind is RangeKind.DATABASE_0:
         return not is_in_database_0(key)
     policy = namespaces.of(key)
-    if kind is RangeKind.SHARED_TAG or kind is RangeKind.SHARED_PREFIX:
-        return policy.regions is RegionMode.LOCAL
-    if kind is RangeKind.SHARED_DATABASE_0:
-        return policy.regions is RegionMode.LOCAL or not is_in_database_0(key)
-    if kind is RangeKind.FLUSHED_SHARED_TAG or kind is RangeKind.FLUSHED_SHARED_PREFIX:
-        return policy.regions is RegionMode.LOCAL
+    if kind in OPT_IN_KINDS:
+        return kind not in policy.opted_in or (kind in DATABASE_0_KINDS and not is_in_database_0(key))
     if kind is RangeKind.VOLATILE_TAG or kind is RangeKind.FLUSHED_TAG or kind is RangeKind.FLUSHED_PREFIX:
         return policy.guarantee is not Guarantee.VOLATILE
     if kind is RangeKind.DURABLE_TAG or kind is RangeKind.DURABLE_PREFIX:
         return policy.guarantee is Guarantee.VOLATILE
-    if kind is RangeKind.UNCOPIED:
-        return policy.regions is not RegionMode.INVALIDATE
-    assert_never(kind)
+    raise AssertionError(f"{kind!r} has no rule")
 
 
 class RangeTombstone(NamedTuple):

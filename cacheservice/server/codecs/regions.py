@@ -8,7 +8,7 @@ from cacheservice.errors import InvalidArgument
 from cacheservice.limits import MAX_BATCH
 from cacheservice.node.operations import Change
 from cacheservice.node.outbox_records import PREFIX, TAG, WARMING
-from cacheservice.node.region_messages import Action, Cursor, Request, Response
+from cacheservice.node.regions.messages import Action, Cursor, Request, Response
 from cacheservice.server.codecs import decode, outbox_records, replication
 from cacheservice.server.codecs.columns import are_plain, listed
 from cacheservice.v1 import peer_pb2

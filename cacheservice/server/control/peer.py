@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any
 
@@ -22,7 +22,7 @@ from cacheservice.rpc.server import (
     remaining_ms,
 )
 from cacheservice.server.auth.access import Access
-from cacheservice.server.codecs import columns, configuration, decode, regions, replication
+from cacheservice.server.codecs import columns, configuration, decode, replication
 from cacheservice.server.codecs import peer as peer_codec
 from cacheservice.server.config import Settings
 from cacheservice.server.control.peer_exchange import Call, IncomingStream, PeerExchange
@@ -50,6 +50,9 @@ class PeerServicer:
         exports: ClusterExport,
         topics: Callable[[peer_pb2.TopicsRequest, str, int], MaybeDeferred[peer_pb2.TopicsResponse]],
         scripts: Callable[[peer_pb2.ScriptsRequest], peer_pb2.ScriptsResponse],
+        regions: Callable[
+            [decode.Bounds, peer_pb2.PeerServiceExchangeRequest], Coroutine[Any, Any, _Response]
+        ],
         access: Access,
         budget: MemoryBudget,
         observe: Callable[[Any], Callable[[Any, Any], MaybePending]],
@@ -83,7 +86,7 @@ class PeerServicer:
             "invalidate": Call(exchange.in_task(self._invalidate)),
             "offer": Call(exchange.in_task(self._offer)),
             "agree": Call(exchange.in_task(self._agree)),
-            "regions": Call(exchange.in_task(self._regions)),
+            "regions": Call(exchange.in_task(partial(regions, exchange.replica_bounds))),
             "scripts": Call(exchange.in_task(self._scripts)),
         }
         self._begin = observe(exchange.begin)
@@ -189,14 +192,6 @@ class PeerServicer:
         applied = await self._node.invalidations.apply(tombstones)
         fields = applied._asdict()
         return _Response(invalidate=peer_pb2.InvalidateResponse(removed_by=fields.pop("removed"), **fields))
-
-    async def _regions(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:
-        node, sent = self._node, request.regions.request
-        asked = regions.request_from_proto(sent, node.now_ms(), self._exchange.replica_bounds)
-        response = await node.handle_regions(
-            request.header.from_node, asked, request.term, request.timeout_ms
-        )
-        return _Response(regions=regions.response_to_proto(response, node.now_ms()))
 
     async def _scripts(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:
         return _Response(scripts=self._handle_scripts(request.scripts))

@@ -17,7 +17,7 @@ from google.protobuf.message import DecodeError
 from cacheservice.clock import Clock
 from cacheservice.errors import CacheServiceError
 from cacheservice.node.cluster.transport import PeerUnreachable
-from cacheservice.node.region_messages import TIMEOUT_MS, Request, Response
+from cacheservice.node.regions.messages import TIMEOUT_MS, Request, Response
 from cacheservice.node.regions.regions import Regions
 from cacheservice.rpc.channel import MAX_AGE_SECONDS, CallFailed, Channel, MemoryBudget, node_connector, stub
 from cacheservice.server.codecs import regions as codec
@@ -116,7 +116,9 @@ class RegionLinks:
         self.payloads = Payloads(max_bytes, budget)
         self._links = {name: _Link(peer, max_bytes, budget) for name, peer in settings.regions.items()}
         self.certificates = {
-            name: link.certificates for name, link in self._links.items() if link.certificates
+            f"regions.{name}.tls": link.certificates
+            for name, link in self._links.items()
+            if link.certificates
         }
         self.traffic = dict.fromkeys(self._links, 0)
         """Compressed bytes of this node's successful calls, in both directions, by region."""

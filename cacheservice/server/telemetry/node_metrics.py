@@ -26,11 +26,9 @@ from cacheservice.server.auth.access import Access
 from cacheservice.server.config import Settings
 from cacheservice.server.peers.gossip import Gossip
 from cacheservice.server.process.memory import NodeBuffers, resident_bytes
-from cacheservice.server.regions.links import RegionLinks
 from cacheservice.server.telemetry.histograms import DurationHistograms
 from cacheservice.server.telemetry.log_counter import LOG_COUNTER
 from cacheservice.server.telemetry.redis_stats import RedisStats
-from cacheservice.server.telemetry.region_stats import collect_regions
 from cacheservice.server.telemetry.series import JOB, LabelledValues, Series, by
 from cacheservice.server.telemetry.slow_calls import SlowCalls
 from cacheservice.server.telemetry.timing import BOUNDARIES
@@ -79,14 +77,16 @@ class NodeMetrics:
         certificates: Certificates | None,
         refused_handshakes: RefusedHandshakes,
         redis: RedisStats,
-        links: RegionLinks,
+        more_metrics: Callable[[Series], None],
+        more_certificates: Mapping[str, Certificates],
         availability: Callable[[], Availability],
     ) -> None:
         self._availability = availability
         self._redis = redis
-        self._links = links
+        self._more_metrics = more_metrics
         self._settings = settings
         self._certificates = certificates
+        self._more_certificates = more_certificates
         self._refused_handshakes = refused_handshakes
         self._access = access
         self._slow_calls = slow_calls
@@ -126,8 +126,7 @@ class NodeMetrics:
         await scheduler.pause(JOB)
         if self._settings.redis_listen is not None:
             self._redis.collect(series)
-        if self._settings.regions:
-            collect_regions(series, self._node, self._links.traffic)
+        self._more_metrics(series)
         series.histogram(
             "rpc.server.call.duration", "Duration of unary calls, on the server.", self._durations.calls
         )
@@ -634,8 +633,7 @@ class NodeMetrics:
         expiry: dict[str, float] = {}
         if self._access.has_rules:
             failed["access"] = int(self._access.reload_failed)
-        of_regions = {f"regions.{name}.tls": each for name, each in self._links.certificates.items()}
-        for name, certificates in {"tls": self._certificates, **of_regions}.items():
+        for name, certificates in {"tls": self._certificates, **self._more_certificates}.items():
             if certificates is not None:
                 # This reloads changed files, which otherwise happens only for a new connection.
                 expiry |= {f"{name}_{field}": end for field, end in certificates.expiry().items()}

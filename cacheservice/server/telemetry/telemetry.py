@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from importlib.metadata import version
 from typing import Any
 
@@ -26,13 +26,13 @@ from cacheservice.server.peers.channels import PeerChannels
 from cacheservice.server.peers.gossip import Gossip
 from cacheservice.server.process.memory import NodeBuffers
 from cacheservice.server.readiness import Health
-from cacheservice.server.regions.links import RegionLinks
 from cacheservice.server.status import NodeStatus
 from cacheservice.server.telemetry.cluster_report import ClusterReport
 from cacheservice.server.telemetry.garbage import GarbageCollections
 from cacheservice.server.telemetry.node_metrics import Durations, NodeMetrics
 from cacheservice.server.telemetry.otlp import MetricsPusher, exporter_of_environment
 from cacheservice.server.telemetry.redis_stats import RedisStats
+from cacheservice.server.telemetry.series import Series
 from cacheservice.server.telemetry.slow_calls import SlowCalls
 from cacheservice.server.telemetry.timing import BeginBatch, LoopDelay, TimedBatches, timed, with_slow_log
 from cacheservice.server.telemetry.tracing import Tracing
@@ -108,7 +108,8 @@ class NodeTelemetry:
         buffers: NodeBuffers,
         snapshots: SnapshotStats,
         topics: Topics,
-        links: RegionLinks,
+        more_metrics: Callable[[Series], None],
+        more_certificates: Mapping[str, Certificates],
         status: NodeStatus,
         explainer: Explainer,
     ) -> None:
@@ -132,7 +133,8 @@ class NodeTelemetry:
             self._certificates,
             self.refused_handshakes,
             self.redis,
-            links,
+            more_metrics,
+            more_certificates,
             status.current,
         )
         self._report = ClusterReport(self._settings, node, gossip, channels, status.response)

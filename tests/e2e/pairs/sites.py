@@ -22,7 +22,7 @@ from cacheservice.errors import PermissionDenied
 from cacheservice.node.collections.stored import summary_start
 from cacheservice.node.shard.compression import train_inline
 from cacheservice.server.app import NodeServer
-from cacheservice.server.telemetry.region_stats import region_stats
+from cacheservice.server.regions.stats import region_stats
 from cacheservice.store.entry import is_collection, is_compressed, version_of
 from cacheservice.testing import LocalCluster, free_port, wait_until
 from cacheservice.v1 import cache_pb2 as pb

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Change
 from cacheservice.node.outbox_records import PREFIX, REMOVAL, TAG
-from cacheservice.node.region_messages import PeerStatus, RegionsConfig, Request, Response
+from cacheservice.node.regions.messages import PeerStatus, RegionsConfig, Request, Response
 from cacheservice.store.entry import shifted
 from tests.simulation.regions.history import History
 from tests.simulation.virtual_time import now
@@ -102,7 +102,7 @@ class Region(World):
 
     def statuses(self) -> list[PeerStatus]:
         """Returns each node's view of each peer."""
-        parts = [host.node.regions for host in self.nodes.values()]
+        parts = [host.region_part for host in self.nodes.values()]
         return [status for part in parts if part is not None for status in part.status()]
 
     async def call(self, region: str, request: Request, *, timeout_ms: int) -> Response:
@@ -131,11 +131,11 @@ class Region(World):
         def arrive(arrived: Request) -> None:
             if hosts := [host for host in peer.nodes.values() if host.is_open]:
                 host = peer.rng.choice(hosts)
-                assert host.node.regions is not None
+                assert host.region_part is not None
                 peer.note(
                     f"{host.node_id} gets {label}: {request.records} {[each.key for each in request.entries]}"
                 )
-                host.spawn(host.node.regions.handle(arrived, timeout_ms)).add_done_callback(respond)
+                host.spawn(host.region_part.handle(arrived, timeout_ms)).add_done_callback(respond)
             else:
                 respond(None)
 

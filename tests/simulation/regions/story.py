@@ -11,8 +11,9 @@ from typing import Any
 
 from cacheservice.node.cluster.agreement import READ_LEASE_MS
 from cacheservice.node.outbox_records import GAP
-from cacheservice.node.region_messages import RegionsConfig
-from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces, RegionMode
+from cacheservice.node.regions.messages import RegionsConfig
+from cacheservice.node.regions.modes import RegionMode, with_mode
+from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.shard.tombstones import RangeKind
 from tests.simulation.history import Violation
 from tests.simulation.regions.history import COPY, INVALIDATE, LOCAL, History
@@ -59,7 +60,9 @@ class Story:
         journal = (
             random.choice((JournalMode.NONE, JournalMode.SECOND)) if kind.has_disks else JournalMode.NONE
         )
-        policies = {mode.name.lower(): NamespacePolicy(journal=journal, regions=mode) for mode in RegionMode}
+        policies = {
+            mode.name.lower(): with_mode(NamespacePolicy(journal=journal), mode) for mode in RegionMode
+        }
         for name in names:
             region = self.regions[name] = Region(
                 random.getrandbits(32),
@@ -402,8 +405,8 @@ class Story:
 
     def _check_queues(self, region: Region) -> None:
         for host in region.nodes.values():
-            assert host.node.regions is not None
-            outbox = host.node.regions.outbox
+            assert host.region_part is not None
+            outbox = host.region_part.outbox
             pending = {slot for peer in outbox.peers for slot in peer.pending}
             # Gaps and warmings are never dropped, so their number is the bound: one for a pair of regions.
             tasks = [

@@ -15,7 +15,8 @@ from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.node import Node, NodeConfig
 from cacheservice.node.operations import Change, Get, GetOutcome, GetResult, Operation, Result, Set, SetResult
-from cacheservice.node.region_messages import RegionTransport
+from cacheservice.node.regions.messages import RegionsConfig, RegionTransport
+from cacheservice.node.regions.regions import Regions
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tasks import resolve
@@ -60,7 +61,7 @@ class Cluster:
         self.response_ms = 0
         self.delays_ms: dict[str, int] = {}
         """By `Request.name`, how long the next such request travels. Later ones overtake it."""
-        self.region_transport: RegionTransport | None = None
+        self.region: tuple[RegionsConfig, RegionTransport] | None = None
         self.requests: list[Request] = []
         self.reported: list[str] = []
         """The peers whose failures were reported to gossip."""
@@ -82,20 +83,21 @@ class Cluster:
         clock = self.clocks[name] = LoopClock()
         process = next(self._processes)
         self._started.add(name)
+        transport = _Transport(self, name)
         node = self.nodes[name] = Node(
             NodeConfig(name, **self._config),
             Shard(name, Store(max_bytes or self._max_bytes), clock, self._namespaces, Random(process)),
             clock,
-            _Transport(self, name),
+            transport,
             ClusterView(Ring(())),
             self.reported.append,
             process=process,
-            region_transport=self.region_transport,
         )
         loops = node.agreement.run(), node.run_hinted_handoff(), node.handoff.run(), node.flusher.run()
         self._tasks[name] = [asyncio.create_task(each) for each in loops]
-        if node.regions is not None:
-            self._tasks[name].append(asyncio.create_task(node.regions.run()))
+        if self.region is not None:
+            config, links = self.region
+            self._tasks[name].append(asyncio.create_task(Regions(config, node, transport, links).run()))
         self.gossip()
         return node
 

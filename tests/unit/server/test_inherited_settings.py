@@ -7,9 +7,10 @@ from typing import Any
 import pytest
 
 from cacheservice.keys import FOLLOWER_NAMESPACE
-from cacheservice.node.shard.namespaces import RegionMode
+from cacheservice.node.regions.modes import RegionMode, mode_of
 from cacheservice.server.config import InheritedSettings, Settings
-from cacheservice.server.from_settings import log_inherited_regions, namespaces_of
+from cacheservice.server.from_settings import namespaces_of
+from cacheservice.server.regions.settings import log_inherited_regions
 
 REGIONS = {"region": "eu", "regions_default": "copy"}
 TOP_LEVEL: dict[str, Any] = {
@@ -35,7 +36,7 @@ def test_an_empty_section_changes_nothing() -> None:
     assert InheritedSettings.model_fields.keys() - TOP_LEVEL.keys() == {"consistency"}
     namespaces = namespaces_of(settings_with(TOP_LEVEL | {"journal": "none"}))
     assert namespaces.of("a:1") == namespaces.default
-    assert (namespaces.default.max_ttl_ms, namespaces.default.regions) == (7_000, RegionMode.COPY)
+    assert (namespaces.default.max_ttl_ms, mode_of(namespaces, "")) == (7_000, RegionMode.COPY)
 
 
 def test_a_default_value_overrides_too_also_in_a_worker() -> None:
@@ -108,4 +109,4 @@ def test_an_inherited_contradiction_is_refused(
 @pytest.mark.parametrize("namespaces", [{}, {FOLLOWER_NAMESPACE: {"share": 0.1}}])
 def test_checkpoints_of_followers_stay_in_their_region(namespaces: dict[str, Any]) -> None:
     settings = Settings.model_validate(REGIONS | {"namespaces": namespaces})
-    assert namespaces_of(settings).of(f"{FOLLOWER_NAMESPACE}:1").regions is RegionMode.LOCAL
+    assert mode_of(namespaces_of(settings), f"{FOLLOWER_NAMESPACE}:1") is RegionMode.LOCAL

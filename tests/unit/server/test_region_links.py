@@ -17,7 +17,7 @@ from zstandard import ZstdCompressor, compress
 from cacheservice import Client
 from cacheservice.errors import InvalidArgument, Overloaded, Unauthenticated
 from cacheservice.node.cluster.transport import PeerUnreachable
-from cacheservice.node.region_messages import Action, Request
+from cacheservice.node.regions.messages import Action, Request
 from cacheservice.rpc.server import MemoryBudget
 from cacheservice.server.app import NodeServer
 from cacheservice.server.regions.payloads import Payloads

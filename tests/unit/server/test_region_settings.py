@@ -8,7 +8,7 @@ import pytest
 
 from cacheservice.cli.settings import InvalidSettings, load_settings
 from cacheservice.server.config import Settings
-from cacheservice.server.from_settings import node_config
+from cacheservice.server.regions.settings import regions_config
 from tests.certificates import Authority, settings_of
 
 US = '[regions.us]\naddress = "us:7700"\n'
@@ -49,6 +49,5 @@ def test_a_node_with_tls_does_not_call_a_region_without(tmp_path: Path) -> None:
 @pytest.mark.parametrize("copies", [1, 2, 5])
 def test_all_records_share_the_queue_limit(copies: int) -> None:
     given = {"region": "eu", "regions": {"us": {"address": "us:7700"}}, "replication_factor": copies}
-    config = node_config(Settings.model_validate(given | {"region_queue_bytes": "4MiB"})).regions
-    assert config is not None
+    config = regions_config(Settings.model_validate(given | {"region_queue_bytes": "4MiB"}))
     assert 4_000_000 < config.queue_bytes + config.lingering_bytes + config.backup_bytes <= 4 << 20

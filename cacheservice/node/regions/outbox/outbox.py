@@ -17,7 +17,7 @@ from cacheservice.keys import DATABASE_0_TAG, is_in_database_0
 from cacheservice.node.budgets import text_bytes
 from cacheservice.node.operations import Change
 from cacheservice.node.outbox_records import GAP, PREFIX, REMOVAL, TAG, VALUE, WARMING, OutboxRecord
-from cacheservice.node.region_messages import TIMEOUT_MS, PeerStatus, RegionsConfig
+from cacheservice.node.regions.messages import TIMEOUT_MS, PeerStatus, RegionsConfig
 
 SLOT_BYTES: Final = 350
 """Approximate size of a record with its slot, without its name."""

@@ -18,9 +18,10 @@ from cacheservice.node.operations import (
     Transaction,
 )
 from cacheservice.node.outbox_records import GAP, REMOVAL, WARMING, OutboxRecord
-from cacheservice.node.region_messages import Action, Request
 from cacheservice.node.regions import regions as wiring
+from cacheservice.node.regions.messages import Action, Request
 from cacheservice.node.regions.outbox.outbox import PENDING
+from cacheservice.node.regions.regions import regions_of
 from cacheservice.node.shard.keyspace import Keyspace
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.tombstones import RangeKind
@@ -87,8 +88,9 @@ async def test_a_flush_of_database_0_stops_crossing_values_and_spares_other_data
     await world.do("us", *(Set(key, b"old") for key in (*KEYS, "i:1", "cart", "@db1:a")))
     await world.clusters["eu"].nodes["n2"].invalidations.invalidate(RangeKind.DATABASE_0, "", 1_000)
     for node in world.clusters["eu"].nodes.values():
-        assert node.regions is not None
-        outbox = node.regions.outbox
+        regions = regions_of(node)
+        assert regions is not None
+        outbox = regions.outbox
         assert outbox.cleared_at(outbox.peers[0], "c:1", ()) == PENDING
     await world.quiet()
     assert set(await world.values(*KEYS, "i:1")) == {None}
@@ -254,7 +256,7 @@ async def test_a_cluster_that_stops_sends_its_last_records(gone: tuple[str, ...]
     await asyncio.sleep(3)
     await world.quiet()
     assert set(await world.clusters["us"].values("n1", keys)) == {None}
-    await eu.until(lambda: all(node.regions and node.regions.is_empty for node in eu.nodes.values()))
+    await eu.until(lambda: all(node.observer.is_empty for node in eu.nodes.values()))
 
 
 async def test_the_receivers_mode_decides_if_the_modes_differ() -> None:
@@ -291,7 +293,7 @@ async def test_counters_rate_limits_and_locks_need_a_local_namespace() -> None:
 async def test_what_no_region_sends_is_rejected(sent: Request) -> None:
     world = World()
     await world.add("eu")
-    regions = world.clusters["eu"].nodes["n1"].regions
+    regions = regions_of(world.clusters["eu"].nodes["n1"])
     assert regions is not None
     with pytest.raises(InvalidArgument):
         await regions.handle(sent, 1_000)

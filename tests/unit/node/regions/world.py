@@ -9,13 +9,16 @@ from typing import Self
 from cacheservice.errors import CacheServiceError
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import TO_LOAD, Operation, Result, Set
-from cacheservice.node.region_messages import PeerStatus, RegionsConfig, Request, Response
-from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces, RegionMode
+from cacheservice.node.regions.messages import PeerStatus, RegionsConfig, Request, Response
+from cacheservice.node.regions.modes import RegionMode, with_mode
+from cacheservice.node.regions.regions import regions_of
+from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.server.codecs import regions as codec
 from cacheservice.server.codecs.decode import Bounds
 from tests.unit.node.cluster import Cluster
 
-COPY, INVALIDATE = NamespacePolicy(regions=RegionMode.COPY), NamespacePolicy(regions=RegionMode.INVALIDATE)
+COPY = with_mode(NamespacePolicy(), RegionMode.COPY)
+INVALIDATE = with_mode(NamespacePolicy(), RegionMode.INVALIDATE)
 NAMESPACES = Namespaces(by_name={"c": COPY, "i": INVALIDATE, "@db1": COPY})
 BOUNDS = Bounds(1_000, 2)
 
@@ -36,8 +39,8 @@ class World:
 
     async def add(self, name: str, namespaces: Namespaces = NAMESPACES) -> None:
         config = RegionsConfig(name, tuple(each for each in self._names if each != name), self._queue_bytes)
-        cluster = self.clusters[name] = Cluster(namespaces=namespaces, regions=config)
-        cluster.region_transport = self
+        cluster = self.clusters[name] = Cluster(namespaces=namespaces)
+        cluster.region = config, self
         await cluster.start("n1", "n2")
 
     async def call(self, region: str, request: Request, *, timeout_ms: int) -> Response:
@@ -47,7 +50,7 @@ class World:
         now, nodes = self.clusters[region].clock.now_ms, self.clusters[region].nodes
         sent = codec.request_to_proto(request, now())
         await asyncio.sleep(0.08)
-        regions = list(nodes.values())[len(self.requests) % len(nodes)].regions
+        regions = regions_of(list(nodes.values())[len(self.requests) % len(nodes)])
         assert regions is not None
         try:
             response = await regions.handle(codec.request_from_proto(sent, now(), BOUNDS), timeout_ms)
@@ -59,7 +62,7 @@ class World:
 
     def statuses(self) -> list[PeerStatus]:
         nodes = [node for cluster in self.clusters.values() for node in cluster.nodes.values()]
-        return [status for node in nodes if node.regions for status in node.regions.status()]
+        return [status for node in nodes if (regions := regions_of(node)) for status in regions.status()]
 
     async def quiet(self) -> None:
         """Heals all links, and waits until nothing is left to send."""

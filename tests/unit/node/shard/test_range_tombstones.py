@@ -6,8 +6,9 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, rule, run_state_machine_as_test
 
 from cacheservice.clock import ManualClock
+from cacheservice.node.regions.modes import RegionMode, with_mode
 from cacheservice.node.shard import tombstones
-from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces, RegionMode
+from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.tombstones import RANGE_TOMBSTONE_MS, RangeKind, RangeTombstone, RangeTombstones
 from tests.effort import examples
 
@@ -17,8 +18,8 @@ TAGS = ["a", "a:1", "red"]
 KEYS = ["a:1", "a:12", "b", "ключ:1", "", "@db1:a"]
 NAMESPACES = Namespaces(
     by_name={
-        "a": NamespacePolicy(regions=RegionMode.INVALIDATE),
-        "@db1": NamespacePolicy(regions=RegionMode.COPY),
+        "a": with_mode(NamespacePolicy(), RegionMode.INVALIDATE),
+        "@db1": with_mode(NamespacePolicy(), RegionMode.COPY),
         "ключ": NamespacePolicy(is_strict=True),
     }
 )

@@ -17,7 +17,7 @@ from cacheservice.membership import OLDEST_PROTOCOL, PROTOCOL
 from cacheservice.node.cluster.configuration import Message, Step
 from cacheservice.node.cluster.transport import OfferKind, PeerUnreachable
 from cacheservice.node.operations import Change, Get
-from cacheservice.node.region_messages import Action, Request
+from cacheservice.node.regions.messages import Action, Request
 from cacheservice.server.app import NodeServer
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.server.peers.channels import PeerChannels

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from cacheservice.node.node import Node
-from cacheservice.node.region_messages import PeerStatus
+from cacheservice.node.regions.messages import PeerStatus
+from cacheservice.node.regions.regions import regions_of
 from cacheservice.server.telemetry.series import Series, by
 from cacheservice.v1.admin_pb2 import RegionStats
 
@@ -30,6 +31,7 @@ _COUNTERS = (
 
 
 def region_stats(node: Node) -> list[RegionStats]:
+    regions = regions_of(node)
     return [
         RegionStats(
             region=peer.region,
@@ -40,7 +42,7 @@ def region_stats(node: Node) -> list[RegionStats]:
             queued_bytes=peer.queued_bytes,
             **{field: getattr(peer, field) for field, _, _ in _COUNTERS},
         )
-        for peer in ([] if node.regions is None else node.regions.status())
+        for peer in ([] if regions is None else regions.status())
     ]
 
 
@@ -52,9 +54,11 @@ def _state(peer: PeerStatus) -> str:
     return "warming" if peer.is_warming else "streaming"
 
 
-def collect_regions(series: Series, node: Node, traffic: Mapping[str, int]) -> None:
+def collect_regions(node: Node, traffic: Mapping[str, int], series: Series) -> None:
     """Adds the metrics of regions. `traffic` is in bytes, by region."""
     peers = region_stats(node)
+    if not peers:
+        return
     for field, name, unit, description in _GAUGES:
         values = {peer.region: getattr(peer, field) for peer in peers}
         series.gauge(f"cacheservice.region.{name}", unit, description, by(PEER, values))

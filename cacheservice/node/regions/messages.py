@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import NamedTuple, Protocol
 
+from cacheservice.node.cluster.transport import Transport
 from cacheservice.node.operations import Change
 from cacheservice.node.outbox_records import OutboxRecord
 
@@ -93,6 +94,14 @@ class Response:
     entries: Sequence[Change] = ()
     cursor: Cursor | None = None
     """Where the next PULL continues; None at the end."""
+
+
+class MemberTransport(Transport, Protocol):
+    """The calls to the other nodes of this region."""
+
+    async def regions(self, node_id: str, request: Request, *, term: int, timeout_ms: int) -> Response:
+        """Calls `regions.handle_member` on the node."""
+        ...
 
 
 class RegionTransport(Protocol):
