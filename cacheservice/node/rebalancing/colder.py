@@ -1,11 +1,12 @@
-"""Lets a large entry of a handoff displace colder ones, where free room and spare replicas do not suffice.
+"""Lets the entries of a handoff displace colder ones, where free room and spare replicas do not suffice.
 
-The room that is left fits small entries, however cold, but no large one. Nodes keep no time of an entry's
-last use, so entries of two nodes are compared by their versions, and by their ranks on their own nodes.
+Nodes keep no time of an entry's last use, so entries of two nodes are compared by their versions, and by
+their ranks on their own nodes.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from itertools import chain, islice
 
 from cacheservice.node.rebalancing.spare_replicas import BYTES_PER_SEGMENT, HOT_DIVISOR, MAX_SEGMENTS
@@ -13,7 +14,7 @@ from cacheservice.node.shard.shard import Shard
 from cacheservice.store import version_of
 
 LARGE_BYTES = 128 * 1024
-"""Size from which an entry is worth a search for colder ones."""
+"""Size from which an entry is worth a search of its own. Smaller ones share one for each message."""
 OLDEST_DIVISOR = 10
 """Divisor for the share of the hotter entries that `colder_below` takes for exceptions: the oldest tenth."""
 
@@ -28,7 +29,13 @@ def colder_below(shard: Shard, key: str) -> int:
     return min(own, hotter[len(hotter) // OLDEST_DIVISOR]) if hotter else own
 
 
-def displace_colder(shard: Shard, key: str, size: int, below: int) -> bool:
+def oldest_in_use(shard: Shard, key: str) -> int:
+    """Returns the lowest version in a sample of the hotter half of the key's partition, or 0."""
+    _, found = next(shard.part(key).walk(0, 0.0, 0.5))
+    return min([version_of(packed) for _, packed in found], default=0)
+
+
+def displace_colder(shard: Shard, key: str, size: int, below: int, is_primary: Callable[[str], bool]) -> bool:
     """Evicts entries with versions `below`, the coldest first, until `size` bytes fit. Spares the hottest.
 
     Returns False, and evicts nothing, if there are no such entries, or too few.
@@ -43,8 +50,12 @@ def displace_colder(shard: Shard, key: str, size: int, below: int) -> bool:
     segments = chain(part.walk(start, begin), part.walk(0, begin))
     for _, found in islice(segments, MAX_SEGMENTS + size // BYTES_PER_SEGMENT):
         idle += 1
-        for rank, (other, packed) in islice(enumerate(found), _first_cold_rank(found, below), None):
-            if version_of(packed) < below and other not in colder and _may_go(shard, other):
+        for rank, (other, packed) in reversed(list(enumerate(found))):
+            if version_of(packed) >= below:
+                # What outranks a newer entry has been read since. Copies may have been added at the cold end.
+                if is_primary(other):
+                    break
+            elif other not in colder and not shard.namespaces.of(other).is_retained:
                 colder[other], idle = rank / len(found), 0
                 found_bytes += part.cost(other, packed)
         # Twice as many as needed leave a choice.
@@ -57,16 +68,3 @@ def displace_colder(shard: Shard, key: str, size: int, below: int) -> bool:
             break
         part.evict(other)
     return True
-
-
-def _first_cold_rank(found: list[tuple[str, bytes]], below: int) -> int:
-    """Skips the entries that outrank many newer ones: however old they are, they are being read."""
-    # A few prove nothing, because the handoff adds its colder half at the cold end.
-    newer = [rank for rank, (_, packed) in enumerate(found) if version_of(packed) >= below]
-    many = len(found) // 2 + 1
-    return newer[-many] if len(newer) >= many else 0
-
-
-def _may_go(shard: Shard, key: str) -> bool:
-    policy = shard.namespaces.of(key)
-    return not (policy.is_retained or policy.is_strict)

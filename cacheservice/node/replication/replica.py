@@ -11,7 +11,7 @@ from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.deferred import MaybeDeferred
 from cacheservice.node.observer import CommitObserver
 from cacheservice.node.operations import ABSENCE, CHECK, UNRESOLVED, WRITE, Change, bytes_in, contents_in
-from cacheservice.node.rebalancing.colder import LARGE_BYTES, displace_colder
+from cacheservice.node.rebalancing.colder import LARGE_BYTES, displace_colder, oldest_in_use
 from cacheservice.node.rebalancing.hints import Hints
 from cacheservice.node.rebalancing.plan import KEYS_PER_STEP
 from cacheservice.node.rebalancing.spare_replicas import SpareReplicas
@@ -243,7 +243,7 @@ class Replica:
         """Stores entries from another node's handoff; returns each key's version afterwards, 0 if refused.
 
         With `if_room`, or if this node will not be the key's primary, an entry evicts only spare replicas.
-        See colder.py for large entries.
+        Its next primary also evicts colder entries; see colder.py.
         Outside a handoff, it evicts nothing with `if_room`, and otherwise the coldest entries.
         The store prepares for `sender_entries` entries.
         """
@@ -258,6 +258,8 @@ class Replica:
         current = self._ownership.configuration
         if current.is_moving:
             versions = self.restore(changes, if_room=if_room, is_drain=not current.is_in_target(sender))
+            if if_room and 0 in versions:
+                self._displace_for_small(changes, versions)
         else:  # Outside a handoff, only anti_entropy.py sends entries.
             versions = self.restore_if_room(changes) if if_room else merging.merge_many(self._shard, changes)
         self._shard.copies_dropped += versions.count(0)
@@ -278,7 +280,7 @@ class Replica:
             if current.is_moving:
                 self._make_room(key, size, is_hot=evicts)
             if not evicts and self._may_displace(key):
-                displace_colder(self._shard, key, size, colder_below)
+                displace_colder(self._shard, key, size, colder_below, self._ownership.is_primary)
 
         revisions = large.stage(self._shard, key, sender, part, size, evicts=evicts, make_room=make_room)
         self._shard.copies_dropped += revisions is None
@@ -290,9 +292,26 @@ class Replica:
             self._spare_replicas.make_room(key, size)
 
     def _may_displace(self, key: str) -> bool:
-        """Whether a large entry may evict colder ones: a handoff brings the copy that will be read."""
+        """Whether an entry may evict colder ones: a handoff brings the copy that will be read."""
         is_moving = self._ownership.configuration.is_moving
         return is_moving and self._is_next_primary(key) and not self._shard.namespaces.awaits_disk(key)
+
+    def _displace_for_small(self, changes: Sequence[Change], versions: list[int]) -> None:
+        """Stores refused entries in place of ones that are colder than all of them. Updates `versions`."""
+        shard = self._shard
+        by_part: dict[str, list[int]] = {}
+        for row, change in enumerate(changes):
+            is_refused = change.packed is not None and not versions[row]
+            if is_refused and not self._is_large(change) and self._may_displace(change.key):
+                by_part.setdefault(shard.store.part_of(change.key), []).append(row)
+        for rows in by_part.values():
+            refused = [changes[row] for row in rows]
+            key = refused[0].key
+            size = sum([shard.part(key).cost(each.key, each.packed) for each in refused if each.packed])
+            below = min(oldest_in_use(shard, key), *[each.version for each in refused])
+            if displace_colder(shard, key, size, below, self._ownership.is_primary):
+                for row in rows:
+                    versions[row] = merging.accept_handoff(shard, changes[row], if_room=True, cold=True)
 
     def _is_large(self, change: Change) -> bool:
         return change.size >= LARGE_BYTES or self._is_staged(change.key)
@@ -357,7 +376,7 @@ class Replica:
         self._make_room(key, size, is_hot=not if_room)
         if if_room and self._is_large(change) and self._may_displace(key):
             # It must not be the next victim while colder entries stay. Staged parts have their room already.
-            has_colder = displace_colder(shard, key, size, change.version)
+            has_colder = displace_colder(shard, key, size, change.version, self._ownership.is_primary)
             return merging.accept_handoff(
                 shard, change, if_room=not self._is_staged(key), cold=not has_colder
             )
