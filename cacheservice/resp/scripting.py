@@ -180,6 +180,7 @@ class _Calls:
             self._use(name, writes=False)
         reply = self._db.call(args, found)
         self._db.count(args)
+        self._keyspace.check_quotas()
         return reply
 
     def _use(self, name: bytes, *, writes: bool) -> None:

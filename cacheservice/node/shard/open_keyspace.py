@@ -14,14 +14,17 @@ from cacheservice.clock import Clock
 from cacheservice.errors import InvalidArgument, PermissionDenied, format_key
 from cacheservice.limits import MAX_BATCH
 from cacheservice.node.operations import GetOutcome, Transaction, TransactionResult, UndeclaredKeys
+from cacheservice.node.shard import room
 from cacheservice.node.shard.completions import pack_result, unpack_result
 from cacheservice.node.shard.keyspace import Keyspace
 from cacheservice.node.shard.shard import Shard, outcome_of
-from cacheservice.store import is_collection, value_start
+from cacheservice.store import contents_bytes, is_collection, value_start
 
 DropStale = Callable[[list[str]], None]
 """See `Ownership.drop_stale`."""
 
+_UNCHECKED_BYTES: Final = 64 << 10
+"""Growth of a script's writes that is not worth a check before the commit."""
 _READ: Final = b"r"
 _WRITTEN: Final = b"w"
 
@@ -45,6 +48,14 @@ class OpenKeyspace(Keyspace):
         self._tag = shard.colocation.tag_of(operation.key)
         self._undeclared_keys = undeclared_keys
         self._drop_stale = drop_stale
+        self._checked_bytes = 0
+
+    def check_quotas(self) -> None:
+        """Raises NamespaceFull if the writes so far exceed a quota. Checks at each 25 % of growth."""
+        if self._shard.quota_ledgers and self._staged_bytes > self._checked_bytes * 5 // 4 + _UNCHECKED_BYTES:
+            self._checked_bytes = self._staged_bytes
+            sizes = {key: len(item.data) + contents_bytes(item.data) for key, item in self.staged.items()}
+            room.check_quotas(self._shard, sizes)
 
     def has_same_owners(self, key: str) -> bool:
         return key in self._operation.reads or self._shard.colocation.tag_of(key) == self._tag

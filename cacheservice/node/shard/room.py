@@ -38,7 +38,7 @@ def check_room(shard: Shard, entries: dict[str, Packed], written: Mapping[str, s
     lost.
     """
     if shard.quota_ledgers:
-        _check_quotas(shard, entries, written)
+        check_quotas(shard, {key: _memory(entries.get(key)) for key in written})
     changes = [_growth(shard, key, entries.get(key)) for key in written] if shard.has_noeviction else []
     if min(changes, default=0) < 0 and sum(changes) <= ROOM_BYTES:
         for key in entries:
@@ -51,18 +51,19 @@ def check_room(shard: Shard, entries: dict[str, Packed], written: Mapping[str, s
         make_room(shard, entries)
 
 
-def _check_quotas(shard: Shard, entries: dict[str, Packed], written: Mapping[str, str]) -> None:
-    """Raises NamespaceFull if a transaction adds more than a whole quota: only others could make room."""
-    size = 0
-    for packed in entries.values():
-        size += len(packed) + contents_bytes(packed)
+def check_quotas(shard: Shard, sizes: dict[str, int]) -> None:
+    """Raises NamespaceFull if entries of these sizes add more than a quota: only others could make room."""
+    size, now = sum(sizes.values()), shard.clock.now_ms()
     for quota in shard.quota_ledgers:
         if size <= quota.max_bytes:
             continue
         growth = 0
-        for key in written:
+        for key in sizes:
             if key.startswith(quota.prefixes) and not shard.namespaces.of(key).is_strict:
-                growth += _added_bytes(shard, key, entries.get(key))
+                stored = shard.store.peek(key, now)
+                growth += sizes[key] - (
+                    0 if stored is None else _memory(shard.compression.decompress(stored))
+                )
         if growth > quota.max_bytes:
             raise NamespaceFull(
                 f"the command would store {growth:,} more bytes, which exceeds the max_memory of "
@@ -70,6 +71,10 @@ def _check_quotas(shard: Shard, entries: dict[str, Packed], written: Mapping[str
                 field="value",
                 bound=f"at most {quota.max_bytes} bytes for the application",
             )
+
+
+def _memory(packed: bytes | None) -> int:
+    return 0 if packed is None else len(packed) + contents_bytes(packed)
 
 
 def make_room(shard: Shard, entries: dict[str, Packed]) -> None:
@@ -109,11 +114,9 @@ def check_headroom(shard: Shard, key: str, packed: Packed, pending: int = 0, has
 
 def _growth(shard: Shard, key: str, packed: Packed | None) -> int:
     """Returns the bytes that a write or deletion adds to a namespace that never evicts; 0 for others."""
-    return 0 if shard.part(key).evicts else _added_bytes(shard, key, packed)
-
-
-def _added_bytes(shard: Shard, key: str, packed: Packed | None) -> int:
     part = shard.part(key)
+    if part.evicts:
+        return 0
     current = part.peek(key, shard.clock.now_ms())
     replaced = 0 if current is None else part.cost(key, shard.compression.decompress(current))
     return (0 if packed is None else part.cost(key, packed)) - replaced

@@ -286,3 +286,13 @@ async def test_an_application_far_beyond_its_quota_keeps_what_is_read_or_journal
         assert (await cluster.read("n1", VALUE)).value
     assert cluster.holders(f"cart:{TAG}") == {"n1", "n2"}
     assert not cluster.holders(f"{OWN}0")
+
+
+async def test_a_script_is_stopped_when_it_has_written_more_than_the_quota() -> None:
+    cluster = await start()
+    result = await cluster.one(
+        "n3", script("for j = 1, 999 do redis.call('COPY', KEYS[1], ARGV[1] .. j) end", 0)
+    )
+    assert isinstance(result, TransactionResult)
+    assert result.response[0].startswith(b"-OOM")
+    assert not cluster.holders(f"{OWN}0-1")
