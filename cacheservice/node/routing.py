@@ -58,8 +58,8 @@ class Router:
         forward_timeout_ms: int,
     ) -> None:
         self.stats = RoutingStats()
-        self.awaited_bytes = 0
-        """A window for each request that is being forwarded in pieces. Other attempts queue behind them."""
+        self._busy_until: dict[str, int] = {}
+        """By node, until when attempts may queue behind large responses; see `record_busy`."""
         self.node_id = peers.node_id
         self._clock = clock
         self._peers = peers
@@ -71,6 +71,7 @@ class Router:
 
     def ring_changed(self, ring: Ring) -> None:
         self._same_zone = _nodes_in_zone_of(self.node_id, ring)
+        self._busy_until.clear()
 
     def new_budget(self, timeout_ms: int, hops_left: int, term: int = 0) -> RequestBudget:
         """Returns the deadline and hop limit of a request that starts now."""
@@ -192,10 +193,16 @@ class Router:
             return False
         return not any(self._peers.may_be_stalled(each) for each in missing)
 
-    def attempt_timeout_ms(self, left_ms: int, sent_bytes: int, idempotent: bool) -> int:
+    def record_busy(self, node_id: str) -> None:
+        """Gives the next attempts on a node time for a window of responses, since it has put off work."""
+        self._busy_until[node_id] = self._clock.now_ms() + 2 * self._forward_timeout_ms
+
+    def attempt_timeout_ms(self, node_id: str, left_ms: int, sent_bytes: int, idempotent: bool) -> int:
         """Returns the milliseconds to wait for one attempt. An idempotent request keeps time for a retry."""
-        # More would let an attempt outlive the completion record of its retry; see MAX_ATTEMPT_SECONDS.
-        size = max(sent_bytes, min(self.awaited_bytes, MAX_WINDOW_BYTES))
+        size = sent_bytes
+        if node_id in self._busy_until and self._clock.now_ms() < self._busy_until[node_id]:
+            # More would let an attempt outlive the completion record of its retry; see MAX_ATTEMPT_SECONDS.
+            size = max(size, MAX_WINDOW_BYTES)
         return attempt_ms(left_ms, self._forward_timeout_ms, size, idempotent=idempotent)
 
     def may_retry(self, operation: Operation) -> bool:
@@ -259,8 +266,6 @@ def result_from_peer(
         result.hops += 1
     elif isinstance(result, OutcomeUnknown) and RETRY_KEY in result.metadata:
         return None if mark_as_retry(budget, operation, sent_at) else result
-    elif isinstance(result, (AnswerTooLarge, Postponed)):
-        budget.was_put_off = True
     # The peer's deadline was that of one attempt. The caller may have time for another.
     return None if isinstance(result, (NotReady, NoOwnerReachable, DeadlineExceeded)) else result
 

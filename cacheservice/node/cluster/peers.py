@@ -102,8 +102,6 @@ class RequestBudget:
         self.hops_left = hops_left
         self.term = term
         """The term in which the caller sent the request, from `Ownership.term_at`; 0 if unknown."""
-        self.was_put_off = False
-        """Whether a primary has had no room or time for it. The next attempt may be slow."""
         self.in_flight_until = 0
         """Until this time, an attempt with an unknown outcome may still be executed; 0 if there is none."""
 
