@@ -184,7 +184,7 @@ class Pipeline:
         self.begin = begin
         """Starts one request. The server calls it in the order of arrival."""
         self.read = read
-        """Returns the only request of a small message without the method's parser, or None if it cannot."""
+        """Returns the only request of a message without the method's parser, or None if it cannot."""
         self.split = split
         """Returns the requests in a message. By default, each message is one request."""
         self.shed = shed

@@ -155,10 +155,10 @@ class ViewedMessage:
         """`others` is the parsed message without `field`, whose value is `view`."""
         self._others = others
         self._field = field
-        self._view = view
+        self.view = view
 
     def __getattr__(self, field: str) -> Any:
-        return self._view if field == self._field else getattr(self._others, field)
+        return self.view if field == self._field else getattr(self._others, field)
 
 
 def parse_large(kind: Any, message: bytes, large_bytes: int = VIEW_BYTES) -> Any:
@@ -193,6 +193,31 @@ def parse_large(kind: Any, message: bytes, large_bytes: int = VIEW_BYTES) -> Any
             others = kind.FromString(message[:start] + message[end:])
             return ViewedMessage(others, field, memoryview(message)[first:end])
     return kind.FromString(message)
+
+
+def trailing_field(message: bytes, path: list[int]) -> tuple[int, int] | None:
+    """Finds a last field that holds nothing but the nested field with these numbers, the outermost first.
+
+    Returns the offsets of that last field and of the nested value, or None.
+    """
+    start = position = 0
+    for _ in range(MAX_FIELDS):
+        start = position
+        field_tag, position = read_varint(message, position)
+        if field_tag & 7 == _LENGTH_DELIMITED:
+            size, position = read_varint(message, position)
+            position += size
+        else:
+            position = skip_scalar(message, field_tag, position)
+        if position >= len(message):
+            break
+    position = start
+    for number in path:
+        field_tag, position = read_varint(message, position)
+        size, position = read_varint(message, position)
+        if field_tag != number << 3 | _LENGTH_DELIMITED or position + size != len(message):
+            return None
+    return start, position
 
 
 @cache

@@ -16,7 +16,7 @@ import logging
 from collections.abc import MutableMapping, Sequence
 from struct import Struct
 from struct import error as StructError  # noqa: N812
-from typing import Final
+from typing import Any, Final
 
 from librt.strings import BytesWriter, read_i64_le, write_i32_le, write_i64_le
 from zstandard import ZstdError
@@ -43,8 +43,16 @@ from cacheservice.store.compressed import DICTIONARY_BYTES, MAX_DICTIONARIES, di
 from cacheservice.store.entry import FLAGS, LAYOUT, received, version_at
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import peer_pb2
-from cacheservice.wire.flat import PEER_COPY, FlatPeerRequest
-from cacheservice.wire.format import MAX_MESSAGE_FIELDS, tag, varint
+from cacheservice.wire.flat import PEER_COPY, FlatPeerRequest, read_peer_request
+from cacheservice.wire.format import (
+    MAX_MESSAGE_FIELDS,
+    VIEW_BYTES,
+    ViewedMessage,
+    parse_request,
+    tag,
+    trailing_field,
+    varint,
+)
 
 _log = logging.getLogger(__name__)
 
@@ -61,6 +69,11 @@ _KIND_AND_VERSION: Final = Struct("<BQ")
 _PATCH: Final = Struct("<QI")
 """The base version, and the number of spans. Each has its start, its end, and its insert after its size."""
 _GROUP: Final = Struct("<QQ")
+_BLOCK_PATH: Final[list[int]] = [
+    peer_pb2.PeerServiceExchangeRequest.REPLICATE_FIELD_NUMBER,
+    peer_pb2.ReplicateRequest.COPIES_FIELD_NUMBER,
+    peer_pb2.Copies.BLOCK_FIELD_NUMBER,
+]
 
 
 def fill(
@@ -85,13 +98,30 @@ def in_parts(block: list[bytes]) -> list[bytes | memoryview]:
     Protobuf parses concatenated messages as one. It would copy each entry four times to serialise it.
     """
     parts: list[bytes | memoryview] = [memoryview(part) for part in block if part]
-    for field in (
-        peer_pb2.Copies.BLOCK_FIELD_NUMBER,
-        peer_pb2.ReplicateRequest.COPIES_FIELD_NUMBER,
-        peer_pb2.PeerServiceExchangeRequest.REPLICATE_FIELD_NUMBER,
-    ):
+    for field in reversed(_BLOCK_PATH):
         parts.insert(0, tag(field) + varint(sum(map(len, parts))))
     return parts
+
+
+def read_request(message: bytes) -> Any:
+    """Reads a flat request, or one that ends with a large block from `in_parts`. Returns None for others.
+
+    The block stays in the message for `block_of`, because protobuf would copy it twice.
+    """
+    found = trailing_field(message, _BLOCK_PATH) if len(message) >= VIEW_BYTES else None
+    if found is None:
+        return read_peer_request(message)
+    request = parse_request(peer_pb2.PeerServiceExchangeRequest.FromString, message[: found[0]])
+    request.replicate.SetInParent()
+    return ViewedMessage(request, "block", memoryview(message)[found[1] :])
+
+
+def block_of(batch: peer_pb2.Copies, request: Any) -> tuple[bytes, int]:
+    """Returns bytes that end with the block of the request's `batch`, and the offset of the block."""
+    if isinstance(request, ViewedMessage):
+        view: Any = request.view
+        return view.obj, len(view.obj) - len(view)
+    return batch.block, 0
 
 
 def to_flat(change: Change, now: int) -> FlatPeerRequest | None:
@@ -148,10 +178,12 @@ def _write_sized(out: BytesWriter, data: bytes) -> None:
     out.write(data)
 
 
-def from_proto(batch: peer_pb2.Copies, now: int, bounds: decode.Bounds) -> list[Change | None]:
-    """The reverse of `fill`; see `from_block`."""
-    block: bytes = batch.block
-    changes = from_block(block, now, bounds) if block else []
+def from_proto(
+    batch: peer_pb2.Copies, now: int, bounds: decode.Bounds, request: Any = None
+) -> list[Change | None]:
+    """The reverse of `fill`; see `from_block` and `block_of`."""
+    block, start = block_of(batch, request)
+    changes = from_block(block, now, bounds, start) if block else []
     if batch.HasField("outbox_records"):
         keys = ["" if change is None else change.key for change in changes]
         for position, carried in enumerate(outbox_records.from_proto(batch.outbox_records, keys, REMOVAL)):
@@ -161,13 +193,13 @@ def from_proto(batch: peer_pb2.Copies, now: int, bounds: decode.Bounds) -> list[
     return changes
 
 
-def from_block(block: bytes, now: int, bounds: decode.Bounds) -> list[Change | None]:
+def from_block(block: bytes, now: int, bounds: decode.Bounds, start: int = 0) -> list[Change | None]:
     """Decodes the changes in order, with None for each that is invalid, and for the rest of its group.
 
     Raises InvalidArgument if the block as a whole is malformed, or has another layout.
     """
-    changes, offsets = _without_entries(block)
-    sent_at: int = read_i64_le(block, 1)
+    changes, offsets = _without_entries(block, start)
+    sent_at: int = read_i64_le(block, start + 1)
     valid: list[Change | None] = []
     broken: list[GroupMark] = []
     for row, change in enumerate(changes):
@@ -191,11 +223,11 @@ def from_block(block: bytes, now: int, bounds: decode.Bounds) -> list[Change | N
     return [None if change.group in groups else valid[row] for row, change in enumerate(changes)]
 
 
-def rejected(block: bytes, changes: Sequence[Change | None]) -> dict[int, tuple[str, int]]:
+def rejected(block: bytes, changes: Sequence[Change | None], start: int = 0) -> dict[int, tuple[str, int]]:
     """Returns, by position, the key and version of each change decoded as None, if these two are valid."""
     return {
         row: (sent.key, sent.version)
-        for row, sent in enumerate(_without_entries(block)[0])
+        for row, sent in enumerate(_without_entries(block, start)[0])
         if changes[row] is None
         and 0 < len(sent.key) <= MAX_KEY_BYTES
         and 0 < sent.version <= decode.MAX_VERSION
@@ -211,12 +243,13 @@ def _bounded(packed: Packed, bounds: decode.Bounds) -> Packed:
     return packed
 
 
-def _without_entries(block: bytes) -> tuple[list[Change], list[int]]:
+def _without_entries(block: bytes, start: int) -> tuple[list[Change], list[int]]:
     """Returns the changes of a block without their entries, and the offsets of those."""
     try:
-        if block[0] != LAYOUT:
-            raise ValueError(f"layout {block[0]}")
-        rows_start = _NOTES_START + size_at(block, _NOTES_START - 4)
+        if block[start] != LAYOUT:
+            raise ValueError(f"layout {block[start]}")
+        notes_start = start + _NOTES_START
+        rows_start = notes_start + size_at(block, notes_start - 4)
         if size_at(block, rows_start) > MAX_BATCH:
             raise ValueError(f"{size_at(block, rows_start)} entries")
         keys, offsets = read_head(block, rows_start)
@@ -226,15 +259,15 @@ def _without_entries(block: bytes) -> tuple[list[Change], list[int]]:
             )
             for row, key in enumerate(keys)
         ]
-        _read_notes(block, rows_start, changes, offsets)
+        _read_notes(block, notes_start, rows_start, changes, offsets)
     except (ValueError, IndexError, StructError) as error:
         bound = f"a block of at most {MAX_BATCH} entries in layout {LAYOUT}"
         raise InvalidArgument.of("copies", bound, str(error)) from None
     return changes, offsets
 
 
-def _read_notes(block: bytes, end: int, changes: list[Change], offsets: list[int]) -> None:
-    at, previous, spans_left = _NOTES_START, -1, MAX_MESSAGE_FIELDS
+def _read_notes(block: bytes, at: int, end: int, changes: list[Change], offsets: list[int]) -> None:
+    previous, spans_left = -1, MAX_MESSAGE_FIELDS
     while at < end:
         row, flags = size_at(block, at), block[at + 4]
         change, is_empty = changes[row], offsets[row] == offsets[row + 1]

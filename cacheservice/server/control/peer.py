@@ -24,6 +24,7 @@ from cacheservice.rpc.server import (
 from cacheservice.server.auth.access import Access
 from cacheservice.server.codecs import columns, configuration, decode, replication
 from cacheservice.server.codecs import peer as peer_codec
+from cacheservice.server.codecs.replication import read_request
 from cacheservice.server.config import Settings
 from cacheservice.server.control.peer_exchange import Call, IncomingStream, PeerExchange
 from cacheservice.server.export import ClusterExport
@@ -32,7 +33,6 @@ from cacheservice.server.notifier import Notifier
 from cacheservice.server.peers.gossip import Gossip
 from cacheservice.server.scan import ClusterScan
 from cacheservice.v1 import peer_pb2
-from cacheservice.wire.flat import read_peer_request
 
 _Response = peer_pb2.PeerServiceExchangeResponse
 
@@ -102,7 +102,7 @@ class PeerServicer:
         stream = exchange.open_stream(partial(access.check_sender, context) if access.has_rules else None)
         return Pipeline(
             lambda request: begin(request, stream),
-            read=read_peer_request,
+            read=read_request,
             shed=exchange.shed,
             on_slow=self._on_slow,
             budget=self._budget,

@@ -16,6 +16,7 @@ from cacheservice.server.codecs import replication
 from cacheservice.server.codecs.decode import MAX_VERSION, Bounds
 from cacheservice.store import Entry, Packed, pack, unpack
 from cacheservice.store.entry import FLAGS, LAYOUT, MAX_DURATION_MS
+from cacheservice.v1 import peer_pb2
 from tests.unit.server.codecs.copies import copies_of
 from tests.unit.store.entries import entry_with
 
@@ -135,3 +136,18 @@ def test_a_flipped_bit_never_yields_a_malformed_entry() -> None:
             block = (int.from_bytes(whole) ^ 1 << bit).to_bytes(len(whole))
             for change in filter(None, replication.from_block(block, NOW, BOUNDS)):
                 assert change.packed is None or pack(unpack(change.packed)) == change.packed
+
+
+def test_a_large_block_is_read_where_it_has_arrived() -> None:
+    some = [plain(1), plain(2, bytes(1 << 20)), Change("gone", 3, None)]
+    head = peer_pb2.PeerServiceExchangeRequest(term=7).SerializeToString()
+    message = b"".join([head, *replication.in_parts([block_of(*some)])])
+    request = replication.read_request(message)
+    assert (request.term, request.WhichOneof("request")) == (7, "replicate")
+    block, start = replication.block_of(request.replicate.copies, request)
+    assert block is message
+    arrived = replication.from_proto(request.replicate.copies, NOW, BOUNDS, request)
+    assert arrived == [some[0], None, some[2]]
+    assert replication.rejected(block, arrived, start) == {1: ("k2", 2)}
+    assert replication.read_request(message + head) is None
+    assert replication.read_request(message[:-1]) is None
