@@ -50,6 +50,8 @@ async def read_collection(client: Client, key: str, kind: str, *, raw: bool) -> 
         return Collection(kind, ("value",), [(expand(data, raw=raw),) async for data in client.list(key)])
     if kind == "set":
         return Collection(kind, ("member",), [(member,) async for member in client.unsorted_set(key, str)])
+    if kind != "sorted_set":
+        raise ValueError(f"unknown kind of collection: {kind}")
     pairs = [pair async for pair in client.sorted_set(key, str)]
     pairs.sort(key=itemgetter(1))
     return Collection(kind, ("member", "score"), list(pairs))

@@ -24,6 +24,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import count
 from random import Random
+from typing import assert_never
 
 from cacheservice.errors import ClusterIdMismatch, NodeIdMismatch
 from cacheservice.membership.config import MembershipConfig
@@ -170,6 +171,8 @@ class Membership:
             case Leave(final):
                 owns_no_keys = self.local.phase is Phase.JOINING
                 self._announce(Phase.LEAVING, State.LEFT if final or owns_no_keys else State.ALIVE)
+            case _:
+                assert_never(event)
         if self._has_round():
             self._next_round = max(self._next_round, self._now)
         return [*self._state.take_changes(), *self._outbox.take()]
@@ -238,6 +241,8 @@ class Membership:
                     self._outbox.send(sender, Sync(self.members, reply_wanted=False))
             case None:
                 pass
+            case _:
+                assert_never(message.body)
         self._compare(sender, message.digest)
 
     def _announce(self, phase: Phase, state: State = State.ALIVE) -> None:

@@ -10,23 +10,16 @@ Replicas never wait for a window, so the windows of two nodes cannot wait for ea
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Final, assert_never
+from typing import Final
 
 from cacheservice.node.operations import (
     Delete,
-    Get,
-    Increment,
     Operation,
-    RateLimit,
-    ReadCollection,
-    Release,
     Renew,
     Set,
-    Touch,
-    Transaction,
-    WriteCollection,
     is_write,
     keys_of,
+    may_copy_entries,
 )
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.unconfirmed import MAX_LINKED_BYTES
@@ -87,8 +80,6 @@ def _estimate(shard: Shard, operation: Operation) -> int:
     """Returns the bytes that an operation will probably be charged; 0 only if it is certain to be free."""
     if isinstance(operation, (Set, Delete, Renew)):
         return 0  # The transport has counted the value with the request.
-    if isinstance(operation, (Increment, RateLimit)):
+    if not may_copy_entries(operation):
         return 1
-    if isinstance(operation, (Get, Release, Touch, ReadCollection, WriteCollection, Transaction)):
-        return 1 + sum([shard.stored_bytes(key) for key in keys_of((operation,))])
-    assert_never(operation)
+    return 1 + sum([shard.stored_bytes(key) for key in keys_of((operation,))])

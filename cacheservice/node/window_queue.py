@@ -13,9 +13,9 @@ from cacheservice.errors import CacheServiceError, Overloaded, Postponed
 from cacheservice.limits import BYTES_PER_TURN, MAX_COMBINED
 from cacheservice.node.cluster.peers import RequestBudget
 from cacheservice.node.deferred import Deferred, MaybeDeferred
-from cacheservice.node.operations import Operation, Result, keys_of
+from cacheservice.node.operations import Operation, Result, keys_of, result_bytes
 from cacheservice.node.routing import MAX_HOPS, Router
-from cacheservice.node.shard.response_size import fit_results, result_bytes
+from cacheservice.node.shard.response_size import fit_results
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tasks import resolve
 from cacheservice.node.window import Window

@@ -137,6 +137,10 @@ class Entry(Record):
         self.provisional, self.expires = True, min(self.expires or end, end)
         self.stale_ms = self.stale_if_error_ms = 0
 
+    def successor(self, created: int, expires: int) -> Entry:
+        """Returns an entry without value and version that has what an edit, renaming or copy inherits."""
+        return Entry(b"", 0, created, expires, tags=self.tags).derived_from(self)
+
     def derived_from(self, source: Entry) -> Entry:
         """Keeps this entry from outliving a provisional one whose contents it takes over. Returns it."""
         if source.provisional:

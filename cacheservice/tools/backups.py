@@ -40,6 +40,7 @@ from cacheservice.tools.importers.retries import call_with_retries
 from cacheservice.tools.importers.source import Position
 from cacheservice.tools.importers.tally import KeyTally, reason_of
 from cacheservice.tools.importers.uploads import upload
+from cacheservice.tools.listed_entries import write_of
 from cacheservice.util.files import create_private, sync_folder
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire.status import from_status
@@ -256,17 +257,8 @@ class Restore:
         """Builds the SetRequest for an entry backed up `elapsed` seconds ago; None if it has expired."""
         if entry.collection and entry.value and _is_expired_hash(entry.value, self._clock.wall_ms()):
             return None
-        request = pb.SetRequest(
-            key=entry.key,
-            value=entry.value,
-            stale_seconds=entry.stale_seconds,
-            stale_if_error_seconds=entry.stale_if_error_seconds,
-            load_seconds=entry.load_seconds,
-            tags=entry.tags,
-            absent=entry.absent,
-            collection=bool(entry.collection),
-            if_absent=not self._overwrite,
-        )
+        request = write_of(entry)
+        request.if_absent = not self._overwrite
         if entry.ttl_seconds or entry.expired_seconds:
             left = entry.ttl_seconds - entry.expired_seconds - elapsed
             request.ttl_seconds = max(_MIN_TTL_SECONDS, left)

@@ -1,6 +1,8 @@
 package cacheservice
 
 import (
+	"fmt"
+
 	"google.golang.org/protobuf/proto"
 
 	pb "cacheservice/v1"
@@ -129,10 +131,12 @@ func flatResult(kind pb.FlatKind, operation *pb.KeyOperation, r *pb.FlatResponse
 			Allowed: outcome == 1, Remaining: uint32(r.GetFirst()), Version: version,
 			RetryAfterSeconds: float64(r.GetSecond()) / 1_000, ResetAfterSeconds: float64(r.GetThird()) / 1_000,
 		}}
-	default: // A result's field has the name of its operation's.
+	case pb.FlatKind_FLAT_KIND_KEY_RPC: // A result's field has the name of its operation's.
 		sent, message := operation.ProtoReflect(), result.ProtoReflect()
 		field := message.Descriptor().Fields().ByName(sent.WhichOneof(sent.Descriptor().Oneofs().Get(0)).Name())
 		return result, proto.Unmarshal(r.Value, message.Mutable(field).Message().Interface())
+	default:
+		return result, fmt.Errorf("no result for %v", kind)
 	}
 	return result, nil
 }

@@ -33,8 +33,10 @@ def to_file(path: Path, form: str, relation: duckdb.DuckDBPyRelation) -> pa.Tabl
     elif form == "json":
         objects = relation.set_alias("cacheservice_row").project("to_json(cacheservice_row)")
         objects.write_csv(str(path), header=False, quotechar="", escapechar="")
-    else:
+    elif form == "csv":
         relation.write_csv(str(path))
+    else:
+        raise ValueError(f"unknown format: {form}")
     return pa.table({})
 
 

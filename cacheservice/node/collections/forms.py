@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from cacheservice.node.collections.edit import Edit, edit_to
-from cacheservice.node.collections.encoding import HASH, LIST, SET
+from cacheservice.node.collections.encoding import HASH, LIST, SET, SORTED_SET
 from cacheservice.node.collections.hashes import (
     NEVER,
     TIME_BYTES,
@@ -54,11 +54,13 @@ def to_large(packed: bytes) -> Large:
         items = PackedHash(packed, now=-1).items()
         rows = [encode_row(field, encode_field(content)) for field, content in items]
         order = sorted([each[1].to_bytes(TIME_BYTES) + field for field, each in items if each[1] != NEVER])
-    else:
+    elif kind == SORTED_SET:
         members, scores = PackedSortedSet(packed).by_rank()
         encoded = {member: encode_score(scores[rank]) for rank, member in enumerate(members)}
         rows = [encode_row(member, encoded[member]) for member in sorted(members)]
         order = [score + member for member, score in encoded.items()]
+    else:
+        raise ValueError(f"unknown kind of collection: {kind}")
     ordered = b"".join([encode_row(key, b"") for key in order])
     return Large(kind).edited([(0, 0, b"".join(rows))], [(0, 0, ordered)] if order else [])
 
@@ -73,6 +75,8 @@ def to_packed(large: Large, start: int, stop: int) -> bytes:
         edit = PackedSet().add(keys)[0]
     elif large.kind == HASH:
         edit = PackedHash(now=-1).set({key: decode_field(values[row]) for row, key in enumerate(keys)})[0]
-    else:
+    elif large.kind == SORTED_SET:
         edit = PackedSortedSet().add({key: decode_score(values[row]) for row, key in enumerate(keys)})[0]
+    else:
+        raise ValueError(f"unknown kind of collection: {large.kind}")
     return b"" if edit is None else edit.value()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cacheservice.node.collections.encoding import HASH, LIST, SORTED_SET, check_kind
+from cacheservice.node.collections.encoding import HASH, LIST, SET, SORTED_SET, check_kind
 from cacheservice.node.collections.forms import to_large
 from cacheservice.node.collections.hashes import TIME_BYTES
 from cacheservice.node.collections.large import Large
@@ -54,7 +54,9 @@ def _order_keys(kind: int, run: bytes) -> list[bytes]:
         return [values[row] + key for row, key in enumerate(keys)]
     if kind == HASH:
         return [values[row][1 : 1 + TIME_BYTES] + key for row, key in enumerate(keys) if values[row][0]]
-    return []
+    if kind in (LIST, SET):
+        return []
+    raise ValueError(f"unknown kind of collection: {kind}")
 
 
 def _updates(tree: Node, values: dict[bytes, bytes | None]) -> list[Splice]:

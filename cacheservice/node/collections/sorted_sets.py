@@ -19,7 +19,7 @@ from collections.abc import Collection, Mapping
 from enum import IntEnum
 from math import inf, isinf, isnan
 from struct import Struct
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple, TypeAlias, assert_never
 from zlib import crc32
 
 from cacheservice.errors import CounterOverflow, FailedPrecondition
@@ -488,7 +488,11 @@ def _is_written(rule: AddRule, old: float | None, new: float) -> bool:
         return new > old
     if rule is AddRule.IF_LESS:
         return new < old
-    return rule is not AddRule.IF_ABSENT and new != old
+    if rule is AddRule.ALWAYS or rule is AddRule.IF_PRESENT:
+        return new != old
+    if rule is AddRule.IF_ABSENT:
+        return False
+    assert_never(rule)
 
 
 def fingerprint_of(member: bytes) -> int:

@@ -231,9 +231,11 @@ def _write_cell(column: ColumnWriter, stored: bytes, now: int) -> None:
         column.data.write(version_of(stored).to_bytes(8, "little"))
     elif name == "kind":
         column.add_string(kind_of(stored).encode())
-    else:
+    elif name == "tags":
         column.add_strings([tag.encode() for tag in tags_of(stored)])
         column.end_list()
+    else:
+        raise ValueError(f"unknown column: {name}")
 
 
 def _write_elements(column: ColumnWriter, stored: StoredCollection, first: int, stop: int) -> None:
@@ -249,6 +251,8 @@ def _write_elements(column: ColumnWriter, stored: StoredCollection, first: int, 
         column.add_strings(stored.as_sorted_set().by_rank(first, stop, scored=False)[0])
     elif kind == "sorted_set" and name == "scores":
         column.add_floats(stored.as_sorted_set().by_rank(first, stop)[1])
+    elif kind not in ("hash", "list", "set", "sorted_set"):
+        raise ValueError(f"unknown kind of collection: {kind}")
 
 
 def _contents_at(stored: bytes) -> int:

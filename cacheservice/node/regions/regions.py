@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, assert_never
 
 from cacheservice.errors import InvalidArgument, NotReady
 from cacheservice.node.cluster.configuration import FINAL, Configuration
@@ -242,9 +242,11 @@ class Regions(ClusterObserver):
                 self.outbox_replication.backups.trim(
                     sender, {record.name: record.serial for record in records}
                 )
-            case _:
+            case Action.DELIVER | Action.COMPARE | Action.FILL:
                 refused = await self._execute_as_primary(request, timeout_ms)
                 return Response(refused, {self._agreement.process: self._clock.now_ms()})
+            case _:
+                assert_never(request.action)
         return Response()
 
     def _peer(self, region: str) -> Peer:

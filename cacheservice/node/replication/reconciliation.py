@@ -20,7 +20,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from enum import Enum, auto
 from itertools import islice
-from typing import TypeVar
+from typing import TypeVar, assert_never
 
 from cacheservice.clock import LOGICAL_BITS, Clock
 from cacheservice.errors import NotReady, ResourceExhausted, format_key
@@ -328,6 +328,8 @@ class Reconciliation:
                 verdict = self._judge_foreign(key, ours, theirs, discarded)
             elif kind is OfferKind.COPIES:
                 verdict = self._judge_copy(key, ours, theirs)
+            elif kind is not OfferKind.WRITES and kind is not OfferKind.LINKED:
+                assert_never(kind)
             elif self._is_volatile(key):
                 verdict = self._judge_default(key, ours, theirs)
             else:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, assert_never
 
 from cacheservice.clock import Clock
 from cacheservice.node.budgets import UNRESTRICTED, Budget, text_bytes
@@ -129,6 +129,10 @@ class Backlog:
                 self._sequences[notification.node_id] += 1
             case Lost(count):
                 self._sequences[notification.node_id] += count
+            case None:
+                pass
+            case _:
+                assert_never(notification.event)
         return notification, self._sequences[notification.node_id]
 
     def _pop(self) -> Notification:
@@ -150,6 +154,8 @@ class Backlog:
                 count = lost
             case None:
                 return
+            case _:
+                assert_never(notification.event)
         before = self._lost.get(notification.node_id)
         if before is not None and isinstance(before.event, Lost):
             count += before.event.events

@@ -50,7 +50,7 @@ def next_head(
     """
     expires = expiry_times(shard, key, ttl_ms, 0, now)[0] if old is None or renews else old.expires
     if old is not None:
-        return Entry(b"", 0, now, expires, tags=old.tags).derived_from(old)
+        return old.successor(now, expires)
     head = Entry(b"", 0, now, expires, tags=tags)
     limit_to_window(shard, key, head, token)
     return head

@@ -184,8 +184,9 @@ class Keyspace:
         item = self.item(key)
         old = item.head
         expires = self._exact_expiry(key, ttl_ms)
-        head = Entry(b"", 0, old.created, expires, 0, old.load_ms, old.tags, collection=old.collection)
-        self._stage(key, Item(item.kind, head.derived_from(old), item.data, item.start, item.parts))
+        head = old.successor(old.created, expires)
+        head.load_ms, head.collection = old.load_ms, old.collection
+        self._stage(key, Item(item.kind, head, item.data, item.start, item.parts))
 
     def collection(self, key: str) -> StoredCollection:
         """Opens a collection, which is empty if the key is missing. Raises WrongKind for a plain value."""
@@ -230,16 +231,17 @@ class Keyspace:
                 f"{format_key(key)} is too large for DUMP, and to be renamed or copied to another hash tag; "
                 "give both keys one hash tag, as in {board}:new and {board}"
             )
-        return Entry(
-            value, 0, self.now, head.expires, tags=head.tags, collection=head.collection
-        ).derived_from(head)
+        entry = head.successor(self.now, head.expires)
+        entry.value, entry.collection = value, head.collection
+        return entry
 
     def restore(self, key: str, entry: Entry) -> None:
         """Replaces the key's entry by one from `dump`. The time to live is as in `expire`."""
         self.check_value_size(key, len(entry.value))
         expires = self._exact_expiry(key, entry.expires - self.now if entry.expires else 0)
-        head = Entry(b"", 0, self.now, expires, tags=entry.tags, collection=entry.collection)
-        expiry.limit_to_window(self._shard, key, head.derived_from(entry))
+        head = entry.successor(self.now, expires)
+        head.collection = entry.collection
+        expiry.limit_to_window(self._shard, key, head)
         if not entry.collection:
             self._stage(key, Item("value", head, entry.value))
             return

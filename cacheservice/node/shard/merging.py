@@ -154,6 +154,8 @@ def _merge_without_entry(shard: Shard, change: Change, current: bytes | None) ->
         return stored
     if change.kind == UNRESOLVED:
         return NO_BASE
+    if change.kind != ABSENCE:
+        raise ValueError(f"unknown kind of change: {change.kind}")
     if 0 < stored < version:
         shard.remove(key, stored, Deleter.PEER)
     elif shard.disk.has_journal and not shard.knows(key):

@@ -25,11 +25,12 @@ from cacheservice.node.operations import (
     ReleaseResult,
     Value,
     WriteCollection,
+    is_pop,
 )
 from cacheservice.node.shard import collections
 from cacheservice.node.shard.columns import Reads
 from cacheservice.node.shard.leases import EARLIEST_LOADS
-from cacheservice.node.shard.response_size import ROW_BYTES, is_pop, overflowing_positions, popped_bytes
+from cacheservice.node.shard.response_size import ROW_BYTES, overflowing_positions, popped_bytes
 from cacheservice.node.shard.shard import Shard, outcome_of
 from cacheservice.store import (
     VIEWED_BYTES,

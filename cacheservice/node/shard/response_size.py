@@ -10,13 +10,13 @@ from cacheservice.limits import DEFAULT_POP_BYTES, MAX_POP_BYTES
 from cacheservice.node.collections.tree import Node, offset_of
 from cacheservice.node.operations import (
     CollectionRead,
-    CollectionWritten,
     GetResult,
     Operation,
     ReleaseResult,
     Result,
-    TransactionResult,
     WriteCollection,
+    is_pop,
+    result_bytes,
 )
 
 MAX_RESPONSE_BYTES: Final = 32 * 1024 * 1024
@@ -50,10 +50,6 @@ def too_large() -> CacheServiceError:
     return AnswerTooLarge("the values do not fit into one message; request this key again")
 
 
-def is_pop(operation: Operation) -> bool:
-    return isinstance(operation, WriteCollection) and operation.is_pop
-
-
 def limit_pops(operations: Sequence[Operation]) -> None:
     """Makes each pop fail with AnswerTooLarge rather than take an element above MAX_POP_BYTES."""
     for operation in operations:
@@ -78,19 +74,6 @@ def popped_bytes(pop: WriteCollection, rows: Node) -> int:
         first = rows.size - offset_of(rows, rows.count - 1)
         wanted = rows.size - offset_of(rows, rows.count - count)
     return max(first, min(wanted, MAX_POP_BYTES))
-
-
-def result_bytes(operation: Operation, result: Result) -> int:
-    """Returns the approximate size in bytes of the values or elements in an operation's result."""
-    if isinstance(result, GetResult):
-        return len(result.value)
-    if isinstance(result, (CollectionRead, TransactionResult)):
-        return result.size
-    if isinstance(result, ReleaseResult) and result.fallback is not None:
-        return len(result.fallback.value)
-    if isinstance(result, CollectionWritten) and is_pop(operation):
-        return int(result.response.ByteSize())
-    return 0
 
 
 def pop_limit(operations: Sequence[Operation]) -> int:

@@ -23,13 +23,14 @@ from cacheservice.node.operations import (
     Success,
     Transaction,
     TransactionResult,
+    result_bytes,
 )
 from cacheservice.node.shard import collections, large, merging, room
 from cacheservice.node.shard.completions import as_retried, pack_result, unpack_result
 from cacheservice.node.shard.keyspace import Item, Keyspace, transaction_too_large
 from cacheservice.node.shard.observer import Deleter
 from cacheservice.node.shard.open_keyspace import DropStale, OpenKeyspace
-from cacheservice.node.shard.response_size import ROW_BYTES, result_bytes, too_large
+from cacheservice.node.shard.response_size import ROW_BYTES, too_large
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.unconfirmed import MAX_LINKED_BYTES
 from cacheservice.store import Packed, pack, value_start, version_of

@@ -1,30 +1,53 @@
-"""Encodes results as responses, for clients and other nodes."""
+"""Encodes results as responses, and operations as the requests that forward them. See also decode.py."""
 
 from __future__ import annotations
 
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias, assert_never
 
 from cacheservice.node.collections.encoding import count_in, is_large, kind_at
 from cacheservice.node.collections.stored import own_expiry, start_of
 from cacheservice.node.export.entries import EntryPage, entry_of
 from cacheservice.node.operations import (
+    EXCLUSIVE,
+    JOINS_QUERY,
+    QUERY_SHIFT,
+    REFRESH_DUE,
+    SHORT_FIRST,
+    TO_COPY,
+    UNBRAKED,
+    VERIFIES,
     CollectionRead,
     CollectionWritten,
+    Delete,
     DeleteResult,
+    Get,
     GetResult,
+    Increment,
     IncrementResult,
     LoadFailure,
+    Operation,
+    RateLimit,
     RateLimitResult,
+    ReadCollection,
+    Release,
     ReleaseResult,
+    Renew,
+    RenewResult,
+    Set,
     SetResult,
     Success,
+    Touch,
     TouchResult,
+    Transaction,
     TransactionResult,
+    Value,
+    WriteCollection,
 )
 from cacheservice.server.codecs import collections
 from cacheservice.store import Entry
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import peer_pb2
+from cacheservice.wire.flat import FlatRequest, hash_request
 from cacheservice.wire.format import tag, varint
 
 _VALUE = tag(pb.GetResponse.VALUE_FIELD_NUMBER)
@@ -217,8 +240,23 @@ def fill_operation_result(message: peer_pb2.OperationResult | pb.KeyResult, resu
         assert isinstance(message, peer_pb2.OperationResult)
         message.transaction.SetInParent()
         message.transaction.response.extend(result.response)
-    else:
+    elif isinstance(result, RenewResult):
         message.renewed = result.renewed
+    else:
+        assert_never(result)
+
+
+def rpc_response(result: Success) -> Any:
+    """Returns the response of the operation's unary rpc, without the ring epoch."""
+    if isinstance(result, (CollectionRead, CollectionWritten)):
+        return collections.response(result)
+    if isinstance(result, SetResult):
+        return set_(result)
+    if isinstance(result, GetResult):
+        return get(result)
+    message = pb.KeyResult()
+    fill_operation_result(message, result)
+    return getattr(message, message.WhichOneof("result") or "")
 
 
 def add_entries(response: pb.ScanResponse, page: EntryPage) -> bool:
@@ -230,11 +268,11 @@ def add_entries(response: pb.ScanResponse, page: EntryPage) -> bool:
         listed = page.entries[row]
         entry = entry_of(listed)
         room -= _SCAN_ENTRY_BYTES + len(entry.value)
-        _add_entry(response, listed.key, entry, listed.held_bytes, listed.now, page.with_values)
+        add_entry(response, listed.key, entry, listed.held_bytes, listed.now, page.with_values)
     return False
 
 
-def _add_entry(
+def add_entry(
     response: pb.ScanResponse, key: str, entry: Entry, held_bytes: int, now: int, with_value: bool
 ) -> None:
     """Adds an entry to the response. Skips fields that keep their default, because setting one is slow."""
@@ -264,3 +302,135 @@ def _add_entry(
         info.absent = entry.absent
     if 0 < entry.expires <= now:
         info.expired_seconds = max(1, now - entry.expires) / 1_000
+
+
+def as_bytes(value: Value) -> bytes:
+    return value if isinstance(value, bytes) else bytes(value)
+
+
+def fill_operation(message: peer_pb2.Operation, operation: Operation) -> None:
+    """Encodes the operation into an empty message in place, which saves protobuf a copy.
+
+    Setting a field takes time even if its value is the default, so the common operations skip those.
+    """
+    if isinstance(operation, Get):
+        _fill_get_request(message.get, operation)
+    elif isinstance(operation, Set):
+        _fill_set_request(message.set, operation)
+    elif isinstance(operation, Delete):
+        _fill_delete_request(message.delete, operation)
+    elif isinstance(operation, (ReadCollection, WriteCollection)):
+        asked = operation.request
+        collections.fill_operation(
+            message.collection, hash_request(asked) if isinstance(asked, FlatRequest) else asked
+        )
+    elif isinstance(operation, Transaction):
+        _fill_transaction_request(message.transaction, operation)
+    elif isinstance(operation, Touch):
+        message.touch.key, message.touch.ttl_seconds = operation.key, operation.ttl_ms / 1_000
+    elif isinstance(operation, Increment):
+        _fill_increment_request(message.increment, operation)
+    elif isinstance(operation, RateLimit):
+        _fill_rate_limit_request(message.rate_limit, operation)
+    elif isinstance(operation, Release):
+        _fill_release_request(message.release, operation)
+    elif isinstance(operation, Renew):
+        message.renew.key, message.renew.lease_token = operation.key, operation.lease_token
+    else:
+        assert_never(operation)
+
+
+def _fill_get_request(request: pb.GetRequest, operation: Get) -> None:
+    request.key = operation.key
+    if operation.known_version:
+        request.known_version = operation.known_version
+    if operation.nearest:
+        request.read_preference = pb.READ_PREFERENCE_NEAREST
+    if operation.in_loader:
+        request.in_loader = True
+    if operation.lease:
+        request.ticket = operation.ticket
+        request.lease.SetInParent()
+        if operation.lease & TO_COPY:
+            request.lease.spares_origin = True
+        if operation.lease & SHORT_FIRST:
+            request.lease.short_first = True
+        if operation.lease & REFRESH_DUE:
+            request.lease.refresh_due = True
+        if operation.lease & VERIFIES:
+            request.lease.verifies = True
+        if operation.lease & EXCLUSIVE:
+            request.lease.exclusive = True
+        if operation.lease & UNBRAKED:
+            request.lease.unbraked = True
+        if operation.lease & JOINS_QUERY:
+            request.lease.joins_query = True
+        if query_id := operation.lease >> QUERY_SHIFT:
+            request.lease.query_id = query_id
+
+
+def _fill_set_request(request: pb.SetRequest, operation: Set) -> None:
+    request.key, request.value = operation.key, as_bytes(operation.value)
+    if operation.ttl_ms:
+        request.ttl_seconds = operation.ttl_ms / 1_000
+    if operation.stale_ms:
+        request.stale_seconds = operation.stale_ms / 1_000
+    if operation.is_plain():
+        return
+    request.load_seconds = operation.load_ms / 1_000
+    request.stale_if_error_seconds = operation.stale_if_error_ms / 1_000
+    request.min_replicas, request.lease_token = operation.min_replicas, operation.lease_token
+    request.absent, request.collection = operation.absent, operation.collection
+    request.exact_ttl = operation.exact_ttl
+    if operation.tags:
+        request.tags.extend(operation.tags)
+    if operation.if_absent:
+        request.if_absent = True
+    elif operation.if_present:
+        request.if_present = True
+    elif operation.if_version:
+        request.if_version = operation.if_version
+    if (upload := operation.upload) is not None:
+        request.upload.id, request.upload.pieces = upload.id, upload.pieces
+        request.upload.commit, request.upload.contents_bytes = upload.commits, upload.contents_bytes
+
+
+def _fill_delete_request(request: pb.DeleteRequest, operation: Delete) -> None:
+    request.key = operation.key
+    if operation.if_version:
+        request.if_version = operation.if_version
+    if operation.cause is not None:
+        request.cause = int(operation.cause)
+
+
+def _fill_increment_request(request: pb.IncrementRequest, operation: Increment) -> None:
+    request.key, request.delta, request.initial = operation.key, operation.delta, operation.initial
+    request.ttl_seconds, request.if_present = operation.ttl_ms / 1_000, operation.if_present
+
+
+def _fill_rate_limit_request(request: pb.RateLimitRequest, operation: RateLimit) -> None:
+    request.key, request.period_seconds = operation.key, operation.period_ms / 1_000
+    request.limit, request.burst, request.cost = operation.limit, operation.burst, operation.cost
+
+
+def _fill_release_request(request: pb.ReleaseLeaseRequest, operation: Release) -> None:
+    request.key, request.lease_token, request.error = operation.key, operation.lease_token, operation.error
+    request.too_large, request.not_cacheable = operation.too_large, operation.not_cacheable
+    request.tags.extend(operation.tags)
+    request.waited_ms, request.still_loading = operation.waited_ms, operation.still_loading
+    if (verification := operation.verification) is not None:
+        request.verification.SetInParent()
+        request.verification.differs, request.verification.digest = verification.differs, verification.digest
+
+
+def _fill_transaction_request(request: peer_pb2.Transaction, operation: Transaction) -> None:
+    sent = operation.request
+    request.protocol_version, request.database = sent.version, sent.database
+    request.is_pipeline = sent.is_pipeline
+    for args in sent.commands:
+        request.commands.add(arguments=args)
+    for watched, version in sent.watched.items():
+        request.watched.add(key=watched, state=version)
+    if operation.undeclared_keys is not None:
+        request.readable.extend(operation.undeclared_keys.readable)
+        request.writable.extend(operation.undeclared_keys.writable)

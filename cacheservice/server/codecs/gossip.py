@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from functools import lru_cache
+from typing import assert_never
 
 from cacheservice.errors import InvalidArgument
 from cacheservice.limits import MAX_COLOCATED
@@ -104,6 +105,8 @@ def message_to_proto(message: gossip.Message) -> peer_pb2.GossipMessage:
             proto.sync.reply_wanted = reply_wanted
         case None:
             pass
+        case _:
+            assert_never(message.body)
     return proto
 
 
@@ -125,8 +128,10 @@ def message_from_proto(proto: peer_pb2.GossipMessage) -> gossip.Message:
         case "sync":
             members = tuple(map(member_from_proto, filter(_is_valid, proto.sync.members)))
             body = gossip.Sync(members, proto.sync.reply_wanted)
-        case _:
+        case None:
             body = None
+        case other:
+            assert_never(other)
     return gossip.Message(body, rumours, proto.digest)
 
 

@@ -128,7 +128,7 @@ def to_flat(change: Change, now: int) -> FlatPeerRequest | None:
     """Encodes a change that travels alone. Returns None if it needs more than a block."""
     if change.outbox_record is not None or change.compressed is not None:
         return None
-    return FlatPeerRequest(PEER_COPY, change.key, b"".join(_block([change], now)))
+    return FlatPeerRequest(PEER_COPY, "", b"".join(_block([change], now)))
 
 
 def _block(changes: Sequence[Change], now: int) -> list[bytes]:

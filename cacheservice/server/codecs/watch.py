@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import assert_never
 
 from cacheservice.errors import InvalidArgument
 from cacheservice.node.shard.events import ChangeEvent, Lost, Notification
@@ -44,6 +45,10 @@ def to_proto(notification: Notification, sequence: int) -> pb.WatchResponse:
                     message.invalidation.tag = name
                 case RangeKind.PREFIX:
                     message.invalidation.prefix = name
+                case _:
+                    raise ValueError(f"watchers know no invalidation of kind {kind}")
+        case _:
+            assert_never(notification.event)
     return message
 
 
@@ -59,7 +64,11 @@ def event_of(message: pb.WatchResponse) -> ChangeEvent | Lost | None:
                     return ChangeEvent(RangeKind.TAG, invalidation.tag, invalidation.version)
                 case "prefix":
                     return ChangeEvent(RangeKind.PREFIX, invalidation.prefix, invalidation.version)
-                case _:
+                case "key" | None:
                     return ChangeEvent(None, invalidation.key, invalidation.version)
-        case _:
+                case target:
+                    assert_never(target)
+        case "heartbeat" | None:
             return None
+        case event:
+            assert_never(event)

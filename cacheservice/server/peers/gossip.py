@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import assert_never
 
 from cacheservice.clock import Clock
 from cacheservice.errors import (
@@ -361,6 +362,8 @@ class Gossip:
                     _log.warning("%s considered this node %s; refuting it", source, label)
                 case NameTaken(address):
                     self._on_name_taken(address)
+                case _:
+                    assert_never(output)
         if changed:
             self._forget_reasons()
             self._on_change()

@@ -27,6 +27,7 @@ from cacheservice.tools.importers.source import Position
 from cacheservice.tools.importers.tally import KeyTally, reason_of
 from cacheservice.tools.importers.uploads import upload
 from cacheservice.tools.importers.writer import release_leases, renewing
+from cacheservice.tools.listed_entries import write_of
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire.status import from_status
 
@@ -373,17 +374,7 @@ def _request(
 
     `read_at` is the monotonic time just before the entry was read from the source.
     """
-    request = pb.SetRequest(
-        key=entry.key,
-        value=entry.value,
-        ttl_seconds=entry.ttl_seconds,
-        stale_seconds=entry.stale_seconds,
-        stale_if_error_seconds=entry.stale_if_error_seconds,
-        load_seconds=entry.load_seconds,
-        tags=entry.tags,
-        absent=entry.absent,
-        collection=bool(entry.collection),
-    )
+    request = write_of(entry)
     if entry.expired_seconds:
         request.ttl_seconds = _MIN_TTL_SECONDS
         request.stale_seconds = max(0, entry.stale_seconds - entry.expired_seconds)

@@ -83,10 +83,12 @@ export function unflatten({ request }: Call, kind: pb.FlatKind | undefined, resp
   return kind === pb.FlatKind.KEY_RPC ? rpcResult(request.operation, value) : keyResult(kind, response);
 }
 
-function rpcResult({ get, set, release }: pb.KeyOperation, value: Buffer): pb.KeyResult {
+function rpcResult({ get, set, release, delete: deletion }: pb.KeyOperation, value: Buffer): pb.KeyResult {
   if (get) return { get: pb.GetResponse.decode(value) };
   if (set) return { set: pb.SetResponse.decode(value) };
-  return release ? { release: pb.ReleaseLeaseResponse.decode(value) } : { delete: pb.DeleteResponse.decode(value) };
+  if (release) return { release: pb.ReleaseLeaseResponse.decode(value) };
+  if (deletion) return { delete: pb.DeleteResponse.decode(value) };
+  throw new RangeError("the operation has no flat rpc");
 }
 
 function keyResult(kind: pb.FlatKind, response: pb.FlatResponse): pb.KeyResult {
@@ -100,7 +102,7 @@ function keyResult(kind: pb.FlatKind, response: pb.FlatResponse): pb.KeyResult {
       return { touch: pb.TouchResponse.create({ outcome, version }) };
     case pb.FlatKind.INCREMENT:
       return { increment: pb.IncrementResponse.create({ value: first, version, notFound: !version }) };
-    default:
+    case pb.FlatKind.RATE_LIMIT:
       return {
         rateLimit: pb.RateLimitResponse.create({
           allowed: outcome === 1,
@@ -110,5 +112,7 @@ function keyResult(kind: pb.FlatKind, response: pb.FlatResponse): pb.KeyResult {
           version,
         }),
       };
+    default:
+      throw new RangeError(`no result for flat kind ${kind}`);
   }
 }

@@ -13,7 +13,7 @@ from cacheservice.node.shard import transactions
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.open_keyspace import OpenKeyspace
 from cacheservice.resp.transaction import build
-from cacheservice.server.codecs import peer
+from cacheservice.server.codecs import encode, peer
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.v1 import peer_pb2
 from tests.unit.node.cluster import Cluster, key_owned_by
@@ -88,7 +88,7 @@ async def test_the_callers_rights_reach_the_primary_and_hold_for_each_key(cluste
     assert sent.undeclared_keys is not None
     sent.undeclared_keys.readable, sent.undeclared_keys.writable = (DECLARED, READ), ()
     message = peer_pb2.Operation()
-    peer.fill_operation(message, sent)
+    encode.fill_operation(message, sent)
     received = peer.operation_from_proto(message, Bounds(1_000, 2, True))
     assert isinstance(received, Transaction)
     assert received.undeclared_keys is not None

@@ -169,7 +169,7 @@ class Silent(PeerServiceServicer):
     async def Exchange(self, requests: Any, context: Any) -> None:  # type: ignore[override]  # noqa: N802
         await context.send_initial_metadata([(CLOCK_HEADER, str(clock_ms()))])
         async for request in requests:
-            self.keys.put_nowait(request.flat.key)
+            self.keys.put_nowait(changes_in(request)[0].key)
 
 
 async def test_copies_do_not_wait_for_those_that_have_to_be_on_a_disk(

@@ -1,0 +1,19 @@
+"""Turns an entry that a scan has listed into the write that stores it again, for backups and imports."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from cacheservice.v1 import cache_pb2 as pb
+
+_SHARED_FIELDS: Final = [
+    field.name
+    for field in pb.EntryInfo.DESCRIPTOR.fields
+    if field.name in pb.SetRequest.DESCRIPTOR.fields_by_name and field.name != "collection"
+]
+
+
+def write_of(entry: pb.EntryInfo) -> pb.SetRequest:
+    """Copies the fields that both messages have. The caller adds a condition, and corrects the times."""
+    fields = {name: getattr(entry, name) for name in _SHARED_FIELDS}
+    return pb.SetRequest(collection=bool(entry.collection), **fields)
