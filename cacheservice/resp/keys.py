@@ -105,10 +105,21 @@ def copy_replaces(args: list[bytes], database: int) -> bool:
 @command("dump", 2, reads=FIRST, differences=_OWN_FORMAT)
 def dump(db: Database, args: list[bytes]) -> Reply:
     entry = db.keyspace.dump(db.sought(args[1]), is_portable=True)
-    if entry is None:
-        return None
+    return None if entry is None else payload_of(entry)
+
+
+def payload_of(entry: Entry) -> bytes:
     tags = "".join([tag + "\0" for tag in entry.tags]).encode()
     return b"".join([b"cacheservice1" if entry.collection else b"cacheservice0", tags, b"\0", entry.value])
+
+
+def entry_in(payload: bytes) -> Entry:
+    """The reverse of `payload_of`. Does not check the value."""
+    header = _DUMP_HEADER.match(payload)
+    if header is None or header[2].decode("utf-8", "ignore").encode() != header[2]:
+        raise Error("ERR DUMP payload version or checksum are wrong")
+    tags = tuple(header[2].decode().split("\0")[:-1])
+    return Entry(payload[header.end() :], 0, 0, tags=tags, collection=header[1] == b"1")
 
 
 def has_tags(payload: bytes) -> bool:
@@ -126,13 +137,11 @@ def restore(db: Database, args: list[bytes]) -> Reply:
         db.keyspace.mark_replaced(db.key(args[1]))
     if db.kind(args[1]) and not args[4:]:
         raise Error(BUSY_KEY)
-    ttl_ms, header = integer(args[2]), _DUMP_HEADER.match(args[3])
+    ttl_ms = integer(args[2])
     if ttl_ms < 0:
         raise Error("ERR Invalid TTL value, must be >= 0")
-    if header is None or header[2].decode("utf-8", "ignore").encode() != header[2]:
-        raise Error("ERR DUMP payload version or checksum are wrong")
-    entry = Entry(args[3][header.end() :], 0, 0, db.keyspace.now + ttl_ms if ttl_ms else 0)
-    entry.collection, entry.tags = header[1] == b"1", tuple(header[2].decode().split("\0")[:-1])
+    entry = entry_in(args[3])
+    entry.expires = db.keyspace.now + ttl_ms if ttl_ms else 0
     if entry.collection:
         check(entry.value)
     db.keyspace.restore(db.key(args[1]), entry)

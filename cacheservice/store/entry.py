@@ -139,13 +139,10 @@ class Entry(Record):
 
     def successor(self, created: int, expires: int) -> Entry:
         """Returns an entry without value and version that has what an edit, renaming or copy inherits."""
-        return Entry(b"", 0, created, expires, tags=self.tags).derived_from(self)
-
-    def derived_from(self, source: Entry) -> Entry:
-        """Keeps this entry from outliving a provisional one whose contents it takes over. Returns it."""
-        if source.provisional:
-            self.make_provisional(source.expires)
-        return self
+        entry = Entry(b"", 0, created, expires, tags=self.tags)
+        if self.provisional:  # It takes over the contents, and so must not outlive them.
+            entry.make_provisional(self.expires)
+        return entry
 
 
 class Freshness(IntEnum):

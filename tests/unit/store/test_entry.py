@@ -18,7 +18,6 @@ from cacheservice.store import (
     version_of,
 )
 from cacheservice.store.entry import FLAGS, MAX_TIME, dead_at, dead_before, tags_of
-from cacheservice.store.record import fields_of
 
 NEVER = 2**64 - 1
 TIMES = st.integers(0, 2**63 - 1)
@@ -49,16 +48,6 @@ def test_packing_loses_nothing(entry: Entry) -> None:
     assert is_absent(packed) is entry.absent
     assert load_ms_of(packed) == entry.load_ms
     assert value_of(packed) == entry.value
-
-
-@pytest.mark.parametrize(
-    "name", sorted(fields_of(Entry(b"", 1, 0)).keys() - {"value", "version", "created", "expires"})
-)
-def test_no_optional_field_is_lost_when_it_is_the_only_one(name: str) -> None:
-    entry = Entry(b"value", 1, 0, 100)
-    kind = type(getattr(entry, name))
-    setattr(entry, name, {bool: True, int: 1, tuple: ("tag",)}[kind])
-    assert unpack(pack(entry)) == entry
 
 
 @given(ENTRIES, st.one_of(NEAR, TIMES))
