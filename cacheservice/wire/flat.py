@@ -8,7 +8,7 @@ positions, so compiled code only loads and stores them. The bytes are those that
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 from google.protobuf.message_factory import GetMessageClass
 from librt.strings import BytesWriter, read_i32_le, read_i64_le, write_i32_le, write_i64_le
@@ -51,6 +51,9 @@ _RESPONSE_BYTES: Final = 69
 _TWO_TO_THE_64: Final = 1 << 64
 _MAX_I64: Final = (1 << 63) - 1
 
+Numbers: TypeAlias = tuple[int, int, int]
+"""An operation's arguments or results, in the order that its FlatKind gives. Unpack them into their names."""
+
 
 class FlatRequest:
     """The fields of a FlatRequest. FlatKind in cache.proto says what they mean for each operation.
@@ -64,17 +67,13 @@ class FlatRequest:
         key: str,
         value: bytes = b"",
         ttl_ms: int = 0,
-        first: int = 0,
-        second: int = 0,
-        third: int = 0,
+        numbers: Numbers = (0, 0, 0),
     ) -> None:
         self.kind = kind
         self.key = key
         self.value = value
         self.ttl_ms = ttl_ms
-        self.first = first
-        self.second = second
-        self.third = third
+        self.numbers = numbers
         self.batch_id = 0
         self.timeout_ms = 0
         self.deadline_ms = 0
@@ -93,9 +92,9 @@ class FlatRequest:
         out.append(0x28)
         out.append(self.kind)
         _write_unsigned(out, 0x31, self.ttl_ms)
-        _write_signed(out, 0x39, self.first)
-        _write_signed(out, 0x41, self.second)
-        _write_signed(out, 0x49, self.third)
+        _write_signed(out, 0x39, self.numbers[0])
+        _write_signed(out, 0x41, self.numbers[1])
+        _write_signed(out, 0x49, self.numbers[2])
         _write_delimited(out, 0x52, key)
         _write_delimited(out, 0x5A, self.value)
         return out.getvalue()
@@ -115,9 +114,11 @@ def read_request(message: bytes) -> FlatRequest | None:
     except UnicodeDecodeError:
         return None
     request = FlatRequest(message[at + 33], key, message[start:], _unsigned_at(message, at + 35))
-    request.first = read_i64_le(message, at + 44)
-    request.second = read_i64_le(message, at + 53)
-    request.third = read_i64_le(message, at + 62)
+    request.numbers = (
+        int(read_i64_le(message, at + 44)),
+        int(read_i64_le(message, at + 53)),
+        int(read_i64_le(message, at + 62)),
+    )
     request.batch_id = _unsigned_at(message, at + 1)
     request.timeout_ms = int(read_i32_le(message, at + 10)) & 0xFFFF_FFFF
     request.deadline_ms = _unsigned_at(message, at + 15)
@@ -126,7 +127,7 @@ def read_request(message: bytes) -> FlatRequest | None:
 
 
 def request_from_proto(sent: pb.FlatRequest) -> FlatRequest:
-    request = FlatRequest(sent.kind, sent.key, sent.value, sent.ttl_ms, sent.first, sent.second, sent.third)
+    request = FlatRequest(sent.kind, sent.key, sent.value, sent.ttl_ms, (sent.first, sent.second, sent.third))
     request.batch_id, request.timeout_ms = sent.batch_id, sent.timeout_ms
     request.deadline_ms, request.request_id = sent.deadline_ms, sent.request_id
     return request
@@ -224,16 +225,12 @@ class FlatResponse:
         outcome: int,
         value: bytes = b"",
         version: int = 0,
-        first: int = 0,
-        second: int = 0,
-        third: int = 0,
+        numbers: Numbers = (0, 0, 0),
     ) -> None:
         self.outcome = outcome
         self.value = value
         self.version = version
-        self.first = first
-        self.second = second
-        self.third = third
+        self.numbers = numbers
         self.batch_id = 0
         self.ring_epoch = 0
         self.clock_ms = 0
@@ -247,9 +244,9 @@ class FlatResponse:
         out.append(0x25)
         write_i32_le(out, self.outcome)
         _write_unsigned(out, 0x29, self.version)
-        _write_signed(out, 0x31, self.first)
-        _write_signed(out, 0x39, self.second)
-        _write_signed(out, 0x41, self.third)
+        _write_signed(out, 0x31, self.numbers[0])
+        _write_signed(out, 0x39, self.numbers[1])
+        _write_signed(out, 0x41, self.numbers[2])
         _write_delimited(out, 0x4A, self.value)
         return out.getvalue()
 
@@ -269,9 +266,11 @@ def read_response(message: bytes, tag: int = _FLAT_TAG) -> FlatResponse | None:
         return None
     outcome = int(read_i32_le(message, at + 28)) & 0xFFFF_FFFF
     response = FlatResponse(outcome, message[start:], _unsigned_at(message, at + 33))
-    response.first = read_i64_le(message, at + 42)
-    response.second = read_i64_le(message, at + 51)
-    response.third = read_i64_le(message, at + 60)
+    response.numbers = (
+        int(read_i64_le(message, at + 42)),
+        int(read_i64_le(message, at + 51)),
+        int(read_i64_le(message, at + 60)),
+    )
     response.batch_id = _unsigned_at(message, at + 1)
     response.ring_epoch = _unsigned_at(message, at + 10)
     response.clock_ms = _unsigned_at(message, at + 19)
@@ -329,14 +328,15 @@ def fill_hash_request(message: Any, request: FlatRequest) -> None:
         message.names.append(request.value.decode())
         return
     message.MergeFromString(request.value)
-    if request.first:
+    field_ttl_ms, if_absent, renews = request.numbers
+    if field_ttl_ms:
         for field in message.fields:
-            field.ttl_seconds = request.first / 1_000
-    if request.second:
+            field.ttl_seconds = field_ttl_ms / 1_000
+    if if_absent:
         message.if_absent = True
     if request.ttl_ms:
         message.terms.ttl_seconds = request.ttl_ms / 1_000
-    if request.third:
+    if renews:
         message.terms.renews = True
 
 

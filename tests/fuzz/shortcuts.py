@@ -38,6 +38,7 @@ from cacheservice.wire.flat import (
 from cacheservice.wire.format import FieldCounter, parse_large
 from tests.unit.rpc.both_ends import MAX_MESSAGE_BYTES, REQUEST, joining
 from tests.unit.rpc.http2.header_blocks import expect, read
+from tests.unit.wire.flat_model import field_of
 
 LARGE_BYTES = 20
 """Size from which a field counts as large here: no input has the megabyte that a node asks for."""
@@ -154,7 +155,7 @@ def read_flat(data: bytes) -> None:
     for reader, kind in readers:
         if (found := reader(data)) is not None:
             fields = kind().flat.DESCRIPTOR.fields_by_name
-            assert kind.FromString(data) == kind(flat={name: getattr(found, name) for name in fields})
+            assert kind.FromString(data) == kind(flat={name: field_of(found, name) for name in fields})
     if (pairs := read_fields(data)) is not None:
         with suppress(UnicodeDecodeError):  # The node refuses such a name.
             expected = HashSetRequest(
@@ -165,6 +166,6 @@ def read_flat(data: bytes) -> None:
 
 def flat_seeds() -> Iterator[bytes]:
     for value in (b"", bytes(200)):
-        yield FlatRequest(pb.FLAT_KIND_SET, "k\N{EURO SIGN}", value, 1_000, -1).serialize()
-        yield FlatResponse(pb.GET_OUTCOME_HIT, value, 1 << 63, -1).serialize(1, 2, 3)
+        yield FlatRequest(pb.FLAT_KIND_SET, "k\N{EURO SIGN}", value, 1_000, (-1, 0, 0)).serialize()
+        yield FlatResponse(pb.GET_OUTCOME_HIT, value, 1 << 63, (-1, 0, 0)).serialize(1, 2, 3)
         yield write_fields([("\N{EURO SIGN}".encode(), value), (b"", b"1"), (b"name", b"\x12\x00")])

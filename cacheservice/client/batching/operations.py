@@ -88,15 +88,15 @@ class GetOrLease(Operation):
 
     def __init__(self, key: str, nearest: bool) -> None:
         super().__init__("get", LookupBatch, flat.GET_OR_LEASE, key)
-        self.first, self.second, self.nearest = 1, int(nearest), nearest
+        self.numbers, self.nearest = (1, int(nearest), 0), nearest
 
     def flat_result(self, response: FlatResponse) -> Any:
         if response.outcome != _MISS:
             return without_lease(_value_in(response), True)
-        token, is_recent = response.value, response.second > 0
+        lease_ms, is_recent, _ = response.numbers
         return new_tuple(
             LeasedRead,
-            (None, False, token, None, None, response.first, is_recent, False, response.version, 0),
+            (None, False, response.value, None, None, lease_ms, is_recent > 0, False, response.version, 0),
         )
 
     def batch(self, future: Future[Any], deadlines: Deadlines, release_lease: ReleaseLease) -> Batch:
@@ -117,22 +117,23 @@ class Set(Operation):
             super().__init__("set", NonIdempotentBatch, flat.SET_IF_ABSENT, key, value)
         else:
             super().__init__("set", OperationBatch, flat.SET, key, value)
-        self.ttl_ms, self.first = ttl_ms, stale_ms
+        self.ttl_ms, self.stale_ms, self.numbers = ttl_ms, stale_ms, (stale_ms, 0, 0)
 
     def flat_result(self, response: FlatResponse) -> Any:
-        return new_tuple(SetResult, (response.outcome == _STORED, response.version, response.first))
+        replicas, _, _ = response.numbers
+        return new_tuple(SetResult, (response.outcome == _STORED, response.version, replicas))
 
     def batch(self, future: Future[Any], deadlines: Deadlines, release_lease: ReleaseLease) -> Batch:
         if self.kind == flat.SET_IF_ABSENT:
             return super().batch(future, deadlines, release_lease)
         callers = SingleKeyCallers([future])
-        return WriteBatch([self.key], [self.value], [self.ttl_ms], [self.first], callers, deadlines)
+        return WriteBatch([self.key], [self.value], [self.ttl_ms], [self.stale_ms], callers, deadlines)
 
     def fill(self, message: pb.KeyOperation) -> None:
         """Describes a write `if_absent`; others travel as columns."""
         request = message.set
         request.key, request.value, request.if_absent = self.key, self.value, True
-        request.ttl_seconds, request.stale_seconds = self.ttl_ms / 1_000, self.first / 1_000
+        request.ttl_seconds, request.stale_seconds = self.ttl_ms / 1_000, self.stale_ms / 1_000
 
     def result(self, message: pb.KeyResult) -> Any:
         return _set_result(message.set)
@@ -228,20 +229,26 @@ class Increment(Operation):
 
     def __init__(self, key: object, delta: Any, initial: Any, ttl: Any, if_present: Any) -> None:
         super().__init__("incr", NonIdempotentBatch, flat.INCREMENT, checked_key(key))
-        self.first, self.second = checked_int64("delta", delta), checked_int64("initial", initial)
-        self.ttl_ms, self.third = checked_ttl("ttl", ttl), 1 if if_present else 0
-        if self.third and (self.second or self.ttl_ms):
+        self.numbers = (
+            checked_int64("delta", delta),
+            checked_int64("initial", initial),
+            1 if if_present else 0,
+        )
+        self.ttl_ms = checked_ttl("ttl", ttl)
+        if if_present and (initial or self.ttl_ms):
             raise ValueError("if_present creates no counter, so it takes neither initial nor ttl")
 
     def flat_result(self, response: FlatResponse) -> Any:
-        return response.first if response.version else None
+        total, _, _ = response.numbers
+        return total if response.version else None
 
     def fill(self, message: pb.KeyOperation) -> None:
         request = message.increment
-        request.key, request.delta = self.key, self.first
-        if self.second or self.ttl_ms:
-            request.initial, request.ttl_seconds = self.second, self.ttl_ms / 1_000
-        if self.third:
+        delta, initial, if_present = self.numbers
+        request.key, request.delta = self.key, delta
+        if initial or self.ttl_ms:
+            request.initial, request.ttl_seconds = initial, self.ttl_ms / 1_000
+        if if_present:
             request.if_present = True
 
     def result(self, message: pb.KeyResult) -> Any:
@@ -254,23 +261,24 @@ class RateLimit(Operation):
 
     def __init__(self, key: object, limit: Any, period: Any, burst: Any, cost: Any) -> None:
         super().__init__("rate_limit", NonIdempotentBatch, flat.RATE_LIMIT, checked_key(key))
-        self.first = checked_uint32("limit", limit)
+        rate = checked_uint32("limit", limit)
         seconds = checked_seconds("period", period)
         if not MIN_PERIOD_SECONDS <= seconds <= MAX_TTL_SECONDS:
             bound = f"a number from {MIN_PERIOD_SECONDS} to {MAX_TTL_SECONDS:.0f}"
             raise InvalidArgument.of("period", bound, f"{seconds:.15g}")
         self.ttl_ms = round(seconds * 1_000)
-        self.second = self.first if burst is None else checked_uint32("burst", burst)
-        self.third = checked_uint32("cost", cost)
+        capacity = rate if burst is None else checked_uint32("burst", burst)
+        self.numbers = rate, capacity, checked_uint32("cost", cost)
 
     def flat_result(self, response: FlatResponse) -> Any:
-        retry_after, reset_after = response.second / 1_000, response.third / 1_000
-        return new_tuple(RateLimitResult, (response.outcome == 1, response.first, retry_after, reset_after))
+        remaining, retry_after_ms, reset_after_ms = response.numbers
+        retry_after, reset_after = retry_after_ms / 1_000, reset_after_ms / 1_000
+        return new_tuple(RateLimitResult, (response.outcome == 1, remaining, retry_after, reset_after))
 
     def fill(self, message: pb.KeyOperation) -> None:
         request = message.rate_limit
         request.key, request.period_seconds = self.key, self.ttl_ms / 1_000
-        request.limit, request.burst, request.cost = self.first, self.second, self.third
+        request.limit, request.burst, request.cost = self.numbers
 
     def result(self, message: pb.KeyResult) -> Any:
         response = message.rate_limit
@@ -334,15 +342,17 @@ class HashSet(HashOperation):
     ) -> None:
         pairs = [(checked_text("name", name).encode(), encode(key, value)) for name, value in fields.items()]
         super().__init__(_HASH_SET, NonIdempotentBatch, flat.HASH_SET, key, flat.write_fields(pairs))
-        self.first, self.second = field_ttl_ms, 1 if if_absent else 0
+        self.numbers = field_ttl_ms, 1 if if_absent else 0, 0
 
     def expire(self, ttl: Any, renew: Any) -> None:
         """Takes the options of the hash's time to live."""
-        self.ttl_ms, self.third = checked_ttl("ttl", ttl), 1 if renew else 0
+        field_ttl_ms, if_absent, _ = self.numbers
+        self.ttl_ms, self.numbers = checked_ttl("ttl", ttl), (field_ttl_ms, if_absent, 1 if renew else 0)
 
     def flat_result(self, response: FlatResponse) -> Any:
         is_done = response.outcome in (_DONE, _ALREADY_DONE)
-        return is_done, response.version, response.second, response.first, response.third
+        replicas, size, added = response.numbers
+        return is_done, response.version, size, replicas, added
 
     def result_of(self, response: Any) -> Any:
         state = response.state
@@ -364,7 +374,7 @@ class RpcOperation(RequestOperation):
         is_measured = size < MAX_FLAT_BYTES and rpc is not _LOOKUP
         serialized: bytes = request.SerializeToString() if is_measured else b""
         super().__init__(rpc, batch_type, rpc.kind, key, serialized)
-        self.first, self.size, self.nearest = rpc.number, max(size, self.size), nearest
+        self.numbers, self.size, self.nearest = (rpc.number, 0, 0), max(size, self.size), nearest
         self._request = request
 
     @property

@@ -78,12 +78,13 @@ def set_(request: FlatRequest) -> WriteCollection:
     if len(sent) > MAX_BATCH:
         raise InvalidArgument.of("fields", f"at most {MAX_BATCH} elements", str(len(sent)))
     fields: dict[bytes, tuple[bytes, int]] = {}
+    field_ttl_ms, if_absent, renews = request.numbers
     for name, value in sent:
         _check_name("fields", name)
-        fields[name] = (value, request.first)
-    write = _FieldsWrite(fields, request.second == 1).write
+        fields[name] = (value, field_ttl_ms)
+    write = _FieldsWrite(fields, if_absent == 1).write
     return WriteCollection(
-        request.key, write, None, request, _RESPONSE_TYPE, True, request.ttl_ms, request.third == 1
+        request.key, write, None, request, _RESPONSE_TYPE, True, request.ttl_ms, renews == 1
     )
 
 
@@ -111,4 +112,4 @@ def found(result: CollectionRead) -> FlatResponse | None:
 def written(result: CollectionWritten) -> FlatResponse:
     """Encodes the result of a HASH_SET."""
     added: int = result.response.added
-    return FlatResponse(result.outcome, b"", result.version, result.replicas, result.size, added)
+    return FlatResponse(result.outcome, b"", result.version, (result.replicas, result.size, added))

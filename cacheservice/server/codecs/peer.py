@@ -146,7 +146,7 @@ def flat_get_result(result: Result) -> FlatResponse | None:
     if not isinstance(value, bytes) or len(value) >= MAX_FLAT_BYTES:
         return None
     return FlatResponse(
-        int(result.outcome), value, result.version, result.ttl_ms, result.age_ms, result.held_bytes
+        int(result.outcome), value, result.version, (result.ttl_ms, result.age_ms, result.held_bytes)
     )
 
 
@@ -155,7 +155,7 @@ def get_result_from_flat(response: FlatResponse, served_by: str) -> GetResult:
     result = GetResult(
         decode.GET_OUTCOMES[response.outcome], response.value, response.version, served_by=served_by
     )
-    result.ttl_ms, result.age_ms, result.held_bytes = response.first, response.second, response.third
+    result.ttl_ms, result.age_ms, result.held_bytes = response.numbers
     return result
 
 

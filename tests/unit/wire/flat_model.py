@@ -124,3 +124,11 @@ def _fill_result(result: pb.KeyResult, request: pb.FlatRequest, flat: pb.FlatRes
             if request.kind == pb.FLAT_KIND_COLLECTION_RPC:
                 operation, parent = operation.collection, result.collection
             getattr(parent, operation.WhichOneof("operation")).MergeFromString(flat.value)
+
+
+NUMBERS = ("first", "second", "third")
+
+
+def field_of(message: Any, name: str) -> Any:
+    """Reads a message of wire/flat.py by the name that the field has in protobuf."""
+    return message.numbers[NUMBERS.index(name)] if name in NUMBERS else getattr(message, name)

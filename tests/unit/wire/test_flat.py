@@ -13,6 +13,7 @@ from cacheservice.v1 import collections_pb2
 from cacheservice.wire import flat
 from cacheservice.wire.flat import MAX_FLAT_BYTES, FlatRequest, FlatResponse
 from tests.fuzz.shortcuts import flat_seeds, read_flat
+from tests.unit.wire.flat_model import field_of
 from tests.unit.wire.strategies import COMMON, RESPONSES, UNSIGNED, integers
 
 REQUESTS = st.fixed_dictionaries(
@@ -31,17 +32,20 @@ def check_request(fields: dict[str, Any]) -> None:
     written = flat.request_from_proto(message.flat).serialize()
     assert written == message.SerializeToString()
     found = flat.read_request(written)
-    assert {name: getattr(found, name) for name in fields} == fields
+    assert {name: field_of(found, name) for name in fields} == fields
 
 
 def check_response(fields: dict[str, Any]) -> None:
     response = FlatResponse(
-        *(fields[name] for name in ("outcome", "value", "version", "first", "second", "third"))
+        fields["outcome"],
+        fields["value"],
+        fields["version"],
+        (fields["first"], fields["second"], fields["third"]),
     )
     written = response.serialize(fields["batch_id"], fields["ring_epoch"], fields["clock_ms"])
     assert written == pb.ExchangeResponse(flat=pb.FlatResponse(**fields)).SerializeToString()
     found = flat.read_response(written)
-    assert {name: getattr(found, name) for name in fields} == fields
+    assert {name: field_of(found, name) for name in fields} == fields
 
 
 @given(REQUESTS, RESPONSES)

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from cacheservice.v1 import peer_pb2
 from cacheservice.wire import flat
 from cacheservice.wire.flat import PEER_RESPONSE_TAG, FlatPeerRequest, FlatResponse
+from tests.unit.wire.flat_model import field_of
 from tests.unit.wire.strategies import RESPONSES, UNSIGNED, integers
 
 FIELDS = list(peer_pb2.FlatPeerRequest.DESCRIPTOR.fields_by_name)
@@ -50,14 +51,17 @@ def test_a_request_has_the_bytes_of_protobuf(fields: dict[str, Any], caller: str
 @given(RESPONSES)
 def test_a_response_has_the_bytes_of_protobuf(fields: dict[str, Any]) -> None:
     response = FlatResponse(
-        *(fields[name] for name in ("outcome", "value", "version", "first", "second", "third"))
+        fields["outcome"],
+        fields["value"],
+        fields["version"],
+        (fields["first"], fields["second"], fields["third"]),
     )
     written = response.serialize(
         fields["batch_id"], fields["ring_epoch"], fields["clock_ms"], PEER_RESPONSE_TAG
     )
     assert written == peer_pb2.PeerServiceExchangeResponse(flat=fields).SerializeToString()  # type: ignore[arg-type]
     found = flat.read_response(written, PEER_RESPONSE_TAG)
-    assert {name: getattr(found, name) for name in fields} == fields
+    assert {name: field_of(found, name) for name in fields} == fields
 
 
 def check_read(message: bytes) -> None:

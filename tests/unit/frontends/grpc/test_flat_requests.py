@@ -296,7 +296,7 @@ async def test_what_no_batch_can_express_is_refused(start_node: StartNode) -> No
         ("fields", step(flat.HASH_SET, value=flat.write_fields([(b"\xff", b"")]))),
         ("value", step(flat.HASH_SET, value=collections.HashSetRequest(key="other").SerializeToString())),
         ("value", hash_set(("a", bytes(CHECKED_BYTES)))),
-        ("first", hash_set(first=-1)),
+        ("field_ttl_ms", hash_set(first=-1)),
         ("if_absent", hash_set(second=2)),
         ("renews", hash_set(third=-1)),
     ]
