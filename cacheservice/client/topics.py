@@ -8,7 +8,7 @@ import random
 from collections import deque
 from dataclasses import dataclass
 from types import TracebackType
-from typing import Any, Final, Generic, Self
+from typing import Any, Final, Generic, Self, assert_never
 
 from cacheservice.client.cluster.channel import Backoff
 from cacheservice.client.host import Host
@@ -207,11 +207,16 @@ class Subscription(Generic[Value]):
         self.seen[epoch] = response.position.sequence
         if len(self.seen) > MAX_SEEN:
             del self.seen[next(iter(self.seen))]
-        match response.WhichOneof("event"):
+        event = response.WhichOneof("event")
+        match event:
             case "value":
                 self.pending.append(response.value)
             case "gap":
                 self.pending.append(TopicGap(response.gap.lost))
+            case "heartbeat" | None:
+                pass
+            case _:
+                assert_never(event)
 
 
 def checked_timeout(timeout: Duration) -> float | None:

@@ -400,7 +400,7 @@ def _fill_delete_request(request: pb.DeleteRequest, operation: Delete) -> None:
     if operation.if_version:
         request.if_version = operation.if_version
     if operation.cause is not None:
-        request.cause = int(operation.cause)
+        request.cause = int(operation.cause)  # type: ignore[assignment]
 
 
 def _fill_increment_request(request: pb.IncrementRequest, operation: Increment) -> None:

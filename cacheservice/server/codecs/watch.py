@@ -54,21 +54,17 @@ def to_proto(notification: Notification, sequence: int) -> pb.WatchResponse:
 
 def event_of(message: pb.WatchResponse) -> ChangeEvent | Lost | None:
     """Decodes the message's event; None for a heartbeat."""
-    match message.WhichOneof("event"):
-        case "gap":
-            return Lost(message.gap.lost)
-        case "invalidation":
-            invalidation = message.invalidation
-            match invalidation.WhichOneof("target"):
-                case "tag":
-                    return ChangeEvent(RangeKind.TAG, invalidation.tag, invalidation.version)
-                case "prefix":
-                    return ChangeEvent(RangeKind.PREFIX, invalidation.prefix, invalidation.version)
-                case "key" | None:
-                    return ChangeEvent(None, invalidation.key, invalidation.version)
-                case target:
-                    assert_never(target)
-        case "heartbeat" | None:
-            return None
-        case event:
-            assert_never(event)
+    event: str = message.WhichOneof("event") or ""
+    if event == "heartbeat":
+        return None
+    if event == "gap":
+        return Lost(message.gap.lost)
+    invalidation = message.invalidation
+    target: str = invalidation.WhichOneof("target") or ""
+    if target == "key":
+        return ChangeEvent(None, invalidation.key, invalidation.version)
+    if target == "tag":
+        return ChangeEvent(RangeKind.TAG, invalidation.tag, invalidation.version)
+    if target == "prefix":
+        return ChangeEvent(RangeKind.PREFIX, invalidation.prefix, invalidation.version)
+    raise InvalidArgument.of("event", "of a kind that this node's version knows", "another")

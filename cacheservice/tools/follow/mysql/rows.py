@@ -166,6 +166,8 @@ def _size(stored: Any) -> tuple[int, int]:
             return 0, sum(_DIGIT_BYTES[digits] for digits in _digit_groups(stored))
         case kind if kind in _SIZES_BEFORE_FRACTION:
             return 0, _SIZES_BEFORE_FRACTION[kind] + (stored.fsp + 1) // 2
+        case _:
+            pass
     return 0, _SIZES[stored.type]
 
 

@@ -46,7 +46,7 @@ from tests.unit.server.codecs.fields import fields, filled, plain, variants
 
 NOW = 1_000
 BOUNDS = decode.Bounds(100, 3)
-Make = Callable[[], Any]
+Make = Callable[..., Any]
 
 ENTRY: Make = partial(Entry, b"", 9, NOW - 10, NOW + 500)
 GET: Make = partial(ops.Get, "k")
