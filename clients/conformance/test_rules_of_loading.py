@@ -91,7 +91,7 @@ async def callers(
 
 
 @pytest.mark.parametrize("value", [2, None])
-async def test_an_invalidated_load_is_for_those_who_waited_when_it_began(
+async def test_an_invalidated_load_serves_only_its_original_waiters(
     callers: Callers, raw: Client, key: str, value: int | None
 ) -> None:
     first, waiting = await callers.crowd(key)

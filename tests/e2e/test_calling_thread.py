@@ -41,7 +41,7 @@ def cache(shared_cluster: ProcessCluster) -> Iterator[SyncClient]:
         yield client
 
 
-def test_it_reads_what_others_read(cache: SyncClient) -> None:
+def test_a_lone_caller_reads_hits_misses_and_changes_correctly(cache: SyncClient) -> None:
     assert cache.get_many([*KEYS, "lone:missing"]) == {key: key.encode() for key in KEYS}
     assert cache.get("lone:missing") is None
     assert cache.get("lone:missing", b"default") == b"default"

@@ -400,7 +400,7 @@ def test_version_and_help() -> None:
     assert "Estimate the hit ratio" in cli("-h").stdout
 
 
-def test_of_two_processes_of_one_name_the_first_stays(tmp_path: Path) -> None:
+def test_the_first_of_two_processes_with_one_node_id_stays(tmp_path: Path) -> None:
     one = NodeProcess(tmp_path, "same")
     folder = tmp_path / "other"
     folder.mkdir()

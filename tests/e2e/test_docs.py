@@ -109,7 +109,7 @@ def test_every_block_says_what_it_is(page: Path) -> None:
 
 
 @each_page
-def test_what_is_not_run_is_right_as_far_as_that_can_be_told(page: Path) -> None:
+def test_samples_that_are_not_run_pass_static_checks(page: Path) -> None:
     for block in BLOCKS[page]:
         if block.language == "python":
             compile(block.code, str(block), "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)

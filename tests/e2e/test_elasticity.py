@@ -109,7 +109,7 @@ async def test_a_killed_node_is_not_missed_and_gets_its_entries_back(start_clust
     await load.check([node.address for node in cluster.running])
 
 
-async def test_what_a_drained_node_alone_held_is_still_there(start_cluster: StartCluster) -> None:
+async def test_entries_held_only_by_a_drained_node_survive(start_cluster: StartCluster) -> None:
     cluster = start_cluster(3, "--replication-factor", "1")
     keys = [f"key:{number}" for number in range(300)]
     await fill(cluster.addresses, keys)

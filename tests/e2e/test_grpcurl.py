@@ -88,7 +88,7 @@ def test_the_ring_follows_from_what_describe_tells(nodes: Nodes) -> None:
 
 
 @pytest.mark.parametrize("place", [OWNER, REPLICA, OUTSIDER], ids=["owner", "replica", "outsider"])
-def test_what_set_writes_get_reads_at_any_node(nodes: Nodes, key: str, place: int) -> None:
+def test_a_written_value_is_readable_at_any_node(nodes: Nodes, key: str, place: int) -> None:
     grpcurl = nodes.at(key, place)
     request = {"key": key, "value": encoded(b"\x00\xff value"), "ttl_seconds": 600}
     written = grpcurl.call("CacheService/Set", request)

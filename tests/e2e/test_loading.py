@@ -117,7 +117,7 @@ async def test_a_missing_value_is_loaded_once_by_all_processes(
         await cache.delete(key)
 
 
-async def test_when_the_owner_dies_during_the_load_it_is_repeated_once_and_nobody_hangs(
+async def test_a_load_is_repeated_once_if_the_owner_dies_and_no_caller_hangs(
     cluster: ProcessCluster, callers: Callers, origin: Origin
 ) -> None:
     async with callers.connected(origin, cluster.addresses):
@@ -131,7 +131,7 @@ async def test_when_the_owner_dies_during_the_load_it_is_repeated_once_and_nobod
     assert origin.loads == 2
 
 
-async def test_what_was_loaded_with_the_lease_of_a_dead_owner_does_not_replace_what_is_newer(
+async def test_a_fill_with_the_lease_of_a_dead_owner_does_not_replace_a_newer_value(
     cluster: ProcessCluster, callers: Callers, origin: Origin
 ) -> None:
     async with (

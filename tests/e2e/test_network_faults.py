@@ -86,7 +86,7 @@ def stay_whole(nodes: NodesOnHosts, seconds: float) -> None:
 
 
 @pytest.mark.soak
-def test_who_does_not_hear_one_other_hears_of_it_by_way_of_the_rest(nodes: NodesOnHosts) -> None:
+def test_a_node_behind_one_cut_link_stays_alive_through_the_others(nodes: NodesOnHosts) -> None:
     """For longer than a suspicion takes that nobody confirms."""
     nodes.network.deafen(1, 2)
     stay_whole(nodes, 35)
@@ -117,7 +117,7 @@ def test_a_process_that_stands_still_for_long_is_dead_and_comes_back(nodes: Node
 
 
 @pytest.mark.soak
-def test_nobody_dies_of_a_fifth_of_all_packets_lost(nodes: NodesOnHosts) -> None:
+def test_no_node_is_declared_dead_with_a_fifth_of_packets_lost(nodes: NodesOnHosts) -> None:
     nodes.network.lose(20)
     stay_whole(nodes, FAULT_SECONDS)
     nodes.network.heal()

@@ -183,7 +183,7 @@ def test_memcached(tmp_path: Path) -> None:
     ]
 
 
-def test_what_stores_look_up_is_no_read_even_if_many_talk_at_a_time(tmp_path: Path) -> None:
+def test_lookups_by_concurrent_stores_do_not_count_as_reads(tmp_path: Path) -> None:
     log = tmp_path / "watch.log"
     with running(MemcachedProcess()) as address:
         watched = Watched(address, log)

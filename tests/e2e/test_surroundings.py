@@ -61,7 +61,7 @@ def test_a_plain_call_works_after_the_end_of_all_threads(shared_cluster: Process
     assert run(f"{CONNECT}call = {call}{IN_A_FINALIZER}", *shared_cluster.addresses).stdout == "True\n"
 
 
-def test_what_is_pending_can_be_written_at_exit(shared_cluster: ProcessCluster) -> None:
+def test_pending_writes_can_be_flushed_at_exit(shared_cluster: ProcessCluster) -> None:
     done = run(CONNECT + WRITE_AT_EXIT, *shared_cluster.addresses)
     assert (done.stdout, done.stderr) == ("exit:a\nexit:b\n", "")
 

@@ -100,7 +100,7 @@ def replicas(cache: SyncClient, prefix: str) -> set[int]:
 
 
 @pytest.mark.parametrize("routing", ["direct", "proxy"])
-def test_who_may_not_talk_to_a_node_is_told_why(
+def test_a_refused_client_is_told_why(
     cluster: ProcessCluster, tls: Tls, tmp_path: Path, routing: str
 ) -> None:
     stranger = Authority().issue(tmp_path / "stranger", CLIENT)

@@ -25,7 +25,7 @@ def _built() -> None:
     build()
 
 
-def test_its_own_tests_and_the_suite_of_keyv(shared_cluster: ProcessCluster) -> None:
+def test_the_package_passes_its_own_tests_and_the_suite_of_keyv(shared_cluster: ProcessCluster) -> None:
     with LocalCluster(1, policy="noeviction") as sessions:
         run(
             "npm",
@@ -76,7 +76,7 @@ exports.roundTrip = async () => {
 
 
 @pytest.mark.soak
-def test_it_can_be_required_bundled_and_tested_with_jest(
+def test_the_package_can_be_required_bundled_and_tested_with_jest(
     shared_cluster: ProcessCluster, tmp_path: Path
 ) -> None:
     project, bundle, cache = tmp_path / "project", tmp_path / "bundle.js", shared_cluster.addresses[0]

@@ -195,7 +195,7 @@ def test_a_port_that_is_taken_ends_all(tmp_path: Path) -> None:
 
 
 @pytest.mark.soak
-def test_of_two_parents_of_one_name_the_first_stays(tmp_path: Path) -> None:
+def test_the_first_of_two_supervisors_with_one_node_id_stays(tmp_path: Path) -> None:
     one = Host(tmp_path, "same")
     one.wait_ready()
     folder = tmp_path / "other"

@@ -87,7 +87,9 @@ def test_crashes_allow_no_old_read(scenario: str) -> None:
         ("one-link", 30, []),
     ],
 )
-def test_when_a_value_may_be_older_than_a_lease(scenario: str, seconds: float, allowed_at: list[int]) -> None:
+def test_a_value_older_than_a_lease_is_allowed_only_around_a_fault(
+    scenario: str, seconds: float, allowed_at: list[int]
+) -> None:
     before = [fault(0, seconds), *history_of("register", "set 1, set 2")]
     reads = {time: history_of("register", "get 1", time) for time in (6, 13, 16, 29, 34, 36)}
     assert [time for time, read in reads.items() if passes(before + read, scenario)] == allowed_at

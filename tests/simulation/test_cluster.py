@@ -60,7 +60,7 @@ def test_a_crash_is_found_out_and_a_restart_elsewhere_taken_in(seed: int) -> Non
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
-def test_nobody_alive_is_declared_dead_with_one_percent_loss(seed: int) -> None:
+def test_no_live_node_is_declared_dead_with_one_percent_loss(seed: int) -> None:
     async def scenario(world: World) -> None:
         world.network.loss = 0.01
         await asyncio.sleep(60 if seed == 0 else 300)  # CI runs seed 0.

@@ -48,7 +48,7 @@ async def expect(world: World, members: list[str]) -> None:
     assert (await call(world, pb.SetMembersRequest(key="set"))).members == members
 
 
-def test_they_expire() -> None:
+def test_collections_expire() -> None:
     async def story(world: World) -> None:
         await add(world, MEMBERS, ttl=10)
         await expect(world, MEMBERS)
@@ -59,7 +59,7 @@ def test_they_expire() -> None:
 
 
 @pytest.mark.slow
-def test_they_count_in_bytes_and_are_evicted() -> None:
+def test_collections_count_in_bytes_and_are_evicted() -> None:
     max_bytes, prefixes = 100_000, [f"{number}-" for number in range(100)]
 
     async def story(world: World) -> None:
@@ -72,14 +72,14 @@ def test_they_count_in_bytes_and_are_evicted() -> None:
     simulate(story, max_bytes=max_bytes)
 
 
-def test_one_that_is_set_as_a_whole_has_a_bound() -> None:
+def test_a_collection_that_is_set_as_a_whole_has_a_bound_on_its_elements() -> None:
     edit = PackedList().push_back([b""] * 250_001)
     assert edit is not None
     with pytest.raises(CollectionTooLarge, match="at most 250,000"):
         check(edit.value())
 
 
-def test_they_are_handed_over() -> None:
+def test_collections_are_handed_over() -> None:
     async def story(world: World) -> None:
         await add(world, MEMBERS)
         for old, new in (("n1", "n3"), ("n2", "n4")):
@@ -91,7 +91,7 @@ def test_they_are_handed_over() -> None:
     simulate(story)
 
 
-def test_they_come_back_from_snapshots() -> None:
+def test_collections_are_restored_from_snapshots() -> None:
     async def story(world: World) -> None:
         await add(world, MEMBERS)
         await stop_all(world, pause=0)
@@ -102,7 +102,7 @@ def test_they_come_back_from_snapshots() -> None:
 
 
 @pytest.mark.parametrize("lost", ["n1", "n2"])
-def test_they_come_back_from_the_journal_of_owner_or_replica(lost: str) -> None:
+def test_collections_are_restored_from_the_journal_of_owner_or_replica(lost: str) -> None:
     async def story(world: World) -> None:
         await add(world, MEMBERS[:-1])
         await add(world, MEMBERS[-1:])

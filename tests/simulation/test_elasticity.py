@@ -124,5 +124,5 @@ def test_the_same_seed_takes_the_same_course() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["topology", "hosts", "memory", "settings", "all"])
 @pytest.mark.parametrize("seed", [1, *in_simulation(range(2, 2 + SEEDS // 25))])
-def test_some_seeds(seed: int, kind: str) -> None:
+def test_promises_hold_while_nodes_come_and_go(seed: int, kind: str) -> None:
     run(story(seed, kind, 60 if seed == 1 else 120))  # CI runs seed 1.

@@ -199,7 +199,7 @@ def test_a_death_is_soon_known_everywhere_and_a_rebirth_at_once(seed: int) -> No
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS[:1])
-def test_nobody_alive_is_taken_for_dead_with_one_percent_loss(seed: int) -> None:
+def test_no_live_node_is_taken_for_dead_with_one_percent_loss(seed: int) -> None:
     world = GossipWorld(seed)
     start_cluster(world, 20)
     world.network.loss = 0.01
@@ -298,7 +298,7 @@ def test_a_leave_is_heard_whatever_is_lost(seed: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
-def test_who_is_heard_by_others_is_not_taken_for_dead_by_one_who_does_not_hear_it(seed: int) -> None:
+def test_a_node_that_others_hear_is_not_declared_dead_across_one_cut_link(seed: int) -> None:
     world = GossipWorld(seed)
     nodes = start_cluster(world, 5)
     world.network.deaf = {(nodes[1].address, nodes[0].address), (nodes[0].address, nodes[2].address)}
@@ -321,7 +321,7 @@ def test_a_short_pause_is_forgiven(ms: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("ms", [1_000, 3_000])
-def test_so_is_a_short_cut_of_the_network(ms: int) -> None:
+def test_no_node_is_declared_dead_in_a_short_partition(ms: int) -> None:
     for seed in range(20):
         world = GossipWorld(seed)
         nodes = start_cluster(world, 3 + seed % 4)
@@ -333,7 +333,7 @@ def test_so_is_a_short_cut_of_the_network(ms: int) -> None:
         assert not any("-> dead" in line for line in world.trace)
 
 
-def test_a_long_pause_is_not_and_who_wakes_is_taken_in_at_once() -> None:
+def test_a_long_pause_counts_as_death_and_the_node_rejoins_on_waking() -> None:
     world = GossipWorld(1)
     nodes = start_cluster(world, 5)
     world.pause(nodes[1], MINUTE)
@@ -419,7 +419,7 @@ def test_a_second_process_with_a_running_nodes_id_never_disturbs_it(seed: int, t
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_of_processes_that_replace_a_node_at_once_one_stays(seed: int) -> None:
+def test_only_one_of_several_simultaneous_replacements_of_a_node_stays(seed: int) -> None:
     world = GossipWorld(seed)
     old = start_cluster(world, 4)[0]
     world.network.refuses = seed % 2 == 0
@@ -464,7 +464,7 @@ def test_a_process_that_wakes_after_its_pod_was_replaced_gives_way(seed: int) ->
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("dead", [5, 9])
-def test_even_when_most_die_at_once_the_others_find_it_out(seed: int, dead: int) -> None:
+def test_survivors_detect_the_simultaneous_death_of_most_nodes(seed: int, dead: int) -> None:
     """Slower than a single death, since it may as well be the survivors' own fault."""
     world = GossipWorld(seed)
     nodes = start_cluster(world, 10)

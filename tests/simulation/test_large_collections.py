@@ -135,7 +135,9 @@ class Increments:
 @pytest.mark.slow
 @pytest.mark.usefixtures("tiny")
 @pytest.mark.parametrize("policy", [DEFAULT, JOURNALED], ids=["default", "journaled"])
-def test_one_that_is_always_written_arrives_and_no_write_waits_for_it(policy: NamespacePolicy) -> None:
+def test_a_collection_under_constant_writes_is_transferred_without_blocking_them(
+    policy: NamespacePolicy,
+) -> None:
     async def story(world: World) -> None:
         await fill(world)
         increments = Increments(world)
@@ -177,7 +179,7 @@ def test_writes_that_overtake_each_other_or_meet_a_new_term_cause_no_copy() -> N
 
 @pytest.mark.usefixtures("tiny")
 @pytest.mark.parametrize("members", [0, 1], ids=["new", "small"])
-def test_one_that_never_evicts_is_not_lost_if_it_becomes_large_at_a_new_term(members: int) -> None:
+def test_a_noeviction_collection_is_not_lost_if_it_becomes_large_at_a_new_term(members: int) -> None:
     async def story(world: World) -> None:
         if members:
             await fill(world, members)
@@ -291,7 +293,7 @@ def test_a_write_of_one_member_sends_at_most_4_kib(monkeypatch: pytest.MonkeyPat
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("tiny")
-def test_it_comes_back_from_snapshots() -> None:
+def test_a_large_collection_is_restored_from_snapshots() -> None:
     async def story(world: World) -> None:
         await fill(world)
         await stop_all(world, pause=0)
@@ -322,7 +324,7 @@ def test_the_journal_continues_a_snapshot_whose_entry_has_expired_since() -> Non
 
 @pytest.mark.usefixtures("tiny")
 @pytest.mark.parametrize("is_in_snapshot", [False, True])
-def test_one_of_which_the_files_lack_a_piece_is_dropped(is_in_snapshot: bool) -> None:
+def test_a_large_collection_with_a_missing_piece_on_disk_is_dropped(is_in_snapshot: bool) -> None:
     async def story(world: World) -> None:
         await fill(world)
         await snapshot_all(world)

@@ -216,7 +216,7 @@ def test_a_node_restores_no_entry_that_was_replaced_while_it_was_cut_off(
 
 
 @pytest.mark.slow
-def test_what_the_last_node_to_stop_has_written_for_the_others_outdates_their_entries() -> None:
+def test_writes_of_the_last_node_to_stop_supersede_the_restored_entries_of_others() -> None:
     async def story(world: World) -> None:
         await write_long_ago(world)
         await asyncio.gather(*(world.drain(world.nodes[name]) for name in ("n2", "n3")))

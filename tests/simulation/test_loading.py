@@ -136,7 +136,7 @@ def test_a_thousand_callers_on_three_nodes_cost_one_load() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
-def test_when_the_owner_dies_during_the_load_there_are_two_at_most(seed: int) -> None:
+def test_a_key_is_loaded_at_most_twice_if_its_owner_dies(seed: int) -> None:
     async def work() -> None:
         world = World(seed, 4)
         await world.until_whole(30)
@@ -161,7 +161,7 @@ def test_when_the_owner_dies_during_the_load_there_are_two_at_most(seed: int) ->
 
 
 @pytest.mark.slow
-def test_when_two_loads_fail_slowly_all_who_wait_hear_of_it() -> None:
+def test_all_waiters_get_the_error_after_two_slow_failed_loads() -> None:
     async def work() -> None:
         world = World(3, 3, namespaces=Namespaces(NamespacePolicy(slow_failure_ms=0)))
         await world.until_whole(30)
@@ -258,7 +258,7 @@ def test_a_cluster_that_lost_everything_spares_a_weak_origin() -> None:
     run(work())
 
 
-def test_who_begins_to_wait_together_uses_nearly_all_turns() -> None:
+def test_simultaneous_waiters_use_nearly_the_whole_load_rate() -> None:
     async def work() -> None:
         world = World(5, 1, namespaces=Namespaces(NamespacePolicy(max_loads_per_second=20)))
         await world.until_whole(30)

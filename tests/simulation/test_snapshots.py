@@ -43,7 +43,7 @@ async def pass_time(seconds: float) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))  # Odd seeds compress.
 @pytest.mark.parametrize("away", [1, 100 * HOUR])
-def test_what_was_there_is_there_after_all_nodes_were_stopped(seed: int, away: float) -> None:
+def test_entries_survive_a_stop_of_all_nodes(seed: int, away: float) -> None:
     async def story(world: World) -> None:
         await write(world, KEYS[:100], b"old")
         await write(world, KEYS, b"new")
@@ -150,7 +150,7 @@ def test_nodes_with_snapshots_of_different_times_agree_before_they_answer(seed: 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize(("prefix", "when_settled"), [("key:1", False), ("", True)])
-def test_what_is_invalidated_before_all_nodes_have_returned_does_not_come_back(
+def test_an_invalidation_during_a_restart_covers_nodes_that_return_later(
     seed: int, prefix: str, when_settled: bool
 ) -> None:
     """Neither what was invalidated itself, nor what it had replaced."""

@@ -171,7 +171,7 @@ def test_subscribers_do_not_notice_that_other_nodes_join_and_drain() -> None:
 
 @pytest.mark.simulation
 @pytest.mark.parametrize("seed", range(1, 1 + SEEDS // 20))
-def test_many_routine_changes(seed: int) -> None:
+def test_topics_keep_their_promises_through_many_routine_changes(seed: int) -> None:
     check_routine(seed)
 
 
@@ -236,5 +236,5 @@ def test_most_messages_arrive_despite_faults(kind: str) -> None:
 @pytest.mark.simulation
 @pytest.mark.parametrize("kind", ["topology", "network"])
 @pytest.mark.parametrize("seed", range(1, 1 + SEEDS // 20))
-def test_many_seeds(seed: int, kind: str) -> None:
+def test_topics_keep_their_promises_for_many_seeds(seed: int, kind: str) -> None:
     run(story(seed, kind, 120))

@@ -240,7 +240,7 @@ def test_an_existing_file_is_replaced_only_on_request_by_a_complete_one(
     assert invoke("restore", path, "--check").exit_code == 0
 
 
-def test_no_part_of_a_backup_and_no_changed_one_is_accepted() -> None:
+def test_a_partial_or_changed_backup_is_refused() -> None:
     pages = [BackupPage(5, [pb.EntryInfo(key=key, value=b"1")]) for key in "ab"]
     whole = backup_of(*pages)
     assert [(page.wall_ms, list(page.entries)) for page in BackupReader(io.BytesIO(whole)).pages()] == pages

@@ -85,7 +85,7 @@ def test_a_counter_and_a_value_larger_than_a_page_are_copied(
     assert (new.get("large"), new.incr("visits"), new.list("kept").range()) == (bytes(3_000_000), 6, [b"a"])
 
 
-def test_many_entries_and_only_those_with_the_prefix(
+def test_copy_takes_all_entries_with_the_prefix_and_no_others(
     old: SyncClient, new: SyncClient, flags: list[str]
 ) -> None:
     old.set_many({f"item:{number}": b"%d" % number for number in range(2_500)})
@@ -195,7 +195,7 @@ async def target(new: SyncClient, clusters: Clusters) -> AsyncIterator[Client]:
 
 @pytest.mark.parametrize("when", ["before", "after"])
 @pytest.mark.parametrize("what", ["set", "delete", "invalidate_prefix", "incr"])
-async def test_what_happens_in_the_target_meanwhile_is_not_undone(
+async def test_copy_keeps_concurrent_changes_in_the_target(
     old: SyncClient,
     target: Client,
     clusters: Clusters,
@@ -216,7 +216,7 @@ async def test_what_happens_in_the_target_meanwhile_is_not_undone(
     assert await target.get("a:1") == expected
 
 
-async def test_what_changes_in_the_source_meanwhile_is_copied_again(
+async def test_copy_repeats_entries_that_change_in_the_source(
     old: SyncClient, target: Client, clusters: Clusters
 ) -> None:
     old.set_many({"a": b"1", "b": b"1"})
@@ -309,7 +309,7 @@ def test_a_node_of_the_target_dies_meanwhile(old: SyncClient, flags: list[str], 
         target.kill()
 
 
-def test_it_resumes_where_it_was_stopped(
+def test_copy_resumes_where_it_was_stopped(
     old: SyncClient, new: SyncClient, flags: list[str], tmp_path: Path
 ) -> None:
     old.set_many({f"item:{number}": b"v" for number in range(3_000)})
@@ -362,7 +362,7 @@ def test_without_a_node_there_is_none(flags: list[str], missing: int) -> None:
     assert "with --from or --to." in done.stderr
 
 
-def test_what_the_target_cannot_take_is_named(old: SyncClient, flags: list[str]) -> None:
+def test_copy_names_entries_that_the_target_refuses(old: SyncClient, flags: list[str]) -> None:
     old.set_many({"small": b"v", "large": bytes(20_000)})
     with local_cluster(1, max_value_bytes=10_000) as small:
         done = CliRunner().invoke(app, [*flags[:3], "--to", small.addresses[0]])

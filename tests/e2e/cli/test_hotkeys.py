@@ -45,7 +45,7 @@ def test_the_hottest_keys_of_all_nodes_come_first(target: tuple[str, str]) -> No
     assert found["silent"] == {}
 
 
-def test_it_prints_as_many_as_wanted_with_what_each_node_serves(target: tuple[str, str]) -> None:
+def test_hotkeys_prints_up_to_the_limit_with_the_reads_of_each_node(target: tuple[str, str]) -> None:
     done = cli("hotkeys", "--limit", "3", *target)
     assert (done.exit_code, done.stderr) == (0, "")
     header, *rows = done.stdout.splitlines()
@@ -58,7 +58,7 @@ def test_it_prints_as_many_as_wanted_with_what_each_node_serves(target: tuple[st
         assert its_rate == rate
 
 
-def test_what_was_read_most_in_the_last_hours(target: tuple[str, str]) -> None:
+def test_hotkeys_lists_the_most_read_keys_of_the_last_hours(target: tuple[str, str]) -> None:
     found = json.loads(cli("hotkeys", "--hours", "24", "--json", "--limit", "10000", *target).stdout)
     reads = {hot["key"]: hot["reads"] for hot in found["keys"]}
     assert len(reads) == 200

@@ -61,7 +61,7 @@ def test_every_entry_of_redis(node: NodeProcess, cache: SyncClient, server: Redi
     assert_same_ttls(cache, server.client)
 
 
-def test_what_is_left_out_is_named(node: NodeProcess, cache: SyncClient, server: RedisProcess) -> None:
+def test_import_names_skipped_keys(node: NodeProcess, cache: SyncClient, server: RedisProcess) -> None:
     fill(server.client.client())
     done = cli(node, server.url)
     assert done.exit_code == 1
@@ -75,7 +75,9 @@ def test_what_is_left_out_is_named(node: NodeProcess, cache: SyncClient, server:
 
 
 @pytest.mark.usefixtures("cache")
-def test_other_databases_fail_it_unless_one_is_named(node: NodeProcess, server: RedisProcess) -> None:
+def test_import_fails_on_several_databases_unless_one_is_named(
+    node: NodeProcess, server: RedisProcess
+) -> None:
     server.client.mset({"here": "v", "there": "v"})
     server.client.move("there", 3)
     server.client.save()
@@ -163,7 +165,7 @@ def test_own_entries_are_kept_unless_told_otherwise(node: NodeProcess, cache: Sy
 @pytest.mark.parametrize(
     "number", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=pytest.mark.soak), signal.SIGKILL]
 )
-def test_it_resumes_after_an_interruption(
+def test_import_resumes_after_an_interruption(
     node: NodeProcess, cache: SyncClient, tmp_path: Path, number: signal.Signals
 ) -> None:
     server = RedisProcess(tmp_path, "redis-server")

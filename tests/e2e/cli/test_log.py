@@ -53,7 +53,7 @@ def test_a_defect_stays_on_one_line() -> None:
 
 
 @pytest.mark.parametrize("formatter", [JsonFormatter("n1"), TextFormatter("n1")])
-async def test_what_a_call_logs_has_its_trace(
+async def test_the_log_records_of_a_call_have_its_trace(
     formatter: logging.Formatter, caplog: pytest.LogCaptureFixture
 ) -> None:
     """And what other calls log has none."""

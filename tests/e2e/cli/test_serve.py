@@ -112,7 +112,7 @@ def test_the_limit_of_a_container(
     assert container_limit(tmp_path) == limit
 
 
-def test_where_there_are_no_control_groups_there_is_no_limit(tmp_path: Path) -> None:
+def test_there_is_no_memory_limit_without_control_groups(tmp_path: Path) -> None:
     assert container_limit(tmp_path) is None
 
 

@@ -117,7 +117,7 @@ async def test_a_node_serves_and_stops_whatever_becomes_of_its_log(
         process.wait()
 
 
-def test_what_does_not_fit_is_counted_in_its_place(
+def test_log_messages_beyond_the_buffer_are_dropped_and_counted(
     pipe: tuple[int, int], caplog: pytest.LogCaptureFixture
 ) -> None:
     reading, writing = pipe

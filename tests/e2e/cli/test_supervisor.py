@@ -85,7 +85,7 @@ async def ended(task: asyncio.Task[int]) -> int:
         return await asyncio.shield(task)
 
 
-async def test_all_are_told_to_stop(start: Start, tmp_path: Path) -> None:
+async def test_all_workers_are_told_to_stop(start: Start, tmp_path: Path) -> None:
     both = [Runs(tmp_path / name) for name in ("a", "b")]
     supervisor = supervisor_of(*(program(runs.noting(OBEDIENT)) for runs in both))
     task = start(supervisor)
@@ -97,7 +97,7 @@ async def test_all_are_told_to_stop(start: Start, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
-async def test_one_that_ends_is_restarted_and_the_other_continues(
+async def test_a_worker_that_ends_is_restarted_and_the_other_continues(
     start: Start, tmp_path: Path, number: signal.Signals
 ) -> None:
     victim, other = Runs(tmp_path / "victim"), Runs(tmp_path / "other")
@@ -113,7 +113,9 @@ async def test_one_that_ends_is_restarted_and_the_other_continues(
     assert (len(set(victim.pids)), len(other.pids)) == (3, 1)
 
 
-async def test_one_that_fails_after_a_good_start_is_started_again_and_again(start: Start, runs: Runs) -> None:
+async def test_a_worker_that_fails_after_a_good_start_is_started_again_and_again(
+    start: Start, runs: Runs
+) -> None:
     start(supervisor_of(program(runs.noting("sys.exit(1)"))))
     await runs.until(4)
 
@@ -133,7 +135,9 @@ async def test_pauses_grow_unless_it_has_run_for_a_while(
         assert 8 * FIRST_PAUSE <= pauses[-1] <= 16 * FIRST_PAUSE
 
 
-async def test_one_that_fails_at_its_first_start_ends_all(start: Start, runs: Runs, tmp_path: Path) -> None:
+async def test_a_worker_that_fails_at_its_first_start_ends_all(
+    start: Start, runs: Runs, tmp_path: Path
+) -> None:
     other = Runs(tmp_path / "other")
     other.path.touch()
     fails = f"while not os.path.getsize({str(other.path)!r}): pass\nsys.exit(3)"
@@ -155,12 +159,12 @@ async def test_exit_no_restart_ends_all_at_any_time(start: Start, runs: Runs) ->
     assert len(runs.pids) == 3
 
 
-async def test_what_cannot_be_started_ends_all(start: Start) -> None:
+async def test_a_worker_that_cannot_be_started_ends_all(start: Start) -> None:
     missing = Program("p", ("/no/such/program",), {})
     assert await ended(start(supervisor_of(missing, program(OBEDIENT)))) == 1
 
 
-async def test_one_that_does_not_stop_is_killed(start: Start, runs: Runs) -> None:
+async def test_a_worker_that_does_not_stop_is_killed(start: Start, runs: Runs) -> None:
     stubborn = "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN)\n"
     supervisor = supervisor_of(program(stubborn + runs.noting(OBEDIENT)), stop_seconds=0.1)
     task = start(supervisor)
@@ -169,7 +173,7 @@ async def test_one_that_does_not_stop_is_killed(start: Start, runs: Runs) -> Non
     assert await ended(task) == 1
 
 
-async def test_one_that_waits_for_its_next_start_is_not_started(
+async def test_a_stop_cancels_the_pending_restart_of_a_worker(
     start: Start, runs: Runs, caplog: pytest.LogCaptureFixture
 ) -> None:
     supervisor = Supervisor(
@@ -184,7 +188,7 @@ async def test_one_that_waits_for_its_next_start_is_not_started(
     assert len(runs.pids) == 1
 
 
-async def test_it_is_not_started_either_when_the_wait_ends_as_all_are_told_to_stop(
+async def test_a_stop_cancels_a_restart_that_is_due_at_the_same_moment(
     start: Start, caplog: pytest.LogCaptureFixture
 ) -> None:
     loop = asyncio.get_running_loop()

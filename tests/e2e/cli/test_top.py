@@ -101,7 +101,7 @@ def test_later_ones_have_what_has_happened_in_between() -> None:
     assert shown["user"][2:] == ["230", "50.0%", "11.5"]
 
 
-def test_it_says_what_more_memory_would_bring_and_who_is_silent() -> None:
+def test_top_shows_the_gain_of_more_memory_and_silent_nodes() -> None:
     estimates = [MemoryEstimate(factor=0.5, hit_ratio=0.3), MemoryEstimate(factor=2, hit_ratio=0.625)]
     part = StorePart(hits=50, misses=50, estimates=estimates)
     shown = lines(report(1_000, told("n1", 10, 100, parts=[part]), failures={"n2": "it is dead"}))
@@ -118,12 +118,12 @@ def test_a_narrow_terminal_has_all_figures_in_full() -> None:
     assert set(wide.split()) <= set(narrow.split())
 
 
-def test_it_lists_calling_services() -> None:
+def test_top_lists_calling_services() -> None:
     callers = [{"caller": "web", "hits": 30, "misses": 10, "saved_seconds": 5}]
     assert lines(report(1_000, told("n1", 10, 100, callers=callers)))["web"] == ["4", "75.0%", "0.5"]
 
 
-def test_it_lists_the_slowest_call_for_each_reason() -> None:
+def test_top_lists_the_slowest_call_for_each_reason() -> None:
     def slow(name: str, reason: str, seconds: float) -> SlowCall:
         method = f"cacheservice.v1.{name}"
         parts = [TimeSpent(reason=reason, seconds=seconds), TimeSpent(reason="queue", seconds=0.002)]
@@ -170,7 +170,7 @@ def cli(*arguments: str) -> Result:
     return CliRunner().invoke(app, arguments)
 
 
-def test_it_ends_if_no_node_reports_at_first(
+def test_top_ends_if_no_node_reports_at_first(
     cluster: ProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As for an application, which may ask for the members, but not for their statistics."""
@@ -184,7 +184,7 @@ def test_it_ends_if_no_node_reports_at_first(
     assert done.stderr == "error: the request failed on all nodes: only operators may call this\n"
 
 
-def test_it_continues_without_a_node_that_hangs(cluster: ProcessCluster) -> None:
+def test_top_continues_without_a_node_that_hangs(cluster: ProcessCluster) -> None:
     first, second = cluster.nodes
     target = ("--target", first.address)
     with SyncClient(first.address, timeout=10) as cache:

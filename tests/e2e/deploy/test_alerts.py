@@ -220,7 +220,7 @@ def test_a_stale_entry_is_an_alert_for_a_quarter_of_an_hour(tmp_path: Path) -> N
     check_query(tmp_path, GROUPS, series, query, jobs)
 
 
-def test_it_is_an_alert_if_no_node_was_ever_scraped(tmp_path: Path) -> None:
+def test_an_alert_fires_if_no_node_was_ever_scraped(tmp_path: Path) -> None:
     check_alerts(tmp_path, GROUPS, [], {"": "NotServing"})
 
 

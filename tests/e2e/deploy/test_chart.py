@@ -251,7 +251,7 @@ def test_only_changed_settings_replace_pods(tool: Tool, tmp_path: Path) -> None:
     assert the_pod(charted(tool, "--set", "settings.policy=lfu"))[0] != template
 
 
-def test_who_may_call_can_be_chosen_and_nobody_is_not_everybody(tool: Tool) -> None:
+def test_allowed_clients_are_configurable_and_an_empty_list_allows_none(tool: Tool) -> None:
     def admitted(*arguments: str) -> list[Object]:
         return rules(charted(tool, *arguments), "ingress", "cacheservice-clients")
 

@@ -32,7 +32,7 @@ def run_test(objects: list[Object], address: str, secrets: Path) -> subprocess.C
     return subprocess.run(command, env=os.environ | variables, capture_output=True, text=True, timeout=100)
 
 
-def test_it_passes_without_tls(tool: Tool, tmp_path: Path) -> None:
+def test_the_helm_test_passes_without_tls(tool: Tool, tmp_path: Path) -> None:
     node = NodeProcess(tmp_path, "n1")
     try:
         done = run_test(charted(tool, WITH_TEST), node.address, tmp_path)
@@ -59,7 +59,7 @@ def selects(peers: list[Object], pod: Object) -> bool:
     return any(peer["podSelector"]["matchLabels"].items() <= labels for peer in peers)
 
 
-def test_it_reaches_the_nodes_even_if_no_client_may_but_is_not_one_of_them(tool: Tool) -> None:
+def test_the_test_pod_reaches_the_nodes_if_no_client_may_and_is_not_selected_as_a_node(tool: Tool) -> None:
     made = charted(tool, WITH_TEST, "--set-json", "networkPolicy.clients=[]")
     [pod], (node, _) = of_kind(made, "Pod"), the_pod(made)
     [ingress] = rules(made, "ingress", "cacheservice-nodes")

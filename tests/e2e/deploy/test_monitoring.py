@@ -51,7 +51,7 @@ def test_by_default_prometheus_alone_reaches_the_port_which_shows_no_keys(tool: 
         ]
 
 
-def test_who_may_scrape_can_be_chosen_and_nobody_is_not_everybody(tool: Tool) -> None:
+def test_allowed_scrapers_are_configurable_and_an_empty_list_allows_none(tool: Tool) -> None:
     for chosen in ([{"namespaceSelector": MONITORING}], []):
         assert scrapers(charted(tool, "--set-json", f"metrics.scrapers={json.dumps(chosen)}")) == chosen
 

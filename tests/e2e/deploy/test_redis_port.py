@@ -44,7 +44,7 @@ def test_the_port_is_closed_unless_it_is_asked_for(tool: Tool, tmp_path: Path) -
             assert [{port["port"] for port in each["ports"]} for each in holders].count({6379, 7700}) == 1
 
 
-def test_who_opens_the_port_chooses_the_placement(tool: Tool) -> None:
+def test_opening_the_redis_port_requires_a_placement(tool: Tool) -> None:
     assert 'needs redis.placement: choose "colocated" if' in refusal(tool, "--set", "redis.enabled=true")
     chosen = "redis.enabled=true,redis.placement=colocated,settings.namespaces.@db1.colocate=false"
     colocated = settings(

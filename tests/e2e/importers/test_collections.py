@@ -128,7 +128,7 @@ def test_fields_keep_their_times(imported: Importing, cache: SyncClient, server:
     assert [field_times(entry.value) for entry in packed_in(cache).values()] == [times] * 2
 
 
-def test_what_the_cluster_has_is_kept_or_replaced_as_a_whole(
+def test_an_existing_collection_is_kept_or_replaced_as_a_whole(
     imported: Importing, cache: SyncClient, server: RedisProcess
 ) -> None:
     cache.hash("hash").set({"own": b"v"})
@@ -158,7 +158,7 @@ def test_binary_and_empty_names_are_escaped(
     }
 
 
-def test_what_does_not_fit_is_left_out_as_a_whole(
+def test_a_collection_that_does_not_fit_is_left_out_as_a_whole(
     imported: Importing, cache: SyncClient, server: RedisProcess
 ) -> None:
     client = server.client

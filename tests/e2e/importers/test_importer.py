@@ -115,7 +115,7 @@ def test_a_collection_that_is_there_is_kept(node: NodeProcess, cache: SyncClient
     assert imported(node, Pairs(values_of("feed"), 1_000)) == KeyTally(kept=1)
 
 
-def test_what_a_service_does_meanwhile_wins(node: NodeProcess, cache: SyncClient) -> None:
+def test_concurrent_writes_win_over_imported_entries(node: NodeProcess, cache: SyncClient) -> None:
     cache.set("there", b"own")
     cache.set("deleted", b"own")
     cache.delete("deleted")
@@ -226,9 +226,7 @@ def test_times_to_live_keep_running_during_the_import(node: NodeProcess, cache: 
     assert 315_359_000 < (cache.lookup("longer than ten years").ttl or 0) <= 315_360_000
 
 
-def test_what_the_cluster_does_not_take_is_counted_and_the_rest_comes(
-    node: NodeProcess, cache: SyncClient
-) -> None:
+def test_refused_entries_are_counted_and_the_rest_is_imported(node: NodeProcess, cache: SyncClient) -> None:
     values = {
         **values_of("a", "x" * 3_072, "x" * 3_073, "", "b"),
         b"\xff": SourceValue(b"v", 0),
@@ -284,7 +282,7 @@ async def test_without_a_node_it_gives_up(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 @pytest.mark.usefixtures("cache")
-async def test_it_can_be_stopped_and_resumes_later(node: NodeProcess) -> None:
+async def test_an_import_can_be_stopped_and_resumes_later(node: NodeProcess) -> None:
     values = values_of(*(f"k{number}" for number in range(100)))
     async with importing(node.address, Pairs(values, 10)) as first:
         await first.run(lambda: first.stop() if first.tally.total >= 30 else None)
@@ -303,7 +301,7 @@ class FailingPairs(Pairs):
         raise SourceFailed("the end is missing")
 
 
-async def test_what_was_read_before_a_source_fails_is_imported(node: NodeProcess, cache: SyncClient) -> None:
+async def test_entries_read_before_a_source_fails_are_imported(node: NodeProcess, cache: SyncClient) -> None:
     async with importing(node.address, FailingPairs(values_of("a", "b"), 1)) as importer:
         with pytest.raises(SourceFailed, match="the end"):
             await importer.run()

@@ -51,7 +51,7 @@ def test_another_database() -> None:
     assert found == {b"other": SourceValue(b"v", 0)}
 
 
-def test_what_has_expired_does_not_come() -> None:
+def test_expired_keys_are_skipped() -> None:
     found, tally, _ = read(opened(SAMPLES["redis-7.0"], wall_ms=EXPIRES_MS))
     assert LATER not in found
     assert tally.gone == 1
@@ -79,7 +79,7 @@ def test_only_selected_keys_are_read() -> None:
 
 
 @each_sample
-def test_it_resumes_from_each_position(name: str) -> None:
+def test_reading_a_file_resumes_from_each_position(name: str) -> None:
     whole, _, batches = read(opened(SAMPLES[name], page=2))
     assert len(batches) > 5
     done: dict[bytes, SourceValue] = {}

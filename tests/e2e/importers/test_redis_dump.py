@@ -81,6 +81,6 @@ def test_any_entries_give_an_error_or_a_collection_that_nodes_take(
         (b"\x63", "type 99 of a later version"),
     ],
 )
-def test_what_cannot_come_is_not_read(value: bytes, reason: str) -> None:
+def test_unsupported_values_are_refused_with_a_reason(value: bytes, reason: str) -> None:
     with pytest.raises(UnsupportedValue, match=reason):
         read(value)

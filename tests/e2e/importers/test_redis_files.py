@@ -83,7 +83,7 @@ def test_the_base_of_an_aof_is_refused_under_any_name(tmp_path: Path) -> None:
         contents(path)
 
 
-def test_what_redis_cli_prints(tmp_path: Path) -> None:
+def test_a_dump_printed_by_redis_cli_is_read_unless_damaged(tmp_path: Path) -> None:
     server = RedisProcess(tmp_path, "redis-server", "--repl-diskless-sync", "yes")
     try:
         server.client.set("k", "v")

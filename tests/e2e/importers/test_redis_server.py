@@ -54,7 +54,7 @@ def read(
     return found, tally, batches
 
 
-def test_everything_that_a_server_has(server: RedisProcess) -> None:
+def test_all_contents_of_a_server_are_read(server: RedisProcess) -> None:
     fill(server.client.client())
     clock = SystemClock()
     wall_ms = clock.wall_ms()  # First, so that a pause between the two cannot lower the upper bound.
@@ -82,7 +82,7 @@ def test_times_to_live_are_exact(server: RedisProcess) -> None:
     assert read(server.url)[0] == {}
 
 
-def test_it_resumes_from_a_position_while_the_server_runs(server: RedisProcess) -> None:
+def test_reading_resumes_from_a_position_while_the_server_runs(server: RedisProcess) -> None:
     keys = {f"k{number}".encode() for number in range(2_000)}
     server.client.mset(dict.fromkeys(keys, "v"))
     whole, _, batches = read(server.url, page=50)
@@ -119,7 +119,7 @@ def test_large_values_are_read_one_after_the_other(server: RedisProcess) -> None
     assert [len(batch.keys) for batch in batches] == [1] * 4
 
 
-def test_what_changes_between_listing_and_reading(server: RedisProcess) -> None:
+def test_keys_that_change_after_listing_are_read_in_their_new_state(server: RedisProcess) -> None:
     server.client.mset({"removed": "v", "replaced": "v", "changed": "v", "stream": "v"})
     server.client.sadd("string", "a")
     source = RedisSource(server.url, KeyRules().selects, SystemClock(), 1_000)

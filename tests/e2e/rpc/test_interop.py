@@ -127,7 +127,9 @@ async def test_compressed_requests_of_a_stream() -> None:
     assert response.aggregated_payload_size == 73_086
 
 
-async def test_some_compressed_requests_of_a_stream(port: int, stack: AsyncExitStack) -> None:
+async def test_a_client_stream_may_mix_compressed_and_plain_requests(
+    port: int, stack: AsyncExitStack
+) -> None:
     """The rest of client_compressed_streaming: only the first request is compressed."""
     first = gzip.compress(part_of_input(27_182, expect_compressed=True).SerializeToString())
     client = await connected(stack, port)
@@ -139,7 +141,7 @@ async def test_some_compressed_requests_of_a_stream(port: int, stack: AsyncExitS
     assert response.aggregated_payload_size == 73_086
 
 
-async def test_some_compressed_messages_of_a_stream() -> None:
+async def test_a_stream_may_mix_compressed_and_plain_messages() -> None:
     """server_compressed_streaming."""
     sizes = [(31_415, True), (92_653, False), (1, True)]
     async with serving(interop_methods()) as channel:

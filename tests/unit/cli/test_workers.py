@@ -38,7 +38,7 @@ def test_workers_follow_each_other() -> None:
     assert {(worker.failure_domain, worker.zone, worker.workers) for worker in workers} == {("n1", "z", 1)}
 
 
-def test_they_may_share_a_failure_domain_with_others() -> None:
+def test_workers_may_share_a_failure_domain_with_others() -> None:
     workers = settings_of_workers(Settings(node_id="n1", workers=2, failure_domain="rack-7"))
     assert {worker.failure_domain for worker in workers} == {"rack-7"}
     assert {worker.advertise for worker in workers} == {None}
@@ -94,7 +94,9 @@ def test_files_that_cannot_be_used_any_longer_are_named(tmp_path: Path, content:
         ("node_id", "n" * 251, "at most 250 characters with 2 workers"),
     ],
 )
-def test_what_cannot_be_divided_is_refused(field: str, value: object, words: str) -> None:
+def test_settings_that_cannot_be_divided_among_workers_are_refused(
+    field: str, value: object, words: str
+) -> None:
     with pytest.raises(ValidationError, match=words):
         Settings(**{"workers": 2, field: value})  # type: ignore[arg-type]
 

@@ -61,7 +61,7 @@ async def test_no_duration(cache: Client) -> None:
 
 
 @pytest.mark.parametrize("name", ["ttl", "stale", "stale_if_error", "absent_ttl", "wait"])
-async def test_what_is_no_duration_is_named(cache: Client, name: str) -> None:
+async def test_an_invalid_duration_is_refused_by_name(cache: Client, name: str) -> None:
     async def load(_: str) -> bytes:
         raise AssertionError("the error must come first")
 

@@ -149,7 +149,7 @@ async def test_errors_of_single_keys_in_many(cache: Client) -> None:
         await cache.set("large", too_large)
 
 
-async def test_many_with_a_key_out_of_bounds_send_nothing(cache: Client) -> None:
+async def test_a_batch_with_an_invalid_key_sends_nothing(cache: Client) -> None:
     await cache.set("a", b"1")
     for call in (cache.get_many([""]), cache.delete_many(["a", ""]), cache.set_many({"a": b"2", "": b"3"})):
         with pytest.raises(InvalidArgument, match="key must be"):
@@ -226,7 +226,7 @@ async def test_keys_of_two_nodes_are_reached_through_one(start: Start, connect: 
     }
 
 
-async def test_what_a_stopping_node_has_refused_is_done_elsewhere(
+async def test_a_request_refused_by_a_stopping_node_fails_over(
     address: str, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Through a proxy that is the same address. Here the node refuses the first call of two connections."""
@@ -255,7 +255,7 @@ async def test_what_a_stopping_node_has_refused_is_done_elsewhere(
     assert len(refusing) == 2
 
 
-async def test_nobody_there(connect: Connect) -> None:
+async def test_a_refused_connection_raises_unavailable_with_a_known_outcome(connect: Connect) -> None:
     cache = await connect("127.0.0.1:1")
     with pytest.raises(Unavailable, match="Connection refused"):
         await cache.get("a")

@@ -159,7 +159,9 @@ async def test_values_too_large_for_the_stream(address: str, stack: AsyncExitSta
     assert await plain.get("b") == b'"' + large.encode() + b'"'
 
 
-async def test_what_others_see_of_compressed_values(cache: Client[Any], plain: Client) -> None:
+async def test_a_client_without_the_codec_sees_the_compressed_bytes(
+    cache: Client[Any], plain: Client
+) -> None:
     await cache.set_many({"short": "text", "long": ["text"] * 1_000})
     assert await plain.get("short") == b'"text"'
     seen = await plain.get("long") or b""

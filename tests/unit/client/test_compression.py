@@ -37,7 +37,7 @@ def test_bytes_that_nobody_compressed_are_an_error_or_as_they_are(stored: bytes)
         assert decompress(compress(data, 0)) == data
 
 
-def test_what_is_long_enough_is_compressed() -> None:
+def test_long_values_are_compressed() -> None:
     assert compress(bytes(1_000), 1_000) == bytes(1_000)
     assert len(compress(bytes(1_001), 1_000)) < 50
     assert compress(b"", 0) == b""

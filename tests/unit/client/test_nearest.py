@@ -123,7 +123,7 @@ async def test_the_primaries_are_asked(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("zone", ["", "elsewhere"])
-async def test_where_no_owner_is_in_the_zone_the_first_one_is_asked(
+async def test_the_first_owner_is_asked_if_none_is_in_the_zone(
     servers: dict[str, NodeServer], connect: Connect, zone: str
 ) -> None:
     cache = await connect(zone=zone, read_preference="nearest")

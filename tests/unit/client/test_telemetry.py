@@ -188,7 +188,9 @@ async def test_a_call_that_is_cancelled_ends_its_span(application: Application, 
     assert application.loads() == {"cancelled": 1}
 
 
-async def test_what_a_loader_does_is_part_of_the_call(application: Application, cache: Client) -> None:
+async def test_the_work_of_a_loader_is_traced_as_part_of_the_call(
+    application: Application, cache: Client
+) -> None:
     async def load(key: str) -> bytes | None:
         with trace.get_tracer("application").start_as_current_span(f"load {key}"):
             return b"v" if key == "a" else None
@@ -212,7 +214,7 @@ async def test_what_a_loader_does_is_part_of_the_call(application: Application, 
     assert application.loads() == {"loaded": 1, "absent": 1, "failed": 1}
 
 
-async def test_who_waits_for_others_and_who_refreshes(application: Application, cache: Client) -> None:
+async def test_spans_tell_waiting_from_refreshing(application: Application, cache: Client) -> None:
     may_load = asyncio.Event()
 
     async def load(_: str) -> bytes:
@@ -247,7 +249,7 @@ async def test_many_loads_are_counted(application: Application, cache: Client) -
     assert application.loads() == {"loaded": 1}
 
 
-async def test_what_is_cached_by_a_decorator_is_seen_too(application: Application, cache: Client) -> None:
+async def test_calls_of_cached_functions_are_observed(application: Application, cache: Client) -> None:
     @cache.cached("user:{user_id}")
     async def user(user_id: int) -> bytes:
         return f"Ada {user_id}".encode()

@@ -64,7 +64,9 @@ async def test_a_subscription_survives_its_node_and_reports_only_real_gaps(
         assert item == b"2" or isinstance(item, TopicGap)
 
 
-async def test_what_is_missed_while_nobody_reads_is_a_gap(stack: AsyncExitStack, connect: Connect) -> None:
+async def test_messages_missed_by_an_idle_subscriber_are_reported_as_a_gap(
+    stack: AsyncExitStack, connect: Connect
+) -> None:
     [server] = await cluster(stack, 1)
     cache = await connect([address_of(server)])
     async with cache.subscribe("a") as messages:

@@ -44,7 +44,7 @@ def test_while_nodes_differ_clients_and_nodes_find_the_same_owners() -> None:
         assert len(owners) == 3
 
 
-def test_who_is_dead_but_not_where_another_member_is_now() -> None:
+def test_an_address_counts_as_dead_unless_a_live_member_has_it() -> None:
     teller = Teller()
     teller.tell(
         {

@@ -199,7 +199,7 @@ async def test_writes_have_conditions_and_times(make: Callable[..., Any]) -> Non
 
 @pytest.mark.slow
 @in_both_forms
-async def test_they_are_invalidated_by_prefix(make: Callable[..., Any]) -> None:
+async def test_collections_are_invalidated_by_prefix(make: Callable[..., Any]) -> None:
     for prefix in ("gone:", "kept:"):
         await make("sorted_set", f"{prefix}sorted_set").add({"a": 1})
         await make("hash", f"{prefix}hash").set({"a": 1})
@@ -332,7 +332,7 @@ async def test_each_kind_can_be_loaded(make: Callable[..., Any], clients: Client
         assert members == {1, 2}
 
 
-async def test_that_a_collection_is_empty_is_cached(make: Callable[..., Any], clients: Clients) -> None:
+async def test_an_empty_loaded_collection_is_cached(make: Callable[..., Any], clients: Clients) -> None:
     loads = 0
 
     def load(_: str) -> None:

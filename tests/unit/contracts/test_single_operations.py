@@ -85,7 +85,7 @@ async def test_a_delete_of_one_version_leaves_the_next(call: Call) -> None:
 
 
 @pytest.mark.slow
-async def test_each_has_its_result(call: Call) -> None:
+async def test_each_operation_has_its_result(call: Call) -> None:
     for number in range(20):
         key = f"k{number}"
         assert (await call("lookup", key)).outcome is Outcome.MISS

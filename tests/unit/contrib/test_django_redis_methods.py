@@ -147,7 +147,7 @@ def test_reads_leave_a_lock_alone(make: Make, token: str | None, caplog: pytest.
     assert ("k" in cache, "undecodable" in caplog.text) == (False, False)
 
 
-def test_when_the_cache_is_down() -> None:
+def test_methods_return_defaults_or_raise_when_the_cache_is_down() -> None:
     params: dict[str, Any] = {"OPTIONS": {"timeout": 0.05}}
     cache = CacheServiceCache(NOBODY, params)
     assert (cache.keys("*"), cache.ttl("k"), cache.expire("k", 5), cache.persist("k")) == (

@@ -249,7 +249,7 @@ async def test_invalidation(shop: Shop) -> None:
             assert len(shop.calls) == calls + 1
 
 
-async def test_what_identifies_the_caller_keeps_the_cache_out(shop: Shop) -> None:
+async def test_a_request_that_identifies_its_caller_bypasses_the_cache(shop: Shop) -> None:
     for header in ({"authorization": "Ada"}, {"cookie": "session=1"}):
         async with client_of(shop.app, **header) as client:
             assert (await client.get("/sync")).json() < (await client.get("/sync")).json()
@@ -289,7 +289,7 @@ async def test_the_cookie_of_a_shared_response_reaches_only_its_first_caller(sho
 
 
 @pytest.mark.parametrize("kind", ["cookie", "vary", "none", "no-store", "private", 'private="x"'])
-async def test_what_is_private_is_not_cached(shop: Shop, kind: str) -> None:
+async def test_a_private_response_is_not_cached(shop: Shop, kind: str) -> None:
     async with client_of(shop.app) as client:
         found = await asyncio.gather(*(client.get(f"/private/{kind}") for _ in range(5)))
         assert sorted(response.json() for response in found) == [1, 2, 3, 4, 5]
@@ -319,7 +319,7 @@ async def test_an_old_response_instead_of_an_error(shop: Shop, failure: str) -> 
     assert "fwd=stale" in response.headers["cache-status"]
 
 
-async def test_who_waits_for_a_failing_route_gets_its_error(
+async def test_a_request_that_waits_for_a_failing_route_gets_its_error(
     node: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shop, waiting = Shop(ResponseCache(node, namespace="quick", timeout=10)), waiting_calls(monkeypatch)

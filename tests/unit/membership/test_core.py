@@ -57,7 +57,7 @@ def test_taking_the_later_news_is_commutative_associative_and_idempotent(
     assert later(a, a) == a
 
 
-def test_what_outranks_what() -> None:
+def test_member_records_rank_by_epoch_incarnation_and_state() -> None:
     alive = Member("x", "h:1", epoch=1, incarnation=1)
     suspect, dead, left = (alive.with_state(state) for state in (State.SUSPECT, State.DEAD, State.LEFT))
     refuted = replace(alive, incarnation=2)
@@ -156,7 +156,7 @@ def test_another_cluster_is_refused_and_changes_nothing() -> None:
     assert [member.node_id for member in harness.core.members] == ["me"]
 
 
-def test_one_that_left_is_not_revived_by_old_news_whatever_comes_first() -> None:
+def test_a_member_that_left_is_not_revived_by_old_rumours_in_any_order() -> None:
     left = Member("a", "a:1", State.LEFT, epoch=1, incarnation=2)
     old = Member("a", "a:1", epoch=1)
     for news in ([left, old], [old, left]):
@@ -166,14 +166,14 @@ def test_one_that_left_is_not_revived_by_old_news_whatever_comes_first() -> None
         assert harness.state("a") is State.LEFT
 
 
-def test_of_members_that_were_gone_before_one_came_there_is_nothing_to_report() -> None:
+def test_members_that_left_before_the_join_cause_no_events() -> None:
     harness = Harness("b")
     gone = [Member("c", "c:1", State.LEFT), Member("d", "d:1", State.DEAD)]
     assert not any(isinstance(output, MemberChanged) for output in harness.hear("b", None, *gone))
     assert harness.state("d") is State.DEAD
 
 
-def test_time_goes_on_for_one_that_is_always_late() -> None:
+def test_timers_advance_for_a_member_that_is_always_late() -> None:
     harness = Harness("a", "b", "c")
     harness.silent = {"a"}
     end = harness.now + 120_000
@@ -203,7 +203,7 @@ def test_views_are_exchanged_now_and_then_in_any_case() -> None:
     assert len(sent(outputs, Sync)) >= 2
 
 
-def test_what_was_found_out_of_a_former_life_does_not_count_against_the_present_one() -> None:
+def test_evidence_from_before_a_restart_does_not_count_against_a_member() -> None:
     harness = Harness("a", "b", "c", "d")
     harness.silent = {"a"}
     begin_probe(harness, "a")
@@ -213,7 +213,7 @@ def test_what_was_found_out_of_a_former_life_does_not_count_against_the_present_
     assert harness.state("a") is State.ALIVE
 
 
-def test_one_that_was_only_joining_leaves_without_having_been_in_the_ring() -> None:
+def test_a_member_that_was_only_joining_leaves_without_having_been_in_the_ring() -> None:
     harness = Harness("a", phase=Phase.JOINING)
     outputs = harness.core.handle(Leave(final=False), harness.now)
     assert harness.core.local.state is State.LEFT
@@ -324,7 +324,7 @@ def test_the_death_of_its_predecessor_does_not_displace_a_process() -> None:
     assert running in harness.core.members
 
 
-def test_one_that_is_leaving_and_falls_silent_has_left() -> None:
+def test_a_member_that_is_leaving_and_falls_silent_has_left() -> None:
     harness = Harness("a", "b", "c")
     harness.silent = {"a"}
     harness.hear("a", None, phase=Phase.LEAVING, incarnation=1)

@@ -28,7 +28,7 @@ def test_a_ping_is_answered() -> None:
     assert (ack.address, ack.to_node, ack.message.body) == ("a:1", "a", Ack(7))
 
 
-def test_everybody_is_probed_in_turn() -> None:
+def test_every_member_is_probed_in_turn() -> None:
     harness = Harness("a", "b", "c")
     probed: list[str] = []
     while len(probed) < 6:
@@ -87,7 +87,7 @@ def test_a_node_that_nobody_answers_doubts_itself() -> None:
     assert harness.core.health > 0
 
 
-def test_one_that_was_accused_itself_does_not_condemn_on_its_own_word_alone() -> None:
+def test_an_accused_member_declares_no_death_without_confirmation() -> None:
     harness = Harness("a", "b", "c")
     harness.silent = {"a"}
     harness.helps = False
@@ -101,7 +101,7 @@ def test_one_that_was_accused_itself_does_not_condemn_on_its_own_word_alone() ->
     assert harness.state("a") is State.DEAD
 
 
-def test_who_is_not_at_the_address_is_not_waited_for() -> None:
+def test_a_failed_send_starts_indirect_probes_at_once() -> None:
     harness = Harness("a", "b")
     begin_probe(harness, "a")
     [request] = sent(harness.core.handle(SendFailed("a"), harness.now), PingRequest)
@@ -119,7 +119,7 @@ def test_the_word_of_others_shortens_a_suspicion() -> None:
     assert harness.state("a") is State.DEAD
 
 
-def test_nobody_dies_by_hearsay() -> None:
+def test_no_member_is_declared_dead_on_a_rumour_alone() -> None:
     harness = Harness("a", "b", "c", "d", "e")
     harness.silent = {"a"}
     harness.hear("b", None, Member("a", "a:1", State.DEAD, epoch=1))
@@ -196,7 +196,7 @@ def test_a_suspect_that_refutes_is_alive_again() -> None:
     assert harness.state("a") is State.ALIVE
 
 
-def test_who_is_wrongly_dead_is_told_so() -> None:
+def test_a_member_wrongly_declared_dead_is_notified() -> None:
     harness = Harness("a", "b")
     harness.silent = {"a"}
     harness.hear("b", None, Member("a", "a:1", State.DEAD, epoch=1))

@@ -19,7 +19,9 @@ def rumour(name: str, incarnation: int = 0) -> Rumour:
     st.integers(1, 5),
     st.integers(1, 5),
 )
-def test_each_is_told_as_often_as_it_shall_be(added: list[tuple[str, bool]], count: int, times: int) -> None:
+def test_each_rumour_is_sent_up_to_its_retransmission_limit(
+    added: list[tuple[str, bool]], count: int, times: int
+) -> None:
     queue = RumourQueue()
     for name, urgent in added:
         queue.add(rumour(name), urgent=urgent)

@@ -17,7 +17,7 @@ def test_the_more_confirm_it_the_shorter_it_is() -> None:
     assert 24_000 - lengths[1] > lengths[1] - lengths[2] > lengths[2] - lengths[3], "the first counts most"
 
 
-def test_where_nobody_could_confirm_it_nobody_needs_to() -> None:
+def test_a_suspicion_needs_no_confirmation_if_no_member_could_give_one() -> None:
     assert suspicion("a", needed=0).timeout_ms() == 4_000
 
 

@@ -28,7 +28,7 @@ def view_of(members: list[Member], max_departed: int = 100) -> MemberTable:
 
 
 @given(st.lists(MEMBERS, max_size=30))
-def test_what_is_kept_ready_agrees_with_the_members(members: list[Member]) -> None:
+def test_the_cached_lists_and_digest_agree_with_the_members(members: list[Member]) -> None:
     view = view_of(members)
     latest = {LOCAL.node_id: LOCAL} | {member.node_id: member for member in members}
     assert view.members == tuple(latest[name] for name in sorted(latest))

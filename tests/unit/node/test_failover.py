@@ -34,7 +34,7 @@ from tests.unit.node.cluster import (
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
 
-async def test_when_the_owner_is_down_its_replica_answers(cluster: Cluster) -> None:
+async def test_a_replica_answers_when_the_owner_is_down(cluster: Cluster) -> None:
     key = key_owned_by("n2", "n3")
     await cluster.one("n1", Set(key, b"v"))
     cluster.crash("n2")
@@ -70,7 +70,7 @@ async def test_versions_grow_across_a_failover_to_a_slower_clock(cluster: Cluste
     assert (await cluster.read("n3", key, nearest=True)).value == b"later"
 
 
-async def test_when_the_caller_goes_another_node_still_stands_in_for_a_replica(cluster: Cluster) -> None:
+async def test_a_stand_in_gets_its_copy_even_if_the_caller_is_cancelled(cluster: Cluster) -> None:
     key = key_owned_by("n2", "n3")
     owner = cluster.nodes["n2"]
     _, change = writing.apply(owner.shard, Set(key, b"v"))
@@ -91,7 +91,7 @@ async def test_a_key_whose_holders_have_ended_is_a_miss_at_once(cluster: Cluster
     assert await cluster.values("n1", [key]) == [None]
 
 
-async def test_when_nobody_who_may_answer_can_be_reached(cluster: Cluster) -> None:
+async def test_a_read_fails_and_names_the_owners_if_none_is_reachable(cluster: Cluster) -> None:
     key = key_owned_by("n2", "n3")
     cluster.cut_off.update(("n2", "n3"))
     await asyncio.sleep(2)

@@ -29,7 +29,7 @@ def judge(lateness: Lateness, members: str, silent: Collection[str], now: int = 
     [("abc", "", ""), ("abc", "c", "c"), ("ab", "b", ""), ("abc", "bc", "a"), ("bc", "bc", "")],
     ids=["healthy", "one is late", "one of two", "own fault", "own fault while excluded"],
 )
-def test_whom_node_a_accuses(members: str, silent: str, accused: str) -> None:
+def test_a_node_accuses_only_the_expected_silent_members(members: str, silent: str, accused: str) -> None:
     lateness = Lateness("a")
     judge(lateness, members, silent)
     assert lateness.accused == set(accused)

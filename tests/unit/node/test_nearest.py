@@ -158,7 +158,7 @@ async def test_a_batch_that_the_replica_holds_is_read_at_once(cluster: Cluster) 
     assert reads == Reads([GetOutcome.HIT, GetOutcome.MISS], [b"v", b""])
 
 
-async def test_of_a_batch_only_what_the_replica_lacks_is_asked_of_others(cluster: Cluster) -> None:
+async def test_a_batch_forwards_only_the_keys_that_the_replica_lacks(cluster: Cluster) -> None:
     lacking = keys_of("n1", "n2")[1]
     await cluster.one("n1", Set(lacking, b"w"))
     evict(cluster, "n2", lacking)

@@ -113,7 +113,7 @@ async def test_an_owner_that_is_new_has_what_the_others_hold(cluster: Cluster) -
     assert (found.value, found.ttl_ms + found.age_ms, found.served_by) == (b"v", 5_000, "n2")
 
 
-async def test_what_was_removed_is_not_fetched_back(cluster: Cluster) -> None:
+async def test_a_removed_entry_is_not_fetched_back(cluster: Cluster) -> None:
     key = key_owned_by("n2", "n3")
     await cluster.one("n1", Set(key, b"v"))
     await cluster.one("n1", Delete(key))

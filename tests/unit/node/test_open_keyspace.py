@@ -45,7 +45,9 @@ def replicated(cluster: Cluster) -> dict[str, bool]:
     return {change.key: change.group is not None for change in changes}
 
 
-async def test_they_travel_as_one_group_and_a_retry_confirms_them_without_a_run(cluster: Cluster) -> None:
+async def test_undeclared_keys_replicate_as_one_group_and_a_retry_does_not_rerun_the_script(
+    cluster: Cluster,
+) -> None:
     assert await cluster.one("n1", script(append)) == TransactionResult([b"x"])
     assert replicated(cluster) == {DECLARED: True, READ: True, WRITTEN: True}
     retry = script(append)
@@ -76,7 +78,9 @@ async def test_replicas_confirm_their_strict_reads() -> None:
     assert replicated(cluster).keys() == {DECLARED, READ}
 
 
-async def test_they_count_towards_a_message_and_are_checked_for_stale_entries(cluster: Cluster) -> None:
+async def test_undeclared_keys_count_towards_a_message_and_are_checked_for_stale_entries(
+    cluster: Cluster,
+) -> None:
     shard, checked = cluster.nodes["n2"].shard, list[str]()
     with pytest.raises(AnswerTooLarge):
         transactions.execute(shard, shard.clock, script(append), MAX_BATCH, None, checked.extend, max_keys=2)

@@ -29,7 +29,9 @@ def builder() -> ViewBuilder:
 
 @pytest.mark.parametrize("state", State)
 @pytest.mark.parametrize("phase", Phase)
-def test_what_a_member_is_in_each_state_and_phase(builder: ViewBuilder, state: State, phase: Phase) -> None:
+def test_state_and_phase_decide_whether_a_member_is_owner_active_or_dead(
+    builder: ViewBuilder, state: State, phase: Phase
+) -> None:
     view = builder.view_of([member("n1"), member("n2", phase, state)])
     is_there = state in (State.ALIVE, State.SUSPECT)
     owns, owned = is_there and phase in IN_RING, is_there and phase in ESTABLISHED

@@ -103,7 +103,7 @@ async def test_a_later_value_counts_that_is_not_stored(happen: Callable[[Startin
     assert late.count == len(KEYS) - 1
 
 
-async def test_it_stops_at_its_time_limit() -> None:
+async def test_a_background_restore_stops_at_its_time_limit() -> None:
     at = Starting()
     late = await at.serve()
     at.clock.advance(MAX_BACKGROUND_MS)
@@ -133,7 +133,7 @@ async def test_an_entry_from_a_clock_that_was_ahead_replaces_no_write() -> None:
     assert reading.get(at.shard, Get(KEYS[0])).value == b"new"
 
 
-async def test_what_has_got_its_journal_after_the_snapshot_does_not_go_back() -> None:
+async def test_a_journaled_key_does_not_revert_to_its_older_snapshot() -> None:
     at = Starting()
     at.blocks.append(at.block(["cart:1"], at.version))
     at.journal = [at.block(["cart:1"], at.version + 1)]

@@ -102,7 +102,7 @@ def test_the_keys_that_were_read_most_are_in_the_closing_record(tmp_path: Path) 
     reader.close()
 
 
-def test_so_are_the_dictionaries(tmp_path: Path) -> None:
+def test_dictionaries_round_trip_through_a_snapshot(tmp_path: Path) -> None:
     written = Dictionary(bytes(range(256)), 5, "grün", 3)
     writer = SnapshotWriter(tmp_path / "some.snapshot")
     writer.finish("cluster", "n1", TAKEN, CLOCK, dictionaries=[written])

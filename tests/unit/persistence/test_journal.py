@@ -90,7 +90,7 @@ async def test_a_slow_disk_is_reported_until_it_recovers_but_refuses_nothing(
 
 
 @pytest.mark.slow
-async def test_what_was_acknowledged_is_on_the_disk(folder: Path) -> None:
+async def test_an_acknowledged_write_is_on_the_disk(folder: Path) -> None:
     async with AsyncExitStack() as stack:
         _, client = await serving(stack, folder)
         await client.set_many(dict.fromkeys(KEYS, b"1"))
@@ -224,7 +224,7 @@ async def test_a_crash_soon_after_a_long_outage_costs_nothing(
 
 
 @pytest.mark.slow
-async def test_whoever_has_mistyped_the_cluster_only_has_to_correct_it(folder: Path) -> None:
+async def test_a_node_starts_once_a_mistyped_cluster_id_is_corrected(folder: Path) -> None:
     async with AsyncExitStack() as stack:
         server, client = await serving(stack, folder)
         await client.set_many({"cart:1": b"1", "cart:2": b"1"})

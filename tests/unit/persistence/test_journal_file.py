@@ -79,7 +79,7 @@ def range_tombstones_first(appended: list[list[SnapshotBlock]]) -> list[Snapshot
 
 
 @given(st.lists(st.lists(blocks, max_size=3), max_size=5))
-def test_what_was_appended_is_read(
+def test_appended_records_are_read_back(
     tmp_path_factory: pytest.TempPathFactory, appended: list[list[SnapshotBlock]]
 ) -> None:
     path = tmp_path_factory.getbasetemp() / "some.journal"
@@ -132,7 +132,7 @@ def test_a_damaged_record_costs_no_other(tmp_path: Path) -> None:
             assert read(other) == range_tombstones_first(SMALL[:damaged] + SMALL[damaged + 1 :])
 
 
-def test_it_is_known_how_much_is_damaged(tmp_path: Path) -> None:
+def test_the_reader_reports_how_much_is_damaged(tmp_path: Path) -> None:
     path = tmp_path / "some"
     sizes = written(path, SMALL)
     content = bytearray(path.read_bytes())
@@ -143,7 +143,7 @@ def test_it_is_known_how_much_is_damaged(tmp_path: Path) -> None:
     assert (reader.damaged_bytes, reader.torn_bytes) == (sizes[1] - sizes[0], 0)
 
 
-def test_it_is_known_how_much_was_cut_off(tmp_path: Path) -> None:
+def test_the_reader_reports_how_much_was_cut_off(tmp_path: Path) -> None:
     path = tmp_path / "some"
     sizes = written(path, SMALL)
     path.write_bytes(path.read_bytes()[:-1])
@@ -152,7 +152,7 @@ def test_it_is_known_how_much_was_cut_off(tmp_path: Path) -> None:
     assert reader.torn_bytes == sizes[3] - sizes[2] - 1
 
 
-def test_what_a_full_disk_did_not_take_is_removed_again(tmp_path: Path) -> None:
+def test_a_partial_append_to_a_full_disk_is_removed(tmp_path: Path) -> None:
     """Nobody was told that it is there, and the room is needed."""
     path = tmp_path / "some"
     writer = JournalWriter(path, OPENING)
@@ -177,7 +177,7 @@ def test_a_file_that_cannot_be_begun_is_not_kept(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_there_may_be_more_files_than_a_process_may_open(tmp_path: Path) -> None:
+def test_a_journal_may_have_more_files_than_a_process_may_open(tmp_path: Path) -> None:
     """As after months of restarts without the time for a snapshot."""
     count = 300
     for number in range(count):

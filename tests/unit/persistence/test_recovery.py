@@ -172,7 +172,7 @@ async def test_the_rows_of_a_large_snapshot_are_regrouped_by_hash_in_restore_ord
 
 
 @pytest.mark.parametrize("size", [GROUP_BYTES // 10, 4 * GROUP_BYTES])
-def test_what_waits_to_be_regrouped_is_a_small_part_of_the_store_however_large_the_entries(size: int) -> None:
+def test_the_regrouping_buffer_is_a_small_part_of_the_store_for_any_entry_size(size: int) -> None:
     room, packed = 4 * STORE_BYTES_PER_GROUP, bytes(size)
     regrouping = Regrouping(entries=10**12, store_bytes=room)
     waiting = 0
@@ -199,7 +199,7 @@ async def test_the_hottest_come_first_and_every_entry_once() -> None:
 
 
 @pytest.mark.slow
-async def test_what_is_written_and_removed_meanwhile_does_no_harm() -> None:
+async def test_a_capture_tolerates_concurrent_writes_and_removals() -> None:
     clock = ManualClock(NOW)
     node = node_with(clock)
     for number in range(5_000):

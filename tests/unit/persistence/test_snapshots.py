@@ -59,7 +59,7 @@ async def fill(_: NodeServer, client: Client) -> None:
 
 
 @pytest.mark.slow
-async def test_what_a_node_held_is_there_after_a_restart(tmp_path: Path) -> None:
+async def test_entries_survive_a_restart(tmp_path: Path) -> None:
     assert await use(tmp_path, fill) == {}
     assert await use(tmp_path) == VALUES
 

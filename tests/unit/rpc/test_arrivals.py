@@ -66,7 +66,7 @@ class EventLoop:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("connections", [10, 400, 2_000])
-def test_of_any_number_of_requests_most_that_are_possible_are_done_in_time(connections: int) -> None:
+def test_most_feasible_requests_finish_in_time_under_any_load(connections: int) -> None:
     loop = EventLoop(connections)
     began = loop.now
     while loop.now < began + 60:
@@ -92,7 +92,7 @@ def test_after_a_pause_nothing_has_waited() -> None:
     assert loop.arrivals.wait(loop.arrivals.arrival_time()) == (0.0, 0.0)
 
 
-def test_what_waited_for_several_turns_is_expected_to_wait_again() -> None:
+def test_a_request_that_waited_for_several_turns_is_expected_to_wait_again() -> None:
     loop = EventLoop(1)
     arrived = loop.arrivals.arrival_time()
     for _ in range(10):

@@ -92,7 +92,7 @@ async def test_a_large_request_counts_until_it_is_served(
 
 
 @pytest.mark.slow
-async def test_who_reads_no_responses_has_no_more_made(
+async def test_no_more_responses_are_built_for_a_client_that_reads_none(
     client: Http2Protocol, servicer: Servicer, buffers: MemoryBudget
 ) -> None:
     """However much room the windows have; and gets all of them when it reads on."""

@@ -77,7 +77,7 @@ async def test_a_deadline_is_kept_without_a_word_of_the_caller(
 
 
 @pytest.mark.parametrize("ends", ["cancel", "channel"])
-async def test_who_goes_away_is_not_worked_for(
+async def test_the_work_of_a_departed_caller_is_cancelled(
     channel: grpc.aio.Channel, servicer: Servicer, methods: Methods, ends: str
 ) -> None:
     calls = [one(channel, b"slow"), many(channel, b"1 0"), many(channel, b"1000000 100")]
@@ -90,7 +90,7 @@ async def test_who_goes_away_is_not_worked_for(
     await until(lambda: not methods._open and servicer.cancelled == 3)
 
 
-async def test_what_is_in_flight_is_finished_before_the_end(
+async def test_a_shutdown_finishes_calls_in_flight(
     channel: grpc.aio.Channel, servicer: Servicer, methods: Methods
 ) -> None:
     slow = asyncio.ensure_future(one(channel, b"slow"))
@@ -103,7 +103,9 @@ async def test_what_is_in_flight_is_finished_before_the_end(
     await finishing
 
 
-async def test_what_takes_too_long_is_cancelled_then(channel: grpc.aio.Channel, methods: Methods) -> None:
+async def test_a_shutdown_cancels_calls_that_exceed_its_grace_period(
+    channel: grpc.aio.Channel, methods: Methods
+) -> None:
     calls = [one(channel, b"slow"), many(channel, b"1 0").read(), both(channel).read()]
     failures = [asyncio.ensure_future(failure(call)) for call in calls]
     await until(lambda: len(methods._open) == 3)
@@ -130,7 +132,7 @@ async def test_answers_that_wait_for_their_caller_leave_before_the_end(methods: 
 
 
 @pytest.mark.slow
-async def test_and_are_given_up_at_the_deadline(methods: Methods) -> None:
+async def test_unread_responses_are_given_up_at_the_deadline(methods: Methods) -> None:
     async with http2_client(methods) as (client, _):
         client.call("/test.Test/one", b"2000000", LONG_TIMEOUT)
         await until(lambda: client.received)

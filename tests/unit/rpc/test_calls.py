@@ -46,7 +46,7 @@ async def test_answers_of_all_sizes(channel: grpc.aio.Channel, size: int) -> Non
 
 
 @pytest.mark.slow
-async def test_many_calls_at_a_time_over_one_connection(
+async def test_one_connection_carries_many_concurrent_calls(
     channel: grpc.aio.Channel, methods: Methods, servicer: Servicer
 ) -> None:
     """More than the node serves at a time: the others wait at the caller."""
@@ -92,7 +92,7 @@ async def test_a_request_that_is_too_long(channel: grpc.aio.Channel, methods: Me
     assert await one(channel, b"a") == b"A"
 
 
-async def test_many_responses(channel: grpc.aio.Channel) -> None:
+async def test_a_server_stream_delivers_all_responses(channel: grpc.aio.Channel) -> None:
     assert [len(each) async for each in many(channel, b"100000 50")] == [100_000] * 50
     assert [each async for each in many(channel, b"a b c", "generated")] == [b"a", b"b", b"c"]
     call = many(channel, b"a refused b", "generated")
@@ -101,7 +101,9 @@ async def test_many_responses(channel: grpc.aio.Channel) -> None:
 
 
 @pytest.mark.slow
-async def test_who_writes_waits_for_who_reads(channel: grpc.aio.Channel, servicer: Servicer) -> None:
+async def test_a_streaming_handler_waits_for_its_reader(
+    channel: grpc.aio.Channel, servicer: Servicer
+) -> None:
     call = many(channel, b"1000000 100")
     await until(lambda: servicer.written)
     written = -1
@@ -147,7 +149,7 @@ async def test_requests_and_responses_side_by_side(
     assert await call.code() is grpc.StatusCode.OK
 
 
-async def test_many_requests_and_one_response(channel: grpc.aio.Channel) -> None:
+async def test_a_client_stream_gets_one_response(channel: grpc.aio.Channel) -> None:
     call: Any = channel.stream_unary(f"/{SERVICE}/all_of")()
     for each in (b"a", b"b", b"c"):
         await call.write(each)
@@ -176,7 +178,7 @@ async def test_compressed_requests(methods: Methods) -> None:
         assert await call.read() == b"B" * 1_000
 
 
-async def test_who_takes_all_does_not_keep_the_node_to_itself(
+async def test_a_stream_to_a_fast_reader_yields_to_other_tasks(
     channel: grpc.aio.Channel, servicer: Servicer
 ) -> None:
     """Nor does it sit out a turn, in which a publisher would get ahead of its subscribers."""
@@ -235,7 +237,7 @@ async def test_health_of_grpcio(methods: Methods) -> None:
         await until(lambda: not methods._open)
 
 
-async def test_health_is_told_to_who_takes_it_and_not_held_up_by_who_does_not(methods: Methods) -> None:
+async def test_a_health_watcher_that_does_not_read_delays_no_other(methods: Methods) -> None:
     state = Health()
     state.set({"": True, "a": False})
     for path, method in service_methods({HEALTH: HealthServicer(state)}).items():

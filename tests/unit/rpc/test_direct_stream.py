@@ -135,7 +135,7 @@ async def test_no_more_is_begun_than_the_caller_takes(caller: Caller, work: Work
     assert [answer[:1].decode() for answer in caller.answers] == work.begun
 
 
-async def test_what_is_no_message_ends_the_stream(caller: Caller, streams: Pipelines) -> None:
+async def test_a_malformed_message_ends_the_stream(caller: Caller, streams: Pipelines) -> None:
     caller.ask("a")
     caller.stream.stream.send(b"\xff\xff")
     error = from_call(*await caller.status())
@@ -205,7 +205,7 @@ async def test_a_caller_that_comes_too_late_is_sent_away_in_order(caller: Caller
     assert await again.status() == (0, "", b"")
 
 
-async def test_who_goes_away_leaves_nothing_behind_and_what_was_begun_goes_on(
+async def test_a_departed_caller_leaks_nothing_and_started_work_continues(
     caller: Caller, work: Work, streams: Pipelines
 ) -> None:
     for number in range(MAX_IN_FLIGHT + 5):

@@ -60,7 +60,7 @@ def test_the_largest_batches_pass() -> None:
 
 @given(st.binary(max_size=200), st.integers(0, 200))
 @example(b"r\x80\x80{", 0)  # Packed numbers that claim two million bytes.
-def test_what_is_no_message_is_left_to_the_parser(data: bytes, cut: int) -> None:
+def test_a_malformed_message_is_left_to_the_parser(data: bytes, cut: int) -> None:
     columns = pb.SetColumns(keys=["key"], values=[data], ttl_ms=[1, 300])
     batch = pb.ExchangeRequest(set=columns, more=[pb.ExchangeRequest(set=columns)])
     for each in (data, batch.SerializeToString()[:cut]):

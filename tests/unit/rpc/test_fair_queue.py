@@ -192,7 +192,7 @@ def test_calls_that_have_ended_meanwhile_take_nobodys_turn() -> None:
     assert node.begun[-1].connection == "last"
 
 
-def test_who_has_time_is_not_refused() -> None:
+def test_a_request_with_time_left_is_not_refused() -> None:
     node = Node()
     for _ in range(1_000):
         node.call("many", timeout=10)

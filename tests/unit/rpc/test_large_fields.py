@@ -56,7 +56,7 @@ def test_a_large_value_is_not_copied() -> None:
 
 
 @given(st.integers(0, 56))
-def test_what_was_cut_off_is_refused(size: int) -> None:
+def test_a_truncated_message_is_refused(size: int) -> None:
     message = pb.SetRequest(key="key", value=b"v" * 50).SerializeToString()
     assert len(message) > size
     try:

@@ -186,7 +186,7 @@ def test_a_damaged_record_ends_the_connection(run: Run, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("ending", ["incomplete", "damaged", "after close_notify"])
-def test_what_one_caller_leaves_unread_does_not_reach_another(run: Run, tmp_path: Path, ending: str) -> None:
+def test_unread_data_of_one_caller_does_not_reach_another(run: Run, tmp_path: Path, ending: str) -> None:
     async def call() -> None:
         (first, broken), (second, served) = [await established(tmp_path) for _ in range(2)]
         first.tls.write(b"first")

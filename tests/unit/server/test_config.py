@@ -79,7 +79,7 @@ def test_a_name_that_was_not_chosen_follows_from_the_address(addresses: Any, nod
     Settings(node_id=settings.node_id)
 
 
-def test_where_any_port_will_do_so_will_any_name() -> None:
+def test_nodes_on_port_zero_get_distinct_default_ids() -> None:
     assert Settings(listen="127.0.0.1:0").node_id != Settings(listen="127.0.0.1:0").node_id
 
 

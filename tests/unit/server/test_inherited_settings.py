@@ -58,7 +58,7 @@ def test_a_default_value_overrides_too_also_in_a_worker() -> None:
         ({"journal": "write"}, {}),
     ],
 )
-def test_what_cannot_be_loaded_again_inherits_no_expiry(
+def test_a_namespace_that_cannot_be_reloaded_inherits_no_expiry(
     top_level: dict[str, Any], own: dict[str, Any], setting: str
 ) -> None:
     top_level = top_level | {"data_dir": "data", "ttl_jitter": 0.5, setting: 60}

@@ -114,7 +114,7 @@ async def test_other_nodes_are_served_while_clients_wait(stack: AsyncExitStack) 
 
 
 @pytest.mark.slow
-async def test_a_node_stops_without_an_error_to_who_is_there(
+async def test_a_node_stops_without_errors_for_connected_clients(
     start: Start, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Its clients go on at the other one. Neither node logs an error."""
@@ -149,7 +149,7 @@ async def test_a_node_stops_without_an_error_to_who_is_there(
 
 
 @pytest.mark.slow
-async def test_it_stops_while_somebody_shakes_hands(tmp_path: Path, stack: AsyncExitStack) -> None:
+async def test_a_node_stops_during_a_handshake(tmp_path: Path, stack: AsyncExitStack) -> None:
     tls = Authority().issue(tmp_path / "tls")
     server = NodeServer(Settings(listen="127.0.0.1:0", drain_seconds=0, **settings_of(tls)))  # type: ignore[arg-type]
     await server.start()

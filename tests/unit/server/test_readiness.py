@@ -80,7 +80,7 @@ async def test_a_call_that_comes_too_early_is_answered_once_the_node_has_joined(
 
 
 @pytest.mark.slow
-async def test_who_is_ready_has_what_it_owns(stack: AsyncExitStack) -> None:
+async def test_a_ready_node_has_the_entries_that_it_owns(stack: AsyncExitStack) -> None:
     first = await started(stack, node_id="n1")
     async with Client(address_of(first), timeout=20) as cache:
         await cache.set_many({f"k{number}": b"v" for number in range(300)})
@@ -88,7 +88,7 @@ async def test_who_is_ready_has_what_it_owns(stack: AsyncExitStack) -> None:
     assert len(second._node.shard.store) == 300
 
 
-async def test_who_cannot_resolve_its_seeds_does_not_serve_alone(stack: AsyncExitStack) -> None:
+async def test_a_node_that_cannot_resolve_its_seeds_does_not_serve_alone(stack: AsyncExitStack) -> None:
     server = await beginning(stack, node_id="n2", seeds=(UNRESOLVABLE,), join_timeout_seconds=0)
     joining = asyncio.create_task(server.join())
     async with asyncio.timeout(20):

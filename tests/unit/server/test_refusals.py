@@ -33,7 +33,7 @@ async def stack() -> AsyncIterator[AsyncExitStack]:
 
 
 @pytest.mark.slow
-async def test_who_has_another_cluster_id_waits_and_says_what_to_do(
+async def test_a_node_with_another_cluster_id_waits_and_says_what_to_do(
     stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     one = await started(stack, node_id="n1", cluster_id="one")
@@ -60,14 +60,14 @@ async def test_who_has_another_cluster_id_waits_and_says_what_to_do(
     assert await readiness(other) == (HealthCheckResponse.SERVING, "")
 
 
-async def test_who_gets_no_answer_serves_alone(stack: AsyncExitStack) -> None:
+async def test_a_node_that_gets_no_answer_serves_alone(stack: AsyncExitStack) -> None:
     server, joins = await joining(stack, seeds=(NOBODY,))
     async with asyncio.timeout(20):
         await joins
     assert await readiness(server) == (HealthCheckResponse.SERVING, "")
 
 
-async def test_of_two_that_start_together_none_keeps_the_other_from_serving(stack: AsyncExitStack) -> None:
+async def test_two_nodes_that_start_together_do_not_block_each_other(stack: AsyncExitStack) -> None:
     first = NodeServer(Settings(listen="127.0.0.1:0", drain_seconds=0, cluster_id="one"))
     await first.start()
     stack.push_async_callback(first.stop)
@@ -87,7 +87,7 @@ async def test_once_taken_in_another_clusters_node_among_the_seeds_does_not_matt
         await joins
 
 
-async def test_who_has_tls_waits_where_the_others_have_none(stack: AsyncExitStack, tmp_path: Path) -> None:
+async def test_a_node_with_tls_waits_if_the_others_have_none(stack: AsyncExitStack, tmp_path: Path) -> None:
     one = await started(stack, node_id="n1")
     tls = Authority().issue(tmp_path)
     server, joins = await joining(stack, node_id="n2", seeds=(address_of(one),), **settings_of(tls))
@@ -97,7 +97,7 @@ async def test_who_has_tls_waits_where_the_others_have_none(stack: AsyncExitStac
     assert not joins.done()
 
 
-def test_what_counts_as_a_refusal() -> None:
+def test_a_refusal_counts_until_it_is_withdrawn_or_expires() -> None:
     clock = ManualClock()
     heard = Refusals(clock)
     serves, starts = (ClusterIdMismatch.of("a", "b", is_serving=serving) for serving in (True, False))

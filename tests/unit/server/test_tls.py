@@ -143,7 +143,7 @@ async def test_nodes_are_found_by_names_that_their_certificates_have(
 
 
 @pytest.mark.slow
-async def test_who_is_found_at_a_seed_is_to_have_its_name(
+async def test_the_certificate_of_a_seed_must_have_its_name(
     stack: AsyncExitStack,
     start: Start,
     authority: Authority,

@@ -42,5 +42,5 @@ def test_each_tag_costs_its_place_in_the_index(policy: str, key: str, tags: list
     assert cost(key, tagged) == cost(key, plain) + longer + len(tags) * (TAG_OVERHEAD + 1)
 
 
-def test_where_entries_are_counted_each_is_one() -> None:
+def test_each_entry_costs_one_if_entries_are_counted() -> None:
     assert cost_of_one("key", pack(Entry(bytes(10_000), 1, 0, tags=("a",)))) == 1

@@ -77,7 +77,7 @@ def test_the_sample_grows_back_when_the_entries_are_few_again() -> None:
 
 
 @pytest.mark.parametrize("gone", ["deleted", "expired", "invalidated"])
-def test_what_is_gone_is_gone_from_the_sample(gone: str) -> None:
+def test_a_removed_entry_leaves_the_sample(gone: str) -> None:
     store = Store(1 << 30, curve_rate=1 / 4)
     keys = [f"key{number}" for number in range(2_000)]
     for key in keys:

@@ -97,7 +97,9 @@ def test_an_entry_is_fresh_then_stale_then_kept(stale_ms: int, stale_if_error_ms
     now=st.integers(0, 60),
     loads=st.integers(0, 5),
 )
-def test_what_is_fresh_for_some_loads(entry: Entry, now: int, loads: int) -> None:
+def test_an_entry_is_fresh_for_loads_if_its_ttl_exceeds_their_duration(
+    entry: Entry, now: int, loads: int
+) -> None:
     packed = pack(entry)
     is_alive = not entry.expires or now < entry.expires + entry.kept_ms
     assume(is_alive)
@@ -106,13 +108,13 @@ def test_what_is_fresh_for_some_loads(entry: Entry, now: int, loads: int) -> Non
     assert is_fresh_for_loads(packed, now, loads) == (is_far and is_value)
 
 
-def test_what_never_expires_is_always_fresh() -> None:
+def test_an_entry_that_never_expires_is_always_fresh() -> None:
     packed = pack(Entry(b"v", 1, 0, 0, 5, stale_if_error_ms=5))
     assert freshness(packed, MAX_TIME) is Freshness.FRESH
     assert ttl_of(packed, MAX_TIME) == 0
 
 
-def test_what_never_expires_is_not_dead_at_the_last_moment_there_is() -> None:
+def test_an_entry_that_never_expires_is_alive_at_the_largest_time() -> None:
     for entry in (Entry(b"", 1, 0), Entry(b"", 1, 0, stale_ms=50, tags=("a",))):
         assert not pack(entry) < dead_before(MAX_TIME)
         assert unpack(pack(entry)) == entry

@@ -68,7 +68,7 @@ ExpiryAgainstDict.TestCase.settings = settings(max_examples=examples(100))
 TestExpiryAgainstDict = ExpiryAgainstDict.TestCase
 
 
-def test_what_lives_beyond_the_last_tick_is_never_due() -> None:
+def test_an_expiry_beyond_the_last_tick_is_never_due() -> None:
     index = ExpiryIndex()
     index.record(FIRST_SLOT, dying_at(MAX_TIME))
     index.record(FIRST_SLOT + 2, pack(Entry(b"", 1, 0)))

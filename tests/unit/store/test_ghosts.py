@@ -56,7 +56,7 @@ def test_hardly_any_unknown_key_is_taken_for_one_that_was_noted() -> None:
     assert mistaken <= 200_000 / 16_000 * 2
 
 
-def test_of_few_keys_the_last_ones_are_told_from_the_older_ones() -> None:
+def test_small_ghosts_tell_recent_keys_from_older_ones() -> None:
     ghosts = noted(64, 64)
     assert remembered(ghosts.copy(), range(64), 10) >= 8
     assert remembered(ghosts.copy(), range(54), 10) == 0
@@ -70,14 +70,14 @@ def test_a_key_is_forgotten_once_it_was_found() -> None:
 
 
 @pytest.mark.parametrize("small", [1, 7, 100])
-def test_what_was_noted_is_still_found_when_the_horizon_grows(small: int) -> None:
+def test_a_noted_key_is_still_found_when_the_horizon_grows(small: int) -> None:
     ghosts = noted(small, small)
     ghosts.add(fingerprint("one more"), 50 * small)
     kept = remembered(noted(small, small), range(small), small)
     assert remembered(ghosts, range(small), 50 * small) >= kept - 1
 
 
-def test_its_size_is_that_of_the_largest_horizon_however_much_was_noted() -> None:
+def test_the_size_of_the_ghosts_depends_only_on_the_largest_horizon() -> None:
     ghosts = noted(20_000, 100)
     assert len(ghosts._table) == 256
     ghosts.add(1, 10)
@@ -93,7 +93,7 @@ def test_a_copy_goes_its_own_way() -> None:
 
 
 @given(st.lists(st.tuples(st.booleans(), st.integers(0, 30), st.integers(0, 40)), max_size=200))
-def test_it_never_remembers_what_an_exact_memory_would_not(steps: list[tuple[bool, int, int]]) -> None:
+def test_ghosts_never_remember_more_than_an_exact_model(steps: list[tuple[bool, int, int]]) -> None:
     """And with room for all of its keys it forgets nothing else either."""
     keys = keys_that_do_not_collide(31)
     roomy, small, exact = Ghosts(), Ghosts(), ExactGhosts()

@@ -24,7 +24,7 @@ def fill(store: Store, prefix: str, count: int = 20_000) -> None:
 
 
 @pytest.mark.slow
-def test_one_that_is_read_outlives_the_entries_of_its_segment() -> None:
+def test_a_large_entry_that_is_read_outlives_the_entries_of_its_segment() -> None:
     store, entry = Store(MAX_BYTES), large(MAX_BYTES // 2)
     store.set("large", entry)
     fill(store, "key")

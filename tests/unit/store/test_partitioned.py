@@ -42,7 +42,7 @@ def test_a_key_without_a_namespace_is_in_the_shared_part(store: PartitionedStore
     assert len(store) == 2
 
 
-def test_what_does_not_fit_the_part_is_refused(store: PartitionedStore) -> None:
+def test_an_entry_that_does_not_fit_the_part_is_refused(store: PartitionedStore) -> None:
     large = packed(40 * KiB)
     with pytest.raises(EntryTooLarge):
         store.set("session:1", large)
@@ -137,7 +137,7 @@ def test_room_is_that_of_the_keys_own_part(store: PartitionedStore) -> None:
     assert not store.has_room("session:1", 60 * KiB)
 
 
-def test_what_is_dropped_counts_as_no_delete(store: PartitionedStore) -> None:
+def test_a_dropped_entry_counts_as_no_delete(store: PartitionedStore) -> None:
     store.set("user:1", packed())
     store.set("user:2", packed())
     assert (store.drop("user:1"), store.drop("user:1"), store.drop("session:1")) == (True, False, False)

@@ -139,7 +139,7 @@ def test_lfu_gives_up_the_least_often_used() -> None:
     assert order(LFU, "abc", used="aabc") == ["b", "c", "a"]
 
 
-def test_of_equals_lfu_gives_up_the_one_longest_unused() -> None:
+def test_lfu_breaks_ties_by_evicting_the_least_recently_used() -> None:
     assert order(LFU, "abc", used="cba") == ["c", "b", "a"]
 
 
@@ -181,7 +181,7 @@ def test_s3fifo_gives_up_first_what_was_not_used_again_soon() -> None:
 
 
 @pytest.mark.parametrize("make", [S3FIFO, Adaptive])
-def test_what_s3fifo_gave_up_and_sees_again_soon_enters_the_main_queue(make: Callable[[], S3FIFO]) -> None:
+def test_s3fifo_admits_a_recently_evicted_key_to_the_main_queue(make: Callable[[], S3FIFO]) -> None:
     keyed = filled(make, "abcx")
     for key in "abcabc":
         keyed.use(key)
@@ -281,7 +281,7 @@ def hits_of(keyed: Keyed[Policy], requests: list[str], entries: int) -> int:
 
 
 @pytest.mark.parametrize("make", [S3FIFO, Adaptive])
-def test_where_all_are_in_use_an_eviction_turns_over_some_and_not_all(make: Callable[[], S3FIFO]) -> None:
+def test_an_eviction_among_used_entries_visits_only_some(make: Callable[[], S3FIFO]) -> None:
     keys = [str(number) for number in range(2_000)]
     keyed = filled(make, keys)
     for key in keys * 2:

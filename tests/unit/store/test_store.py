@@ -48,7 +48,7 @@ def most_in_a_segment(monkeypatch: pytest.MonkeyPatch) -> int:
 
 
 @pytest.mark.parametrize("policy", sorted(POLICIES))
-def test_what_does_not_fit_is_refused_and_evicts_nothing(policy: str) -> None:
+def test_an_entry_that_does_not_fit_is_refused_and_evicts_nothing(policy: str) -> None:
     store = Store(2_000, policy)
     store.set("small", pack(Entry(b"x", 1, 0)))
     with pytest.raises(EntryTooLarge, match="does not fit") as caught:
@@ -69,7 +69,7 @@ def test_a_key_that_is_too_long_for_a_page_is_refused_and_evicts_nothing() -> No
 
 
 @pytest.mark.parametrize("policy", sorted(POLICIES))
-def test_what_fills_the_store_alone_is_taken(policy: str) -> None:
+def test_an_entry_that_fills_the_whole_store_is_accepted(policy: str) -> None:
     largest = pack(Entry(bytes(1_000), 1, 0))
     store = Store(cost_in_bytes(policy)("a", largest), policy)
     for key in "bab":
@@ -79,7 +79,7 @@ def test_what_fills_the_store_alone_is_taken(policy: str) -> None:
 
 
 @pytest.mark.parametrize("policy", sorted(POLICIES))
-def test_there_is_room_until_something_would_have_to_go(policy: str) -> None:
+def test_the_store_has_room_until_it_would_have_to_evict(policy: str) -> None:
     store = Store(100_000, policy)
     packed = pack(Entry(bytes(500), 1, 0))
     for number in count():
@@ -93,7 +93,7 @@ def test_there_is_room_until_something_would_have_to_go(policy: str) -> None:
     assert store.stats.evictions > 0
 
 
-def test_there_is_less_room_while_the_process_is_too_large() -> None:
+def test_the_store_has_less_room_while_the_process_is_too_large() -> None:
     store = Store(100_000)
     assert store.has_room("key", 50_000)
     store.limit = 50_000
@@ -171,7 +171,7 @@ def test_lru_evicts_last_what_batches_read(held: int, batches: int) -> None:
     assert all(store.peek(key, 0) for key in hot)
 
 
-def test_when_the_limit_is_lowered_maintenance_evicts_down_to_it() -> None:
+def test_maintenance_evicts_down_to_a_lowered_limit() -> None:
     store = Store(3_000, cost=cost_of_one)
     for number in range(3_000):
         store.set(str(number), PLAIN)
@@ -240,7 +240,7 @@ def test_a_longer_time_to_live_takes_effect(first: int, second: int) -> None:
 
 
 @pytest.mark.slow
-def test_many_that_expire_at_once_are_removed_in_slices() -> None:
+def test_entries_that_expire_at_once_are_removed_in_slices() -> None:
     store = Store(1 << 30)
     for number in range(20_000):
         store.set(f"short{number}", pack(Entry(b"", 1, 0, expires=500)))
@@ -284,7 +284,7 @@ def test_every_entry_goes_soon_after_its_death_however_far_off_that_was() -> Non
     check_books(store)
 
 
-def test_what_was_neglected_for_long_is_made_up_for_in_one_go() -> None:
+def test_overdue_maintenance_removes_all_expired_entries() -> None:
     store = Store(1 << 30)
     for number in range(3_000):
         store.set(str(number), pack(Entry(b"", 1, 0, expires=1 + number * 1_000)))
@@ -292,7 +292,7 @@ def test_what_was_neglected_for_long_is_made_up_for_in_one_go() -> None:
     assert len(store) == 0
 
 
-def test_there_is_nothing_to_do_in_an_idle_store_until_an_entry_dies() -> None:
+def test_an_idle_store_needs_no_maintenance_until_an_entry_expires() -> None:
     store = Store(1 << 20)
     store.set("a", PLAIN)
     store.set("b", pack(Entry(b"", 1, 0, expires=300_000)))
@@ -358,7 +358,7 @@ def test_small_writes_after_a_huge_one_share_what_it_left_to_evict() -> None:
 
 @pytest.mark.usefixtures("most_in_a_segment")
 @pytest.mark.parametrize("policy", sorted(POLICIES))
-def test_however_many_huge_entries_come_the_overdraft_is_bounded(
+def test_the_overdraft_is_bounded_for_any_number_of_huge_entries(
     monkeypatch: pytest.MonkeyPatch, policy: str
 ) -> None:
     monkeypatch.setattr(store_module, "MAX_EVICTIONS", 20)

@@ -90,7 +90,7 @@ def test_a_page_has_room_for_the_longest_keys_with_the_largest_small_entries() -
         assert {key: each.packed(each.find(key, hash(key))) for key in entries} == entries
 
 
-def test_there_is_room_for_the_most_slots() -> None:
+def test_a_table_holds_the_maximum_number_of_slots() -> None:
     table = Table()
     keys = [str(slot) for slot in range(FIRST_SLOT, MAX_SLOTS)]
     for key in keys:

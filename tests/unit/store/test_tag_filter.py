@@ -14,7 +14,7 @@ from cacheservice.store.tag_filter import TagFilter
     st.sampled_from([0, 1_000, 1 << 20]),
     st.lists(st.tuples(st.sampled_from("abcd"), st.integers(-300, 300)), max_size=8),
 )
-def test_it_has_each_tag_until_its_last_removal(max_bytes: int, steps: list[tuple[str, int]]) -> None:
+def test_the_filter_has_each_tag_until_its_last_removal(max_bytes: int, steps: list[tuple[str, int]]) -> None:
     tags, model = TagFilter(max_bytes), Counter[str]()
     for tag, change in steps:
         for _ in range(change):

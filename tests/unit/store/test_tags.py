@@ -52,7 +52,7 @@ TagsAgainstDict.TestCase.settings = settings(max_examples=examples(60))
 TestTagsAgainstDict = TagsAgainstDict.TestCase
 
 
-def test_what_is_found_may_be_removed_while_it_is_gone_through() -> None:
+def test_tagged_entries_can_be_removed_during_iteration() -> None:
     index = TagIndex()
     for slot in range(8, 11):
         index.add(slot, ["red"])

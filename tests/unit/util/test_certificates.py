@@ -34,7 +34,7 @@ def with_file(tls: Tls, field: str, path: Path) -> Tls:
     return Tls(**paths)
 
 
-def test_what_is_in_the_files(tls: Tls) -> None:
+def test_certificate_files_are_read_into_their_parts(tls: Tls) -> None:
     pems = Certificates(tls).current()
     assert pems == tuple(Path(path).read_bytes() for path in (tls.ca, tls.cert, tls.key) if path)
     assert Certificates(Tls(tls.ca)).current() == (pems.ca, None, None)
@@ -202,7 +202,7 @@ def test_the_token_is_the_one_in_the_file(tls: Tls, tmp_path: Path, caplog: pyte
     assert Certificates(tls).authorization() == ""
 
 
-def test_its_own_certificate_is_described_as_to_others(tls: Tls, tmp_path: Path) -> None:
+def test_a_local_certificate_is_described_as_peers_see_it(tls: Tls, tmp_path: Path) -> None:
     certificates = Certificates(tls)
     for clients in (ssl.CERT_NONE, ssl.CERT_REQUIRED):
         certificates.server_context(clients)

@@ -95,7 +95,7 @@ async def test_a_cancelled_acall_makes_no_further_write(stack: AsyncExitStack, c
 
 
 @pytest.mark.parametrize("fails", [False, True])
-async def test_nobody_waits_for_a_load_whose_last_step_is_cancelled(
+async def test_no_caller_waits_for_a_load_whose_last_step_is_cancelled(
     stack: AsyncExitStack, fails: bool
 ) -> None:
     cache = SyncClient(address_of(await started(stack)), timeout=60)

@@ -135,7 +135,9 @@ async def test_operations_on_one_key_are_done_in_their_order(
 
 
 @pytest.mark.parametrize("read", [Batcher.read, Batcher.read_leased])
-async def test_what_waits_leaves_together_in_two_halves(read: Callable[[Batcher, str], object]) -> None:
+async def test_pending_reads_are_sent_in_batches_of_half_the_outstanding_keys(
+    read: Callable[[Batcher, str], object],
+) -> None:
     waiting = pending()
     for number in range(100):
         read(waiting, str(number))

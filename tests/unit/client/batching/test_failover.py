@@ -271,7 +271,7 @@ async def in_flight(play: Play) -> WriteUnderWay:
     return WriteUnderWay(teller, stays, goes, [address, other])
 
 
-async def test_what_a_node_that_leaves_is_at_work_on_is_not_done_by_another(
+async def test_a_request_in_flight_at_a_leaving_node_is_not_sent_to_another(
     in_flight: WriteUnderWay, connect: Connect
 ) -> None:
     """It would be done twice, and the second time after later writes of the key."""
@@ -445,7 +445,7 @@ async def test_silent_connections_cost_one_unary_call_together(
     assert all(connection and not connection.accepts_calls for connection in connections)
 
 
-async def test_what_waits_for_a_silent_node_goes_to_the_first_that_is_back(
+async def test_requests_for_a_silent_node_go_to_the_first_node_that_is_back(
     stack: AsyncExitStack, address: str, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reconnect, "CONNECT_SECONDS", 3_600)

@@ -70,9 +70,7 @@ def two(play: Play, connect: Connect) -> Callable[[Script], Awaitable[tuple[Clie
     [silence, cut, failing(OutcomeUnknown("lost"))],
     ids=["silence", "cut", "unknown"],
 )
-async def test_what_a_node_may_have_done_another_one_gets_as_a_retry(
-    two: Any, name: str, script: Script
-) -> None:
+async def test_a_possibly_executed_write_fails_over_as_a_retry(two: Any, name: str, script: Script) -> None:
     cache, other, _ = await two(script)
     assert await ONCE[name](cache)
     [retry] = other.requests
@@ -104,9 +102,7 @@ async def test_nothing_is_sent_on_a_stream_without_the_clock(
     [refusing(NotReady("not yet")), failing(NoOwnerReachable("lost")), failing(NotReady("not yet"))],
     ids=["refused", "no owner", "not ready"],
 )
-async def test_what_a_node_has_certainly_not_done_another_one_does(
-    two: Any, name: str, script: Script
-) -> None:
+async def test_a_certainly_unexecuted_write_fails_over(two: Any, name: str, script: Script) -> None:
     cache, other, _ = await two(script)
     assert await {**ONCE, **REPEATABLE}[name](cache)
     assert len(other.requests) == 1
@@ -114,7 +110,7 @@ async def test_what_a_node_has_certainly_not_done_another_one_does(
 
 @pytest.mark.parametrize("name", REPEATABLE)
 @pytest.mark.parametrize("script", [silence, cut], ids=["silence", "cut"])
-async def test_all_else_another_node_does_in_time(two: Any, name: str, script: Script) -> None:
+async def test_repeatable_operations_fail_over_in_time(two: Any, name: str, script: Script) -> None:
     cache, other, _ = await two(script)
     assert await REPEATABLE[name](cache)
     assert len(other.requests) == 1

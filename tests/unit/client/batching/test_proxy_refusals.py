@@ -48,7 +48,9 @@ class RefusingTwice:
 
 @pytest.mark.parametrize("refuse", [not_ready, refused_stream])
 @pytest.mark.parametrize("method", ["Exchange", "Increment"])
-async def test_even_an_increment_is_sent_again(stack: AsyncExitStack, method: str, refuse: Refuse) -> None:
+async def test_an_increment_refused_by_a_proxy_is_sent_again(
+    stack: AsyncExitStack, method: str, refuse: Refuse
+) -> None:
     server = await started(stack)
     handlers, path = builtin_of(server)._methods.handlers, f"/cacheservice.v1.CacheService/{method}"
     handlers[path] = refusing = RefusingTwice(handlers[path], refuse)

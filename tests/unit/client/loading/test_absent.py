@@ -47,7 +47,7 @@ async def test_a_value_takes_the_place_of_absent(cache: Client) -> None:
     assert await cache.get("a") is None
 
 
-async def test_what_a_loader_has_not_found_goes_with_its_tag(cache: Client) -> None:
+async def test_a_cached_absence_is_invalidated_by_its_tag(cache: Client) -> None:
     origin: dict[str, bytes] = {}
 
     async def load(key: str) -> bytes | None:

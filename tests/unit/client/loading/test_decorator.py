@@ -148,7 +148,7 @@ async def test_none_is_cached_as_long_as_other_results(cache: Client) -> None:
     assert ((await cache.lookup(find_briefly.key(1))).ttl or 0) <= 5
 
 
-def test_what_cannot_be_cached_is_reported_at_the_decorator() -> None:
+def test_a_function_that_cannot_be_cached_is_reported_at_the_decorator() -> None:
     cache = SyncClient("127.0.0.1:1")
 
     def rows(count: int) -> Iterator[int]:

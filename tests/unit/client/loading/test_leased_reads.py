@@ -31,7 +31,7 @@ def answer(*tokens: bytes, outcome: pb.GetOutcome.ValueType = pb.GET_OUTCOME_MIS
     return pb.ExchangeResponse(get=columns)
 
 
-async def test_one_of_those_who_share_a_row_gets_the_lease() -> None:
+async def test_one_of_the_callers_that_share_a_row_gets_the_lease() -> None:
     returns = Returns()
     waiting = pending(returns)
     gone, *others = [waiting.read_leased("a") for _ in range(3)]
@@ -74,7 +74,7 @@ async def test_a_lease_goes_back_when_all_have_gone() -> None:
     assert not futures[2].done()
 
 
-async def test_so_many_share_a_row_and_no_more() -> None:
+async def test_the_number_of_callers_that_share_a_row_is_bounded() -> None:
     waiting = pending()
     for _ in range(MAX_COMBINED + 1):
         waiting.read_leased("a")
@@ -101,7 +101,7 @@ async def test_leases_of_many_keys_go_back_when_the_caller_has_gone() -> None:
     assert returns.leases == [("a", b"1"), ("c", b"3")]
 
 
-async def test_who_gets_an_error_for_some_of_many_keys_has_the_leases_of_the_others() -> None:
+async def test_a_partly_failed_read_of_many_keys_keeps_the_leases_of_the_others() -> None:
     returns = Returns()
     future, batches = many(returns, "a", "b")
     batches[0].fail(Unavailable("no"))

@@ -26,7 +26,7 @@ async def address(start: Start) -> str:
 
 
 @pytest.mark.slow
-async def test_everybody_gets_a_turn(address: str, connect: Connect) -> None:
+async def test_every_caller_gets_a_turn(address: str, connect: Connect) -> None:
     keys = [f"some:{number}" for number in range(30)]
     origin = Origin(**dict.fromkeys(keys, b"v"))
     clients = [await connect(address) for _ in range(2)]
@@ -85,7 +85,7 @@ def _are_impatient(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("wait", [0.3, None])
-async def test_whoever_gets_no_turn_does_not_load(
+async def test_a_caller_that_gets_no_turn_does_not_load(
     address: str, connect: Connect, monkeypatch: pytest.MonkeyPatch, wait: float | None
 ) -> None:
     monkeypatch.setattr(waits, "HELD_BACK_SECONDS", 0.5)

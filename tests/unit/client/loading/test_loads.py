@@ -56,7 +56,7 @@ async def test_a_loader_that_blocks_its_loop_is_heard_all_the_same(
     assert await cache.get("short:a") == b"1"
 
 
-async def test_what_the_loader_gave_is_given_as_others_will_read_it(address: str, connect: Connect) -> None:
+async def test_a_loaded_value_is_returned_as_others_will_read_it(address: str, connect: Connect) -> None:
     cache: Client[Any] = await connect(address, codec=JsonCodec())
     loaded = {1: (2, 3)}
 
@@ -85,7 +85,7 @@ class Session:
         return b"row"
 
 
-async def test_when_the_request_that_loads_is_gone_another_one_loads(address: str, connect: Connect) -> None:
+async def test_another_request_loads_when_the_loading_one_is_gone(address: str, connect: Connect) -> None:
     cache, elsewhere = await connect(address), await connect(address)
     gone, *others = [Session() for _ in range(5)]
     first = asyncio.create_task(cache.get_or_load("a", gone.read))
@@ -186,7 +186,7 @@ async def test_a_loader_may_ask_for_other_keys(address: str, connect: Connect) -
     assert await fib(20) == b"10946"
 
 
-async def test_what_is_not_to_be_cached_is_given_to_those_who_wait(address: str, connect: Connect) -> None:
+async def test_an_uncached_result_is_given_to_the_waiters(address: str, connect: Connect) -> None:
     cache: Client[Any] = await connect(address, codec=JsonCodec())
     other: Client[Any] = await connect(address, codec=JsonCodec())
     calls: list[int] = []
@@ -303,7 +303,7 @@ async def test_the_cache_is_used_again_once_it_responds(
             await cache.get_or_load("a", origin.load)
 
 
-async def test_who_tries_again_after_an_error_loads_again(address: str, connect: Connect) -> None:
+async def test_a_retry_after_an_error_loads_again(address: str, connect: Connect) -> None:
     cache = await connect(address)
     origin = Origin(a=b"1", b=b"2")
     origin.error = OSError("once")
@@ -370,7 +370,7 @@ async def test_a_loader_that_a_test_fails_leaves_the_key_to_others(cache: Client
     assert kept
 
 
-async def test_whoever_waits_for_another_process_is_notified_that_the_client_closes(
+async def test_a_caller_that_waits_for_another_process_is_notified_that_the_client_closes(
     address: str, connect: Connect
 ) -> None:
     origin = Origin(a=b"1")

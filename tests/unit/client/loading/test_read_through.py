@@ -32,7 +32,7 @@ from tests.waiting import until
 pytest_generate_tests = in_ways(DIRECT[0], PROXY[1])
 
 
-async def test_what_is_missing_is_loaded_once_and_cached(cache: Client) -> None:
+async def test_a_missing_value_is_loaded_once_and_cached(cache: Client) -> None:
     origin = Origin(a=b"1")
     assert await cache.get_or_load("a", origin.load, ttl=60) == b"1"
     assert await cache.get_or_load("a", origin.load, ttl=60) == b"1"
@@ -82,7 +82,7 @@ async def test_callers_of_overlapping_keys_load_each_once(connect: Connect) -> N
     assert sorted(key for call in origin.calls for key in call) == list("abcdef")
 
 
-async def test_that_there_is_no_value_is_cached_too(cache: Client) -> None:
+async def test_an_absence_is_cached(cache: Client) -> None:
     origin = Origin()
     for _ in range(3):
         assert await cache.get_or_load("a", origin.load, absent_ttl=60) is None
@@ -90,7 +90,7 @@ async def test_that_there_is_no_value_is_cached_too(cache: Client) -> None:
     assert await cache.get("a") is None
 
 
-async def test_what_is_invalidated_during_its_load_is_not_cached(connect: Connect) -> None:
+async def test_a_value_invalidated_during_its_load_is_not_cached(connect: Connect) -> None:
     origin = Origin(a=b"old")
     cache, other = await connect(), await connect()
     origin.may_go_on.clear()
@@ -127,9 +127,7 @@ async def test_one_error_reaches_one_caller_and_costs_one_more_load(connect: Con
 
 
 @pytest.mark.usefixtures("long_pause")
-async def test_when_a_load_fails_the_old_value_is_good_enough(
-    cache: Client, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_a_failed_load_returns_the_stale_value(cache: Client, caplog: pytest.LogCaptureFixture) -> None:
     origin = Origin(a=b"1")
     assert await cache.get_or_load("a", origin.load, ttl=0.001, stale_if_error=60) == b"1"
     async with asyncio.timeout(10):
@@ -395,7 +393,7 @@ async def test_a_loader_that_gives_no_bytes_is_reported_and_leaves_nothing_stuck
 
 
 @pytest.mark.slow
-async def test_what_the_cache_does_not_take_is_nobodys_obstacle(
+async def test_a_value_too_large_to_cache_is_returned_and_blocks_no_other_caller(
     connect: Connect, caplog: pytest.LogCaptureFixture
 ) -> None:
     cache, other = await connect(), await connect()

@@ -44,7 +44,7 @@ async def test_errors_do_not_end_it(cache: Client) -> None:
 
 
 @pytest.mark.slow
-async def test_some_are_loaded_at_a_time(cache: Client) -> None:
+async def test_warming_bounds_its_concurrent_loads(cache: Client) -> None:
     keys = [f"k{number}" for number in range(500)]
     origin = Origin(**dict.fromkeys(keys, b"1"))
     origin.may_go_on.clear()

@@ -48,7 +48,7 @@ async def test_write_through(connect: Connect) -> None:
     assert len(origin.calls) == 1
 
 
-async def test_of_two_who_write_through_at_once_neither_leaves_its_value(connect: Connect) -> None:
+async def test_two_concurrent_write_throughs_cache_neither_value(connect: Connect) -> None:
     cache, other = await connect(), await connect()
     origin = Origin()
     begun, may_go_on = asyncio.Event(), asyncio.Event()

@@ -51,7 +51,7 @@ def routing(request: pytest.FixtureRequest) -> Any:
 
 
 @pytest.mark.slow
-async def test_what_was_read_is_not_asked_for_again(cluster: Cluster, routing: Routing) -> None:
+async def test_a_repeated_read_is_served_from_the_near_cache(cluster: Cluster, routing: Routing) -> None:
     await cluster.start(*NAMES)
     other = await cluster.client()
     values = {f"near:{number}": str(number).encode() for number in range(100)} | {"near:empty": b""}
@@ -86,7 +86,9 @@ CHANGES: dict[str, Callable[[Client], Awaitable[object]]] = {
 
 
 @pytest.mark.parametrize("change", CHANGES)
-async def test_what_others_change_is_dropped(cluster: Cluster, routing: Routing, change: str) -> None:
+async def test_a_copy_is_dropped_when_another_client_changes_its_key(
+    cluster: Cluster, routing: Routing, change: str
+) -> None:
     await cluster.start("n1", "n2")
     other = await cluster.client()
     await other.set("near:1", b"1", tags=["t"])
@@ -98,7 +100,7 @@ async def test_what_others_change_is_dropped(cluster: Cluster, routing: Routing,
 
 
 @pytest.mark.parametrize("change", CHANGES)
-async def test_what_a_client_changes_itself_it_reads(cluster: Cluster, change: str) -> None:
+async def test_a_client_reads_its_own_writes(cluster: Cluster, change: str) -> None:
     await cluster.start("n1")
     other = await cluster.client()
     await other.set("near:1", b"1", tags=["t"])
@@ -183,7 +185,7 @@ async def test_a_copy_goes_when_its_entry_expires(cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
-async def test_what_is_kept_is_read_from_the_primary(cluster: Cluster) -> None:
+async def test_copies_are_read_from_the_primary(cluster: Cluster) -> None:
     await cluster.start(*NAMES)
     ring = Ring([RingMember(name, name) for name in NAMES])
     other = await cluster.client()
@@ -274,7 +276,7 @@ async def test_a_client_hears_only_of_its_copies(cluster: Cluster, routing: Rout
     assert "{near:1}unread" not in copies_of(cache)._recent_changes
 
 
-async def test_its_own_invalidation_leaves_a_client_its_other_copies(cluster: Cluster) -> None:
+async def test_an_invalidation_by_a_client_keeps_its_unrelated_copies(cluster: Cluster) -> None:
     await cluster.start("n1")
     cache = await cluster.near()
     await cache.set("near:1", b"1", tags=["t"])

@@ -49,7 +49,9 @@ async def kept(cluster: Cluster, read: Read) -> Any:
 
 @both_routings
 @pytest.mark.parametrize("owner", ["n1", "n2"])
-async def test_what_was_read_is_not_asked_for_again(cluster: Cluster, routing: Routing, owner: str) -> None:
+async def test_a_repeated_read_is_served_from_the_near_cache(
+    cluster: Cluster, routing: Routing, owner: str
+) -> None:
     cache = await cluster.near(routing)
     ring = cluster.servers[owner]._node.ring
     keys = (key for key in map("near:{}".format, range(1_000)) if ring.owns(owner, (key,)))
@@ -87,7 +89,9 @@ def evict(cluster: Cluster) -> None:
 @pytest.mark.slow
 @both_routings
 @pytest.mark.parametrize("is_evicted", [False, True])
-async def test_what_others_change_is_dropped(cluster: Cluster, routing: Routing, is_evicted: bool) -> None:
+async def test_a_copy_is_dropped_when_another_client_changes_its_collection(
+    cluster: Cluster, routing: Routing, is_evicted: bool
+) -> None:
     cache, other = await cluster.near(routing), await cluster.client()
     group = cache.unsorted_set(KEY)
     for change in CHANGES.values():
@@ -137,7 +141,7 @@ async def test_a_response_outlives_neither_the_hash_nor_a_field(
     assert copies.get_response(KEY, request) is None
 
 
-async def test_what_is_always_asked_for(cluster: Cluster) -> None:
+async def test_uncacheable_reads_always_reach_a_node(cluster: Cluster) -> None:
     cache = await cluster.near()
     group, far = cache.unsorted_set("near:{1}"), cache.unsorted_set("far:{1}")
     await group.add("a")

@@ -101,7 +101,7 @@ def test_a_copy_lives_as_long_as_its_entry_from_when_it_was_asked_for() -> None:
     assert len(copies) == 0
 
 
-def test_what_is_no_fresh_value_of_this_ring_is_not_kept() -> None:
+def test_only_fresh_values_of_the_current_ring_are_kept() -> None:
     copies, _ = live()
     keep(copies, "k", found(is_cacheable=False), found(ring_epoch=2))
     assert len(copies) == 0

@@ -170,7 +170,7 @@ async def test_batches_answer_in_order_each_with_its_own_result(cache: Any) -> N
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-async def test_what_is_out_of_bounds_is_refused_by_field(
+async def test_a_request_out_of_bounds_is_refused_by_field(
     cache: Any, rpc: str, request_: Any, field: str
 ) -> None:
     error = await error_of(getattr(cache, rpc)(request_))

@@ -67,7 +67,7 @@ async def only(channel: grpc.aio.Channel, *items: pb.KeyOperation) -> list[pb.Ke
     return list(answer.operations.results)
 
 
-async def test_those_of_one_key_are_done_in_their_order(start_node: StartNode) -> None:
+async def test_operations_on_one_key_run_in_order(start_node: StartNode) -> None:
     done = await only(
         await start_node(),
         set_("a", b"5", if_absent=True),
@@ -125,7 +125,7 @@ async def test_any_node_does_those_of_all_owners(stack: AsyncExitStack) -> None:
     assert 0 < forwarded < 100
 
 
-async def test_each_has_its_own_error(start_node: StartNode) -> None:
+async def test_each_operation_has_its_own_error(start_node: StartNode) -> None:
     [answer] = await exchange(
         await start_node(),
         operations(
@@ -203,7 +203,7 @@ async def test_the_node_has_the_time_that_the_caller_gives() -> None:
     assert played.timeouts_ms[1] > 700
 
 
-async def test_what_has_been_done_is_told_even_without_memory_for_values() -> None:
+async def test_executed_writes_are_reported_even_without_memory_for_values() -> None:
     """Its caller would otherwise take it for refused."""
     played: Any = Played()
     buffers = MemoryBudget(16 * MiB, 16 * MiB, b"refusal")

@@ -74,7 +74,7 @@ async def leased(cache: Any, key: str = KEY, wait: pb.LeaseOptions | None = None
     return response
 
 
-async def test_one_loads_and_all_who_wait_have_it(cache: Any) -> None:
+async def test_one_caller_loads_and_all_waiters_get_the_value(cache: Any) -> None:
     first = await leased(cache)
     assert (first.outcome, first.lease_ms, first.served_by) == (pb.GET_OUTCOME_MISS, 10_000, "n1")
     assert len(first.lease_token) == 16
@@ -114,7 +114,7 @@ async def test_stats_tell_of_loads(start_node: StartNode) -> None:
 
 
 @pytest.mark.parametrize("name", ["n1", "n2"], ids=["by the owner", "forwarded"])
-async def test_one_whose_turn_has_not_come_is_told_at_the_end(
+async def test_a_waiter_without_a_turn_to_load_is_answered_before_its_deadline(
     stack: AsyncExitStack, clock: ManualClock, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # This is all the time that the owner has for the last read of a wait.
@@ -147,7 +147,7 @@ async def test_a_refused_fill_says_why(cache: Any) -> None:
     assert condition.reason == pb.NOT_STORED_REASON_CONDITION
 
 
-async def test_those_who_wait_are_told_of_a_second_slow_failure(cache: Any, clock: ManualClock) -> None:
+async def test_waiters_are_told_of_a_second_slow_failure(cache: Any, clock: ManualClock) -> None:
     token = (await leased(cache)).lease_token
     waiting = asyncio.create_task(leased(cache, wait=WAIT))
     clock.advance(500)
@@ -224,7 +224,7 @@ async def test_a_loader_misses_what_a_gradual_flush_will_remove(
         assert "".join(found.members).encode() == old
 
 
-async def test_why_tells_of_loads_and_of_a_clients_own_deletions(cache: Any, clock: ManualClock) -> None:
+async def test_the_why_call_reports_loads_and_a_clients_own_deletions(cache: Any, clock: ManualClock) -> None:
     async def state() -> str:
         text = describe_key(await cache.Explain(pb.ExplainRequest(key=KEY)))["state"]
         return re.sub(r"-?\d[\d.]*[smhd]\w*( \d+[smh])*", "T", text)
@@ -354,7 +354,7 @@ async def test_settings_for_all_and_for_a_namespace(start_node: StartNode) -> No
             await asyncio.sleep(0.001)
 
 
-async def test_those_who_wait_do_not_count_as_in_flight_and_are_bounded(start_node: StartNode) -> None:
+async def test_waiters_do_not_count_as_in_flight_and_are_bounded(start_node: StartNode) -> None:
     cache: Any = CacheServiceStub(await start_node(max_in_flight=4))
     token = (await leased(cache)).lease_token
     reads = [asyncio.create_task(leased(cache, wait=WAIT)) for _ in range(4)]

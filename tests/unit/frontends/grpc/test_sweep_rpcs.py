@@ -111,7 +111,7 @@ BAD = [
 
 
 @pytest.mark.parametrize(("rpc", "request_", "field"), BAD)
-async def test_what_is_out_of_bounds_is_refused_by_name(
+async def test_a_request_out_of_bounds_is_refused_by_name(
     cache: Any, rpc: str, request_: Any, field: str
 ) -> None:
     error = await error_of(getattr(cache, rpc)(request_))

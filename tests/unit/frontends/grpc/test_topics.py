@@ -90,7 +90,7 @@ async def nodes(stack: AsyncExitStack) -> Callers:
 
 
 @pytest.mark.slow
-async def test_what_is_published_anywhere_reaches_subscribers_everywhere(nodes: Callers) -> None:
+async def test_a_message_published_at_any_node_reaches_subscribers_at_all_nodes(nodes: Callers) -> None:
     for topic in ("a", "b", "c", "d", "e"):  # Of different owners.
         subscriptions = [await node.subscribe(topic) for node in nodes for _ in range(2)]
         values = [f"{number}".encode() for number in range(9)]
@@ -109,7 +109,7 @@ async def test_a_message_without_subscribers_reaches_nobody(nodes: Callers) -> N
 
 
 @pytest.mark.slow
-async def test_who_comes_back_is_told_of_a_gap_only_if_there_was_one(nodes: Callers) -> None:
+async def test_a_returning_subscriber_is_told_of_a_gap_only_if_there_was_one(nodes: Callers) -> None:
     first = await nodes[0].subscribe("a")
     await nodes[0].publish("a", b"1")
     seen = (await first.next()).position

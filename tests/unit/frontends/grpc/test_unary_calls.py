@@ -98,7 +98,7 @@ def between_nodes(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, int]]:
 
 
 @pytest.mark.parametrize(("method", "kind"), [("Get", pb.GetRequest), ("Set", pb.SetRequest)])
-async def test_they_are_answered_at_once_in_one_write_without_a_task_or_a_timer_each(
+async def test_unary_calls_are_answered_at_once_in_one_write_without_a_task_or_a_timer_each(
     stack: AsyncExitStack, method: str, kind: Callable[..., Message]
 ) -> None:
     server = await started(stack)
@@ -121,7 +121,7 @@ async def test_they_are_answered_at_once_in_one_write_without_a_task_or_a_timer_
         ("Set", pb.SetRequest, "n2", ["replicate", "forward"]),
     ],
 )
-async def test_they_are_forwarded_and_replicated_in_one_message(
+async def test_unary_calls_are_forwarded_and_replicated_in_one_message(
     stack: AsyncExitStack,
     between_nodes: list[tuple[str, int]],
     method: str,
@@ -140,7 +140,9 @@ async def test_they_are_forwarded_and_replicated_in_one_message(
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("fields", "code"), [(15 * FIELDS_PER_STEP, 0), (MAX_MESSAGE_FIELDS + 1, 3)])
-async def test_they_do_not_wait_while_the_fields_of_a_large_one_are_counted(fields: int, code: int) -> None:
+async def test_small_calls_do_not_wait_while_the_fields_of_a_large_one_are_counted(
+    fields: int, code: int
+) -> None:
     unknown_field = b"\x78\x01"
     large = pb.GetRequest.FromString(b"\x0a\x01k" + unknown_field * fields)
     async with AsyncExitStack() as stack:

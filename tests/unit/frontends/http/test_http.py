@@ -85,7 +85,7 @@ async def test_a_defect_is_logged_and_not_told(port: int, caplog: pytest.LogCapt
         (b"GET /" + b"a" * MAX_HEAD_BYTES + b" HTTP/1.1\r\n", b"431"),
     ],
 )
-async def test_what_is_no_request_is_refused(port: int, sent: bytes, status: bytes) -> None:
+async def test_a_malformed_request_is_refused(port: int, sent: bytes, status: bytes) -> None:
     answer = await exchanged(port, sent)
     assert answer.split(b" ")[:2] == [b"HTTP/1.1", status]
 
@@ -98,13 +98,13 @@ async def answered(port: int, sent: bytes) -> bool:
         return False
 
 
-async def test_who_sends_slowly_is_cut_off(port: int, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_client_that_sends_slowly_is_cut_off(port: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http, "SECONDS", 0.2)
     assert not await answered(port, b"GET /small HT")
 
 
 @pytest.mark.slow
-async def test_who_reads_slowly_is_cut_off_and_disturbs_nobody(
+async def test_a_client_that_reads_slowly_is_cut_off_and_disturbs_nobody(
     server: HttpServer, port: int, stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(http, "SECONDS", 600)

@@ -67,7 +67,9 @@ async def test_a_woken_command_runs_again_from_its_first_key(three: RedisCluster
     assert await waiter(f"BLPOP {b} {a} 0") == [b.encode(), b"1"]
 
 
-async def test_what_wakes_a_waiter(cluster: RedisCluster, redis: RedisClient) -> None:
+async def test_a_waiter_wakes_only_when_its_key_gets_a_list(
+    cluster: RedisCluster, redis: RedisClient
+) -> None:
     waiter = await blocked(cluster, "BLPOP {k} 0")
     for command in ("SET {k} v", "DEL {k}", "ZADD {k} 1 m", "FLUSHALL"):
         await redis(command)
@@ -129,7 +131,7 @@ async def test_nothing_is_taken_for_a_client_that_has_left(cluster: RedisCluster
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs POLLRDHUP")
-async def test_nor_for_one_that_has_left_behind_unread_commands(
+async def test_nothing_is_popped_for_a_client_that_left_with_unread_commands(
     cluster: RedisCluster, redis: RedisClient
 ) -> None:
     waiter = await blocked(cluster, "BLPOP k 0")
@@ -153,7 +155,7 @@ async def test_nor_for_one_that_has_left_behind_unread_commands(
         ("ZADD k 0.1 a -inf b", "BZMPOP 0 1 k MAX COUNT 2", "ZRANGE k 0 -1 WITHSCORES"),
     ],
 )
-async def test_what_was_taken_for_a_client_that_left_meanwhile_goes_back(
+async def test_an_element_popped_for_a_departed_client_is_put_back(
     cluster: RedisCluster, monkeypatch: pytest.MonkeyPatch, version: int, fill: str, pop: str, read: str
 ) -> None:
     redis, waiter, run, ran = await cluster.connect(), await cluster.connect(), blocking._run, []

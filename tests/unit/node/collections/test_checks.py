@@ -63,7 +63,7 @@ def is_accepted(value: bytes) -> bool:
 
 
 @given(VALUES, st.data())
-def test_what_is_accepted_after_damage_is_another_sound_value(value: bytes, data: st.DataObject) -> None:
+def test_a_damaged_value_that_passes_the_check_is_well_formed(value: bytes, data: st.DataObject) -> None:
     assert is_accepted(value)
     place = data.draw(st.integers(0, len(value) - 1))
     damaged = value[:place] + data.draw(st.binary(max_size=4)) + value[place + data.draw(st.integers(0, 4)) :]

@@ -38,7 +38,7 @@ def test_searches(held: set[bytes], wanted: list[bytes]) -> None:
 
 
 @given(ROWS, ROWS, st.data())
-def test_whatever_led_there_the_same_strings_have_the_same_bytes(
+def test_equal_strings_have_equal_bytes_after_any_edits(
     rows: list[bytes], new: list[bytes], data: st.DataObject
 ) -> None:
     start = data.draw(st.integers(0, len(rows)))

@@ -77,7 +77,7 @@ def test_a_slow_reader_leaves_half_to_others() -> None:
     assert [(taken[0].position.sequence, taken[0].lost), len(taken)] == [(15, 15), 6]
 
 
-def test_who_comes_back_learns_what_was_lost() -> None:
+def test_a_returning_subscriber_learns_of_lost_messages() -> None:
     now = MessagePosition(5, 10)
     assert lost_since(NO_POSITION, now) is None
     assert lost_since(now, now) is None

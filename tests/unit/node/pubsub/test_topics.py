@@ -66,7 +66,7 @@ def test_a_publisher_waits_only_when_its_topic_changes() -> None:
     run(story())
 
 
-def test_who_comes_from_a_node_that_was_ahead_gets_nothing_twice() -> None:
+def test_a_subscriber_from_a_node_that_was_ahead_gets_no_duplicates() -> None:
     async def work(topics: Topics) -> None:
         with topics.subscribed("a", (), lambda: None) as first:
             await asyncio.sleep(1)

@@ -47,7 +47,7 @@ async def test_the_next_item_is_made_while_the_caller_works() -> None:
     assert loop.time() - begin == pytest.approx(1 + 5 * 1.5)
 
 
-async def test_whoever_stops_early_leaves_nothing_running() -> None:
+async def test_a_consumer_that_stops_early_leaves_nothing_running() -> None:
     source = Source(5)
     async with aclosing(prefetched(source.numbers())) as numbers:
         async for _ in numbers:

@@ -77,7 +77,7 @@ def test_a_namespace_with_memory_of_its_own_makes_its_own_room() -> None:
 
 
 @pytest.mark.slow
-def test_where_spare_replicas_are_rare_few_entries_are_looked_at() -> None:
+def test_few_entries_are_scanned_if_spare_replicas_are_rare() -> None:
     """Each entry that needs room takes some, as those do that are handed over to a full node."""
     shard = full(Store(20_000_000), "")
     asked: Counter[bool] = Counter()

@@ -290,7 +290,7 @@ async def test_counters_rate_limits_and_locks_need_a_local_namespace() -> None:
         Request(Action.DELIVER, "us", [OutboxRecord(kind, "eu", 1, 1, ("us",)) for kind in (REMOVAL, GAP)]),
     ],
 )
-async def test_what_no_region_sends_is_rejected(sent: Request) -> None:
+async def test_changes_that_no_region_would_send_are_rejected(sent: Request) -> None:
     world = World()
     await world.add("eu")
     regions = regions_of(world.clusters["eu"].nodes["n1"])

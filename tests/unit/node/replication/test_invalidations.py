@@ -75,14 +75,14 @@ async def test_many_tags_take_as_many_calls_as_one(cluster: Cluster) -> None:
     assert held(cluster) == {KEYS[0]}
 
 
-async def test_what_the_pattern_does_not_cover_stays(cluster: Cluster) -> None:
+async def test_entries_outside_the_pattern_stay(cluster: Cluster) -> None:
     await cluster.execute("n1", Set("user:1x", b"v", tags=("other",)), Set("other", b"v", tags=("t",)))
     assert (await invalidate(cluster, "n2", RangeKind.PREFIX, "user:1x")).removed == 1
     assert held(cluster) == set(KEYS)
     assert (await invalidate(cluster, "n2", RangeKind.TAG, "t")).removed == len(KEYS) + 1
 
 
-async def test_what_is_written_afterwards_stays(cluster: Cluster) -> None:
+async def test_entries_written_after_an_invalidation_stay(cluster: Cluster) -> None:
     await invalidate(cluster, "n1", RangeKind.PREFIX, "")
     await cluster.execute("n4", *(Set(key, b"w", tags=("t",)) for key in KEYS))
     await asyncio.sleep(1)
@@ -106,7 +106,7 @@ async def test_an_older_write_that_was_in_flight_is_not_taken_in(cluster: Cluste
     assert held(cluster) == set()
 
 
-async def test_whoever_gives_no_answer_is_named_and_told_later(cluster: Cluster) -> None:
+async def test_a_silent_node_is_named_and_gets_the_invalidation_later(cluster: Cluster) -> None:
     cluster.cut_off.add("n4")
     there = {key for key in KEYS if "n4" in cluster.holders(key)}
     done = await invalidate(cluster, "n1", RangeKind.TAG, "t")
@@ -133,7 +133,7 @@ async def test_a_node_whose_responses_were_lost_is_told_later(cluster: Cluster) 
     assert held(cluster) == set()
 
 
-async def test_each_is_told_what_it_lacks_and_no_more(
+async def test_each_node_gets_only_the_invalidations_that_it_lacks(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sending, "RELAYED_TOMBSTONES", 0)
@@ -150,7 +150,7 @@ async def test_each_is_told_what_it_lacks_and_no_more(
     assert sorted(tombstones_sent(cluster)) == [("n1", "n3", 3), ("n1", "n4", 2)]
 
 
-async def test_who_was_away_gets_all_that_is_remembered(
+async def test_a_returning_node_gets_all_remembered_invalidations(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sending, "RELAYED_TOMBSTONES", 1)
@@ -164,7 +164,9 @@ async def test_who_was_away_gets_all_that_is_remembered(
     assert len(cluster.nodes["n4"].shard.range_tombstones) == 3
 
 
-async def test_many_go_some_at_a_time(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_many_invalidations_are_sent_in_bounded_batches(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(sending, "TOMBSTONES_PER_REQUEST", 2)
     cluster.cut_off.add("n4")
     for number in range(5):
@@ -211,7 +213,7 @@ async def test_a_newer_entry_under_another_tag_that_was_missed_stays(cluster: Cl
 
 
 @pytest.mark.parametrize("told", [False, True], ids=["asked", "told"])
-async def test_what_was_begun_is_done_though_the_caller_goes_away(cluster: Cluster, told: bool) -> None:
+async def test_an_invalidation_completes_after_its_caller_is_cancelled(cluster: Cluster, told: bool) -> None:
     invalidations = cluster.nodes["n1"].invalidations
     tombstone = RangeTombstone(RangeKind.TAG, "t", cluster.nodes["n1"].shard.next_version())
     work = (

@@ -89,7 +89,7 @@ def test_a_dictionary_that_was_given_up_is_not_taken_back() -> None:
     assert at.compression.dictionary_for("a") is None
 
 
-def test_what_is_trained_after_another_dictionary_has_arrived_is_not_used() -> None:
+def test_a_dictionary_trained_after_another_has_arrived_is_not_used() -> None:
     waiting: list[tuple[TrainingJob, Callable[[bytes | None], None]]] = []
     sender, at = after_training(), Fixture(run_training=lambda *work: waiting.append(work))
     at.write("a", range(100, 120))

@@ -168,7 +168,7 @@ def test_a_lost_loaders_lease_is_given_on_though_the_clock_moves_on_meanwhile() 
     assert isinstance(leases.take("k", TO_LOAD, LEASE_MS), Lease)
 
 
-def test_loaders_of_whom_nothing_is_heard_keep_nobody_from_loading(at: Fixture) -> None:
+def test_silent_loaders_do_not_block_other_loads(at: Fixture) -> None:
     for lost in range(5):
         assert at.token()
         assert at.shard.leases.stats.failed == lost

@@ -25,7 +25,7 @@ def most_in_a_second(times: list[int]) -> int:
 
 
 @given(st.integers(1, 200), st.lists(st.integers(0, 400), min_size=1, max_size=300))
-def test_there_are_never_more_in_a_second(most: int, pauses: list[int]) -> None:
+def test_loads_never_exceed_the_rate_in_any_second(most: int, pauses: list[int]) -> None:
     limit = LoadLimit(most)
     begun = [now for now in accumulate(pauses) if not limit.wait_ms(now)]
     assert begun[0] == pauses[0]

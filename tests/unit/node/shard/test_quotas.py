@@ -22,7 +22,7 @@ def fill(store: Store | PartitionedStore, prefix: str, count: int) -> None:
 
 
 @pytest.mark.parametrize("policy", POLICIES)
-def test_only_what_is_too_much_is_evicted(policy: str) -> None:
+def test_only_the_excess_over_a_quota_is_evicted(policy: str) -> None:
     store = PartitionedStore(Store(1 << 24, policy), {"b": Store(1 << 24, policy)})
     for prefix in ("a:", "b:", "c:"):
         fill(store, prefix, 1_500)
@@ -33,7 +33,7 @@ def test_only_what_is_too_much_is_evicted(policy: str) -> None:
     assert evicted == {"shop": 2_000}
 
 
-def test_what_is_used_stays() -> None:
+def test_entries_in_use_are_not_evicted() -> None:
     store = Store(1 << 24)
     fill(store, "a:", 10)
     store.get("a:0000", 0)

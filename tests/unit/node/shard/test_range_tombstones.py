@@ -115,7 +115,7 @@ def test_range_tombstones_beside_a_list() -> None:
     )
 
 
-def test_whoever_lists_them_may_add_some() -> None:
+def test_range_tombstones_can_be_added_during_iteration() -> None:
     table = RangeTombstones(ManualClock())
     table.add(RangeTombstone(RangeKind.TAG, "a", 1))
     for tombstone in table:
@@ -135,7 +135,7 @@ def test_a_range_tombstone_is_forgotten_after_its_time_to_the_millisecond() -> N
     assert table.above("ab") == 0
 
 
-def test_when_one_prefix_is_forgotten_others_of_its_length_are_not() -> None:
+def test_forgetting_a_prefix_keeps_others_of_its_length() -> None:
     clock = ManualClock()
     table = RangeTombstones(clock)
     table.add(RangeTombstone(RangeKind.PREFIX, "a", 5))

@@ -22,7 +22,7 @@ MAX_ANSWER = 4 * len(VALUE) + 1_000 + (1 + READS) * ROW_BYTES
 
 
 @given(st.lists(st.integers(0, 5_000), max_size=20), st.integers(0, 20_000))
-def test_what_is_kept_fits_in_but_for_a_first_value_that_does_not(sizes: list[int], most: int) -> None:
+def test_a_response_fits_its_limit_except_for_an_oversized_first_value(sizes: list[int], most: int) -> None:
     left_out = set(overflowing_positions(sizes, most))
     kept = [size for position, size in enumerate(sizes) if position not in left_out]
     room = most - ROW_BYTES * len(sizes)

@@ -41,7 +41,7 @@ def at() -> Fixture:
     return Fixture()
 
 
-def test_what_was_set_is_read_with_all_that_belongs_to_it(at: Fixture) -> None:
+def test_a_get_returns_the_value_with_its_metadata(at: Fixture) -> None:
     version = at.set("a", b"value", ttl_ms=5_000).version
     at.clock.advance(1_500)
     found = reading.get(at.shard, Get("a"))
@@ -160,7 +160,7 @@ def counted(at: Fixture, operation: Increment) -> int:
 @pytest.mark.parametrize(
     "value", [b"", b"x", b"1.5", b" 1", b"+1", b"1_0", b"9" * 19, b"-9999999999999999999"]
 )
-def test_what_is_no_counter_is_left_alone(at: Fixture, value: bytes) -> None:
+def test_an_increment_leaves_a_value_that_is_no_counter_unchanged(at: Fixture, value: bytes) -> None:
     version = at.set("c", value).version
     with pytest.raises(NotACounter):
         at.do(Increment("c"))
@@ -225,7 +225,7 @@ def test_an_entry_has_a_time_to_live_whatever_the_jitter() -> None:
     assert policy.ttl_ms(0, draw=0.5) == 0
 
 
-def test_what_is_too_large_is_refused_and_changes_nothing() -> None:
+def test_an_oversized_entry_is_refused_and_changes_nothing() -> None:
     at = Fixture(max_bytes=1_000)
     at.set("a", b"old")
     with pytest.raises(EntryTooLarge):
@@ -316,7 +316,7 @@ def test_no_request_drops_expired_tombstones(at: Fixture) -> None:
         assert (table.expire(), len(table)) == (False, 1)
 
 
-def test_what_others_own_is_dropped_unless_it_was_written_meanwhile(at: Fixture) -> None:
+def test_an_entry_of_other_owners_is_dropped_unless_it_was_written_meanwhile(at: Fixture) -> None:
     before = at.set("a").version
     after = at.set("a").version
     assert not at.shard.drop("a", before)
@@ -326,7 +326,7 @@ def test_what_others_own_is_dropped_unless_it_was_written_meanwhile(at: Fixture)
     assert (at.shard.version("a"), at.shard.tombstones.keys()) == (0, [])
 
 
-def test_what_is_handed_over_comes_in_if_there_is_room_or_it_need_not_ask() -> None:
+def test_a_handoff_is_accepted_if_there_is_room_or_it_may_evict() -> None:
     at = Fixture(max_bytes=10_000)
     at.set("a", bytes(8_000))
     entry = Entry(bytes(5_000), 9, 0)
@@ -340,7 +340,7 @@ def test_what_is_handed_over_comes_in_if_there_is_room_or_it_need_not_ask() -> N
     assert (at.value("c"), at.value("d")) == (None, bytes(5_000))
 
 
-def test_what_a_range_tombstone_covers_is_not_taken_in_and_takes_older_entries_with_it(at: Fixture) -> None:
+def test_a_change_under_a_range_tombstone_is_refused_and_removes_older_entries(at: Fixture) -> None:
     old = at.set("user:1").version
     assert at.shard.add_range_tombstone(RangeTombstone(RangeKind.TAG, "t", old + 10))
     assert not at.shard.add_range_tombstone(RangeTombstone(RangeKind.TAG, "t", old + 10))
@@ -360,7 +360,7 @@ def test_writes_here_are_above_all_range_tombstones(at: Fixture) -> None:
     assert at.shard.too_far_ahead == 2
 
 
-def test_what_a_clock_beyond_reason_has_written_is_refused(at: Fixture) -> None:
+def test_a_change_from_a_clock_far_ahead_is_refused(at: Fixture) -> None:
     beyond = at.clock.wall_ms() + 2 * MAX_FOLLOWED_MS << LOGICAL_BITS
     assert merging.merge(at.shard, Change.of("a", Entry(b"v", beyond, 0))) == 0
     assert not at.shard.add_range_tombstone(RangeTombstone(RangeKind.PREFIX, "", beyond))

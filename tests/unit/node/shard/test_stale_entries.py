@@ -60,7 +60,7 @@ def test_an_entry_kept_for_errors_is_missing_until_its_load_fails(at: Fixture) -
     assert reading.get(at.shard, Get("a")).outcome is GetOutcome.MISS
 
 
-def test_what_is_kept_for_errors_is_no_entry_to_conditions(at: Fixture) -> None:
+def test_conditions_ignore_an_entry_that_is_only_kept_for_errors(at: Fixture) -> None:
     at.set(ttl_ms=1_000, stale_if_error_ms=60_000)
     at.clock.advance(1_000)
     assert at.set(if_present=True).reason is NotStored.CONDITION

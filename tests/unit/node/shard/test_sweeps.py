@@ -34,7 +34,7 @@ def fill(store: Store, count: int, size: int = 0) -> None:
 
 
 @pytest.mark.slow
-async def test_others_have_their_turn_meanwhile(store: Store, sweeps: Sweeps) -> None:
+async def test_a_sweep_yields_to_other_tasks(store: Store, sweeps: Sweeps) -> None:
     fill(store, 30_000)
     turns = 0
 

@@ -133,7 +133,7 @@ async def test_a_late_answer_is_not_waited_for(server: Answering, channel: Chann
     assert server.connections == 1
 
 
-async def test_who_waits_no_longer_ends_the_call(server: Answering, channel: Channel) -> None:
+async def test_a_caller_that_stops_waiting_ends_the_call(server: Answering, channel: Channel) -> None:
     call = asyncio.create_task(asking(channel)(b"wait"))
     await until(lambda: server.calls and server.calls[0].request)
     call.cancel()
@@ -167,7 +167,7 @@ async def test_nothing_was_sent_where_nobody_listens(server: Answering) -> None:
     assert (caught.value.status.code, caught.value.maybe_executed) == (UNAVAILABLE, False)
 
 
-async def test_who_connects_late_is_told_so(stack: AsyncExitStack) -> None:
+async def test_a_timeout_while_connecting_is_reported_as_not_executed(stack: AsyncExitStack) -> None:
     async def says_nothing(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read()
         writer.close()

@@ -141,7 +141,7 @@ async def test_giving_up_at_any_time_leaves_nothing(
 
 
 @pytest.mark.parametrize("answer", USELESS[:3], ids=lambda answer: answer.__name__)
-async def test_there_is_no_connection_to_what_speaks_something_else(
+async def test_connecting_to_a_server_of_another_protocol_fails(
     opener: Connector,
     start: Callable[[Answer], Awaitable[int]],
     answer: Answer,

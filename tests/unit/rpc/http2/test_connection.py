@@ -215,7 +215,7 @@ def test_no_frame_is_larger_than_the_other_side_takes(ends: BothEnds) -> None:
     assert list(map(len, theirs.messages)) == [19_996, 20_000, 100_000]
 
 
-def test_what_is_left_of_a_frame_whose_stream_was_cancelled_is_nothing(ends: BothEnds) -> None:
+def test_the_rest_of_a_frame_of_a_cancelled_stream_is_ignored(ends: BothEnds) -> None:
     """And not counted piece by piece, however small those are."""
     (ours, _), (stream, theirs) = ends.opened()
     (other, _), (_, kept) = ends.opened()
@@ -242,7 +242,7 @@ def test_the_last_headers_come_after_all_data(narrow: BothEnds) -> None:
     assert (narrow.client.streams, narrow.server.streams) == ([], [])
 
 
-def test_what_the_socket_does_not_take_waits_and_its_sender_is_told(ends: BothEnds) -> None:
+def test_a_full_socket_queues_data_and_notifies_the_sender(ends: BothEnds) -> None:
     (ours, heard), (_, theirs) = ends.opened()
     ends.client.paused(True)
     assert ours.is_blocked

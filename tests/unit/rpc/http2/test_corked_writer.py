@@ -20,7 +20,7 @@ def writer(written: list[bytes]) -> CorkedWriter:
     return CorkedWriter(written.append, lambda parts: written.append(b"".join(parts)))
 
 
-def test_what_is_held_leaves_at_once(writer: CorkedWriter, written: list[bytes]) -> None:
+def test_held_data_is_sent_in_one_write(writer: CorkedWriter, written: list[bytes]) -> None:
     writer.write(b"a")
     writer.cork()
     writer.write(b"b")
@@ -49,7 +49,7 @@ def test_the_response_to_a_batch_does_not_wait_for_the_next_one(
     assert written == [b"a" + bytes(SMALL_BYTES + 1)]
 
 
-def test_what_is_held_is_bounded(writer: CorkedWriter, written: list[bytes]) -> None:
+def test_held_data_is_bounded(writer: CorkedWriter, written: list[bytes]) -> None:
     writer.cork()
     for _ in range(100):
         writer.write(bytes(1_000))
@@ -67,7 +67,7 @@ async def test_the_responses_of_one_turn_leave_together(writer: CorkedWriter, wr
 
 
 @pytest.mark.parametrize("ending", ["close", "abort"])
-async def test_what_waits_for_the_end_of_the_turn_leaves_before_the_socket_closes(ending: str) -> None:
+async def test_held_data_is_flushed_before_the_socket_closes(ending: str) -> None:
     ours, theirs = socket.socketpair()
     with theirs, theirs.makefile("rb") as received:
         _, protocol = await asyncio.get_running_loop().connect_accepted_socket(

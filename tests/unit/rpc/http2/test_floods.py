@@ -84,7 +84,7 @@ def test_streams_that_are_reset_after_a_message_end_too(server: Victim) -> None:
 
 
 @pytest.mark.slow
-def test_who_asks_how_long_answers_take_may_ask_with_each(server: Victim) -> None:
+def test_a_ping_for_each_response_is_no_flood(server: Victim) -> None:
     """As grpc-go does, which so finds out how large its windows have to be."""
     [stream] = server.connection.streams
     for _ in range(2 * MAX_IDLE_FRAMES):
@@ -98,7 +98,7 @@ def test_a_flood_of_headers_without_content_ends(server: Victim) -> None:
 
 
 @pytest.mark.slow
-def test_what_is_needed_now_and_then_is_no_flood(server: Victim) -> None:
+def test_occasional_control_frames_are_no_flood(server: Victim) -> None:
     for _ in range(10):
         for _ in range(MAX_IDLE_FRAMES // 2):
             server.receive(PING)
@@ -141,7 +141,7 @@ def test_headers_need_not_be_utf_8(server: Victim) -> None:
     assert [stream.id for stream in server.connection.streams] == [1, 3]
 
 
-def test_who_takes_no_responses_has_no_more_calls(server: Victim) -> None:
+def test_a_client_that_reads_no_responses_gets_no_more_calls(server: Victim) -> None:
     [stream] = server.connection.streams
     part = bytes(1024 * 1024)
     for _ in range(MAX_UNSENT_BYTES // len(part) + 1):

@@ -22,7 +22,7 @@ REQUEST = [(":method", "POST"), (":scheme", "http"), (":path", "/a")]
         st.tuples(FIELDS, st.sampled_from([None, 0, 150, 4_096]), st.booleans(), st.booleans()), max_size=30
     )
 )
-def test_whatever_the_encoder_refers_to(
+def test_headers_are_decoded_with_any_indexing_and_table_size(
     calls: list[tuple[list[tuple[str, str]], int | None, bool, bool]],
 ) -> None:
     """And however it changes the size of its table."""
@@ -77,7 +77,7 @@ def test_calls_without_a_table_share_all_but_their_timeouts(monkeypatch: pytest.
     assert [len(data) < 20 for data in decoded] == [False] + [True] * (len(REQUEST) + 3)
 
 
-def test_what_is_kept_of_a_connection_is_bounded() -> None:
+def test_the_header_state_of_a_connection_is_bounded() -> None:
     encoder, reader = Encoder(), HeaderReader()
     encoder.header_table_size = 0
     for number in range(1_000):

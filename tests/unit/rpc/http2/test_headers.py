@@ -16,7 +16,7 @@ from cacheservice.wire.status import from_call
 
 
 @given(st.integers(0, 16), st.text(max_size=50), st.binary(max_size=50))
-def test_what_is_told_is_what_was_said(code: int, message: str, details: bytes) -> None:
+def test_a_status_round_trips_through_trailers(code: int, message: str, details: bytes) -> None:
     status = CallStatus(code, message.encode("utf-8", "replace").decode(), details)
     headers = {str(name): str(value) for name, value in Decoder().decode(trailers(status))}
     assert all(value.isascii() and value.isprintable() for value in headers.values())
@@ -74,7 +74,7 @@ def test_timeouts_that_are_none(text: str) -> None:
         ("GET", "application/grpc", False),
     ],
 )
-def test_what_a_call_is(method: str, content_type: str, expected: bool) -> None:
+def test_method_and_content_type_identify_a_grpc_call(method: str, content_type: str, expected: bool) -> None:
     assert is_call({":method": method, "content-type": content_type}) is expected
 
 

@@ -81,7 +81,7 @@ def test_nothing_but_a_protocol_error_comes_of_it(data: list[bytes], is_server: 
 
 @settings(max_examples=examples(100))
 @given(st.binary(max_size=100))
-def test_nor_of_what_is_no_http2_at_all(data: bytes) -> None:
+def test_arbitrary_bytes_raise_only_protocol_errors(data: bytes) -> None:
     for accept in (None, lambda _, __: None):
         connection = Connection(lambda _: None, lambda _: None, MAX_MESSAGE_BYTES, accept)
         connection.begin()
@@ -90,7 +90,7 @@ def test_nor_of_what_is_no_http2_at_all(data: bytes) -> None:
 
 
 @pytest.mark.parametrize("first", [b"GET / HTTP/1.1\r\n", b"PRI * HTTP/1", b"\x16\x03\x01\x02\x00", b"\0"])
-def test_who_speaks_something_else_is_found_out_at_once(first: bytes) -> None:
+def test_another_protocol_is_detected_at_once(first: bytes) -> None:
     connection = Connection(lambda _: None, lambda _: None, MAX_MESSAGE_BYTES, lambda _, __: None)
     with pytest.raises(ProtocolError, match="connection preface"):
         connection.receive(first)
@@ -174,7 +174,9 @@ BAD = {
 
 
 @pytest.mark.parametrize(("data", "code"), BAD.values(), ids=BAD.keys())
-def test_what_breaks_the_protocol(victim: Victim, data: bytes, code: ErrorCode) -> None:
+def test_a_protocol_violation_is_refused_with_its_error_code(
+    victim: Victim, data: bytes, code: ErrorCode
+) -> None:
     victim.refuses(data, code)
 
 
@@ -192,7 +194,7 @@ def test_after_the_last_of_a_request_comes_no_more(server: Victim) -> None:
 
 
 @pytest.mark.parametrize("flags", [END_HEADERS, END_HEADERS | END_STREAM])
-def test_nor_headers(server: Victim, flags: int) -> None:
+def test_headers_after_the_end_of_a_stream_reset_it(server: Victim, flags: int) -> None:
     server.receive(frame(FrameKind.DATA, END_STREAM, 1))
     server.receive(server.headers(1, flags))
     server.has_reset(1, ErrorCode.STREAM_CLOSED)
@@ -203,7 +205,7 @@ def test_headers_amid_a_request(server: Victim) -> None:
     server.has_reset(1, ErrorCode.PROTOCOL_ERROR)
 
 
-def test_what_is_no_grpc_message_ends_its_call_alone(server: Victim) -> None:
+def test_a_malformed_grpc_message_ends_only_its_call(server: Victim) -> None:
     server.receive(server.headers(3))
     server.receive(frame(FrameKind.DATA, 0, 1, b"\2\0\0\0\1x") + frame(FrameKind.DATA, 0, 1, b"x"))
     assert [stream.id for stream in server.connection.streams] == [3]
@@ -255,7 +257,7 @@ def test_more_data_than_the_window(server: Victim) -> None:
     server.refuses(part, ErrorCode.FLOW_CONTROL_ERROR)
 
 
-def test_what_comes_late_for_a_stream_that_has_ended_is_nothing(victim: Victim) -> None:
+def test_late_frames_of_an_ended_stream_are_ignored(victim: Victim) -> None:
     victim.connection.streams[0].cancel()
     for late in (
         frame(FrameKind.DATA, 0, 1, b"x"),

@@ -125,7 +125,7 @@ async def test_messages_of_all_sizes_come_back_from_grpcio(serve: Serve, open_to
     assert not stream.stream.is_blocked
 
 
-async def test_how_calls_end_at_grpcio(serve: Serve, open_to: OpenTo) -> None:
+async def test_calls_to_grpcio_end_with_its_status(serve: Serve, open_to: OpenTo) -> None:
     _, target = await serve(GrpcEcho())
     stream, _ = await open_to(target)
     stream.stream.send(b"abort")
@@ -182,7 +182,7 @@ async def test_grpcio_is_told_when_a_call_is_given_up(serve: Serve, open_to: Ope
     assert (await failure(stream)).message == "the stream was closed"
 
 
-async def test_who_does_not_read_blocks_who_sends(serve: Serve, open_to: OpenTo) -> None:
+async def test_a_receiver_that_does_not_read_blocks_the_sender(serve: Serve, open_to: OpenTo) -> None:
     class Deaf(grpc.GenericRpcHandler):
         def service(self, handler_call_details: Any) -> Any:
             return grpc.stream_stream_rpc_method_handler(self._wait)
@@ -360,7 +360,9 @@ async def test_grpcio_s_client_over_tls(stack: AsyncExitStack, tls: Tls) -> None
 
 
 @pytest.mark.parametrize("wrong", ["name", "authority", "certificate", "no certificate", "plaintext"])
-async def test_who_may_not_connect_over_tls(encrypted: str, tls: Tls, tmp_path: Path, wrong: str) -> None:
+async def test_a_connection_with_wrong_tls_credentials_fails(
+    encrypted: str, tls: Tls, tmp_path: Path, wrong: str
+) -> None:
     stranger = Authority().issue(tmp_path / "stranger")
     openers = {
         "name": lambda: opener(replace(tls, server_name="other.test")),

@@ -140,7 +140,7 @@ def test_messages_that_have_come_by_half_do_not_wait_for_each_other(share: Calla
     assert [list(map(len, theirs.messages)) for _, (_, theirs) in opened] == [[size]] * 20
 
 
-def test_who_waits_may_send_no_more_than_a_window(share: Callable[..., Shared]) -> None:
+def test_a_waiting_stream_may_send_no_more_than_a_window(share: Callable[..., Shared]) -> None:
     shared = share(2)
     (first, _), (_, _) = shared.ends[0].opened()
     (second, _), (_, theirs) = shared.ends[1].opened()
@@ -198,7 +198,7 @@ def test_a_message_counts_as_what_it_is_when_it_is_no_longer_compressed(share: C
     shared.buffers.free(LIMIT + LIMIT // 4)
 
 
-def test_what_is_not_taken_counts_until_it_is(share: Callable[..., Shared]) -> None:
+def test_a_message_counts_against_the_budget_until_it_is_consumed(share: Callable[..., Shared]) -> None:
     shared = share(1)
     (ours, _), (stream, _) = shared.ends[0].opened()
     ours.pause()
@@ -243,7 +243,7 @@ def test_a_connection_answers_on_when_its_responses_are_taken(share: Callable[..
     assert other.may_respond()
 
 
-def test_who_sends_nothing_more_keeps_no_room_that_is_scarce(share: Callable[..., Shared]) -> None:
+def test_a_stalled_sender_keeps_no_scarce_memory(share: Callable[..., Shared]) -> None:
     shared = share(1)
     (ours, heard), _ = shared.ends[0].opened()
     ours.send(bytes(LIMIT // 2))

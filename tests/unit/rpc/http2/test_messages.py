@@ -20,7 +20,9 @@ from tests.unit.rpc.victim import Victim
 @given(
     st.binary(min_size=2, max_size=30), st.binary(max_size=10), st.lists(st.integers(0, 45)), st.booleans()
 )
-def test_wherever_it_is_cut(message: bytes, following: bytes, cuts: list[int], as_views: bool) -> None:
+def test_messages_are_reassembled_from_any_split(
+    message: bytes, following: bytes, cuts: list[int], as_views: bool
+) -> None:
     data = b"12345" + message + following
     whole = memoryview(data) if as_views else data
     large = MessageBuffer(MESSAGE_HEADER_BYTES + len(message))
@@ -29,7 +31,7 @@ def test_wherever_it_is_cut(message: bytes, following: bytes, cuts: list[int], a
     assert b"".join(part for parts in left for part in parts) == following
 
 
-def test_it_is_in_memory_only_once() -> None:
+def test_a_message_is_in_memory_only_once() -> None:
     part = bytes(LARGE_BYTES // 16)
     tracemalloc.start()
     try:
@@ -56,7 +58,7 @@ def test_messages_of_all_sizes_follow_each_other(at_a_time: int) -> None:
     ends.close()
 
 
-def test_what_follows_a_complete_one_is_not_looked_at_again_and_again() -> None:
+def test_data_after_a_complete_message_is_not_rescanned() -> None:
     large = MessageBuffer(MESSAGE_HEADER_BYTES + 1)
     following = large.take([b"12345m", b"a", b"b"])
     assert following == [b"a", b"b"]

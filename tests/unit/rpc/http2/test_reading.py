@@ -70,7 +70,9 @@ async def test_after_a_refusal_calls_wait_in_the_socket(socket: Socket) -> None:
 
 
 @pytest.mark.parametrize(("wait", "pause"), [(0.0, 0.01), (0.06, 0.02), (5.0, 0.05)])
-async def test_they_wait_for_a_time_then_for_their_turn(socket: Socket, wait: float, pause: float) -> None:
+async def test_reading_resumes_after_a_pause_and_after_other_queued_work(
+    socket: Socket, wait: float, pause: float
+) -> None:
     loop = asyncio.get_running_loop()
     now = loop.time()
     vars(loop)["time"] = lambda: now
@@ -90,7 +92,7 @@ async def test_they_wait_for_a_time_then_for_their_turn(socket: Socket, wait: fl
     assert was_read == [False] * 10
 
 
-async def test_what_is_not_refused_causes_no_pause(socket: Socket) -> None:
+async def test_accepted_calls_cause_no_pause(socket: Socket) -> None:
     socket.refuse_calls()
     socket.call(3)
     await until(lambda: socket.is_read)

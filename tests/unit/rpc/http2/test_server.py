@@ -34,7 +34,7 @@ from tests.unit.rpc.raw_client import (
 from tests.waiting import until
 
 
-async def test_who_breaks_the_protocol_is_closed_alone(
+async def test_a_protocol_violation_closes_only_its_connection(
     echoes: Echoes, port: int, stack: AsyncExitStack
 ) -> None:
     bad, good = [await connected(stack, port) for _ in range(2)]
@@ -64,7 +64,7 @@ async def test_a_defect_costs_the_connection_and_is_logged(
 
 @settings(max_examples=examples(25))
 @given(st.lists(st.binary(max_size=60), max_size=6), st.booleans())
-def test_whatever_comes_the_server_goes_on(parts: list[bytes], begins_well: bool) -> None:
+def test_the_server_survives_arbitrary_bytes(parts: list[bytes], begins_well: bool) -> None:
     async def throw() -> None:
         made = Echoes()
         async with AsyncExitStack() as stack:
@@ -108,7 +108,7 @@ async def test_calls_that_are_refused_and_nothing_is_kept_of_what_is_sent(
     assert [stream.id for each in echoes._open for stream in each.connection.streams] == [3]
 
 
-async def test_what_is_no_call_is_served_as_http(port: int, stack: AsyncExitStack) -> None:
+async def test_a_request_that_is_no_grpc_call_is_served_as_http(port: int, stack: AsyncExitStack) -> None:
     client = await connected(stack, port)
     headers = [(":method", "GET"), (":scheme", "http"), (":path", "/"), (":authority", "localhost")]
     flags = Flag.END_HEADERS | Flag.END_STREAM
@@ -139,7 +139,7 @@ async def test_messages_may_be_compressed(port: int, stack: AsyncExitStack) -> N
     ],
     ids=["no encoding", "no gzip", "cut off", "too large"],
 )
-async def test_what_cannot_be_decompressed_ends_its_call_alone(
+async def test_a_message_that_cannot_be_decompressed_ends_only_its_call(
     port: int, stack: AsyncExitStack, encoding: str, content: bytes, status: bytes, why: str
 ) -> None:
     client = await connected(stack, port)
@@ -164,7 +164,7 @@ async def pinged(client: Client) -> bytes:
     return await client.heard(FrameKind.PING)
 
 
-async def test_who_has_no_call_yet_is_kept(
+async def test_a_connection_that_has_no_call_yet_is_kept(
     port: int, stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(protocol, "MAX_AGE_SECONDS", 3_600.0)
@@ -176,7 +176,7 @@ async def test_who_has_no_call_yet_is_kept(
 
 
 @pytest.mark.parametrize("watches_health", [False, True])
-async def test_who_is_frozen_between_calls_is_kept_for_minutes(
+async def test_a_client_that_is_frozen_between_calls_is_kept_for_minutes(
     port: int, stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch, watches_health: bool
 ) -> None:
     thawed, gone = await connected(stack, port), await connected(stack, port)
@@ -224,7 +224,7 @@ async def test_clients_are_asked_to_connect_anew_in_time(
 
 
 @pytest.mark.parametrize("hello", [b"", PREFACE[:5]])
-async def test_who_does_not_begin_is_not_kept(
+async def test_a_connection_without_a_preface_is_closed(
     port: int, stack: AsyncExitStack, hello: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(protocol, "KEEPALIVE_SECONDS", 0.05)
@@ -260,7 +260,7 @@ def narrow(port: int) -> socket.socket:
     return made
 
 
-async def test_who_reads_nothing_is_closed_all_the_same(
+async def test_a_client_that_reads_nothing_is_still_closed(
     echoes: Echoes, port: int, stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Although what was sent has not left; its call ends at once."""
@@ -285,7 +285,7 @@ async def test_who_reads_nothing_is_closed_all_the_same(
 
 
 @pytest.mark.slow
-async def test_it_closes_soon_whoever_is_connected(
+async def test_the_server_closes_promptly_with_any_clients_connected(
     echoes: Echoes, port: int, stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(protocol, "CLOSE_SECONDS", 0.1)
@@ -306,7 +306,7 @@ async def test_it_closes_soon_whoever_is_connected(
 
 
 @pytest.mark.slow
-async def test_whoever_is_being_accepted_when_it_closes_is_closed() -> None:
+async def test_closing_the_server_closes_connections_that_are_being_accepted() -> None:
     async def close_after(turns: int) -> None:
         made = Echoes()
         with socket.create_connection(("127.0.0.1", made.listen())) as caller:
@@ -375,7 +375,7 @@ async def test_beyond_the_limit_only_certain_calls_are_accepted(
     assert await third.heard(FrameKind.DATA)
 
 
-async def test_who_has_no_place_at_all_is_told(stack: AsyncExitStack) -> None:
+async def test_a_connection_beyond_all_limits_is_told_of_its_rejection(stack: AsyncExitStack) -> None:
     """A call that is accepted in any case keeps its connection, and so does the latest that has come."""
     limit = ConnectionLimit(1, (METHOD,), b"")
     made = Echoes(limit=limit)
@@ -392,7 +392,7 @@ async def test_who_has_no_place_at_all_is_told(stack: AsyncExitStack) -> None:
     assert await clients[1].echoes()
 
 
-async def test_who_is_rejected_makes_room_once(
+async def test_a_rejected_connection_frees_its_place_only_once(
     stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """None of these clients closes its connection, and none gets the place of another."""
@@ -426,7 +426,7 @@ async def test_closing_again_does_not_put_off_the_end(
     await until(lambda: not echoes._open)
 
 
-async def test_who_never_finishes_its_headers_is_closed(
+async def test_a_client_that_never_finishes_its_headers_is_closed(
     echoes: Echoes, port: int, stack: AsyncExitStack
 ) -> None:
     client = await connected(stack, port)
@@ -442,7 +442,7 @@ async def test_who_never_finishes_its_headers_is_closed(
 
 
 @pytest.mark.parametrize("size", [10, protocol.DECODED_BYTES])
-async def test_who_sends_many_new_headers_lets_others_be_read_first(
+async def test_a_client_that_sends_many_new_headers_lets_others_be_read_first(
     echoes: Echoes, port: int, stack: AsyncExitStack, size: int
 ) -> None:
     client = await connected(stack, port)
@@ -456,7 +456,7 @@ async def test_who_sends_many_new_headers_lets_others_be_read_first(
     assert await client.echoes()
 
 
-async def test_who_is_still_sending_reads_the_last_word(
+async def test_a_client_that_is_still_sending_receives_the_final_frames(
     echoes: Echoes,
     port: int,
     stack: AsyncExitStack,

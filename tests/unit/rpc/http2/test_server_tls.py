@@ -48,7 +48,7 @@ async def encrypted(tls: Tls, stack: AsyncExitStack) -> tuple[Echoes, int]:
 
 
 @pytest.mark.slow
-async def test_it_goes_away_amid_handshakes(encrypted: Any, stack: AsyncExitStack) -> None:
+async def test_the_server_shuts_down_amid_handshakes(encrypted: Any, stack: AsyncExitStack) -> None:
     """Of somebody who takes their time, and of somebody who has only just come."""
     made, port = encrypted
     slow = await connected(stack, port, b"\x16\x03\x01")
@@ -90,7 +90,7 @@ async def test_handshakes_have_a_time_limit(
     assert not made._open
 
 
-async def test_who_comes_without_tls_is_closed(encrypted: Any, stack: AsyncExitStack) -> None:
+async def test_a_connection_without_tls_is_closed(encrypted: Any, stack: AsyncExitStack) -> None:
     made, port = encrypted
     client = await connected(stack, port)
     assert await client.is_closed()
@@ -99,7 +99,7 @@ async def test_who_comes_without_tls_is_closed(encrypted: Any, stack: AsyncExitS
 
 
 @pytest.mark.slow
-async def test_who_hangs_up_amid_the_handshake_leaves_nothing(encrypted: Any, tls: Tls) -> None:
+async def test_a_disconnect_amid_the_handshake_leaks_nothing(encrypted: Any, tls: Tls) -> None:
     made, port = encrypted
     context = Certificates(tls).client_context()
     for _ in range(20):
@@ -214,7 +214,7 @@ async def test_peers_go_first_and_then_the_newest(tls: Tls, stack: AsyncExitStac
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs POLLRDHUP")
-async def test_who_has_left_gets_no_handshake(tls: Tls, stack: AsyncExitStack) -> None:
+async def test_a_client_that_has_left_gets_no_handshake(tls: Tls, stack: AsyncExitStack) -> None:
     certificates, handshakes = Certificates(tls), list[None]()
 
     def context() -> ssl.SSLContext:

@@ -46,7 +46,7 @@ def test_each_turn_has_one_step() -> None:
     assert not steps.loop.scheduled
 
 
-def test_what_a_step_has_begun_has_the_next_turn_for_itself() -> None:
+def test_a_step_can_reserve_the_next_turn_for_its_work() -> None:
     steps = Steps()
     steps.step_queue.wait(steps.step_queue.skip)
     steps.wait("next")

@@ -54,7 +54,7 @@ TOKEN = hashlib.sha256(b"secret").hexdigest()
         ("[nodes", "Expected"),
     ],
 )
-def test_what_cannot_be_used_is_named(tmp_path: Path, text: str, problem: str) -> None:
+def test_invalid_rules_are_refused_by_name(tmp_path: Path, text: str, problem: str) -> None:
     file = tmp_path / "access.toml"
     file.write_text(text)
     with pytest.raises(ValueError, match=problem) as refused:

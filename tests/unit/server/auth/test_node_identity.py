@@ -50,7 +50,9 @@ def files_of(authority: Authority, tmp_path: Path, rules: Path) -> FilesOf:
         (["spiffe://axb/n1", "spiffe://a.b/n1/more", "spiffe://a.b/{node_id}"], set()),
     ],
 )
-def test_whom_a_certificate_stands_for(names: list[str], may_be: set[str]) -> None:
+def test_a_certificate_stands_only_for_matching_unrevoked_node_ids(
+    names: list[str], may_be: set[str]
+) -> None:
     read = Rules(
         '[nodes]\ncertificates = ["shared", "spiffe://a.b/{node_id}"]\nrevoked = ["spiffe://a.b/n2"]'
     )

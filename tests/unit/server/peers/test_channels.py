@@ -123,7 +123,7 @@ async def test_only_requests_that_may_be_repeated_are_abandoned(
     assert all(request.future.cancel() for request in kept)
 
 
-async def test_what_a_peer_that_leaves_is_at_work_on_is_waited_for(
+async def test_calls_in_flight_at_a_leaving_peer_are_awaited(
     stack: AsyncExitStack, peer: Peer, address: str
 ) -> None:
     """To be cut off would have it done again elsewhere."""

@@ -61,7 +61,7 @@ async def asking(stream: PeerStream, *requests: PeerRequest) -> list[asyncio.Fut
     return tasks
 
 
-async def test_what_waits_together_leaves_as_one_and_comes_back_apart() -> None:
+async def test_pending_requests_share_a_batch_and_get_their_own_results() -> None:
     calls = Calls()
     stream = PeerStream(calls)
     tasks = await asking(stream, copies(1, 2), copies(3), copies(4, kind="other"), copies(5))
@@ -132,7 +132,9 @@ async def test_questions_without_a_kind_leave_alone() -> None:
     await stream.close()
 
 
-async def test_others_wait_for_those_in_flight_but_not_for_slow_ones(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_new_requests_wait_for_those_in_flight_but_not_for_slow_ones(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(requests, "SLOW_SECONDS", 30)
     calls = Calls()
     stream = PeerStream(calls)
@@ -226,7 +228,7 @@ async def test_a_peer_that_cannot_be_reached_is_not_tried_again_at_once(
     await stream.close()
 
 
-async def test_who_gives_up_is_not_sent_and_not_answered() -> None:
+async def test_a_cancelled_request_is_neither_sent_nor_answered() -> None:
     calls = Calls()
     stream = PeerStream(calls)
     with pytest.raises(TimeoutError):

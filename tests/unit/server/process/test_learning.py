@@ -20,7 +20,7 @@ def thread() -> Iterator[TrainingThread]:
         yield thread
 
 
-async def test_it_learns_in_another_thread_and_tells_the_result_in_that_of_the_loop(
+async def test_training_runs_in_another_thread_and_reports_on_the_event_loop(
     thread: TrainingThread,
 ) -> None:
     told: asyncio.Future[tuple[bytes | None, int]] = asyncio.get_running_loop().create_future()

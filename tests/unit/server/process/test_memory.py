@@ -76,7 +76,7 @@ def test_a_process_within_its_bound_may_use_all_of_it(filled: Filled) -> None:
     assert filled.store.limit == MAX_BYTES
 
 
-def test_what_the_process_has_too_much_the_entries_give_back(filled: Filled) -> None:
+def test_excess_process_memory_is_taken_from_the_entries(filled: Filled) -> None:
     assert 0.8 < filled.check(0.1) < 0.9
     filled.write()
     assert filled.store.bytes <= filled.store.limit

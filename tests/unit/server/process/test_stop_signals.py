@@ -46,7 +46,7 @@ print("ended")
 @pytest.mark.slow
 @pytest.mark.parametrize("runner", ["asyncio", "uvloop"])
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_it_ends_in_order_whenever_it_is_told_again(runner: str, number: signal.Signals) -> None:
+def test_a_repeated_signal_does_not_disturb_the_shutdown(runner: str, number: signal.Signals) -> None:
     command = [sys.executable, "-c", PROGRAM.replace("{runner}", runner)]
     process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     assert process.stdout is not None

@@ -55,7 +55,7 @@ async def used(stack: AsyncExitStack) -> list[NodeServer]:
     return [first, second]
 
 
-async def test_all_that_is_done_is_told_once_and_without_keys(stack: AsyncExitStack) -> None:
+async def test_metrics_count_each_operation_once_and_contain_no_keys(stack: AsyncExitStack) -> None:
     nodes = await used(stack)
     texts = [(await fetch(node.http_port, "/metrics")).text for node in nodes]
     told = list(map(Samples, texts))

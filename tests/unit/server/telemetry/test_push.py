@@ -39,7 +39,7 @@ async def test_the_last_metrics_arrive_when_a_node_stops(
 
 
 @pytest.mark.slow
-async def test_they_arrive_at_the_interval_that_is_asked_for(
+async def test_metrics_are_pushed_at_the_configured_interval(
     collector: Collector, monkeypatch: pytest.MonkeyPatch, stack: AsyncExitStack
 ) -> None:
     monkeypatch.setenv("OTEL_METRIC_EXPORT_INTERVAL", "50")
@@ -77,7 +77,7 @@ def test_nothing_is_pushed_unasked(variables: dict[str, str], monkeypatch: pytes
     assert exporter_of_environment("metrics") is None
 
 
-def test_who_lacks_the_exporter_is_told(
+def test_a_missing_exporter_is_reported(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setenv("OTEL_METRICS_EXPORTER", "otlp")

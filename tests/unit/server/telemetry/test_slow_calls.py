@@ -97,7 +97,7 @@ def test_later_ones_are_known_when_those_that_were_slower_are_forgotten() -> Non
     assert kept.seconds() == []
 
 
-def test_of_a_key_only_the_namespace_is_kept() -> None:
+def test_a_slow_call_records_only_the_namespace_of_its_key() -> None:
     kept = Kept()
     for key in ("secret", "user:secret", f"{'secret' * 20}:1"):
         kept.add(1, key=key, caller="secret" * 20)

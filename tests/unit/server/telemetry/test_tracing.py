@@ -114,7 +114,7 @@ async def test_a_forwarded_write_of_the_python_client_is_one_trace_too(
     }
 
 
-async def test_what_a_batch_logs_has_its_first_trace(caplog: pytest.LogCaptureFixture) -> None:
+async def test_the_log_records_of_a_batch_have_its_first_trace(caplog: pytest.LogCaptureFixture) -> None:
     """And what the next one logs has none."""
 
     def begin(_: ExchangeRequest) -> bytes:
@@ -178,7 +178,7 @@ async def test_calls_are_traced_once_there_is_an_sdk(
 
 
 @pytest.mark.slow
-async def test_only_what_a_call_does_itself_belongs_to_it(
+async def test_a_trace_contains_only_the_work_of_its_own_call(
     collector: Collector, application: Application
 ) -> None:
     """Neither what another client does within it that is not observed, nor what goes on after it."""

@@ -44,7 +44,7 @@ from cacheservice.tools.follow.mysql import statements as s
         ("INSERT INTO mysql.rds_heartbeat2(id, value) values (1,2)", None),
     ],
 )
-def test_what_a_statement_does_to_a_table(statement: str, level: int | None) -> None:
+def test_a_statement_is_classified_by_its_effect_on_a_table(statement: str, level: int | None) -> None:
     effect = s.effect_of(s.words_of(statement), "shop", is_unclear=s.has_unclear_quotes(statement, None))
     assert (effect.level if effect.covers(("shop", "t")) else None) == level
 

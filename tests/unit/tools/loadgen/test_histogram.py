@@ -67,7 +67,7 @@ def test_nothing_has_percentiles_of_0() -> None:
     assert histogram.at(PERCENTILES) == dict.fromkeys(PERCENTILES, 0)
 
 
-def test_what_takes_longer_than_an_hour_counts_as_an_hour() -> None:
+def test_a_latency_above_an_hour_counts_as_an_hour() -> None:
     histogram = histogram_of(Counter([0, 5 * LONGEST_MICROSECONDS]))
     assert (histogram.count, histogram.max) == (2, 3_600_000)
 

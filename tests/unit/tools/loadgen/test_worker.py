@@ -35,7 +35,7 @@ def node(tmp_path: Path) -> Iterator[NodeProcess]:
 
 @pytest.mark.slow
 @pytest.mark.skipif(not hasattr(fcntl, "F_SETPIPE_SZ"), reason="pipes have no size here")
-def test_what_is_not_read_for_a_while_is_not_lost(node: NodeProcess) -> None:
+def test_results_that_are_read_late_are_not_lost(node: NodeProcess) -> None:
     """Here the results of filling, in a pipe that has no room for all of them."""
     context = multiprocessing.get_context("spawn")
     their_orders, orders = context.Pipe(duplex=False)

@@ -97,7 +97,7 @@ def write(path: Path, content: str | bytes) -> Path:
     return path
 
 
-def test_all_are_tested() -> None:
+def test_every_format_is_tested() -> None:
     assert LOGS.keys() == FORMATS.keys()
 
 
