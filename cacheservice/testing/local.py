@@ -9,6 +9,7 @@ from contextlib import AsyncExitStack
 from threading import Thread
 from typing import Any, Literal, Self
 
+from pydantic import BaseModel
 from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, TomlConfigSettingsSource
 
 from cacheservice.server.app import NodeServer
@@ -31,6 +32,13 @@ class _IsolatedSettings(Settings):
     """Settings that ignore the environment, where CACHESERVICE_SEEDS could name a production cluster."""
 
     redis_placement: Literal["colocated", "spread"] | None = "spread"
+
+    def __init__(self, **values: Any) -> None:
+        if values.get("config"):
+            super().__init__(**values)
+        else:
+            # Preparing the sources would take longer than the validation.
+            BaseModel.__init__(self, **values)
 
     @classmethod
     def settings_customise_sources(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from array import array
 from enum import IntEnum
 from typing import Final
 
@@ -66,11 +67,12 @@ class Removals:
     def __init__(self, slots: int) -> None:
         self._buckets: i64 = max(1, slots // _WAYS)
         size = self._buckets * _WAYS
-        self._prints = vec[i32]([0] * size)
+        # Interpreted, a vec copies an array at once, but converts a list item by item.
+        self._prints = vec[i32](array("i", [0]) * size)
         """Part of the key's hash; 0 for a free slot. Buckets fill from their beginning."""
-        self._rows = vec[i64]([0] * size)
+        self._rows = vec[i64](array("q", [0]) * size)
         """Time, detail and cause."""
-        self._extras = vec[i32]([0] * size)
+        self._extras = vec[i32](array("i", [0]) * size)
         self._forgotten = vec[i64]([0] * self._buckets)
         self._sample_mask: i64 = 0
         self._kept_mask: i64 = 0
