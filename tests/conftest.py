@@ -14,8 +14,6 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.constants_ast import Constants
 
-from cacheservice.resp import database
-from cacheservice.testing.local import TEST_SETTINGS
 from tests.effort import FULL_EXAMPLES, SOAK
 from tests.steady_time import SteadyTime
 
@@ -39,6 +37,9 @@ settings.register_profile(
 )
 settings.register_profile("quick", settings.get_profile("full"), max_examples=10)
 settings.load_profile(os.environ.get("EXAMPLES", "quick"))
+if not SOAK:
+    # Hypothesis would parse whichever of our modules are imported, and also draw their literals.
+    pytest.MonkeyPatch().setattr("hypothesis.internal.conjecture.providers._get_local_constants", Constants)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -118,8 +119,6 @@ def _sources_of_randomness() -> Iterator[None]:
         if not SOAK:
             for module in ("app", "pubsub", "telemetry.timing"):
                 patch.setattr(f"cacheservice.server.{module}.Random", lambda: random.Random(_SEEDS.random()))
-            # Hypothesis would also draw the literals of whichever of our modules are imported by then.
-            patch.setattr("hypothesis.internal.conjecture.providers._get_local_constants", Constants)
         yield
 
 
@@ -170,6 +169,9 @@ async def steady_time() -> SteadyTime:
 @pytest.fixture(params=["builtin", pytest.param("grpcio", marks=pytest.mark.slow)])
 def transport(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
     """Runs the test once with each gRPC server, for all nodes that it starts in this process."""
+    # Imported late, because the workers of xdist start only after its main process has loaded this file.
+    from cacheservice.testing.local import TEST_SETTINGS
+
     monkeypatch.setitem(TEST_SETTINGS, "transport", request.param)
     return str(request.param)
 
@@ -177,4 +179,4 @@ def transport(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -
 @pytest.fixture(autouse=True, scope="session")
 def _unhurried_transactions() -> None:
     """Lifts the limit for nodes in this process, where one garbage collection can take as long."""
-    database.CPU_SECONDS = 60.0
+    pytest.MonkeyPatch().setattr("cacheservice.resp.database.CPU_SECONDS", 60.0)

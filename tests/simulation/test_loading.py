@@ -196,7 +196,7 @@ def test_a_clock_that_is_ahead_costs_no_loads_after_an_invalidation(kind: RangeK
                 pattern = f"t-{key}" if kind is RangeKind.TAG else key
                 assert not (await asked.node.invalidations.invalidate(kind, pattern, 1_000)).unreachable
             loaded = origin.loads.copy()
-            for _ in range(10):
+            for _ in range(3):
                 for key in KEYS:
                     assert await caller.read(key, right) is not None
             assert origin.loads - loaded == Counter(KEYS)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import math
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack
 from contextvars import Context
 from decimal import Decimal
@@ -34,7 +34,7 @@ from cacheservice.v1.collections_pb2 import SetMembersResponse
 from tests.steady_time import SteadyTime
 from tests.unit.contracts.clients import Clients
 from tests.unit.node.collections.tiny import tiny_sizes
-from tests.unit.server.serving import address_of, settled, started
+from tests.unit.server.serving import address_of, started, two_settled
 
 CALLERS = 20
 
@@ -44,26 +44,18 @@ def _no_stalls(ignore_stalls: None, steady_time: SteadyTime) -> None:
     """If the process stalls, no timeout ends, and no node asks others before it answers."""
 
 
-@pytest.fixture(params=["packed", "large"])
-def either_form(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Runs a test a second time, with every collection in the large form."""
-    if request.param == "packed":
-        yield
-        return
-    with tiny_sizes(), patch("cacheservice.node.collections.forms.MAX_PACKED_BYTES", 1):
-        yield
-
-
-in_both_forms = pytest.mark.usefixtures("either_form")
+in_both_forms = pytest.mark.parametrize("clients", ["Client", "SyncClient", "large"], indirect=True)
+"""Adds a run with every collection in the large form. Only nodes know the form, so one client suffices."""
 
 
 @pytest.fixture(params=["Client", "SyncClient"])
 async def clients(request: pytest.FixtureRequest) -> AsyncIterator[Clients]:
     async with AsyncExitStack() as stack:
-        one = await started(stack, node_id="n1")
-        first = address_of(one)
-        await settled(one, await started(stack, node_id="n2", seeds=(first,)))
-        yield Clients(request.param, stack, first)
+        if request.param == "large":
+            stack.enter_context(tiny_sizes())
+            stack.enter_context(patch("cacheservice.node.collections.forms.MAX_PACKED_BYTES", 1))
+        first = address_of((await two_settled(stack))[0])
+        yield Clients("Client" if request.param == "large" else request.param, stack, first)
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from cacheservice.client import Client
 from cacheservice.util.address import split_address
 from tests.steady_time import SteadyTime
 from tests.unit.contracts.clients import Clients
-from tests.unit.server.serving import address_of, settled, started
+from tests.unit.server.serving import address_of, two_settled
 
 
 class Relay:
@@ -81,11 +81,7 @@ def _no_stalls(ignore_stalls: None, steady_time: SteadyTime) -> None:
 @pytest.fixture(params=["Client", "SyncClient"])
 async def lossy(request: pytest.FixtureRequest) -> AsyncIterator[Lossy]:
     async with AsyncExitStack() as stack:
-        one = await started(stack, node_id="n1")
-        first = address_of(one)
-        two = await started(stack, node_id="n2", seeds=(first,))
-        second = address_of(two)
-        await settled(one, two)
+        first, second = map(address_of, await two_settled(stack))
         relays, targets = [], []
         for node in (first, second):
             relay = Relay(node)

@@ -15,7 +15,7 @@ from cacheservice.client import Client, Outcome, SyncClient
 from cacheservice.client.batching.operations import MAX_ON_STREAM
 from cacheservice.errors import CounterOverflow, InvalidArgument, NotACounter
 from tests.steady_time import SteadyTime
-from tests.unit.server.serving import address_of, settled, started
+from tests.unit.server.serving import address_of, two_settled
 
 CALLERS = 50
 
@@ -43,9 +43,7 @@ def kind(request: pytest.FixtureRequest) -> str:
 async def call(request: pytest.FixtureRequest, kind: str, threads: ThreadPoolExecutor) -> AsyncIterator[Call]:
     """The keys belong to two nodes, the first of which the client knows at first, or for ever."""
     async with AsyncExitStack() as stack:
-        one = await started(stack, node_id="n1")
-        first = address_of(one)
-        await settled(one, await started(stack, node_id="n2", seeds=(first,)))
+        first = address_of((await two_settled(stack))[0])
         if kind == "Client":
             cache = await stack.enter_async_context(Client(first, routing=request.param, timeout=20))
             yield lambda name, *arguments, **options: getattr(cache, name)(*arguments, **options)

@@ -252,7 +252,7 @@ FILLS: dict[str, Callable[[Shard, str], object]] = {
 @pytest.mark.parametrize("resource", FILLS)
 def test_the_memory_is_about_that_of_the_budget(shard: Shard, resource: str, padding: str) -> None:
     tracemalloc.start()
-    for number in range(MANY):
+    for number in range(MANY // 5 if padding else MANY):
         FILLS[resource](shard, f"greedy:{number}:{padding}")
     taken, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -23,23 +24,26 @@ from cacheservice.wire.format import (
     varint,
 )
 
-MESSAGES: dict[str, Any] = {
-    "keys": pb.BatchGetRequest(keys=["k"] * (MAX_MESSAGE_FIELDS + 1)),
-    "batches": pb.ExchangeRequest(more=[pb.ExchangeRequest()] * (MAX_MESSAGE_FIELDS + 1)),
-    "batches in batches": pb.ExchangeRequest(
+MESSAGES: dict[str, Callable[[], Any]] = {
+    "keys": lambda: pb.BatchGetRequest(keys=["k"] * (MAX_MESSAGE_FIELDS + 1)),
+    "batches": lambda: pb.ExchangeRequest(more=[pb.ExchangeRequest()] * (MAX_MESSAGE_FIELDS + 1)),
+    "batches in batches": lambda: pb.ExchangeRequest(
         more=[pb.ExchangeRequest(more=[pb.ExchangeRequest(batch_id=1)] * 1_000)]
         * (MAX_MESSAGE_FIELDS // 1_000)
     ),
-    "numbers": pb.ExchangeRequest(set=pb.SetColumns(keys=["k"], ttl_ms=[1] * (5 * MAX_MESSAGE_FIELDS))),
+    "numbers": lambda: pb.ExchangeRequest(
+        set=pb.SetColumns(keys=["k"], ttl_ms=[1] * (5 * MAX_MESSAGE_FIELDS))
+    ),
 }
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", MESSAGES)
 def test_a_message_of_too_many_parts_is_refused(name: str) -> None:
-    data = MESSAGES[name].SerializeToString()
+    message = MESSAGES[name]()
+    data = message.SerializeToString()
     with pytest.raises(InvalidArgument, match="500,000"):
-        parse_request(type(MESSAGES[name]).FromString, data)
+        parse_request(type(message).FromString, data)
 
 
 @pytest.mark.slow

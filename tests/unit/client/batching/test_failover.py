@@ -112,7 +112,9 @@ async def test_a_batch_fails_if_no_node_responds(
     play: Play, connect: Connect, script: Script, kind: type[CacheServiceError]
 ) -> None:
     _, address = await play(script)
-    cache = await connected(await connect([address], timeout=timeout_for(script) / 2))
+    cache = await connected(
+        await connect([address], timeout=0.5 if kind in (DeadlineExceeded, Overloaded) else 10)
+    )
     for call in (cache.get("a"), cache.get_many(["a", "b"])):
         with pytest.raises(kind):
             await call
@@ -121,7 +123,7 @@ async def test_a_batch_fails_if_no_node_responds(
 async def test_an_overloaded_node_is_not_made_up_for_by_another(play: Play, connect: Connect) -> None:
     _, address = await play(refusing(Overloaded("too much", retry_after_ms="100")))
     other, other_address = await play(hits)
-    cache = await connect([address, other_address])
+    cache = await connected(await connect([address, other_address], timeout=0.5))
     with pytest.raises(Overloaded) as caught:
         await cache.get("a")
     assert caught.value.metadata == {"retry_after_ms": "100"}

@@ -9,8 +9,8 @@ from typing import Any, Literal
 
 from cacheservice.client import Client, NearCache
 from cacheservice.server.app import NodeServer
+from cacheservice.testing import LocalCluster
 from cacheservice.v1.admin_pb2 import StatsRequest
-from tests.unit.server.serving import started
 
 DEADLINE_SECONDS = 20
 Routing = Literal["direct", "proxy"]
@@ -24,11 +24,10 @@ class Cluster:
         self.servers: dict[str, NodeServer] = {}
 
     async def start(self, *names: str) -> None:
+        local = await self._stack.enter_async_context(LocalCluster(0))
         for name in names:
-            seeds = tuple(f"127.0.0.1:{server.port}" for server in self.servers.values())
-            self.servers[name] = await started(self._stack, node_id=name, seeds=seeds, zone=name)
-        for server in reversed(self.servers.values()):
-            await server.until_ready()
+            await local.add(name, seeds=tuple(map(self.address, self.servers)), zone=name)
+            self.servers[name] = local.servers[name]
         nodes = [server._node.ownership for server in self.servers.values()]
         await until(lambda: all(each.is_stable and each.term == nodes[0].term for each in nodes))
 

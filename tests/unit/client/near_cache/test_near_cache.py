@@ -85,18 +85,19 @@ CHANGES: dict[str, Callable[[Client], Awaitable[object]]] = {
 }
 
 
-@pytest.mark.parametrize("change", CHANGES)
 async def test_a_copy_is_dropped_when_another_client_changes_its_key(
-    cluster: Cluster, routing: Routing, change: str
+    cluster: Cluster, routing: Routing
 ) -> None:
     await cluster.start("n1", "n2")
     other = await cluster.client()
-    await other.set("near:1", b"1", tags=["t"])
-    cache = await cluster.near(routing)
-    assert await kept(cache, "near:1") == b"1"
-    await CHANGES[change](other)
-    await dropped(cache, "near:1")
-    assert await cache.get("near:1") == await other.get("near:1")
+    for name, change in CHANGES.items():
+        await other.set("near:1", b"1", tags=["t"])
+        cache = await cluster.near(routing)
+        assert await kept(cache, "near:1") == b"1"
+        await change(other)
+        await dropped(cache, "near:1")
+        assert await cache.get("near:1") == await other.get("near:1"), name
+        await cache.close()
 
 
 @pytest.mark.parametrize("change", CHANGES)

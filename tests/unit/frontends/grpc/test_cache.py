@@ -130,55 +130,52 @@ async def test_batches_answer_in_order_each_with_its_own_result(cache: Any) -> N
     ]
 
 
-@pytest.mark.parametrize(
-    ("rpc", "request_", "field"),
-    [
-        ("Get", pb.GetRequest(), "key"),
-        ("Get", pb.GetRequest(lease=pb.LeaseOptions()), "key"),
-        ("Get", pb.GetRequest(key="k", lease=pb.LeaseOptions(wait_ms=60_001)), "lease.wait_ms"),
-        ("Get", pb.GetRequest(key="k" * (MAX_KEY_BYTES + 1)), "key"),
-        ("Get", pb.GetRequest(key="ж" * (MAX_KEY_BYTES // 2 + 1)), "key"),
-        ("Get", pb.GetRequest(key="k", read_preference=UNKNOWN), "read_preference"),
-        ("Set", pb.SetRequest(key="k" * 4096), "key"),
-        ("Set", pb.SetRequest(key="k", value=bytes(8 * 1024 * 1024 + 1)), "value"),
-        ("Set", pb.SetRequest(key="k", ttl_seconds=float("nan")), "ttl_seconds"),
-        ("Set", pb.SetRequest(key="k", ttl_seconds=-0.001), "ttl_seconds"),
-        ("Set", pb.SetRequest(key="k", ttl_seconds=float("inf")), "ttl_seconds"),
-        ("Set", pb.SetRequest(key="k", ttl_seconds=315_360_001), "ttl_seconds"),
-        ("Set", pb.SetRequest(key="k", stale_seconds=float("nan")), "stale_seconds"),
-        ("Set", pb.SetRequest(key="k", load_seconds=-1), "load_seconds"),
-        ("Set", pb.SetRequest(key="k", tags=["t"] * 17), "tags"),
-        ("Set", pb.SetRequest(key="k", tags=[""]), "tags"),
-        ("Set", pb.SetRequest(key="k", tags=["t" * 129]), "tags"),
-        ("Set", pb.SetRequest(key="k", tags=["a\0b"]), "tags"),
-        ("Set", pb.SetRequest(key="k", if_version=0), "if_version"),
-        ("Set", pb.SetRequest(key="k", min_replicas=3), "min_replicas"),
-        ("Delete", pb.DeleteRequest(key="k", if_version=0), "if_version"),
-        ("Touch", pb.TouchRequest(key="k", ttl_seconds=float("-inf")), "ttl_seconds"),
-        ("Increment", pb.IncrementRequest(key="", delta=1), "key"),
-        ("Increment", pb.IncrementRequest(key="k", ttl_seconds=float("nan")), "ttl_seconds"),
-        ("RateLimit", pb.RateLimitRequest(key="k", period_seconds=1), "limit"),
-        ("RateLimit", pb.RateLimitRequest(key="k", limit=1, period_seconds=float("nan")), "period_seconds"),
-        ("RateLimit", pb.RateLimitRequest(key="k", limit=1, period_seconds=1, burst=0), "burst"),
-        ("RateLimit", pb.RateLimitRequest(key="k", limit=1, period_seconds=1, burst=2**31), "burst"),
-        ("RateLimit", pb.RateLimitRequest(key="k", limit=1, period_seconds=1, cost=2), "cost"),
-        ("BatchGet", pb.BatchGetRequest(), "keys"),
-        ("BatchGet", pb.BatchGetRequest(keys=["k"] * (MAX_BATCH + 1)), "keys"),
-        ("BatchGet", pb.BatchGetRequest(keys=["k"], read_preference=UNKNOWN), "read_preference"),
-        ("BatchSet", pb.BatchSetRequest(requests=[pb.SetRequest(key="k")] * (MAX_BATCH + 1)), "requests"),
-        ("BatchDelete", pb.BatchDeleteRequest(keys=["k"] * (MAX_BATCH + 1)), "keys"),
-    ],
-    ids=lambda value: value if isinstance(value, str) else "",
-)
-async def test_a_request_out_of_bounds_is_refused_by_field(
-    cache: Any, rpc: str, request_: Any, field: str
-) -> None:
-    error = await error_of(getattr(cache, rpc)(request_))
-    assert isinstance(error, InvalidArgument)
-    assert error.metadata["field"] == field
-    assert error.metadata["bound"]
-    assert field in error.message
-    assert (await cache.Get(pb.GetRequest(key="alive"))).outcome == pb.GET_OUTCOME_MISS
+OUT_OF_BOUNDS = [
+    ("Get", pb.GetRequest(), "key"),
+    ("Get", pb.GetRequest(lease=pb.LeaseOptions()), "key"),
+    ("Get", pb.GetRequest(key="k", lease=pb.LeaseOptions(wait_ms=60_001)), "lease.wait_ms"),
+    ("Get", pb.GetRequest(key="k" * (MAX_KEY_BYTES + 1)), "key"),
+    ("Get", pb.GetRequest(key="ж" * (MAX_KEY_BYTES // 2 + 1)), "key"),
+    ("Get", pb.GetRequest(key="k", read_preference=UNKNOWN), "read_preference"),
+    ("Set", pb.SetRequest(key="k" * 4096), "key"),
+    ("Set", pb.SetRequest(key="k", value=bytes(8 * 1024 * 1024 + 1)), "value"),
+    ("Set", pb.SetRequest(key="k", ttl_seconds=float("nan")), "ttl_seconds"),
+    ("Set", pb.SetRequest(key="k", ttl_seconds=-0.001), "ttl_seconds"),
+    ("Set", pb.SetRequest(key="k", ttl_seconds=float("inf")), "ttl_seconds"),
+    ("Set", pb.SetRequest(key="k", ttl_seconds=315_360_001), "ttl_seconds"),
+    ("Set", pb.SetRequest(key="k", stale_seconds=float("nan")), "stale_seconds"),
+    ("Set", pb.SetRequest(key="k", load_seconds=-1), "load_seconds"),
+    ("Set", pb.SetRequest(key="k", tags=["t"] * 17), "tags"),
+    ("Set", pb.SetRequest(key="k", tags=[""]), "tags"),
+    ("Set", pb.SetRequest(key="k", tags=["t" * 129]), "tags"),
+    ("Set", pb.SetRequest(key="k", tags=["a\0b"]), "tags"),
+    ("Set", pb.SetRequest(key="k", if_version=0), "if_version"),
+    ("Set", pb.SetRequest(key="k", min_replicas=3), "min_replicas"),
+    ("Delete", pb.DeleteRequest(key="k", if_version=0), "if_version"),
+    ("Touch", pb.TouchRequest(key="k", ttl_seconds=float("-inf")), "ttl_seconds"),
+    ("Increment", pb.IncrementRequest(key="", delta=1), "key"),
+    ("Increment", pb.IncrementRequest(key="k", ttl_seconds=float("nan")), "ttl_seconds"),
+    ("RateLimit", pb.RateLimitRequest(key="k", period_seconds=1), "limit"),
+    ("RateLimit", pb.RateLimitRequest(key="k", limit=1, period_seconds=float("nan")), "period_seconds"),
+    ("RateLimit", pb.RateLimitRequest(key="k", limit=1, period_seconds=1, burst=0), "burst"),
+    ("RateLimit", pb.RateLimitRequest(key="k", limit=1, period_seconds=1, burst=2**31), "burst"),
+    ("RateLimit", pb.RateLimitRequest(key="k", limit=1, period_seconds=1, cost=2), "cost"),
+    ("BatchGet", pb.BatchGetRequest(), "keys"),
+    ("BatchGet", pb.BatchGetRequest(keys=["k"] * (MAX_BATCH + 1)), "keys"),
+    ("BatchGet", pb.BatchGetRequest(keys=["k"], read_preference=UNKNOWN), "read_preference"),
+    ("BatchSet", pb.BatchSetRequest(requests=[pb.SetRequest(key="k")] * (MAX_BATCH + 1)), "requests"),
+    ("BatchDelete", pb.BatchDeleteRequest(keys=["k"] * (MAX_BATCH + 1)), "keys"),
+]
+
+
+async def test_a_request_out_of_bounds_is_refused_by_field(cache: Any) -> None:
+    for rpc, request_, field in OUT_OF_BOUNDS:
+        error = await error_of(getattr(cache, rpc)(request_))
+        assert isinstance(error, InvalidArgument), (rpc, field)
+        assert error.metadata["field"] == field
+        assert error.metadata["bound"]
+        assert field in error.message
+        assert (await cache.Get(pb.GetRequest(key="alive"))).outcome == pb.GET_OUTCOME_MISS
 
 
 @pytest.mark.parametrize(

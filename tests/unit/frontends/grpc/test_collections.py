@@ -18,7 +18,7 @@ from cacheservice.v1 import collections_pb2 as pb
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from cacheservice.v1.collections_pb2_grpc import CollectionServiceStub
 from tests.grpcio import error_of
-from tests.unit.server.serving import address_of, settled, started
+from tests.unit.server.serving import address_of, two_settled
 
 pytestmark = pytest.mark.usefixtures("transport")
 
@@ -44,9 +44,7 @@ class Cluster:
 @pytest.fixture
 async def cluster() -> AsyncIterator[Cluster]:
     async with AsyncExitStack() as stack:
-        first = await started(stack, node_id="n1")
-        second = await started(stack, node_id="n2", seeds=(address_of(first),))
-        await settled(first, second)
+        first, second = await two_settled(stack)
         channel = await stack.enter_async_context(grpc.aio.insecure_channel(address_of(first)))
         yield Cluster([first, second], channel)
 
@@ -300,12 +298,11 @@ REFUSED: dict[str, tuple[str, Any]] = {
 }
 
 
-@pytest.mark.parametrize("field", REFUSED)
-async def test_invalid_requests(collections: Any, field: str) -> None:
-    method, request = REFUSED[field]
-    error = await error_of(getattr(collections, method)(request))
-    assert isinstance(error, InvalidArgument)
-    assert error.metadata["field"] == field.strip()
+async def test_an_invalid_request_is_refused_by_field(collections: Any) -> None:
+    for field, (method, request) in REFUSED.items():
+        error = await error_of(getattr(collections, method)(request))
+        assert isinstance(error, InvalidArgument), field
+        assert error.metadata["field"] == field.strip()
 
 
 @pytest.mark.slow

@@ -110,13 +110,11 @@ BAD = [
 ]
 
 
-@pytest.mark.parametrize(("rpc", "request_", "field"), BAD)
-async def test_a_request_out_of_bounds_is_refused_by_name(
-    cache: Any, rpc: str, request_: Any, field: str
-) -> None:
-    error = await error_of(getattr(cache, rpc)(request_))
-    assert isinstance(error, InvalidArgument)
-    assert error.metadata["field"] == field
+async def test_a_request_out_of_bounds_is_refused_by_name(cache: Any) -> None:
+    for rpc, request_, field in BAD:
+        error = await error_of(getattr(cache, rpc)(request_))
+        assert isinstance(error, InvalidArgument)
+        assert error.metadata["field"] == field
 
 
 @pytest.fixture

@@ -135,13 +135,14 @@ async def test_messages_may_be_compressed(port: int, stack: AsyncExitStack) -> N
         ("identity", gzip.compress(b"x"), b"13", "without a grpc-encoding"),
         ("gzip", b"what is this?", b"13", "invalid gzip"),
         ("gzip", gzip.compress(b"x" * 1_000)[:-5], b"13", "its end is missing"),
-        ("gzip", gzip.compress(bytes(MAX_MESSAGE_BYTES + 1)), b"8", "a message of more than"),
+        ("gzip", None, b"8", "a message of more than"),
     ],
     ids=["no encoding", "no gzip", "cut off", "too large"],
 )
 async def test_a_message_that_cannot_be_decompressed_ends_only_its_call(
-    port: int, stack: AsyncExitStack, encoding: str, content: bytes, status: bytes, why: str
+    port: int, stack: AsyncExitStack, encoding: str, content: bytes | None, status: bytes, why: str
 ) -> None:
+    content = content or gzip.compress(bytes(MAX_MESSAGE_BYTES + 1))
     client = await connected(stack, port)
     for number in (1, 3):
         client.call(number, METHOD, ("grpc-encoding", encoding))

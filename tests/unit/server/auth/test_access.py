@@ -26,7 +26,7 @@ from cacheservice.server.auth import access
 from cacheservice.util.certificates import Certificates, Tls
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import cluster_pb2, peer_pb2
-from cacheservice.wire.status import EXCHANGE, PEER_EXCHANGE
+from cacheservice.wire.status import EXCHANGE, PEER_EXCHANGE, from_call
 from tests.certificates import NAME, Authority, settings_of
 from tests.unit.server.auth.access import RULES, Start, authority, hashed, identity, rules, start, write
 from tests.unit.server.joins import joining
@@ -333,6 +333,14 @@ async def test_new_rules_and_new_tokens_cost_no_calls(
             await cache.get("product:1")
 
 
+async def read_once(cache: Client, key: str) -> None:
+    """`Client.get` would repeat a refused read until its timeout."""
+    try:
+        await cache.nodes.at(cache.nodes.addresses[0]).cache.Get(pb.GetRequest(key=key))
+    except CallFailed as failure:
+        raise from_call(*failure.status) from None
+
+
 @pytest.fixture
 def no_refill(monkeypatch: pytest.MonkeyPatch) -> None:
     """What a caller has used of its rate does not come back."""
@@ -348,7 +356,7 @@ async def test_an_application_has_its_rate(
     async with Client(address_of(server), tls=identity("token of web"), timeout=20) as cache:
         assert await cache.get_many([f"product:{number}" for number in range(20)]) == {}
         with pytest.raises(Overloaded, match="web may make 10 requests a second") as refused:
-            await cache.get("product:1")
+            await read_once(cache, "product:1")
         assert int(refused.value.metadata["retry_after_ms"]) == 1_001
     await until(lambda: "of web" in caplog.text)
     assert "of web, which has reached its requests_per_second" in caplog.text
@@ -393,7 +401,7 @@ async def test_a_scan_counts_each_entry_that_it_lists(
     async with Client(address_of(server), tls=identity("token of web"), timeout=20) as web:
         assert len([entry async for entry in web.scan("product:")]) == 30
         with pytest.raises(Overloaded, match="web may make 10 requests a second"):
-            await web.get("product:1")
+            await read_once(web, "product:1")
 
 
 async def test_a_page_of_an_export_stays_within_the_rate(

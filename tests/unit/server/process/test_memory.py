@@ -47,11 +47,11 @@ class Filled:
         self.keeper = MemoryLimiter(self.account)
         self._number = 0
 
-    def write(self, size: int = MAX_BYTES // 20) -> None:
+    def write(self, size: int = MAX_BYTES // 20, value_bytes: int = 8_000) -> None:
         until = self.store.stats.written + size
         while self.store.stats.written < until:
             self._number += 1
-            self.store.set(f"key:{self._number}", pack(Entry(bytes(1_000), 1, 0)))
+            self.store.set(f"key:{self._number}", pack(Entry(bytes(value_bytes), 1, 0)))
 
     def check(self, excess: float) -> float:
         """The share after a check that finds the process too large by `excess` of the store's bound."""
@@ -102,6 +102,7 @@ def test_growing_tables_have_the_store_compacted_before_it_is_shrunk(filled: Fil
 
 @pytest.mark.parametrize("level", [MAX_GROWTH - 0.001, MAX_GROWTH + 0.001])
 def test_compaction_takes_long_steps_only_near_the_limit(filled: Filled, level: float) -> None:
+    filled.write(MAX_BYTES, 1_000)  # Enough entries for several segments.
     segments = len(list(filled.store.counts()))
     filled.check(level - WITHHOLD_ABOVE)
     steps = sum(iter(filled.keeper.compact, False))

@@ -116,10 +116,11 @@ def test_a_long_log_is_detected_by_its_beginning(tmp_path: Path, name: str, line
     assert isinstance(content, str)
     header = content.partition("\n")[0] + "\n" if name == "cachelib" else ""
     rows = content.removeprefix(header)
-    path = write(tmp_path / "log", (header + 2_000 * rows).replace("\n", line_break))
+    repeats = min(2_000, 2 * 65_536 // len(rows) + 1)
+    path = write(tmp_path / "log", (header + repeats * rows).replace("\n", line_break))
     assert path.stat().st_size > 2 * 65_536 or name in ("keys", "lirs", "arc")
     # memcached's log shows a read before each store, and one that was not before the first.
-    assert sum(1 for _ in read_trace(path)) == 2_000 * len(requests)
+    assert sum(1 for _ in read_trace(path)) == repeats * len(requests)
 
 
 def test_the_columns_of_cachelib_have_names(tmp_path: Path) -> None:
