@@ -17,6 +17,7 @@ from cacheservice.v1 import collections_pb2 as typed
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from cacheservice.v1.collections_pb2_grpc import CollectionServiceStub
 from cacheservice.wire.status import from_status
+from tests.unit.server.reports import key_on, ring_at
 from tests.unit.server.serving import address_of, channel_to, started, two_settled
 
 ELEMENT_BYTES = 400_000
@@ -88,7 +89,7 @@ async def test_a_node_without_memory_for_the_response_refuses_a_pop_before_it_re
 async def test_many_small_pops_through_another_node_are_executed_in_one_batch_and_in_order() -> None:
     async with AsyncExitStack() as stack:
         first, second = await two_settled(stack, replication_factor=1)
-        key = next(key for key in ELEMENTS if second._node.ownership.is_primary(key))
+        key = await key_on(second, "n2")
         jobs = [str(number).encode() for number in range(200)]
         channel = await channel_to(stack, first)
         await CollectionServiceStub(channel).ListPush(typed.ListPushRequest(key=key, elements=jobs))
@@ -107,9 +108,8 @@ MEGABYTE = 1_000_000
 async def default_channel(stack: AsyncExitStack, route: str) -> tuple[grpc.aio.Channel, Client]:
     """Returns a channel with gRPC's default limits, and a client. `route` holds for the hash tag {a}."""
     nodes = await two_settled(stack, replication_factor=1, max_memory="256MiB")
-    address = address_of(
-        next(node for node in nodes if node._node.ownership.is_primary("{a}") == (route == "local"))
-    )
+    is_first = (await ring_at(nodes[0])).owners("{a}", 1) == ("n1",)
+    address = address_of(nodes[0] if is_first == (route == "local") else nodes[1])
     channel = await stack.enter_async_context(grpc.aio.insecure_channel(address))
     return channel, await stack.enter_async_context(Client(address, timeout=30))
 

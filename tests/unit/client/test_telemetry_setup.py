@@ -31,13 +31,14 @@ async def test_an_sdk_that_is_set_up_late_is_noticed(
     plain = await stack.enter_async_context(Client(address, timeout=20, telemetry=False))
     unary = await stack.enter_async_context(Client(address, timeout=20))
     await cache.get("a")
-    assert not cache._telemetry.is_enabled
     if signal == "traces":
         application.set_up_traces()
     else:
         application.set_up_metrics()
     async with asyncio.timeout(DEADLINE_SECONDS):
-        while not cache._telemetry.is_enabled:
+        while not (
+            application.names() if signal == "traces" else application.counts("db.client.operation.duration")
+        ):
             await cache.get("a")
     await unary.touch("a", 60)
     await unary.touch("a", 60)
@@ -47,7 +48,8 @@ async def test_an_sdk_that_is_set_up_late_is_noticed(
     await cache.get("a")
     assert application.names()[-1:] == ["get"]
     assert ("get",) in application.counts("db.client.operation.duration", "db.operation.name")
-    assert not plain._telemetry.is_enabled
+    await plain.delete("a")
+    assert "delete" not in application.names()
     assert type(cache) is Client
 
 
@@ -57,7 +59,6 @@ async def test_without_an_sdk_a_client_is_as_it_was(address: str, stack: AsyncEx
     await cache.set("a", b"v")
     assert await cache.get("a") == b"v"
     assert sdk.telemetry is None
-    assert not cache._telemetry.is_enabled
 
 
 async def test_one_can_do_without(application: Application, address: str, stack: AsyncExitStack) -> None:
@@ -126,7 +127,7 @@ async def test_an_sdk_that_is_set_up_late_is_noticed_by_threads_too(
             cache.get("a")
             application.set_up()
             deadline = time.monotonic() + DEADLINE_SECONDS
-            while not cache._telemetry.is_enabled and time.monotonic() < deadline:
+            while not application.names() and time.monotonic() < deadline:
                 cache.get("a")
             cache.get_or_load("a", load)
 

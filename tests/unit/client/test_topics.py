@@ -12,7 +12,10 @@ import pytest
 from cacheservice import Client, JsonCodec, SyncClient, TopicGap, TopicMessage
 from cacheservice.client import Subscription
 from cacheservice.errors import InvalidArgument, Unavailable
+from cacheservice.server.app import NodeServer
 from tests.unit.client.nodes import Connect, address_of, cluster
+from tests.unit.server.reports import key_on
+from tests.unit.server.telemetry.fetching import samples_of
 
 DEADLINE_SECONDS = 20
 
@@ -43,20 +46,23 @@ async def test_messages_of_any_value_reach_all_subscribers(stack: AsyncExitStack
 async def test_a_subscription_survives_its_node_and_reports_only_real_gaps(
     stack: AsyncExitStack, connect: Connect
 ) -> None:
-    servers = await cluster(stack, 3)
+    async def subscribers(server: NodeServer) -> float:
+        return (await samples_of(server.http_port)).of("cacheservice_topic_subscribers")
+
+    servers = await cluster(stack, 3, http_listen="127.0.0.1:0")
     publisher = await connect([address_of(servers[2])], routing="proxy")
     cache = await connect([address_of(server) for server in servers[:2]], routing="proxy")
     # A topic that the last node numbers: it stays.
-    topic = next(f"t{i}" for i in range(100) if servers[2]._node.ownership.is_primary(f"t{i}"))
+    topic = await key_on(servers[2], "n2")
     async with cache.subscribe(topic) as messages:
         await publisher.publish(topic, b"1")
         assert await following(messages, 1) == [b"1"]
-        at = next(server for server in servers if server._pubsub.topics.subscriptions.count)
+        [at] = [server for server in servers if await subscribers(server)]
         waiting = asyncio.create_task(following(messages, 1))
         await at.stop()
         other = next(server for server in servers[:2] if server is not at)
         async with asyncio.timeout(DEADLINE_SECONDS):
-            while not other._pubsub.topics.subscriptions.count:
+            while not await subscribers(other):
                 await asyncio.sleep(0.01)
             while not await publisher.publish(topic, b"2"):
                 await asyncio.sleep(0.01)

@@ -17,6 +17,7 @@ from typing_extensions import TypedDict
 from cacheservice import Client, JsonCodec, MsgspecCodec, NearCache, PickleCodec, SyncClient, TopicMessage
 from cacheservice.errors import InvalidArgument, Unavailable
 from cacheservice.testing import LocalCluster
+from cacheservice.v1.admin_pb2 import StatsRequest
 from cacheservice.v1.cache_pb2 import GetRequest, SetRequest
 from tests.unit.client.conftest import Connect
 from tests.unit.client.origin import waiting_calls
@@ -122,8 +123,8 @@ async def test_the_near_cache_gives_each_reader_its_own_object(address: str, con
     cache = await connect(address, near_cache=NearCache())
     users = cache.typed(User)
     await users.set("a", ADA)
-    assert cache._near is not None
-    while cache._near.copies.get("a") is None:
+    admin, before = cache.nodes.at(address).admin, -1
+    while before != (before := (await admin.Stats(StatsRequest())).hits):  # Until a read reaches no node.
         await users.get("a")
     (await users.get("a", User(""))).name = "changed"
     assert await users.get("a") == ADA

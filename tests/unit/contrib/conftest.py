@@ -8,13 +8,18 @@ from cacheservice.contrib import shared_client
 from cacheservice.testing import NodeProcess
 
 
+def close_adapters() -> None:
+    """Ends the clients that the adapters share, as the end of the process would."""
+    for shared in shared_client._clients.values():
+        shared.failed_writes.close()
+        shared.client.close()
+
+
 @pytest.fixture(scope="module", autouse=True)
 def _connections() -> Iterator[None]:
     """Ends the threads behind the adapters, which otherwise live as long as the process."""
     yield
-    for shared in shared_client._clients.values():
-        shared.failed_writes.close()
-        shared.client.close()
+    close_adapters()
     # They remember failures, and would not log those of the next module.
     shared_client._clients.clear()
 

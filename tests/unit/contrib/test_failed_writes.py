@@ -20,7 +20,7 @@ from cacheservice.contrib.django import CacheServiceCache
 from cacheservice.contrib.fastapi import ResponseCache
 from cacheservice.testing import NodeProcess, wait_until
 from tests.e2e.commands import run
-from tests.unit.contrib.conftest import NOBODY
+from tests.unit.contrib.conftest import NOBODY, close_adapters
 from tests.unit.contrib.django_cache import cache_at
 from tests.unit.contrib.dogpile_region import region_at
 
@@ -31,9 +31,7 @@ def _no_retries(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(failed_writes, "RETRY_SECONDS", 3_600)
     monkeypatch.setattr(shared_client, "_clients", {})
     yield
-    for shared in shared_client._clients.values():
-        shared.failed_writes.close()
-        shared.client.close()
+    close_adapters()
 
 
 @contextmanager

@@ -22,6 +22,7 @@ from cacheservice.contrib.fastapi import ResponseCache
 from cacheservice.errors import CacheServiceError, NamespaceFull, Overloaded, PermissionDenied
 from cacheservice.server.admission import Admission
 from cacheservice.testing import LocalCluster, wait_until
+from tests.unit.contrib.conftest import close_adapters
 
 pytestmark = pytest.mark.slow
 
@@ -80,9 +81,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> 
     limit = len(NEW) - 1 if "too large" in request.node.name else 10_000
     with LocalCluster(1, max_memory="16MiB", max_value_bytes=limit, namespaces=NAMESPACES) as started:
         yield started
-        end_process()
-        for shared in shared_client._clients.values():
-            shared.client.close()
+        close_adapters()
 
 
 def begin(failure: str, cluster: LocalCluster, direct: SyncClient[bytes], until: ExitStack) -> None:

@@ -22,6 +22,7 @@ from cacheservice.testing import LocalCluster, wait_until
 from cacheservice.v1 import cache_pb2 as pb
 from tests.unit.client.leaving import TIMES, pending, request_of, taken
 from tests.unit.client.near_cache.cluster import DEADLINE_SECONDS, Cluster, Routing, copies_of, hears, until
+from tests.unit.server.reports import stats_of
 
 NAMES = ("n1", "n2", "n3")
 
@@ -242,17 +243,19 @@ async def test_a_node_that_joins_or_leaves_is_heard_before_copies_are_kept_again
             await dropped(cache, key)
 
     await changes_are_heard()
-    era, epoch = copies_of(cache)._generation, copies_of(cache).ring_epoch
+    await kept(cache, keys[0])
+    epoch = copies_of(cache).ring_epoch
     await cluster.start("n3")
     await until(lambda: copies_of(cache).ring_epoch != epoch)
-    assert copies_of(cache)._generation > era
     await hears(cache)
+    assert copies_of(cache).get(keys[0]) is None
     await changes_are_heard()
-    era, epoch = copies_of(cache)._generation, copies_of(cache).ring_epoch
+    await kept(cache, keys[0])
+    epoch = copies_of(cache).ring_epoch
     await cluster.servers.pop("n2").stop()
     await until(lambda: copies_of(cache).ring_epoch != epoch)
-    assert copies_of(cache)._generation > era
     await hears(cache)
+    assert copies_of(cache).get(keys[0]) is None
     await changes_are_heard()
 
 
@@ -450,6 +453,9 @@ async def test_reads_of_one_kind_leave_together() -> None:
 
 @pytest.mark.slow
 async def test_strict_keys_are_never_kept(routing: Routing) -> None:
+    async def hits() -> int:
+        return sum([(await stats_of(server)).hits for server in nodes.servers.values()])
+
     async with (
         LocalCluster(3, namespaces={"lock": {"consistency": "strict"}}) as nodes,
         Client(nodes.addresses, timeout=60, routing=routing, near_cache=NearCache()) as cache,
@@ -459,7 +465,10 @@ async def test_strict_keys_are_never_kept(routing: Routing) -> None:
         assert await kept(cache, "other") == b"2"
         assert await cache.get("lock:a") == b"1"
         assert await cache.hash("lock:h").get("field") == b"3"
-        assert set(copies_of(cache)._copies) <= {"other"}
+        before = await hits()
+        await cache.get("lock:a")
+        await cache.hash("lock:h").get("field")
+        assert await hits() >= before + 2
 
 
 @pytest.mark.slow

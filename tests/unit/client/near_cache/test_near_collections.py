@@ -16,11 +16,12 @@ from cacheservice.client import Client, NearCache, SyncClient
 from cacheservice.client.near_cache.reads import read_collection
 from cacheservice.errors import WrongKind
 from cacheservice.limits import MAX_MEMBER_BYTES
-from cacheservice.node.operations import CollectionRead
-from cacheservice.server.codecs import collections as codec
 from cacheservice.v1 import collections_pb2 as pb
+from cacheservice.v1.collections_pb2_grpc import CollectionServiceStub
 from tests.unit.client.near_cache.cluster import DEADLINE_SECONDS, Cluster, Routing, copies_of, until
 from tests.unit.client.near_cache.copies import live
+from tests.unit.server.reports import ring_at
+from tests.unit.server.serving import channel_to
 
 KEY = "near:1"
 Read = Callable[[], Awaitable[Any]]
@@ -53,7 +54,7 @@ async def test_a_repeated_read_is_served_from_the_near_cache(
     cluster: Cluster, routing: Routing, owner: str
 ) -> None:
     cache = await cluster.near(routing)
-    ring = cluster.servers[owner]._node.ring
+    ring = await ring_at(cluster.servers[owner])
     keys = (key for key in map("near:{}".format, range(1_000)) if ring.owns(owner, (key,)))
     board, fields = cache.sorted_set(next(keys)), cache.hash(next(keys))
     recent, group = cache.list(next(keys)), cache.unsorted_set(next(keys))
@@ -203,14 +204,14 @@ async def test_a_member_that_is_too_long_for_a_key_has_no_value(cluster: Cluster
     assert await feed.entries("post:") == [(member, None)]
 
 
-async def test_the_primary_allows_a_copy_through_any_node_but_only_if_asked(cluster: Cluster) -> None:
+async def test_the_primary_allows_a_copy_through_any_node_but_only_if_asked(
+    cluster: Cluster, stack: AsyncExitStack
+) -> None:
     await (await cluster.client()).list(KEY).push(b"a")
     for server in cluster.servers.values():
+        stub = CollectionServiceStub(await channel_to(stack, server))
         for for_copy in (False, True):
-            read = codec.decode(pb.ListRangeRequest(key=KEY, for_copy=for_copy))
-            [answer] = await server._node.forwarder.execute([read], timeout_ms=10_000)
-            assert isinstance(answer, CollectionRead)
-            response = codec.response(answer)
+            response = await stub.ListRange(pb.ListRangeRequest(key=KEY, for_copy=for_copy))
             assert response.elements == [b"a"]
             assert response.HasField("copy_terms") == for_copy
 

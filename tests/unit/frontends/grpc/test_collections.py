@@ -18,6 +18,7 @@ from cacheservice.v1 import collections_pb2 as pb
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from cacheservice.v1.collections_pb2_grpc import CollectionServiceStub
 from tests.grpcio import error_of
+from tests.unit.server.reports import key_on
 from tests.unit.server.serving import address_of, two_settled
 
 pytestmark = pytest.mark.usefixtures("transport")
@@ -50,10 +51,9 @@ async def cluster() -> AsyncIterator[Cluster]:
 
 
 @pytest.fixture(params=["n1", "n2"])
-def key(request: pytest.FixtureRequest, cluster: Cluster) -> str:
+async def key(request: pytest.FixtureRequest, cluster: Cluster) -> str:
     """A key that the called node owns, and one that the other does."""
-    ring = cluster.nodes[0]._node.ring
-    return next(key for key in map("{{k{}}}".format, range(100)) if ring.owns(request.param, (key,)))
+    return await key_on(cluster.nodes[0], request.param, "{{k{}}}")
 
 
 @pytest.fixture

@@ -24,6 +24,7 @@ from cacheservice.v1.peer_pb2 import PeerServiceExchangeResponse
 from cacheservice.wire.format import FIELDS_PER_STEP, MAX_MESSAGE_FIELDS
 from tests.unit.rpc.both_ends import MAX_MESSAGE_BYTES, Heard, joining
 from tests.unit.rpc.handlers import builtin_of
+from tests.unit.server.reports import ring_at
 from tests.unit.server.serving import settled, started, two_settled
 from tests.waiting import until
 
@@ -130,7 +131,7 @@ async def test_unary_calls_are_forwarded_and_replicated_in_one_message(
     messages: list[str],
 ) -> None:
     first, _ = await two_settled(stack)
-    ring = first._node.peers.view.ring
+    ring = await ring_at(first)
     keys = islice((key for key in map(str, count()) if ring.owners(key, 1)[0] == owner), CALLS)
     calls = Caller(stack, first).call(method, [kind(key=key) for key in keys])
     await until(lambda: all(heard.ends for heard in calls))

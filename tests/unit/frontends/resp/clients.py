@@ -9,6 +9,7 @@ from typing import Any
 
 import hiredis
 
+from cacheservice.client import Client
 from cacheservice.resp.protocol import encode
 from cacheservice.testing import LocalCluster
 
@@ -59,6 +60,11 @@ class RedisCluster(LocalCluster):
         streams = await asyncio.open_connection("127.0.0.1", self.servers[node_id].redis_port, **options)
         self.clients.append(RedisClient(*streams))
         return self.clients[-1]
+
+    async def versions(self) -> dict[str, int]:
+        """Returns the versions of the entries, which tell the order of their last writes."""
+        async with Client(self.addresses, timeout=60) as cache:
+            return {entry.key: entry.version async for entry in cache.scan()}
 
 
 @asynccontextmanager

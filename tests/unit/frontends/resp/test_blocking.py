@@ -13,6 +13,7 @@ from cacheservice.frontends.resp.clients import LARGE_BYTES
 from cacheservice.frontends.resp.connection import Connection
 from cacheservice.testing import LocalCluster
 from tests.unit.frontends.resp.clients import RedisClient, RedisCluster, redis_cluster, until_blocked
+from tests.unit.server.reports import key_on
 
 
 @pytest.fixture
@@ -28,9 +29,8 @@ async def blocked(cluster: RedisCluster, command: str, node_id: str = "n1", coun
     return client
 
 
-def keys_on(cluster: LocalCluster, *node_ids: str) -> list[str]:
-    primary_of = cluster.servers["n1"]._gateway.primary_of
-    return [next(f"k{n}" for n in range(1_000) if primary_of(f"k{n}") == each) for each in node_ids]
+async def keys_on(cluster: LocalCluster, *node_ids: str) -> list[str]:
+    return [await key_on(cluster.servers["n1"], each) for each in node_ids]
 
 
 async def test_the_nil_after_a_timeout_and_inside_multi(redis: RedisClient) -> None:
@@ -59,7 +59,7 @@ async def test_a_woken_command_runs_again_from_its_first_key(three: RedisCluster
     waiter = await blocked(three, "BLPOP {k}a {k}b 0")
     await redis.pipeline("MULTI", "RPUSH {k}b 2", "RPUSH {k}a 1", "EXEC")
     assert await waiter.receive() == [b"{k}a", b"1"]
-    a, b = keys_on(three, "n2", "n3")
+    a, b = await keys_on(three, "n2", "n3")
     waiter = await blocked(three, f"BLPOP {a} {b} 0")
     await redis(f"SET {a} text")
     await redis(f"RPUSH {b} 1")
@@ -84,7 +84,7 @@ async def test_a_waiter_wakes_only_when_its_key_gets_a_list(
 
 @pytest.mark.slow
 async def test_first_come_first_served_through_any_node_on_keys_of_any_primary(three: RedisCluster) -> None:
-    keys = keys_on(three, "n1", "n2", "n3")
+    keys = await keys_on(three, "n1", "n2", "n3")
     for key in keys:
         waiters = [
             await blocked(three, f"BRPOP {' '.join(keys)} 405", node_id, count)
@@ -193,7 +193,7 @@ async def test_waiters_are_bounded(cluster: RedisCluster, redis: RedisClient) ->
 
 @pytest.mark.slow
 async def test_a_node_that_stops_closes_its_waiters_and_spares_the_others(three: RedisCluster) -> None:
-    [key] = keys_on(three, "n2")
+    [key] = await keys_on(three, "n2")
     own, other = await blocked(three, f"BLPOP {key} 0", "n2"), await blocked(three, f"BLPOP {key} 0", "n3", 2)
     await three.remove("n2")
     assert await own.until_closed() == []

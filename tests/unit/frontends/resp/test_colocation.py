@@ -65,10 +65,11 @@ async def test_the_placement_colocates_every_database_that_does_not_differ() -> 
 
 async def test_a_pipeline_takes_effect_in_order_across_colocated_keys() -> None:
     async with redis_cluster(namespaces={"jobs": COLOCATED}) as cluster:
-        redis, shard = await cluster.connect(), cluster.servers["n1"]._node.shard
+        redis = await cluster.connect()
         commands = ["RPUSH jobs:a 1", "SET jobs:b 1", "RPUSH jobs:c 1", "INCR jobs:d", "RPUSH jobs:c 2"]
         await redis.pipeline(*commands, "SET jobs:e 1", "SET jobs:f 1", "INCR jobs:g")
-        assert "".join(sorted("abcdefg", key=lambda name: shard.version(f"jobs:{name}"))) == "abdcefg"
+        versions = await cluster.versions()
+        assert "".join(sorted("abcdefg", key=lambda name: versions[f"jobs:{name}"])) == "abdcefg"
 
 
 async def test_mset_writes_all_colocated_keys_or_none() -> None:

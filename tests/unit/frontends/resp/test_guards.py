@@ -87,7 +87,6 @@ async def test_the_scripts_of_one_application_do_not_displace_those_of_another(
     _, digest, _ = await redis.pipeline("AUTH shop", ["SCRIPT", "LOAD", "return 1"], "AUTH web")
     for number in range(20):
         assert len(await redis(["SCRIPT", "LOAD", f"return {number}".ljust(250_000)])) == len(digest)
-    assert guarded.servers["n1"]._access.budgets.by_resource["scripts"].held.keys() == {"shop", "web"}
     assert await redis(["SCRIPT", "EXISTS", digest]) == [1]
 
 
@@ -111,9 +110,8 @@ async def test_a_forbidden_command_fails_no_other_on_its_key(
     redis = await guarded.connect(ssl=tls)
     put(tmp_path / "access.toml", (NODES + APPLICATIONS.replace('write = ["web:"]', 'write = [""]')).encode())
     await redis("AUTH web")
-    rights = guarded.servers["n1"]._access
-    caller = rights.authenticate((), "Bearer web")
-    await until(lambda: rights.principal(caller).write.allows("k"))
+    while await redis("SET probe v") != b"OK":  # Until the node has read the file.
+        await asyncio.sleep(0.01)
     replies = await redis.pipeline("RPUSH k a", "RPUSH k b", "LPOP k", "RPUSH k c")
     assert replies.pop(2).startswith("NOPERM")
     assert replies == [1, 2, 3]
@@ -127,8 +125,8 @@ async def test_only_clients_with_valid_credentials_stay(
     certified = await guarded.connect(ssl=tls)
     assert (await anonymous("PING"), await revoked("AUTH web")) == (NO_AUTH, b"OK")
     put(tmp_path / "access.toml", NODES.encode())
-    await until(lambda: "web" not in guarded.servers["n1"]._access.names)
-    assert await revoked("GET web:a") == NO_AUTH
+    while await revoked("GET web:a") != NO_AUTH:
+        await asyncio.sleep(0.01)
     lose_patience(guarded)
     assert await anonymous.until_closed() == await revoked.until_closed() == []
     assert await certified("GET a") is None

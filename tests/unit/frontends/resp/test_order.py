@@ -10,7 +10,8 @@ from typing import Any
 
 import pytest
 
-from tests.unit.frontends.resp.clients import RedisClient, RedisCluster, redis_cluster
+from tests.unit.frontends.resp.clients import RedisClient, redis_cluster
+from tests.unit.server.reports import ring_at
 
 PADDING = "." * 30_000
 MEMBERS = [f"{number:01000}" for number in range(300)]
@@ -55,10 +56,6 @@ def steps_in(reply: Any) -> list[int]:
     return [] if isinstance(reply, str) and reply.startswith("WRONGTYPE") else [int(reply.rstrip(b"."))]
 
 
-def primary_of(cluster: RedisCluster) -> str:
-    return cluster.servers["n1"]._node.ownership.primary_of("a")
-
-
 @pytest.mark.slow
 async def test_pipelined_reads_do_not_go_back_in_time() -> None:
     def commands(step: int) -> list[str]:
@@ -71,7 +68,8 @@ async def test_pipelined_reads_do_not_go_back_in_time() -> None:
         ]
 
     async with redis_cluster(2, redis_placement="colocated", replication_factor=1) as cluster:
-        writer = await cluster.connect(primary_of(cluster))
+        [primary] = (await ring_at(cluster.servers["n1"])).owners("a", 1)
+        writer = await cluster.connect(primary)
         await writer(f"MSET large {PADDING} larger {PADDING * 3}")
         await writer("HSET h " + " ".join(f"{member} v" for member in MEMBERS))
         for server in cluster.servers.values():
@@ -101,7 +99,8 @@ async def test_a_protected_miss_does_not_become_newer_than_the_next_reply() -> N
 
 async def test_a_write_waits_for_the_slices_of_the_command_before_it() -> None:
     async with redis_cluster(redis_placement="colocated") as cluster:
-        redis, shard = await cluster.connect(), cluster.servers["n1"]._node.shard
+        redis = await cluster.connect()
         await redis(["SADD", "jobs", *MEMBERS])
         await redis.pipeline("SPOP jobs 15", "INCR done")
-        assert shard.version("jobs") < shard.version("done")
+        versions = await cluster.versions()
+        assert versions["jobs"] < versions["done"]

@@ -15,15 +15,15 @@ from cacheservice.resp.database import error_reply
 from cacheservice.resp.refusals import refusal_of
 from cacheservice.server.telemetry import refusals
 from cacheservice.status import Finding
-from cacheservice.v1.admin_pb2 import StatsResponse
 from tests.unit.frontends.resp.clients import Command, RedisClient, RedisCluster, redis_cluster
+from tests.unit.server.reports import stats_of
 from tests.unit.server.telemetry.fetching import fetch
 
 
-def refused(cluster: RedisCluster) -> Counter[str]:
+async def refused(cluster: RedisCluster) -> Counter[str]:
     total = Counter[str]()
     for server in cluster.servers.values():
-        for row in server._telemetry.redis.refusals.latest_first():
+        for row in (await stats_of(server)).redis_refusals:
             total[f"{row.command} {row.reason}"] += row.count
     return total
 
@@ -39,7 +39,7 @@ async def test_refusals_count_once_on_every_path_and_whichever_node_refuses() ->
         await redis(f"SADD a {'m' * 4_000}")
         redis.writer.write(b"*2\r\n$3\r\nGET\r\n$99999999\r\n")
         await redis.until_closed()
-        assert refused(cluster) == {
+        assert await refused(cluster) == {
             "set value_size": 20,
             "exec cross_slot": 1,
             "append value_size": 1,
@@ -59,7 +59,7 @@ async def test_a_refusal_counts_in_a_later_slice(cluster: RedisCluster, redis: R
     members = [f"{number:40}" for number in range(2_000)]
     await redis(["SADD", "a", *members])
     assert "at most" in await redis(["SADD", "a", *members, "m" * 4_000])
-    assert refused(cluster) == {"sadd key_size": 1}
+    assert await refused(cluster) == {"sadd key_size": 1}
 
 
 async def test_refusals_in_scripts_count_even_if_they_are_swallowed() -> None:
@@ -75,7 +75,11 @@ async def test_refusals_in_scripts_count_even_if_they_are_swallowed() -> None:
             "while true do end",
         ):
             await redis(["EVAL", script, "1", "a"])
-        assert refused(cluster) == {"xlen unknown_command": 1, "setrange value_size": 1, "eval limit": 1}
+        assert await refused(cluster) == {
+            "xlen unknown_command": 1,
+            "setrange value_size": 1,
+            "eval limit": 1,
+        }
 
 
 async def test_errors_of_redis_and_probes_do_not_count(cluster: RedisCluster, redis: RedisClient) -> None:
@@ -83,7 +87,7 @@ async def test_errors_of_redis_and_probes_do_not_count(cluster: RedisCluster, re
     commands = "LPOP a", "INCR a", "GET", "SET a b c", "EXEC", "SELECT 99", "HELLO 4", "CLIENT CACHING yes"
     probes = "CLUSTER SLOTS", "COMMAND DOCS", "CLIENT MAINT_NOTIFICATIONS ON", "DELEX a IFEQ b"
     assert all(isinstance(reply, str) for reply in await redis.pipeline(*commands, *probes))
-    assert not refused(cluster)
+    assert not await refused(cluster)
 
 
 @pytest.mark.parametrize("data", [b"*x", b"*1\r\n$x", b"*1\r\n$-1", b"*1\r\n$99999999x", b"*1\r\n$999999999"])
@@ -91,7 +95,7 @@ async def test_malformed_input_does_not_count(cluster: RedisCluster, redis: Redi
     redis.writer.write(data + b"\r\n")
     [error] = await redis.until_closed()
     assert error.endswith("bulk length")
-    assert not refused(cluster)
+    assert not await refused(cluster)
 
 
 async def test_redissons_probe_does_not_count() -> None:
@@ -99,16 +103,16 @@ async def test_redissons_probe_does_not_count() -> None:
     async with redis_cluster(redis_scripts=True) as cluster:
         redis, script = await cluster.connect(), "redis.call('get', KEYS[1]) redis.call('get', KEYS[2])"
         assert (await redis(["EVAL", script, "2", "test1", "test2"])).startswith("CROSSSLOT")
-        assert not refused(cluster)
+        assert not await refused(cluster)
         await redis(["EVAL", script, "2", "test1", "other"])
-        assert refused(cluster) == {"eval cross_slot": 1}
+        assert await refused(cluster) == {"eval cross_slot": 1}
 
 
 async def test_a_subscription_to_keyspace_events_counts(cluster: RedisCluster, redis: RedisClient) -> None:
     channels = "SUBSCRIBE __keyevent@0__:expired", "PSUBSCRIBE __key*__:*", "SUBSCRIBE __keys", "PSUBSCRIBE *"
     confirmations = await redis.pipeline(*channels, "PING")
     assert [each[-1] for each in confirmations[:-1]] == [1, 2, 3, 4]
-    assert refused(cluster) == {"subscribe keyspace_events": 1, "psubscribe keyspace_events": 1}
+    assert await refused(cluster) == {"subscribe keyspace_events": 1, "psubscribe keyspace_events": 1}
 
 
 async def test_the_status_warns_once_of_recent_refusals(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -134,7 +138,7 @@ async def test_the_status_shows_specific_remedies_first() -> None:
         await second.pipeline("SINTER a b", "SELECT 3", "SINTER a b", "SUNION a b", "SDIFF a b")
         await second.pipeline("MULTI", "INCR a", "SELECT 1", "INCR a", "EXEC")
         await second("CONFIG SET notify-keyspace-events Egx")
-        assert refused(cluster)["config|set keyspace_events"] == 1
+        assert (await refused(cluster))["config|set keyspace_events"] == 1
         status = await status_of_targets(cluster.addresses)
     *lines, more = _screen(status)
     assert [line.removeprefix("  to do: ") for line in lines if "to do" in line][-4:] == [
@@ -156,7 +160,7 @@ async def test_the_operator_learns_the_remedy_but_no_keys(
         across: Command = ["SINTER", "it's secret", "secret\"'s secret"]
         await redis.pipeline(across, across, "SECRET secret")
         metrics, report = [(await fetch(server.http_port, path)).text for path in ("/metrics", "/cluster")]
-        _print_refusals([StatsResponse(redis_refusals=server._telemetry.redis.refusals.latest_first())])
+        _print_refusals([await stats_of(server)])
     assert 'refused_total{cacheservice_operation="sinter",cacheservice_reason="cross_slot"} 2' in metrics
     assert caplog.text.count("or give the keys one hash tag") == 1
     for text in (caplog.text, report, capsys.readouterr().out):

@@ -17,6 +17,7 @@ from cacheservice.resp.splitting import MAX_PARTS, Split
 from cacheservice.resp.table import COMMANDS, MAX_ARGUMENTS
 from cacheservice.resp.transaction import build
 from tests.unit.frontends.resp.clients import RedisClient, RedisCluster, redis_cluster
+from tests.unit.server.reports import key_on
 
 
 async def test_a_transaction_beyond_its_time_writes_nothing(
@@ -80,8 +81,7 @@ async def test_restore_refuses_an_expiry_beyond_int64(redis: RedisClient) -> Non
 async def test_clients_take_turns_with_large_values_of_another_node() -> None:
     async with redis_cluster(2, max_message_bytes="256KiB", max_value_bytes="100KiB") as cluster:
         clients, value = [await cluster.connect() for _ in range(6)], bytes(100_000)
-        gateway = cluster.servers["n1"]._redis.port.gateway
-        key = next(key for key in map(str, range(100)) if gateway.primary_of(key) == "n2")
+        key = await key_on(cluster.servers["n1"], "n2")
         await clients[0](["SET", key, value])
         assert "request fewer keys" in await clients[0](["MGET", *[key] * 9])
         replies = await asyncio.gather(*[each.pipeline(*[f"GET {key}"] * 3) for each in clients])

@@ -6,10 +6,11 @@ import pytest
 
 from cacheservice.store import is_provisional, load_ms_of
 from tests.unit.frontends.resp.clients import RedisCluster, redis_cluster
+from tests.unit.server.reports import stats_of, usage_of
 
 
 async def until_waiting(cluster: RedisCluster, count: int) -> None:
-    while sum(server._node.lease_waits.waiting for server in cluster.servers.values()) != count:
+    while sum([(await stats_of(server)).waiting for server in cluster.servers.values()]) != count:
         await asyncio.sleep(0.001)
 
 
@@ -58,11 +59,13 @@ async def test_the_others_get_the_stale_value(condition: str) -> None:
 
 async def test_a_key_that_nobody_writes_is_awaited_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("cacheservice.frontends.resp.stampede.PAUSE_SECONDS", 600)
-    async with redis_cluster(redis_load_wait_seconds=0.01, lease_seconds=600) as cluster:
+    async with redis_cluster(
+        redis_load_wait_seconds=0.01, lease_seconds=600, http_listen="127.0.0.1:0"
+    ) as cluster:
         assert [await (await cluster.connect())("GET k") for _ in range(4)] == [None] * 4
         assert cluster.servers["n1"]._node.lease_waits._polls_started <= 1
         await cluster.clients[0].pipeline("SET k late", "GET k")
-        assert not cluster.servers["n1"]._access.budgets.by_resource["redis loads"].total
+        assert not await usage_of(cluster.servers["n1"], "redis loads")
 
 
 async def test_no_command_extends_an_entry_beyond_its_settle_window() -> None:

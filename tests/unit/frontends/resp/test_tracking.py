@@ -10,6 +10,7 @@ from cacheservice.frontends.resp import tracking
 from cacheservice.server.tracking import feed as change_feed
 from cacheservice.v1.cache_pb2 import WatchRequest, WatchResponse
 from tests.unit.frontends.resp.clients import RedisClient, RedisCluster, redis_cluster
+from tests.unit.server.reports import usage_of
 
 FLUSH = [b"invalidate", None]
 
@@ -141,12 +142,13 @@ async def test_expiry_invalidates(cluster: RedisCluster, redis: RedisClient, exp
 
 async def test_keys_that_cannot_be_tracked_are_invalidated(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tracking, "MAX_TRACKED_BYTES", 2 * tracking.TRACKED_BYTES)
-    async with redis_cluster() as cluster:
+    async with redis_cluster(http_listen="127.0.0.1:0") as cluster:
         reader = await tracked(cluster)
         assert await reader.pipeline("GET a", "GET b") == [None, None]
         assert await reader.receive() == invalidation("a")
+        assert await usage_of(cluster.servers["n1"], "tracked keys") > 0
         assert await reader("RESET") == b"RESET"
-        assert cluster.servers["n1"]._access.budgets.by_resource["tracked keys"].total == 0
+        assert await usage_of(cluster.servers["n1"], "tracked keys") == 0
 
 
 @pytest.mark.parametrize(
