@@ -286,7 +286,7 @@ class Restorer:
         if self.snapshot is not None:
             # Versions are fencing tokens. A snapshot lacks expired entries, and the clock may be behind.
             node.shard.version_above(self.snapshot.footer.version)
-        node.shard.report_evictions(self._evicted.add)
+        node.shard.disk.on_evict = self._evicted.add
         recovery = self._recovery = Recovery(node, self._clock, members)
         await recovery.poll()
         while self._found is not None:

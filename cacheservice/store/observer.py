@@ -11,3 +11,10 @@ class StoreObserver:
 
     def evicted(self, key: str, packed: bytes | None) -> None:
         """Gets an entry that was removed to make room; None if one was not even stored for lack of it."""
+
+    def evicted_expired(self, key: str, packed: bytes) -> None:
+        """Gets an entry that was removed to make room, but had expired anyway."""
+        self.expired(key, packed)
+
+    def removed(self, key: str) -> None:
+        """Gets the key of an entry that `Store.drop` has removed, for a reason that only its caller knows."""

@@ -5,6 +5,8 @@ from __future__ import annotations
 from enum import IntEnum
 
 from cacheservice.node.operations import DeleteCause, Lease, Verification
+from cacheservice.node.shard.changes import ChangeFeed
+from cacheservice.node.shard.disk.disk import Disk
 from cacheservice.node.shard.tombstones import RangeTombstone
 from cacheservice.store import StoreObserver
 
@@ -42,6 +44,37 @@ class ShardObserver(StoreObserver):
 
     def forget(self, name: str) -> None:
         """Is called when a namespace is no longer counted separately, because others are busier."""
+
+
+class RemovalReporter(StoreObserver):
+    """Passes the removals of one partition of the store on to the shard's observer, feed and journal."""
+
+    def __init__(self, observer: ShardObserver, changes: ChangeFeed, disk: Disk | None) -> None:
+        """`disk` is None unless the partition has keys with `journal = "write"`."""
+        self._observer = observer
+        self._changes = changes
+        self._disk = disk
+
+    def expired(self, key: str, packed: bytes) -> None:
+        self._observer.expired(key, packed)
+
+    def evicted(self, key: str, packed: bytes | None) -> None:
+        self._observer.evicted(key, packed)
+        self._made_room(key, packed is not None)
+
+    def evicted_expired(self, key: str, packed: bytes) -> None:
+        self._observer.expired(key, packed)
+        self._made_room(key, True)
+
+    def _made_room(self, key: str, had_entry: bool) -> None:
+        if self._disk is not None and self._disk.on_evict is not None:
+            self._disk.on_evict(key)
+        if had_entry and self._changes.on_removal:
+            self.removed(key)
+
+    def removed(self, key: str) -> None:
+        for notify in self._changes.on_removal:
+            notify(key)
 
 
 class HitVerifier:
