@@ -164,6 +164,13 @@ class Acceptor(ABC):
             listening.close()
         self._listening.clear()
 
+    async def stop_accepting(self) -> None:
+        """Stops listening and abandons the TLS handshakes. Once it returns, no further connection appears."""
+        self.unbind()
+        for handshake in self._handshakes:
+            self._abandon(handshake)
+        await asyncio.gather(*self._handshakes, return_exceptions=True)
+
     @abstractmethod
     def _protocol(self) -> asyncio.BaseProtocol:
         """Returns the protocol for a new connection."""

@@ -4,10 +4,30 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, closing, suppress
+from math import inf
 from typing import Self
 
+from cacheservice.rpc.acceptor import Acceptor
+
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+
+
+class _Listener(Acceptor):
+    """Replaces `asyncio.start_server`, which leaks a connection that arrives just before it is closed."""
+
+    def __init__(
+        self, serve: Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
+    ) -> None:
+        super().__init__(None)
+        self._serve = serve
+
+    def _protocol(self) -> asyncio.BaseProtocol:
+        return asyncio.StreamReaderProtocol(asyncio.StreamReader(), self._serve)
+
+    def _max_handshakes(self) -> float:
+        return inf
 
 
 class Relay:
@@ -42,10 +62,11 @@ class Relay:
     @classmethod
     async def start(cls, to: int, stack: AsyncExitStack) -> Self:
         relay = cls(to)
-        listening = await asyncio.start_server(relay._serve, "127.0.0.1", 0)
-        stack.callback(listening.close)
+        listener = _Listener(relay._serve)
+        relay.port = listener.bind("127.0.0.1", 0)
+        listener.start()
+        stack.push_async_callback(listener.stop_accepting)
         stack.callback(relay.release)
-        relay.port = listening.sockets[0].getsockname()[1]
         return relay
 
     def release(self) -> None:

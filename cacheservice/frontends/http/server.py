@@ -52,8 +52,7 @@ class HttpServer(Acceptor):
 
     async def close(self) -> None:
         """Stops listening, and ends all connections."""
-        self.unbind()
-        await asyncio.gather(*self._handshakes, return_exceptions=True)
+        await self.stop_accepting()
         ending = [self._end_oldest() for _ in range(len(self._open))]
         if ending:
             await asyncio.wait(ending, timeout=CLOSE_SECONDS)

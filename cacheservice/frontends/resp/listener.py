@@ -66,10 +66,7 @@ class RedisListener(Acceptor):
 
     async def stop(self, grace: float) -> None:
         """Answers the commands that have arrived, for up to `grace` seconds, and closes all connections."""
-        self.unbind()
-        for handshake in self._handshakes:
-            self._abandon(handshake)
-        await asyncio.gather(*self._handshakes, return_exceptions=True)
+        await self.stop_accepting()
         for connection in self._open:
             connection.finish()
         if closed := list(self._open.values()):

@@ -245,12 +245,6 @@ class Http2Protocol(asyncio.Protocol):
         return retransmits >= 2
 
     @property
-    def peer_host(self) -> str:
-        """Address of the peer; empty if it has none, as on a Unix socket."""
-        peer = None if self._transport is None else self._transport.get_extra_info("peername")
-        return str(peer[0]) if isinstance(peer, tuple) else ""
-
-    @property
     def accepts_calls(self) -> bool:
         """Whether a client should use this connection for its next call."""
         is_trusted = self._has_received or not self._is_suspect or self.patience > 0
