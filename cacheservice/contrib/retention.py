@@ -7,18 +7,12 @@ never made up for by a deletion.
 from __future__ import annotations
 
 from contextlib import suppress
-from math import inf
-from typing import Final
 
 from cacheservice.client.cluster.placement import is_among
 from cacheservice.client.commands import Commands
 from cacheservice.client.sync.client import SyncClientHost
 from cacheservice.errors import CacheServiceError
-from cacheservice.rpc.channel import real_time
 from cacheservice.v1.cluster_pb2 import KeySet
-
-ASK_SECONDS: Final = 10.0
-"""Minimum interval at which `refresh` asks a node."""
 
 
 async def retained_keys(cache: Commands[bytes]) -> KeySet:
@@ -27,26 +21,25 @@ async def retained_keys(cache: Commands[bytes]) -> KeySet:
 
 
 class Retention:
-    """Uses the client's topology. If the client has none, as with proxy routing, it asks by itself."""
+    """Uses the client's topology, and until it has one, the last response to `ask`."""
 
     def __init__(self, host: SyncClientHost[bytes]) -> None:
         self._host = host
         self._known_topology = host.loads.backend.host.known_topology
-        self._keys = KeySet()
-        self._refreshed_at = -inf
+        self._keys: KeySet | None = None
+        host.follow_topology()
 
     def covers(self, key: str) -> bool:
         """Whether the key is known to be retained. None is until a node has responded."""
         topology = self._known_topology()
-        return is_among(key, topology.retained_keys if topology.cluster_id else self._keys)
+        keys = topology.retained_keys if topology.cluster_id else self._keys
+        return keys is not None and is_among(key, keys)
 
-    def refresh(self) -> None:
-        """Asks a node if that is due. Call it after one has responded."""
-        if (now := real_time()) >= self._refreshed_at + ASK_SECONDS:
-            self._refreshed_at = now
-            if not self._known_topology().cluster_id:
-                with suppress(CacheServiceError):
-                    self.ask()
+    def ask_if_unknown(self) -> None:
+        """Call it when a node has refused a write, which may have been the client's first call."""
+        if self._keys is None and not self._known_topology().cluster_id:
+            with suppress(CacheServiceError):
+                self.ask()
 
     def ask(self) -> KeySet:
         """Returns the keys that are retained now. Raises the errors of the cache."""

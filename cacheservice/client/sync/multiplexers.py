@@ -38,7 +38,7 @@ class Multiplexers:
         self._telemetry = telemetry
         self._zone = zone
         self.needs_topology = zone is not None
-        """Also set by a client that loads, for the namespaces' policies. It costs a connection."""
+        """Also set by loads and adapters, for the namespaces' policies. It costs a connection."""
         self._multiplexers: dict[bool, Multiplexer] = {}
         self._process: int = os.getpid()
         self._main_thread: int = threading.main_thread().ident or 0
