@@ -1,8 +1,15 @@
-"""Keeps one version of each large collection that is being read in pieces, while writes go on.
+"""Keeps one version of a large collection in memory while an export reads it page by page.
 
-A pin is a reference to the immutable entry. It costs memory only where the collection has changed since, but
-that may be all of it. So the caller's account is charged the whole size at once, and the store is charged for
-the changed part as it grows. A partition that evicts bears that cost, if one is large enough.
+Writes go on between the pages, which must nevertheless show one state. A pin is a reference to the immutable
+entry. It shares its tree with the current version, and so needs memory only for the parts that have changed
+since: almost none after one push to a list, but the list's whole size after its deletion.
+
+That memory is limited in two ways. The caller's account is charged the whole size at once, which limits what
+it can pin. The memory that is really used is measured periodically and reserved in the store, if possible in
+a partition that can evict entries to make room.
+
+The caller calls `put` for each page, and `drop` after the last. It must expect `get` to return None, because
+an idle pin expires.
 """
 
 from __future__ import annotations
@@ -26,45 +33,45 @@ PINNED_SHARE: Final = 4
 An account's first pin is always granted.
 """
 IDLE_MS: Final = 5_000
-"""Time without a request after which a pin gives way to another one of its account."""
+"""Time without a request after which a pin may be dropped to make room for another of its account."""
 EXPIRY_MS: Final = 30_000
 """Time without a request after which a pin is dropped."""
-REVIEW_SECONDS: Final = 0.05
-EVICTED_PER_REVIEW: Final = 4 << 20
+UPDATE_SECONDS: Final = 0.05
+MAX_EVICTED_BYTES: Final = 4 << 20
 """Maximum number of bytes that are evicted for a pin at once."""
 
 
 class _Pin:
-    def __init__(self, entry: bytes, large: Large, payer: Store, account: str) -> None:
+    def __init__(self, entry: bytes, large: Large, partition: Store, account: str) -> None:
         self.entry = entry
         self.large = large
-        self.payer = payer
+        self.partition = partition
         self.account = account
         self.used_at = 0
-        self.cost = 0
+        self.unshared_bytes = 0
         """The memory that only the pin holds, when it was last measured."""
-        self.paid = 0
-        """The bytes that are set aside for it."""
+        self.reserved_bytes = 0
+        """The memory that is reserved for it in the partition."""
         self._compared: Large | None = large
-        self._steps: Iterator[None] = iter(())
+        self._comparison: Iterator[None] = iter(())
 
     def measure(self, current: Large | None) -> None:
-        """Does one step of bringing `cost` up to date with the key's present contents."""
+        """Does one step of bringing `unshared_bytes` up to date with the key's present contents."""
         if current is None:
-            self.cost, self._compared, self._steps = self.large.memory, None, iter(())
-        elif next(self._steps, True) and current is not self._compared:
-            self._compared, self._steps = current, self._compare(current)
-            next(self._steps, None)
+            self.unshared_bytes, self._compared, self._comparison = self.large.memory, None, iter(())
+        elif next(self._comparison, True) and current is not self._compared:
+            self._compared, self._comparison = current, self._compare(current)
+            next(self._comparison, None)
 
     def _compare(self, current: Large) -> Iterator[None]:
-        cost = steps = 0
+        unshared_bytes = steps = 0
         for old, new in ((self.large.rows, current.rows), (self.large.order, current.order)):
             for memory in unshared_memory(old, new):
-                cost += memory
+                unshared_bytes += memory
                 steps += 1
                 if steps > 2:  # Each tree takes at least one.
                     yield
-        self.cost = cost
+        self.unshared_bytes = unshared_bytes
 
 
 class Pins:
@@ -74,7 +81,7 @@ class Pins:
         self._shard = shard
         self._budget = shard.budgets.add("pinned collections", shard.store.max_bytes // PINNED_SHARE)
         self._pins: dict[tuple[str, bytes, str], _Pin] = {}
-        self._is_reviewing = False
+        self._is_scheduled = False
 
     def get(self, account: str, export_id: bytes, key: str) -> bytes | None:
         pin = self._pins.get((account, export_id, key))
@@ -88,20 +95,22 @@ class Pins:
             large = large_in(entry)
             assert large is not None
             self._make_room(account, large.memory)
-            pin = self._pins[account, export_id, key] = _Pin(entry, large, self._payer(key, large), account)
+            pin = self._pins[account, export_id, key] = _Pin(
+                entry, large, self._partition_for(key, large), account
+            )
             self._budget.charge(account, large.memory)
         pin.used_at = self._shard.clock.now_ms()
-        self._review_later()
+        self._schedule_update()
 
     def drop(self, account: str, export_id: bytes, key: str) -> None:
         pin = self._pins.pop((account, export_id, key), None)
         if pin is not None:
             self._budget.charge(account, -pin.large.memory)
-            pin.cost = 0
-            self._pay(pin)
+            pin.unshared_bytes = 0
+            self._reserve(pin)
 
     def _make_room(self, account: str, size: int) -> None:
-        """Drops the account's idle pins until another one may join those left."""
+        """Drops the account's idle pins until one of `size` bytes fits, or raises Overloaded."""
         own = sorted([(pin.used_at, name) for name, pin in self._pins.items() if name[0] == account])
         quota = self._shard.quota_usage.limit_of(account)
         for number, (used_at, name) in enumerate(own):
@@ -116,22 +125,22 @@ class Pins:
                 raise Overloaded("other large collections are being exported", retry_after_ms="500")
             self.drop(account, name[1], name[2])
 
-    def _payer(self, key: str, large: Large) -> Store:
+    def _partition_for(self, key: str, large: Large) -> Store:
         """Returns the key's partition, unless that never evicts and another one can evict enough."""
-        payer, most = self._shard.part(key), large.memory
-        for part in [] if payer.evicts else list(self._shard.store.parts.values()):
-            if part.evicts and part.limit > most:
-                payer, most = part, part.limit
-        return payer
+        partition, largest = self._shard.part(key), large.memory
+        for part in [] if partition.evicts else list(self._shard.store.parts.values()):
+            if part.evicts and part.limit > largest:
+                partition, largest = part, part.limit
+        return partition
 
-    def _review_later(self) -> None:
-        if self._pins and not self._is_reviewing:
-            self._is_reviewing = True
-            asyncio.get_running_loop().call_later(REVIEW_SECONDS, self.review)
+    def _schedule_update(self) -> None:
+        if self._pins and not self._is_scheduled:
+            self._is_scheduled = True
+            asyncio.get_running_loop().call_later(UPDATE_SECONDS, self.update)
 
-    def review(self) -> None:
-        """Drops the pins that have expired, and charges the store what the others cost now."""
-        self._is_reviewing = False
+    def update(self) -> None:
+        """Drops the pins that have expired, and adjusts the memory that is reserved for the others."""
+        self._is_scheduled = False
         now = self._shard.clock.now_ms()
         for (account, export_id, key), pin in list(self._pins.items()):
             if now - pin.used_at >= EXPIRY_MS:
@@ -139,19 +148,19 @@ class Pins:
                 continue
             packed = self._shard.store.peek(key, now)
             pin.measure(None if packed is None else large_in(packed))
-            self._pay(pin)
-        self._review_later()
+            self._reserve(pin)
+        self._schedule_update()
 
-    def _pay(self, pin: _Pin) -> None:
-        """Sets aside store memory for a pin's `cost`, as far as the store's limit allows."""
-        payer, due = pin.payer, pin.cost - pin.paid
-        if not due:
+    def _reserve(self, pin: _Pin) -> None:
+        """Reserves or frees memory to match the pin's `unshared_bytes`, within the partition's limit."""
+        partition, missing = pin.partition, pin.unshared_bytes - pin.reserved_bytes
+        if not missing:
             return
-        if due > 0:
-            free = payer.limit - payer.bytes
-            may_evict = payer.evicts and free >= 0 and len(payer) > 0
-            evictable = min(EVICTED_PER_REVIEW, payer.max_bytes // 16) if may_evict else 0
-            due = min(due, max(0, free) + evictable)
-        if payer.set_aside(due):
-            pin.paid += due
-            self._shard.quota_usage.charge(pin.account, due)
+        if missing > 0:
+            free = partition.limit - partition.bytes
+            may_evict = partition.evicts and free >= 0 and len(partition) > 0
+            evictable = min(MAX_EVICTED_BYTES, partition.max_bytes // 16) if may_evict else 0
+            missing = min(missing, max(0, free) + evictable)
+        if partition.set_aside(missing):
+            pin.reserved_bytes += missing
+            self._shard.quota_usage.charge(pin.account, missing)

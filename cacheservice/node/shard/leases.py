@@ -1,8 +1,18 @@
 """Leases decide who loads a missing or stale value from its origin, and what the waiting callers get.
 
-Nishtala et al., "Scaling Memcache at Facebook" (NSDI 2013), with the early refresh of Vattani, Chierichetti
-and Lowenstein, "Optimal Probabilistic Cache Stampede Prevention" (VLDB 2015). Only a key's primary knows its
-leases. docs/design/loading.md gives the reasons for the rules:
+They solve two problems. When a popular key is missing, all its readers would query the database at once. And
+a slow reader could store a value that a writer has invalidated meanwhile, which would then stay in the cache.
+
+For example, A and B miss a key. A gets the lease and reads the row, while B waits. C updates the row and
+deletes the key, which voids the lease. A's old value is therefore not stored, and the key is loaded again.
+
+The caller gets a lease from `take`, and must check `is_held_with` before it stores a loaded value. It must
+report each write and deletion of a leased key to `written` or `deleted`, even if the key had no entry. Only
+a key's primary knows its leases, so each new term must call `keep_only`. `maintain` must run regularly.
+
+See Nishtala et al., "Scaling Memcache at Facebook" (NSDI 2013), and for the early refresh Vattani,
+Chierichetti and Lowenstein, "Optimal Probabilistic Cache Stampede Prevention" (VLDB 2015).
+docs/design/loading.md gives the reasons for these rules:
 
 1. A load decides for the callers that were waiting when it began. Loads are numbered, and a caller's ticket
    is the number of the key's latest load when it came. So these are the callers with a lower ticket.

@@ -130,7 +130,7 @@ async def test_a_pin_costs_the_cache_what_has_changed(key: str) -> None:
 
     def cost() -> int:
         for _ in range(10):
-            site.pins.review()
+            site.pins.update()
             site.cache.maintain(0)
         return site.shard.quota_usage.set_aside.get("blog", 0)
 
@@ -151,7 +151,7 @@ async def test_without_a_cache_that_could_pay_a_pin_takes_the_room_of_its_own_na
     site, large = Site(cache_bytes=10_000), list_of(300)
     site.pins.put("", b"id", "jobs:list", site.put("jobs:list", large))
     site.jobs.delete("jobs:list")
-    site.pins.review()
+    site.pins.update()
     assert (site.jobs.bytes, site.cache.bytes) == (large.memory, 0)
 
 
