@@ -1,4 +1,11 @@
-"""Writes large collections to files in parts and deltas, and puts them together again in a restore."""
+"""Splits large collections into parts for snapshots and journals, and reassembles them in a restore.
+
+A large collection does not fit into one row of a file. Its elements are written first, in parts. Its entry
+follows, with only a summary: the revision that it is based on, and the changes since then. For example, a
+snapshot has a list in three parts and an entry, and the journal has another entry with one pushed element.
+
+The caller must pass the rows in the order of the files: parts to `add_parts`, and entries to `complete`.
+"""
 
 from __future__ import annotations
 
@@ -15,32 +22,33 @@ from cacheservice.store.entry import dead_at
 
 PART_BYTES = 256 * 1024
 MAX_STAGED: Final = 4
-"""Number of unfinished copies that are kept for a key. The others were given up."""
+"""Maximum number of partly read copies of one collection. Older ones count as aborted."""
 
 
 def part_rows(key: str, large: Large) -> Iterator[SnapshotRow]:
-    """Yields the rows of a PARTS block each, which must precede the collection's entry."""
+    """Yields one row for each part. Write each as a PARTS block, before the collection's entry."""
     for part in parts_of(large, PART_BYTES):
         yield key, encode_deltas(part)
 
 
 class Assembly:
-    """The latest contents of each large collection in the files so far.
+    """The latest contents of each large collection in the rows that have been read.
 
-    The store cannot serve for that: a collection may have expired since, before a later write extended it.
+    They are kept outside the store, which would drop an expired collection although a later row of the
+    journal may extend its time to live.
     """
 
     def __init__(self, is_journaled: Callable[[str], bool]) -> None:
-        self.broken: set[str] = set()
-        """The keys whose latest entry lacks its base."""
+        self.incomplete_keys: set[str] = set()
+        """The keys whose latest entry is based on a revision that the files do not contain."""
         self._is_journaled = is_journaled
         self._staged: dict[str, dict[int, Large]] = {}
-        """By key and revision, what the parts have built; the latest last."""
+        """The collections whose parts have been read, but not their entry; by key and revision."""
         self._latest: dict[str, bytes] = {}
         """The entries of journaled keys, with their contents."""
 
-    def of_parts(self) -> Assembly:
-        """Returns an assembly for the rest of a snapshot, which no deltas will follow."""
+    def for_background_restore(self) -> Assembly:
+        """Returns an assembly for the keys without a journal, which are restored while the node serves."""
         rest = Assembly(lambda _: False)
         rest._staged = {key: staged for key, staged in self._staged.items() if not self._is_journaled(key)}
         return rest
@@ -49,7 +57,7 @@ class Assembly:
         for key, part in rows:
             deltas, by_revision = decode_deltas(part), self._staged.setdefault(key, {})
             staged = by_revision.pop(deltas[0].base, None) if deltas[0].base else Large(0)
-            if staged is not None and deltas[0].revision:  # Revision 0 means that it was given up.
+            if staged is not None and deltas[0].revision:  # Revision 0 marks an aborted copy.
                 staged = follow(staged, deltas).committed()
                 by_revision[staged.revision] = staged
             if len(by_revision) > MAX_STAGED:
@@ -57,12 +65,12 @@ class Assembly:
             if not by_revision:
                 del self._staged[key]
 
-    def forget(self, key: str) -> None:
+    def discard(self, key: str) -> None:
         self._latest.pop(key, None)
-        self.broken.discard(key)
+        self.incomplete_keys.discard(key)
 
     def complete(self, changes: list[Change], unresolved: list[Change]) -> list[Change]:
-        """Gives large collections their contents. Moves those whose base is missing to `unresolved`."""
+        """Returns the changes with their elements. Those without a base revision go to `unresolved`."""
         completed: list[Change] = []
         for change in changes:
             key, packed = change.key, change.packed
@@ -72,10 +80,10 @@ class Assembly:
                 (unresolved if whole is None else completed).append(whole or change)
                 continue
             completed.append(change)
-            if self.broken or self._latest:
+            if self.incomplete_keys or self._latest:
                 latest = self._latest.get(key)
                 if latest is None or version_of(latest) <= change.version:
-                    self.forget(key)
+                    self.discard(key)
         return completed
 
     def _with_contents(self, change: Change, summary: Summary) -> Change | None:
@@ -89,10 +97,10 @@ class Assembly:
                     self._staged.pop(key, None)
                 if self._is_journaled(key):
                     self._latest[key] = large.committed().attached_to(entry)
-                self.broken.discard(key)
+                self.incomplete_keys.discard(key)
                 return change.with_entry(entry)
         return None
 
-    def forget_dead(self, before: int) -> None:
-        """Forgets the collections that expired before a time that the journal has reached."""
+    def discard_expired(self, before: int) -> None:
+        """Frees the collections that expired before this time. The replay must have passed that time."""
         self._latest = {key: entry for key, entry in self._latest.items() if dead_at(entry) >= before}

@@ -10,10 +10,9 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
-from typing import TypeVar
 
 from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.ownership import Ownership
@@ -21,14 +20,13 @@ from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Change
 from cacheservice.node.rebalancing.plan import MAX_BATCH_KEYS, ByNode, add_entries, add_removals, drop_unowned
 from cacheservice.node.rebalancing.refusals import Refusals
-from cacheservice.node.rebalancing.steps import Steps, chunks, keys_in
 from cacheservice.node.rebalancing.transfer import TIMEOUT_MS, Transfer, prefetched
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tasks import resolve
+from cacheservice.util.steps import Steps, chunks, keys_in
 
 _log = logging.getLogger(__name__)
-T = TypeVar("T")
 
 KEYS_PER_ROUND = 8_192
 """Maximum number of entries in a round of the handoff, after which it records its progress."""
@@ -206,14 +204,13 @@ class Handoff:
         if term != self._ownership.term:
             raise _Interrupted
 
-    def _steps(self, items: Iterable[T]) -> Steps[T]:
-        return Steps(self._shard.scheduler, "handoff", items)
-
     async def _purge(self, term: int, *, verifies: bool) -> None:
         """Drops the entries of keys that this node does not hold; with `verifies`, outdated entries too."""
-        async for position, found in self._steps(self._shard.store.walk(self._position)):
+        async for position, found in Steps(
+            self._shard.scheduler, "handoff", self._shard.store.walk(self._position)
+        ):
             unverified: ByNode = {}
-            async for keys in self._steps(keys_in(found)):
+            async for keys in Steps(self._shard.scheduler, "handoff", keys_in(found)):
                 self._check(term)
                 self.dropped_unowned += drop_unowned(self._shard, self._ownership, keys, unverified)
             for primary, changes in unverified.items() if verifies else ():
@@ -225,7 +222,7 @@ class Handoff:
 
     async def _discard(self, differing: Sequence[Change], term: int) -> None:
         """Discards the entries, except those that a write has replaced since they were compared."""
-        async for changes in self._steps(chunks(differing)):
+        async for changes in Steps(self._shard.scheduler, "handoff", chunks(differing)):
             self._check(term)
             for change in changes:
                 if self._shard.version(change.key) == change.version:
@@ -245,7 +242,7 @@ class Handoff:
         """Sends completion records to the new owners, also for keys that have no entry."""
         for keys in chunks(list(self._shard.completions.histories), MAX_BATCH_KEYS):
             by_node: dict[str, list[str]] = {}
-            async for part in self._steps(chunks(keys)):
+            async for part in Steps(self._shard.scheduler, "handoff", chunks(keys)):
                 self._check(term)
                 for key in part:
                     holders = self._ownership.holders(key)
@@ -266,10 +263,10 @@ class Handoff:
         by_node: ByNode = {}
         segments = store.walk(position, pass_.begin, pass_.end)
         if pass_ is _LAST_PASS and len(self._ownership.configuration.placements) > 1:
-            async for keys in self._steps(chunks(shard.tombstones.keys())):
+            async for keys in Steps(self._shard.scheduler, "handoff", chunks(shard.tombstones.keys())):
                 add_removals(shard, self._ownership, keys, by_node)
-        async for position, found in self._steps(segments):
-            async for keys in self._steps(keys_in(found)):
+        async for position, found in Steps(self._shard.scheduler, "handoff", segments):
+            async for keys in Steps(self._shard.scheduler, "handoff", keys_in(found)):
                 add_entries(shard, self._ownership, keys, by_node)
             if sum(map(len, by_node.values())) >= round_size:
                 yield by_node, position

@@ -16,10 +16,6 @@ ByNode = dict[str, list[Change]]
 """Entries and tombstones by the node that may lack them."""
 
 
-KEYS_PER_STEP: Final = 128
-"""Number of keys that are looked at, stored or dropped in one step of the scheduler."""
-
-
 def add_entries(shard: Shard, ownership: Ownership, keys: Sequence[str], by_node: ByNode) -> None:
     """Adds each of the keys' entries that this node must send to the lists of the owners that may lack it."""
     receivers: dict[str, list[str]] = {}

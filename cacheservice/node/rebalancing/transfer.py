@@ -18,10 +18,10 @@ from cacheservice.node.operations import NO_BASE, Change, contents_in
 from cacheservice.node.rebalancing.large_copies import LargeCopies
 from cacheservice.node.rebalancing.pacer import Pacer
 from cacheservice.node.rebalancing.plan import batches, refused_keys
-from cacheservice.node.rebalancing.steps import Steps, chunks
 from cacheservice.node.shard import merging
 from cacheservice.node.shard.disk.disk import NOT_DURABLE
 from cacheservice.node.shard.shard import Shard
+from cacheservice.util.steps import Steps, chunks
 
 KEYS_PER_COMPARISON = 1_000
 BATCHES_IN_FLIGHT = 2

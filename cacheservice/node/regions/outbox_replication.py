@@ -16,7 +16,6 @@ from cacheservice.node.operations import Change
 from cacheservice.node.outbox_records import GAP, REMOVAL, TAG, VALUE, OutboxRecord
 from cacheservice.node.primary import Primary
 from cacheservice.node.rebalancing.plan import batches
-from cacheservice.node.rebalancing.steps import Steps
 from cacheservice.node.regions.calls import MEMBER_TIMEOUT_MS, RETRY_SECONDS, Members
 from cacheservice.node.regions.messages import BATCH_RECORDS, TIMEOUT_MS, Action, Request
 from cacheservice.node.regions.modes import RegionMode, mode_of, modes_in
@@ -27,6 +26,7 @@ from cacheservice.node.shard.observer import Deleter
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tasks import resolve
 from cacheservice.ring import shared_ring
+from cacheservice.util.steps import Steps
 
 PAUSE_SECONDS = 0.05
 TRIM_MS = 250

@@ -7,10 +7,9 @@ between full nodes drops second copies. Without repair, the next crash would los
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from math import inf
-from typing import TypeVar
 
 from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.ownership import Ownership
@@ -18,13 +17,11 @@ from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Change, contents_in
 from cacheservice.node.rebalancing.plan import add_by_replica, batches
 from cacheservice.node.rebalancing.refusals import Refusals
-from cacheservice.node.rebalancing.steps import Steps, chunks
 from cacheservice.node.rebalancing.transfer import KEYS_PER_COMPARISON, Transfer
 from cacheservice.node.shard import merging
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import Store
-
-T = TypeVar("T")
+from cacheservice.util.steps import Steps, chunks
 
 PAUSE_SECONDS = 1.0
 READ_KEYS_PER_SECOND = 5_000
@@ -74,9 +71,6 @@ class AntiEntropy:
             tasks.create_task(self._keep_following_reads())
             tasks.create_task(self._keep_sweeping())
 
-    def _steps(self, items: Iterable[T]) -> Steps[T]:
-        return Steps(self._shard.scheduler, "repair", items)
-
     def _dropped(self) -> int:
         """Returns a number that changes whenever a member drops or refuses an entry for lack of memory."""
         return self._shard.dropped_for_room + sum(self._agreement.dropped_for_room.values())
@@ -92,7 +86,7 @@ class AntiEntropy:
                     await self.follow_reads()
             elif is_needed:  # These reads may be days old.
                 for part in self._shard.store.parts.values():
-                    async for _ in self._steps(part.take_reads()):
+                    async for _ in Steps(self._shard.scheduler, "repair", part.take_reads()):
                         pass
             was_needed = is_needed
 
@@ -106,7 +100,9 @@ class AntiEntropy:
         self._check(term)
         for part in self._shard.store.parts.values():
             evictions = part.stats.evictions
-            async for keys in self._steps(_grouped(part.take_reads()) if part.evicts else ()):
+            async for keys in Steps(
+                self._shard.scheduler, "repair", _grouped(part.take_reads()) if part.evicts else ()
+            ):
                 if not keys:
                     continue
                 await self._repair(keys, term, are_read=True)
@@ -135,7 +131,9 @@ class AntiEntropy:
         is_thorough = has_moved or self._refusals.lacks_room or refusals != self._swept_refusals
         for name, part in parts.items():
             hottest = (keys[: -(-len(keys) // HOT_DIVISOR)] for keys in part.ranked_keys())
-            async for keys in self._steps(_grouped(hottest) if has_moved and part.evicts else ()):
+            async for keys in Steps(
+                self._shard.scheduler, "repair", _grouped(hottest) if has_moved and part.evicts else ()
+            ):
                 await self._repair(keys, term, are_read=True)
             seen += await self._sweep_part(name, part, term, is_thorough=is_thorough)
         self._refusals.swept(name for name, count in self.under_replicated.items() if count)
@@ -147,7 +145,9 @@ class AntiEntropy:
         # Unless `is_thorough`, it stops after the first segment if that lacked no copy.
         is_thorough = is_thorough or self.under_replicated[name] > 0
         seen = missing = 0
-        async for position, keys in self._steps(part.ranked_keys_around(self._positions[name])):
+        async for position, keys in Steps(
+            self._shard.scheduler, "repair", part.ranked_keys_around(self._positions[name])
+        ):
             self._positions[name] = position
             lacked, missing = await self._repair(keys, term, are_read=False)
             seen += len(keys)
@@ -172,7 +172,7 @@ class AntiEntropy:
         """Sends the replicas the entries that they lack. Returns how many they lacked before, and now."""
         lacked, missing = 0, set[str]()
         by_replica: dict[str, list[str]] = {}
-        async for part in self._steps(chunks(keys)):
+        async for part in Steps(self._shard.scheduler, "repair", chunks(keys)):
             add_by_replica(self._shard.node_id, self._ownership, part, by_replica)
         self._check(term)
         for node_id, own in by_replica.items():
@@ -196,7 +196,7 @@ class AntiEntropy:
                 elif change is not None:
                     missing.add(key)
 
-        async for batch, _ in self._steps(batches(fitting())):
+        async for batch, _ in Steps(self._shard.scheduler, "repair", batches(fitting())):
             self._check(term)
             missing.update(await self._transfer.send(node_id, batch, term, if_room=if_room))
             self._check(term)

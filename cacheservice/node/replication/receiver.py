@@ -8,10 +8,10 @@ from typing import TypeVar
 
 from cacheservice.node.deferred import MaybeDeferred
 from cacheservice.node.operations import Change
-from cacheservice.node.rebalancing.plan import KEYS_PER_STEP
 from cacheservice.node.replication.replica import Replica
 from cacheservice.node.tasks import resolve
 from cacheservice.util.scheduler import Scheduler
+from cacheservice.util.steps import KEYS_PER_STEP
 
 T = TypeVar("T")
 

@@ -20,7 +20,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from enum import Enum, auto
 from itertools import islice
-from typing import TypeVar, assert_never
+from typing import assert_never
 
 from cacheservice.clock import LOGICAL_BITS, Clock
 from cacheservice.errors import NotReady, ResourceExhausted, format_key
@@ -34,7 +34,6 @@ from cacheservice.node.collections.stored import summary_start
 from cacheservice.node.operations import Change
 from cacheservice.node.rebalancing.large_copies import LargeCopies
 from cacheservice.node.rebalancing.plan import ENTRY_BYTES, MAX_BATCH_KEYS, batches
-from cacheservice.node.rebalancing.steps import Steps, chunks, keys_in
 from cacheservice.node.rebalancing.transfer import TIMEOUT_MS, Transfer
 from cacheservice.node.replication.forked_writes import ForkedWrite, ForkedWrites
 from cacheservice.node.replication.written_keys import WrittenKeys
@@ -43,9 +42,9 @@ from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.observer import Deleter
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import Entry, Packed, pack
+from cacheservice.util.steps import Steps, chunks, keys_in
 
 _log = logging.getLogger(__name__)
-T = TypeVar("T")
 
 OFFERS_PER_STEP = 16
 """Number of offers that are made or judged in one step of the scheduler. Each unpacks whole entries."""
@@ -152,14 +151,11 @@ class Reconciliation:
             await self._offer_copies(self._copies_of)
             self._copies_of = None
 
-    def _steps(self, items: Iterable[T]) -> Steps[T]:
-        return Steps(self._shard.scheduler, "merge", items)
-
     async def _offer_listed(self, listed: dict[str, ForkedWrite], kind: OfferKind) -> None:
         while part := list(islice(listed.items(), MAX_BATCH_KEYS)):
             alone = {key: each for key, each in part if each.linked is None}
             offers: list[Change] = []
-            async for keys in self._steps(chunks(alone, OFFERS_PER_STEP)):
+            async for keys in Steps(self._shard.scheduler, "merge", chunks(alone, OFFERS_PER_STEP)):
                 offers += self._offers_of(keys, listed)
             await self._offer(offers, kind)
             for key in alone:
@@ -221,11 +217,11 @@ class Reconciliation:
             return since <= change.version < self._ownership.stale_below and not is_listed
 
         shard = self._shard
-        async for keys in self._steps(chunks(shard.tombstones.keys())):
+        async for keys in Steps(self._shard.scheduler, "merge", chunks(shard.tombstones.keys())):
             await self._offer(self._as_deletions(filter(is_offered, merging.removals(shard, keys))), kind)
-        async for _, found in self._steps(shard.store.walk()):
+        async for _, found in Steps(self._shard.scheduler, "merge", shard.store.walk()):
             offers: list[Change] = []
-            async for keys in self._steps(keys_in(found)):
+            async for keys in Steps(self._shard.scheduler, "merge", keys_in(found)):
                 offers += filter(is_offered, merging.entries_of(shard, keys))
             await self._offer(offers, kind)
 
@@ -238,9 +234,11 @@ class Reconciliation:
     async def _offer_copies(self, layout: Layout) -> None:
         """Offers the entries that were up to date here, and of which the primary has another version."""
         ownership = self._ownership
-        async for position, found in self._steps(self._shard.store.walk(self._copies_position)):
+        async for position, found in Steps(
+            self._shard.scheduler, "merge", self._shard.store.walk(self._copies_position)
+        ):
             copies: list[Change] = []
-            async for keys in self._steps(keys_in(found)):
+            async for keys in Steps(self._shard.scheduler, "merge", keys_in(found)):
                 copies += [
                     each
                     for each in merging.entries_of(self._shard, keys)
@@ -248,7 +246,7 @@ class Reconciliation:
                     and self._is_volatile(each.key)
                     and self._node_id in layout.holders(each.key).in_sync
                 ]
-            async for batch, _ in self._steps(batches(copies)):
+            async for batch, _ in Steps(self._shard.scheduler, "merge", batches(copies)):
                 if not ownership.configuration.may_be_split:
                     return
                 for primary, changes in self._by_primary(batch).items():
@@ -257,7 +255,7 @@ class Reconciliation:
             self._copies_position = position
 
     async def _offer(self, changes: Iterable[Change], kind: OfferKind) -> None:
-        async for batch, size in self._steps(batches(changes)):
+        async for batch, size in Steps(self._shard.scheduler, "merge", batches(changes)):
             for primary, offers in self._by_primary(batch).items():
                 timeout_ms = timeout_for_size_ms(TIMEOUT_MS, size)
                 if others := [each for each in offers if not _is_large(each)]:

@@ -13,7 +13,6 @@ from cacheservice.node.observer import CommitObserver
 from cacheservice.node.operations import ABSENCE, CHECK, UNRESOLVED, WRITE, Change, bytes_in, contents_in
 from cacheservice.node.rebalancing.colder import LARGE_BYTES, displace_colder, oldest_in_use
 from cacheservice.node.rebalancing.hints import Hints
-from cacheservice.node.rebalancing.plan import KEYS_PER_STEP
 from cacheservice.node.rebalancing.spare_replicas import SpareReplicas
 from cacheservice.node.replication.replicator import Replicator
 from cacheservice.node.shard import large, merging, transactions
@@ -22,6 +21,7 @@ from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import DOUBT_MS
 from cacheservice.store import source_version_of
+from cacheservice.util.steps import KEYS_PER_STEP
 
 LARGEST_OVERHEAD = 4_096
 """Upper estimate for an entry's key, tags and bookkeeping, in bytes; most take much less.

@@ -9,8 +9,9 @@ import pytest
 from cacheservice.errors import NotReady
 from cacheservice.node.node import Node
 from cacheservice.node.operations import Change, Set
-from cacheservice.node.rebalancing.plan import KEYS_PER_STEP, MAX_BATCH_KEYS, MESSAGE_WEIGHT, batches
+from cacheservice.node.rebalancing.plan import MAX_BATCH_KEYS, MESSAGE_WEIGHT, batches
 from cacheservice.store import Entry
+from cacheservice.util.steps import KEYS_PER_STEP
 from tests.unit.node.cluster import RING, TIMEOUT_MS, Cluster
 
 pytestmark = pytest.mark.usefixtures("virtual_time")

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
-from typing import Generic, Self, TypeVar
+from typing import Final, Generic, Self, TypeVar
 
-from cacheservice.node.rebalancing.plan import KEYS_PER_STEP
 from cacheservice.util.scheduler import Scheduler
 
 T = TypeVar("T")
+
+KEYS_PER_STEP: Final = 128
+"""Number of keys that are looked at, stored or dropped in one step of the scheduler."""
 
 
 class Steps(Generic[T]):
