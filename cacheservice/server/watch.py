@@ -7,7 +7,7 @@ import logging
 from collections.abc import Awaitable, Callable, Mapping
 
 from cacheservice.clock import Clock
-from cacheservice.errors import NotReady
+from cacheservice.errors import InvalidArgument, NotReady
 from cacheservice.node.shard.events import Backlog, Events, Lost, Notification
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.rpc.channel import CallFailed, stub
@@ -67,7 +67,7 @@ class Relay:
         while address:  # A peer that gossip does not know yet keeps its gap.
             try:
                 await self._listen(node_id, address)
-            except CallFailed as failure:
+            except (CallFailed, InvalidArgument) as failure:
                 _log.debug("watch stream to %s failed: %s", node_id, failure)
             last = self._last[node_id]
             if last.event is None:
