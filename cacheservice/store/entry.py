@@ -232,12 +232,18 @@ def received(block: bytes, start: int, end: int, sent_at: int, now: int) -> Pack
     created: int = read_i64_be(block, start + _CREATED_START)
     if dies < -1 or dies - kept_ms - sent_at > MAX_DURATION_MS or sent_at - created > MAX_DURATION_MS:
         raise ValueError(f"its age and time to live must be at most {MAX_DURATION_MS} ms")
-    # An expiry before this clock's origin must not become 0, which means never.
-    dies = 0 if dies == -1 else max(kept_ms + 1, dies + now - sent_at)
-    header = _header(dies, version_at(block, start), now - max(0, sent_at - created), flags).getvalue()
+    if dies != -1:
+        dies += now - sent_at
+        if dies <= kept_ms:  # An expiry before this clock's origin must not become 0, which means never.
+            dies = kept_ms + 1
+    out = BytesWriter()
+    write_i64_be(out, dies)
+    write_i64_be(out, read_i64_be(block, start + _VERSION_START))
+    write_i64_be(out, now - sent_at + created if created < sent_at else now)
+    header = out.getvalue()
     if end - start < _SLICED_BYTES:
-        return Packed(header + block[start + _HEADER_SIZE : end])
-    return Packed(b"".join((header, memoryview(block)[start + _HEADER_SIZE : end])))
+        return Packed(header + block[start + FLAGS : end])
+    return Packed(b"".join((header, memoryview(block)[start + FLAGS : end])))
 
 
 def _checked_head(block: bytes, start: int, end: int) -> Entry:

@@ -208,9 +208,10 @@ def from_block(block: bytes, now: int, bounds: decode.Bounds, start: int = 0) ->
             if not 1 <= change.version <= decode.MAX_VERSION:
                 raise ValueError(f"its version must be 1 to {decode.MAX_VERSION}")
             if offsets[row] < offsets[row + 1]:
-                change.set_entry(
-                    _bounded(received(block, offsets[row], offsets[row + 1], sent_at, now), bounds)
-                )
+                packed = received(block, offsets[row], offsets[row + 1], sent_at, now)
+                if packed[FLAGS] or len(packed) > bounds.max_value_bytes:
+                    _check_limits(packed, bounds)
+                change.set_entry(packed)
             valid.append(change)
         except (InvalidArgument, ValueError) as error:
             _log.warning("rejected a replicated entry: %s", error)
@@ -234,13 +235,11 @@ def rejected(block: bytes, changes: Sequence[Change | None], start: int = 0) -> 
     }
 
 
-def _bounded(packed: Packed, bounds: decode.Bounds) -> Packed:
+def _check_limits(packed: Packed, bounds: decode.Bounds) -> None:
     """Checks an entry against the same limits as a client's write."""
     if value_size(packed) > bounds.max_value_bytes + (MAX_IDS_BYTES if is_collection(packed) else 0):
         raise ValueError(f"its value must have at most {bounds.max_value_bytes} bytes")
-    if packed[FLAGS]:
-        decode.tags(tags_of(packed))
-    return packed
+    decode.tags(tags_of(packed))
 
 
 def _without_entries(block: bytes, start: int) -> tuple[list[Change], list[int]]:
