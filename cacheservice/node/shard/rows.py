@@ -61,8 +61,11 @@ def read_head(block: bytes, start: int) -> tuple[list[str], list[int]]:
 
 
 def size_at(block: bytes, at: int) -> int:
-    """Reads a size or count of four bytes. Raises IndexError."""
-    return int(read_i32_le(block, at)) & 0xFFFF_FFFF
+    """Reads a size or count of four bytes. Raises IndexError or ValueError."""
+    size: int = read_i32_le(block, at)
+    if size < 0:
+        raise ValueError("a negative size")
+    return size
 
 
 def unpack_rows(block: bytes) -> list[SnapshotRow]:

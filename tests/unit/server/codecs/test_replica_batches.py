@@ -122,6 +122,7 @@ def test_a_malformed_block_is_refused() -> None:
         *[whole[:size] for size in range(len(whole))],
         block_of(Change("k", 1, None, kind=UNRESOLVED)),
         block_of(Change("k", 2, TAGGED, Patch(1, [], []))),
+        block_of(Change("k", 2, TAGGED, Patch(1, [(0, -1)], [b""]))),
         block_of(*[plain(1)] * (MAX_BATCH + 1)),
     ):
         with pytest.raises(InvalidArgument, match="copies"):
