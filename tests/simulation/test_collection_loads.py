@@ -48,7 +48,7 @@ async def begin_load(world: World) -> pb.SetAddRequest:
 
 @pytest.mark.parametrize("write", WRITES, ids=lambda write: type(write).__name__)
 @pytest.mark.parametrize("writer_reaches_owner", [True, False])
-def test_the_load_is_void(write: Any, writer_reaches_owner: bool) -> None:
+def test_a_write_voids_the_load_of_a_collection(write: Any, writer_reaches_owner: bool) -> None:
     async def story(world: World) -> None:
         fill = await begin_load(world)
         await call(world, write, reaches_owner=writer_reaches_owner)

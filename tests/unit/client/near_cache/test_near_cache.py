@@ -265,19 +265,20 @@ async def holding(cache: Client, *keys: str) -> None:
             await cache.get_many(keys)
 
 
-@pytest.mark.parametrize("change", ["set", "invalidate tag", "invalidate prefix"])
-async def test_a_client_hears_only_of_its_copies(cluster: Cluster, routing: Routing, change: str) -> None:
+async def test_a_client_hears_only_of_its_copies(cluster: Cluster, routing: Routing) -> None:
     await cluster.start("n1", "n2")
     other = await cluster.client()
-    await other.set("near:1", b"1", tags=["t"])
-    await other.set("stays", b"2", tags=["u"])
-    cache = await cluster.client(routing=routing, near_cache=NearCache())
-    await holding(cache, "near:1", "stays")
-    await other.set("{near:1}unread", b"3", tags=["t"])
-    await CHANGES[change](other)
-    await dropped(cache, "near:1")
-    assert copies_of(cache).get("stays") == b"2"
-    assert "{near:1}unread" not in copies_of(cache)._recent_changes
+    for change in ["set", "invalidate tag", "invalidate prefix"]:
+        await other.set("near:1", b"1", tags=["t"])
+        await other.set("stays", b"2", tags=["u"])
+        cache = await cluster.client(routing=routing, near_cache=NearCache())
+        await holding(cache, "near:1", "stays")
+        await other.set("{near:1}unread", b"3", tags=["t"])
+        await CHANGES[change](other)
+        await dropped(cache, "near:1")
+        assert copies_of(cache).get("stays") == b"2"
+        assert "{near:1}unread" not in copies_of(cache)._recent_changes, change
+        await cache.close()
 
 
 async def test_an_invalidation_by_a_client_keeps_its_unrelated_copies(cluster: Cluster) -> None:

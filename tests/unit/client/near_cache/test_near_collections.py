@@ -126,20 +126,19 @@ async def test_a_client_reads_its_own_writes_and_loads_without_events(
     assert await kept(cluster, partial(recent.get_or_load, load)) == [b"x", b"y", b"z"]
 
 
-@pytest.mark.parametrize(("ttl", "field_ttl"), [(600, None), (None, 600), (600, 6_000), (6_000, 600)])
-async def test_a_response_outlives_neither_the_hash_nor_a_field(
-    cluster: Cluster, ttl: int | None, field_ttl: int | None
-) -> None:
-    cache = await cluster.near()
-    fields, copies = cache.hash(KEY), copies_of(cache)
-    await fields.set({"a": b"1"}, ttl=ttl, field_ttl=field_ttl)
-    await kept(cluster, fields.size)
-    [request] = copies._copies[KEY].responses
-    copies.live_until = inf
-    copies._now = lambda: time.monotonic() + 300
-    assert copies.get_response(KEY, request) is not None
-    copies._now = lambda: time.monotonic() + 600
-    assert copies.get_response(KEY, request) is None
+async def test_a_response_outlives_neither_the_hash_nor_a_field(cluster: Cluster) -> None:
+    for ttl, field_ttl in [(600, None), (None, 600), (600, 6_000), (6_000, 600)]:
+        cache = await cluster.near()
+        fields, copies = cache.hash(KEY), copies_of(cache)
+        await cache.delete(KEY)
+        await fields.set({"a": b"1"}, ttl=ttl, field_ttl=field_ttl)
+        await kept(cluster, fields.size)
+        [request] = copies._copies[KEY].responses
+        copies.live_until = inf
+        copies._now = lambda: time.monotonic() + 300
+        assert copies.get_response(KEY, request) is not None
+        copies._now = lambda: time.monotonic() + 600
+        assert copies.get_response(KEY, request) is None
 
 
 async def test_uncacheable_reads_always_reach_a_node(cluster: Cluster) -> None:

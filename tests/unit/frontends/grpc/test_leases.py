@@ -314,34 +314,34 @@ async def test_leases_on_a_stream(channel: grpc.aio.Channel, cache: Any, clock: 
     assert [(at.index, at.failure.error) for at in answer.get.load_failures] == [(3, "down")]
 
 
-@pytest.mark.parametrize(
-    ("rpc", "request_", "field"),
-    [
-        ("Get", pb.GetRequest(key="k", lease=pb.LeaseOptions(wait_ms=60_001)), "lease.wait_ms"),
-        (
-            "BatchGet",
-            pb.BatchGetRequest(keys=["k"], lease=pb.LeaseOptions(wait_ms=60_001)),
-            "lease.wait_ms",
-        ),
-        ("BatchGet", pb.BatchGetRequest(keys=["k"], lease=pb.LeaseOptions(), tickets=[2, 3]), "tickets"),
-        (
-            "ReleaseLease",
-            pb.ReleaseLeaseRequest(key="k", lease_token=b"t", not_cacheable="e" * 1_025),
-            "not_cacheable",
-        ),
-        ("Set", pb.SetRequest(key="k", lease_token=b"t" * 65), "lease_token"),
-        ("Set", pb.SetRequest(key="k", stale_if_error_seconds=-1), "stale_if_error_seconds"),
-        ("Set", pb.SetRequest(key="k", value=b"v", absent=True), "value"),
-        ("ReleaseLease", pb.ReleaseLeaseRequest(key="", lease_token=b"t"), "key"),
-        ("ReleaseLease", pb.ReleaseLeaseRequest(key="k"), "lease_token"),
-        ("ReleaseLease", pb.ReleaseLeaseRequest(key="k", lease_token=b"t", error="e" * 1_025), "error"),
-    ],
-)
-async def test_bounds(start_node: StartNode, rpc: str, request_: Any, field: str) -> None:
+OUT_OF_BOUNDS = [
+    ("Get", pb.GetRequest(key="k", lease=pb.LeaseOptions(wait_ms=60_001)), "lease.wait_ms"),
+    (
+        "BatchGet",
+        pb.BatchGetRequest(keys=["k"], lease=pb.LeaseOptions(wait_ms=60_001)),
+        "lease.wait_ms",
+    ),
+    ("BatchGet", pb.BatchGetRequest(keys=["k"], lease=pb.LeaseOptions(), tickets=[2, 3]), "tickets"),
+    (
+        "ReleaseLease",
+        pb.ReleaseLeaseRequest(key="k", lease_token=b"t", not_cacheable="e" * 1_025),
+        "not_cacheable",
+    ),
+    ("Set", pb.SetRequest(key="k", lease_token=b"t" * 65), "lease_token"),
+    ("Set", pb.SetRequest(key="k", stale_if_error_seconds=-1), "stale_if_error_seconds"),
+    ("Set", pb.SetRequest(key="k", value=b"v", absent=True), "value"),
+    ("ReleaseLease", pb.ReleaseLeaseRequest(key="", lease_token=b"t"), "key"),
+    ("ReleaseLease", pb.ReleaseLeaseRequest(key="k"), "lease_token"),
+    ("ReleaseLease", pb.ReleaseLeaseRequest(key="k", lease_token=b"t", error="e" * 1_025), "error"),
+]
+
+
+async def test_a_lease_request_out_of_bounds_is_refused_by_field(start_node: StartNode) -> None:
     cache: Any = CacheServiceStub(await start_node())
-    error = await refusal(getattr(cache, rpc)(request_))
-    assert isinstance(error, InvalidArgument)
-    assert error.metadata["field"] == field
+    for rpc, request_, field in OUT_OF_BOUNDS:
+        error = await refusal(getattr(cache, rpc)(request_))
+        assert isinstance(error, InvalidArgument)
+        assert error.metadata["field"] == field
 
 
 async def test_settings_for_all_and_for_a_namespace(start_node: StartNode) -> None:
