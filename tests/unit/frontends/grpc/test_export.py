@@ -15,8 +15,9 @@ from cacheservice.node.export.columns import COLUMNS
 from cacheservice.store import Entry, pack
 from cacheservice.v1.cache_pb2 import ExportRequest
 from cacheservice.v1.peer_pb2 import ExportCursor
-from tests.unit.server.serving import address_of, started
-from tests.waiting import until
+from tests.unit.server.reports import ring_at
+from tests.unit.server.serving import address_of, started, two_settled
+from tests.unit.server.telemetry.fetching import samples_of
 
 pytestmark = pytest.mark.usefixtures("transport")
 
@@ -104,12 +105,11 @@ async def test_each_node_exports_its_own_entries(options: dict[str, Any]) -> Non
         ]
 
     async with AsyncExitStack() as stack:
-        first = await started(stack, node_id="n1")
-        nodes = [first._node, (await started(stack, node_id="n2", seeds=address_of(first)))._node]
-        await until(
-            lambda: all(node.is_balanced and len(node.ownership.configuration.members) == 2 for node in nodes)
-        )
+        first, second = await two_settled(stack, http_listen="127.0.0.1:0")
         assert sorted(await asyncio.to_thread(export, address_of(first))) == sorted(values.items())
-        for node in nodes:
-            assert node.exporter.passes == 1
-            assert node.exporter.rows == sum(map(node.ownership.is_primary, values))
+        ring = await ring_at(first)
+        for node_id, server in (("n1", first), ("n2", second)):
+            samples = await samples_of(server.http_port)
+            assert samples.of("cacheservice_export_passes_total") == 1
+            owned = sum(ring.owners(key, 1) == (node_id,) for key in values)
+            assert samples.of("cacheservice_export_rows_total") == owned

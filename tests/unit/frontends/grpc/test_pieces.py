@@ -22,6 +22,7 @@ from cacheservice.tools.importers.uploads import each_of, upload
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.peer_pb2 import ExportCursor
 from tests.unit.server.serving import address_of, started, two_settled
+from tests.unit.server.telemetry.fetching import samples_of
 
 NAMES = [b"%030d" % number for number in range(2_500)]
 COLUMNS = ("key", "members", "elements", "scores", "tags")
@@ -112,7 +113,7 @@ async def test_each_step_of_an_upload_may_be_repeated_and_none_left_out() -> Non
 
 async def test_a_refused_upload_leaves_nothing() -> None:
     async with AsyncExitStack() as stack:
-        server = await started(stack, max_memory="16MiB")
+        server = await started(stack, max_memory="16MiB", http_listen="127.0.0.1:0")
         cache = await client_of(stack, server)
         await cache.set("k", b"old")
         [piece] = packed_set([b"a"])
@@ -126,7 +127,8 @@ async def test_a_refused_upload_leaves_nothing() -> None:
         refused = await upload(cache, pb.SetRequest(key="k", if_absent=True), each_of([piece]), 0)
         assert refused is not None
         assert refused.reason == pb.NOT_STORED_REASON_CONDITION
-        assert (await cache.get("k"), server._node.shard.staging.bytes) == (b"old", 0)
+        assert await cache.get("k") == b"old"
+        assert (await samples_of(server.http_port))["cacheservice_collection_staged_bytes", frozenset()] == 0
 
 
 @pytest.mark.slow

@@ -16,6 +16,7 @@ from cacheservice.frontends.resp.clients import PATIENCE_SECONDS, Clients
 from cacheservice.frontends.resp.listener import RedisListener
 from tests.certificates import NAME, Authority, put, settings_of
 from tests.unit.frontends.resp.clients import RedisClient, RedisCluster, redis_cluster
+from tests.unit.server.telemetry.fetching import samples_of
 from tests.waiting import until
 
 NODES = f'[nodes]\ncertificates = ["{NAME}"]\n'
@@ -200,10 +201,12 @@ async def test_large_commands_take_turns_when_memory_is_scarce() -> None:
 
 
 async def test_incomplete_commands_cannot_overdraw_the_budget() -> None:
-    async with redis_cluster(max_buffer_memory="1MiB") as cluster:
+    async with redis_cluster(max_buffer_memory="1MiB", http_listen="127.0.0.1:0") as cluster:
         for _ in range(30):
             (await cluster.connect()).writer.write(b"*1\r\n$60000\r\n" + bytes(50_000))
-        await until(lambda: cluster.servers["n1"]._telemetry.redis.dropped["memory"] == 10)
+        port = cluster.servers["n1"].http_port
+        while (await samples_of(port)).of("cacheservice_redis_dropped_total", reason="memory") != 10:
+            await asyncio.sleep(0.01)
         assert clients_of(cluster).budget.used <= 1 << 20
         assert await (await cluster.connect())("PING") == b"PONG"
 
