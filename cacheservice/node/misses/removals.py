@@ -68,11 +68,13 @@ class Removals:
         self._buckets: i64 = max(1, slots // _WAYS)
         size = self._buckets * _WAYS
         # Interpreted, a vec copies an array at once, but converts a list item by item.
-        self._prints = vec[i32](array("i", [0]) * size)
+        # In variables, because mypyc compiles `vec(x * n)` only for a list.
+        zeros32, zeros64 = array("i", [0]) * size, array("q", [0]) * size
+        self._prints = vec[i32](zeros32)
         """Part of the key's hash; 0 for a free slot. Buckets fill from their beginning."""
-        self._rows = vec[i64](array("q", [0]) * size)
+        self._rows = vec[i64](zeros64)
         """Time, detail and cause."""
-        self._extras = vec[i32](array("i", [0]) * size)
+        self._extras = vec[i32](zeros32)
         self._forgotten = vec[i64]([0] * self._buckets)
         self._sample_mask: i64 = 0
         self._kept_mask: i64 = 0
