@@ -25,12 +25,20 @@ WARMING: Final = 5
 
 @mypyc_attr(acyclic=True)
 class OutboxRecord:
-    """One change. It is never modified. `version`, `serial` and `known` have a meaning only in a cluster.
+    """One change. It is never modified. `version`, `serial` and `known` have a meaning only in a cluster."""
 
-    COMPARE, HOLD and TRIM requests reuse some fields for other numbers; see `regions.messages.Action`.
-    """
-
-    __slots__ = ("kind", "known", "name", "over_ms", "path", "serial", "stamp", "version", "written")
+    __slots__ = (
+        "hold_id",
+        "kind",
+        "known",
+        "name",
+        "over_ms",
+        "path",
+        "serial",
+        "stamp",
+        "version",
+        "written",
+    )
 
     def __init__(
         self,
@@ -43,6 +51,7 @@ class OutboxRecord:
         serial: int = 0,
         known: tuple[str, ...] = (),
         over_ms: int = 0,
+        hold_id: int = 0,
     ) -> None:
         self.kind = kind
         self.name = name
@@ -61,6 +70,8 @@ class OutboxRecord:
         """The regions that have acknowledged the record."""
         self.over_ms = over_ms
         """For a tag or prefix, the duration of its gradual flush; 0 if its entries go at once."""
+        self.hold_id = hold_id
+        """For a tag or prefix, the hold that the record begins or ends; see `Action.HOLD`."""
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, OutboxRecord) and self._fields() == other._fields()
@@ -69,7 +80,7 @@ class OutboxRecord:
         return f"OutboxRecord({self._fields()})"
 
     def _fields(self) -> list[object]:
-        local: list[object] = [self.version, self.serial, self.known]
+        local: list[object] = [self.version, self.serial, self.known, self.hold_id]
         return [self.kind, self.name, self.stamp, self.written, self.path, self.over_ms, *local]
 
     def reissued(self, serial: int, known: tuple[str, ...]) -> OutboxRecord:
@@ -84,6 +95,7 @@ class OutboxRecord:
             serial,
             known,
             self.over_ms,
+            self.hold_id,
         )
 
     def within(self, over_ms: int) -> OutboxRecord:

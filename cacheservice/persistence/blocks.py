@@ -252,6 +252,8 @@ def changes_from(kind: str, rows: list[SnapshotRow], shift: int) -> list[Change]
     """Decodes rows into writes or deletions, and adds `shift` milliseconds to the entries' timestamps."""
     if kind in (DROPPED, TOMBSTONES):
         return list(map(deletion_from, rows))
+    if kind not in (ENTRIES, REPLACED):
+        raise ValueError(f"a block of {kind} has no changes")
     if not shift:
         versions = versions_of([packed for _, packed in rows])
         return [Change(row[0], versions[index], Packed(row[1])) for index, row in enumerate(rows)]

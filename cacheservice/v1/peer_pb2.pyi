@@ -2582,6 +2582,26 @@ class RegionRequest(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class AckedBelowEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ACTION_FIELD_NUMBER: _builtins.int
     REGION_FIELD_NUMBER: _builtins.int
     NAMES_FIELD_NUMBER: _builtins.int
@@ -2589,10 +2609,16 @@ class RegionRequest(_message.Message):
     ENTRIES_FIELD_NUMBER: _builtins.int
     CLOCKS_FIELD_NUMBER: _builtins.int
     CURSOR_FIELD_NUMBER: _builtins.int
+    DIGESTS_FIELD_NUMBER: _builtins.int
+    LIVES_MS_FIELD_NUMBER: _builtins.int
+    HOLD_MS_FIELD_NUMBER: _builtins.int
+    ACKED_BELOW_FIELD_NUMBER: _builtins.int
     action: _builtins.int
     """The number of an `Action` in that file."""
     region: _builtins.str
     """The region that the request comes from."""
+    hold_ms: _builtins.int
+    """For HOLD: its duration in milliseconds."""
     @_builtins.property
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The key, tag, prefix or region of each record; at most 10,000."""
@@ -2613,6 +2639,18 @@ class RegionRequest(_message.Message):
     def cursor(self) -> Global___RegionCursor:
         """Which entries to pull."""
 
+    @_builtins.property
+    def digests(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """For COMPARE: the digest of each name's entry."""
+
+    @_builtins.property
+    def lives_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """For COMPARE: the remaining life of each name's entry, in milliseconds."""
+
+    @_builtins.property
+    def acked_below(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """For TRIM, by region: the serial of the first record that it lacks."""
+
     def __init__(
         self,
         *,
@@ -2623,10 +2661,14 @@ class RegionRequest(_message.Message):
         entries: Global___Copies | None = ...,
         clocks: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
         cursor: Global___RegionCursor | None = ...,
+        digests: _abc.Iterable[_builtins.int] | None = ...,
+        lives_ms: _abc.Iterable[_builtins.int] | None = ...,
+        hold_ms: _builtins.int = ...,
+        acked_below: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "entries", b"entries", "records", b"records"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "clocks", b"clocks", "cursor", b"cursor", "entries", b"entries", "names", b"names", "records", b"records", "region", b"region"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_below", b"acked_below", "action", b"action", "clocks", b"clocks", "cursor", b"cursor", "digests", b"digests", "entries", b"entries", "hold_ms", b"hold_ms", "lives_ms", b"lives_ms", "names", b"names", "records", b"records", "region", b"region"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2738,10 +2780,13 @@ class OutboxRecordShape(_message.Message):
     PATH_FIELD_NUMBER: _builtins.int
     KNOWN_FIELD_NUMBER: _builtins.int
     OVER_MS_FIELD_NUMBER: _builtins.int
+    HOLD_ID_FIELD_NUMBER: _builtins.int
     kind: _builtins.int
     """The number of a kind in outbox_records.py."""
     over_ms: _builtins.int
     """For a tag or prefix, the duration of its gradual flush; 0 if its entries go at once."""
+    hold_id: _builtins.int
+    """For a tag or prefix, the hold that the record begins or ends."""
     @_builtins.property
     def path(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The regions that the change has passed, its origin first; 1 to 64."""
@@ -2757,10 +2802,11 @@ class OutboxRecordShape(_message.Message):
         path: _abc.Iterable[_builtins.str] | None = ...,
         known: _abc.Iterable[_builtins.str] | None = ...,
         over_ms: _builtins.int = ...,
+        hold_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "known", b"known", "over_ms", b"over_ms", "path", b"path"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hold_id", b"hold_id", "kind", b"kind", "known", b"known", "over_ms", b"over_ms", "path", b"path"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

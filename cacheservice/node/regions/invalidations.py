@@ -71,17 +71,15 @@ class RegionInvalidations:
         while (left_ms := deadline - self._clock.now_ms()) > 0:
             term = self._members.ownership.term
             try:
-                held = [
-                    OutboxRecord(record_kind, pattern, 0, 0, here, hold, 2 * left_ms) for pattern in patterns
-                ]
-                await self._broadcast(Action.HOLD, held, term, deadline)
+                held = [OutboxRecord(record_kind, pattern, 0, 0, here, hold_id=hold) for pattern in patterns]
+                await self._broadcast(Action.HOLD, held, term, deadline, 2 * left_ms)
                 result = await self._invalidations.invalidate_here(
                     kind, patterns, self._left_ms(deadline), over_ms
                 )
                 removed, outcome = removed + result.removed, APPLIED
                 stamps = {pattern: self._shard.next_version() for pattern in patterns}
                 records = [
-                    OutboxRecord(record_kind, pattern, stamp, stamp, here, hold, over_ms=over_ms)
+                    OutboxRecord(record_kind, pattern, stamp, stamp, here, over_ms=over_ms, hold_id=hold)
                     for pattern, stamp in stamps.items()
                 ]
                 await self._share(records, term, deadline)
@@ -118,9 +116,11 @@ class RegionInvalidations:
         Raises PeerUnreachable or Unavailable.
         """
         term, deadline = self._members.ownership.term, self._clock.now_ms() + timeout_ms
-        records = [self._held(record, 2 * timeout_ms) for record in sent]
+        records = [self._held(record) for record in sent]
         new = [position for position, record in enumerate(sent) if self._is_new(record)]
-        unfinished = await self._broadcast(Action.HOLD, [records[each] for each in new], term, deadline)
+        unfinished = await self._broadcast(
+            Action.HOLD, [records[each] for each in new], term, deadline, 2 * timeout_ms
+        )
         refused = [position for index, position in enumerate(new) if index in unfinished]
         await self._remove([records[each] for each in new], deadline)
         done = [record for position, record in enumerate(records) if position not in refused]
@@ -130,13 +130,13 @@ class RegionInvalidations:
                 self._refill(peer.name)
         return refused
 
-    def _held(self, record: OutboxRecord, hold_ms: int) -> OutboxRecord:
+    def _held(self, record: OutboxRecord) -> OutboxRecord:
         """Returns the HOLD record for another region's record."""
         # All attempts for a record share one hold, so that the successful one ends those of failed ones.
         hold = record.stamp ^ crc32(record.path[0].encode())
         path = record.path + self._outbox.here
         return OutboxRecord(
-            record.kind, record.name, record.stamp, 0, path, hold, hold_ms, over_ms=record.over_ms
+            record.kind, record.name, record.stamp, 0, path, over_ms=record.over_ms, hold_id=hold
         )
 
     def _is_new(self, record: OutboxRecord) -> bool:
@@ -171,11 +171,11 @@ class RegionInvalidations:
         await self._broadcast(Action.SHARE, records, term, deadline)
 
     async def _broadcast(
-        self, action: Action, records: list[OutboxRecord], term: int, deadline: int
+        self, action: Action, records: list[OutboxRecord], term: int, deadline: int, hold_ms: int = 0
     ) -> set[int]:
         """Returns the positions of the records that any member has refused."""
         timeout_ms = attempt_ms(self._left_ms(deadline), MEMBER_TIMEOUT_MS // 2)
-        request = Request(action, self._outbox.region, records)
+        request = Request(action, self._outbox.region, records, hold_ms=hold_ms)
         responses = await self._members.broadcast(request, term, timeout_ms) if records else []
         return {position for response in responses for position in response.refused}
 

@@ -42,20 +42,27 @@ class Action(IntEnum):
     DELIVER = 1
     """Apply the records. Those that are `refused` must be sent again."""
     COMPARE = 2
-    """Refuse the records whose entries differ. `stamp` is a digest, and `written` the life left, in ms."""
+    """Refuse the records whose entries differ from their `fingerprints`."""
     PULL = 3
     """Return the entries at the cursor."""
     FILL = 4
     """Store pulled entries, where their keys have none."""
     HOLD = 5
-    """Stop exchanging the values that these records cover, for `serial` ms. Refuse unrepaired gaps.
+    """Stop exchanging the values that these records cover, for `hold_ms`. Refuse unrepaired gaps.
 
-    `version` identifies the hold, which a SHARE record with the same `version` ends.
+    A SHARE record with the same `hold_id` ends the hold.
     """
     SHARE = 6
     """Add the records to the outbox."""
     TRIM = 7
-    """Drop the copies of the sender's records. Each record here names a region with all below `serial`."""
+    """Drop the copies of the sender's records that are below `acked_below`."""
+
+
+class Fingerprint(NamedTuple):
+    """What two regions compare of an entry."""
+
+    digest: int
+    life_ms: int
 
 
 class Cursor(NamedTuple):
@@ -83,6 +90,11 @@ class Request:
     clocks: Mapping[int, int] = field(default_factory=dict)
     """By process of the receiving cluster: a time on its clock before the records were read."""
     cursor: Cursor = field(default_factory=Cursor)
+    fingerprints: Mapping[str, Fingerprint] = field(default_factory=dict)
+    """By the name of each record."""
+    hold_ms: int = 0
+    acked_below: Mapping[str, int] = field(default_factory=dict)
+    """By region: the serial of the first record that it lacks."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -203,7 +203,7 @@ class OutboxReplication:
         """Merges another member's copy of a record that all members hold. The higher stamp wins."""
         outbox, now = self._outbox, self._clock.now_ms()
         self._shard.version_above(record.stamp)
-        was_held = record.kind < GAP and outbox.end_hold(record.kind, record.name, record.version)
+        was_held = record.kind < GAP and outbox.end_hold(record.kind, record.name, record.hold_id)
         slot = outbox.slot_of(record)
         if slot is None or record.stamp > slot.record.stamp:
             outbox.queue(outbox.add(record, now))
@@ -305,9 +305,6 @@ class OutboxReplication:
         is_due = now - self._trimmed_at >= TRIM_MS or added >= TRIM_RECORDS or not any(serials)
         if is_due and state != self._trimmed and not self._has_losses():
             version = self._shard.next_version()
-            records = [
-                OutboxRecord(GAP, peer.name, 0, 0, outbox.here, serial=serials[peer.index] or version)
-                for peer in outbox.peers
-            ]
-            await self._members.broadcast(Request(Action.TRIM, outbox.region, records), term)
+            acked_below = {peer.name: serials[peer.index] or version for peer in outbox.peers}
+            await self._members.broadcast(Request(Action.TRIM, outbox.region, acked_below=acked_below), term)
             self._trimmed, self._trimmed_at = state, now

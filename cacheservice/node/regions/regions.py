@@ -231,7 +231,11 @@ class Regions(ClusterObserver):
                 return await self._warming.page(request.cursor)
             case Action.HOLD:
                 return Response(
-                    [position for position, record in enumerate(records) if not self._hold(record)]
+                    [
+                        position
+                        for position, record in enumerate(records)
+                        if not self._hold(record, request.hold_ms)
+                    ]
                 )
             case Action.SHARE:
                 self.outbox_replication.accept(records)
@@ -239,9 +243,7 @@ class Regions(ClusterObserver):
                     if record.kind == GAP:
                         self._comparison.end(record)
             case Action.TRIM:
-                self.outbox_replication.backups.trim(
-                    sender, {record.name: record.serial for record in records}
-                )
+                self.outbox_replication.backups.trim(sender, dict(request.acked_below))
             case Action.DELIVER | Action.COMPARE | Action.FILL:
                 refused = await self._execute_as_primary(request, timeout_ms)
                 return Response(refused, {self._agreement.process: self._clock.now_ms()})
@@ -281,11 +283,11 @@ class Regions(ClusterObserver):
             raise InvalidArgument.of("records", bound, str(len(unlisted)))
         self._unlisted = unlisted
 
-    def _hold(self, record: OutboxRecord) -> bool:
+    def _hold(self, record: OutboxRecord, hold_ms: int) -> bool:
         """Executes a HOLD record. Returns False for a gap that this node has not repaired yet."""
         if record.kind >= GAP:
             return self._comparison.request(record)
-        self.outbox.hold(record, self._clock.now_ms() + record.serial)
+        self.outbox.hold(record, self._clock.now_ms() + hold_ms)
         return True
 
     async def _execute_as_primary(self, request: Request, timeout_ms: int) -> list[int]:
@@ -294,7 +296,11 @@ class Regions(ClusterObserver):
         if not self._ownership.may_serve([record.name for record in records]):
             raise NotReady("this node is not the primary of these keys")
         if request.action is Action.COMPARE:
-            return [position for position, record in enumerate(records) if differs(shard, record, now)]
+            return [
+                position
+                for position, record in enumerate(records)
+                if differs(shard, record.name, request.fingerprints[record.name], now)
+            ]
         if (refusal := self._ownership.refusal()) is not None:
             raise refusal
         if request.region == self.outbox.region:  # The removals of a comparison, which do not travel.

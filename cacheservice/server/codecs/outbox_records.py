@@ -38,14 +38,17 @@ def fill(message: peer_pb2.OutboxRecords, records: Sequence[OutboxRecord | None]
             or record.path is not last.path
             or record.known is not last.known
             or record.over_ms != last.over_ms
+            or record.hold_id != last.hold_id
         ):
-            last, index = (
-                record,
-                shapes.setdefault((record.kind, record.path, record.known, record.over_ms), len(shapes) + 1),
-            )
+            shape = record.kind, record.path, record.known, record.over_ms, record.hold_id
+            last, index = record, shapes.setdefault(shape, len(shapes) + 1)
             if index > len(message.shapes):
                 message.shapes.add(
-                    kind=record.kind, path=record.path, known=record.known, over_ms=record.over_ms
+                    kind=record.kind,
+                    path=record.path,
+                    known=record.known,
+                    over_ms=record.over_ms,
+                    hold_id=record.hold_id,
                 )
         indexes.append(index)
         write_i64_be(numbers, record.stamp)
@@ -80,7 +83,18 @@ def from_proto(
         version, serial = read_i64_be(numbers, at + 16), read_i64_be(numbers, at + 24)
         name, path = names[position], shape.path
         records.append(
-            OutboxRecord(shape.kind, name, stamp, written, path, version, serial, shape.known, shape.over_ms)
+            OutboxRecord(
+                shape.kind,
+                name,
+                stamp,
+                written,
+                path,
+                version,
+                serial,
+                shape.known,
+                shape.over_ms,
+                shape.hold_id,
+            )
         )
         at += _RECORD_BYTES
     return records
@@ -97,4 +111,6 @@ def _shape(message: peer_pb2.OutboxRecordShape, max_kind: int) -> OutboxRecord:
         raise InvalidArgument.of(
             "records.shapes.over_ms", f"at most {MAX_FLUSH_SECONDS}000", str(message.over_ms)
         )
-    return OutboxRecord(message.kind, "", 0, 0, path, known=known, over_ms=message.over_ms)
+    return OutboxRecord(
+        message.kind, "", 0, 0, path, known=known, over_ms=message.over_ms, hold_id=message.hold_id
+    )

@@ -8,7 +8,7 @@ from cacheservice.errors import InvalidArgument
 from cacheservice.limits import MAX_BATCH
 from cacheservice.node.operations import Change
 from cacheservice.node.outbox_records import PREFIX, TAG, WARMING
-from cacheservice.node.regions.messages import Action, Cursor, Request, Response
+from cacheservice.node.regions.messages import Action, Cursor, Fingerprint, Request, Response
 from cacheservice.server.codecs import decode, outbox_records, replication
 from cacheservice.server.codecs.columns import are_plain, listed
 from cacheservice.v1 import peer_pb2
@@ -21,7 +21,13 @@ def request_to_proto(request: Request, now: int) -> peer_pb2.RegionRequest:
         names=[record.name for record in request.records],
         clocks=request.clocks,
         cursor=_cursor_to_proto(request.cursor if request.action is Action.PULL else None),
+        hold_ms=request.hold_ms,
+        acked_below=request.acked_below,
     )
+    if request.fingerprints:
+        fingerprints = [request.fingerprints[record.name] for record in request.records]
+        message.digests.extend(each.digest for each in fingerprints)
+        message.lives_ms.extend(each.life_ms for each in fingerprints)
     outbox_records.fill(message.records, request.records)
     replication.fill(message.entries, request.entries, now)
     return message
@@ -31,7 +37,7 @@ def request_from_proto(message: peer_pb2.RegionRequest, now: int, bounds: decode
     """Decodes a region's request. An entry beyond `bounds` is dropped, so its change only removes the key."""
     if not 1 <= message.action <= len(Action):
         raise InvalidArgument.of("action", f"1 to {len(Action)}", str(message.action))
-    _check_sizes(names=message.names, clocks=message.clocks)
+    _check_sizes(names=message.names, clocks=message.clocks, acked_below=message.acked_below)
     names = listed(message.names)
     records = list(filter(None, outbox_records.from_proto(message.records, names, WARMING)))
     if len(records) != len(names):
@@ -39,8 +45,21 @@ def request_from_proto(message: peer_pb2.RegionRequest, now: int, bounds: decode
     for record in records if names and not are_plain(names) else ():
         if record.name or record.kind not in (TAG, PREFIX):
             decode.key_(record.name, "names")
+    if message.action == Action.COMPARE and not len(names) == len(message.digests) == len(message.lives_ms):
+        raise InvalidArgument.of("digests and lives_ms", f"as many as names, {len(names)}", "others")
+    fingerprints = dict(zip(names, map(Fingerprint, message.digests, message.lives_ms), strict=False))
     entries, cursor = _entries(message.entries, now, bounds), _cursor(message.cursor)
-    return Request(Action(message.action), message.region, records, entries, dict(message.clocks), cursor)
+    return Request(
+        Action(message.action),
+        message.region,
+        records,
+        entries,
+        dict(message.clocks),
+        cursor,
+        fingerprints,
+        message.hold_ms,
+        dict(message.acked_below),
+    )
 
 
 def response_to_proto(response: Response, now: int) -> peer_pb2.RegionResponse:

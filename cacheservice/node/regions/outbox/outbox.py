@@ -117,7 +117,7 @@ class Outbox:
         self._lingering_bytes = 0
         self._max_lingering_bytes = config.lingering_bytes
         self._holds: list[dict[str, dict[int, int]]] = [{} for _ in range(PREFIX + 1)]
-        """When each invalidation in progress expires, by kind, name and `OutboxRecord.version`."""
+        """When each invalidation in progress expires, by kind, name and `hold_id`."""
 
     def find(self, kind: int, name: str, origin: str) -> Slot | None:
         table = self.values if kind == VALUE else self._tables[kind].get(origin)
@@ -251,12 +251,12 @@ class Outbox:
 
     def hold(self, record: OutboxRecord, until: int) -> None:
         """Counts an invalidation as pending for all regions, until that time or `end_hold`."""
-        self._holds[record.kind].setdefault(record.name, {})[record.version] = until
+        self._holds[record.kind].setdefault(record.name, {})[record.hold_id] = until
 
-    def end_hold(self, kind: int, name: str, version: int) -> bool:
+    def end_hold(self, kind: int, name: str, hold_id: int) -> bool:
         """Returns whether there was such a hold."""
         held = self._holds[kind].get(name)
-        if held is None or held.pop(version, None) is None:
+        if held is None or held.pop(hold_id, None) is None:
             return False
         if not held:
             del self._holds[kind][name]

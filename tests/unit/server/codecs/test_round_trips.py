@@ -19,6 +19,9 @@ from cacheservice.node import operations as ops
 from cacheservice.node.cluster.configuration import Status
 from cacheservice.node.collections.edit import Patch
 from cacheservice.node.outbox_records import TAG, VALUE, OutboxRecord
+from cacheservice.node.pubsub.backlog import Delivery, TopicPattern
+from cacheservice.node.pubsub.transport import Interest
+from cacheservice.node.regions.messages import Action, Cursor, Fingerprint, Request, Response
 from cacheservice.node.shard import reading, writing
 from cacheservice.node.shard.columns import Reads
 from cacheservice.node.shard.completions import pack_result, unpack_result
@@ -34,7 +37,9 @@ from cacheservice.server.codecs import (
     gossip,
     outbox_records,
     peer,
+    regions,
     replication,
+    topics,
 )
 from cacheservice.store import Entry, Packed, Store, pack, unpack
 from cacheservice.store.entry import LAYOUT
@@ -270,3 +275,29 @@ def test_a_member_and_its_status_keep_their_fields(flag: bool) -> None:
     member, status = filled(Member, cycle(range(1, 6)), flag), filled(Status, count(1), flag)
     assert gossip.member_from_proto(gossip.member_to_proto(member)) == member
     assert configuration.status_from_proto(configuration.status_to_proto(status), 0) == status
+
+
+def test_messages_between_regions_keep_their_fields() -> None:
+    records = [OutboxRecord(VALUE, "k", 1, 5, ("eu",))]
+    given = {
+        "records": records * 2,
+        "entries": [ops.Change.of("k", ENTRY())],
+        "clocks": {1: 2},
+        "cursor": filled(Cursor, count(1), True),
+        "fingerprints": {"k": filled(Fingerprint, count(1), True)},
+        "acked_below": {"us": 5},
+        "refused": [1],
+    }
+    for name, sent in variants(partial(Request, Action.PULL, "eu", records, []), **given):
+        assert regions.request_from_proto(regions.request_to_proto(sent, NOW), NOW, BOUNDS) == sent, name
+    for name, sent in variants(partial(Response, [], {}, []), **given):
+        assert regions.response_from_proto(regions.response_to_proto(sent, NOW), NOW, BOUNDS) == sent, name
+
+
+def test_deliveries_and_subscriptions_of_topics_keep_their_fields() -> None:
+    pattern = filled(TopicPattern, count(1), True)
+    delivery, interest = (
+        filled(kind, count(1), True)._replace(topic=pattern) for kind in (Delivery, Interest)
+    )
+    assert topics.deliveries(topics.deliveries_to_proto(1, [delivery])) == [delivery]
+    assert topics.interests(topics.session_to_proto(1, [interest], is_new=True)) == [interest]
