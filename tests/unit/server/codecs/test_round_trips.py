@@ -6,14 +6,18 @@ The tests find the fields themselves. A new one fails here until it is carried, 
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
+from inspect import signature
 from itertools import count, cycle
 from random import Random
 from typing import Any, get_args
 
 import pytest
 
+from cacheservice.client.batching.operations import set_operation
 from cacheservice.clock import ManualClock
+from cacheservice.errors import FailedPrecondition, InvalidArgument
 from cacheservice.membership import OLDEST_PROTOCOL, Member
 from cacheservice.node import operations as ops
 from cacheservice.node.cluster.configuration import Status
@@ -99,6 +103,10 @@ def kept(copy: Callable[[Entry], Any]) -> set[str]:
     return {name for name, sent in variants(ENTRY) if getattr(copy(sent), name, None) == getattr(sent, name)}
 
 
+def new_shard() -> Shard:
+    return Shard("n1", Store(1 << 18), ManualClock(NOW), Namespaces(), Random(1))
+
+
 def replicated(change: ops.Change) -> Any:
     return replication.from_proto(copies_of([change], NOW), NOW, BOUNDS)[0]
 
@@ -144,11 +152,40 @@ def test_a_backup_keeps_the_fields_that_a_write_can_set() -> None:
 def test_the_shard_passes_fields_from_a_write_to_its_entry_and_to_a_read() -> None:
     for name, write in variants(partial(SET, 500), **GIVEN):
         if name in fields(ENTRY()) and name != "collection":
-            shard = Shard("n1", Store(1 << 18), ManualClock(NOW), Namespaces(), Random(1))
+            shard = new_shard()
             writing.apply(shard, write)
             written = getattr(write, name)
             assert getattr(unpack(Packed(shard.store.peek("k", NOW) or b"")), name) == written, name
             assert getattr(reading.get(shard, GET()), name, written) == written, name
+
+
+def test_a_caller_that_waits_for_a_load_gets_its_fields_even_if_it_is_not_stored() -> None:
+    for name, write in variants(SET, **GIVEN):
+        if name in fields(ENTRY()) and name in fields(HIT()):
+            shard = new_shard()
+            lease = reading.get(shard, GET(lease=ops.TO_LOAD)).lease
+            assert lease is not None
+            ticket = reading.get(shard, GET(lease=ops.TO_LOAD)).ticket
+            # Only a load that begins after a caller came is shared with it.
+            reading.release(shard, ops.Release("k", lease.token))
+            lease = reading.get(shard, GET(lease=ops.TO_LOAD)).lease
+            assert lease is not None
+            write.lease_token = lease.token
+            writing.apply(shard, ops.Delete("k"))
+            writing.apply(shard, write)
+            shared = reading.get(shard, GET(lease=ops.TO_LOAD, ticket=ticket))
+            assert shared.awaited_load is ops.AwaitedLoad.VALUE
+            assert getattr(shared, name) == getattr(write, name), name
+
+
+def test_the_client_sends_each_option_of_a_write_also_alone() -> None:
+    def sent(options: dict[str, Any]) -> bytes:
+        return set_operation("k", b"", **options).serialize()
+
+    usual: dict[str, Any] = dict.fromkeys(signature(set_operation).parameters.keys() - {"key", "value"}, 0)
+    usual |= {"ttl": None, "if_version": None, "tags": ()}
+    for name in usual:
+        assert sent(usual | {name: ["x"] if name == "tags" else 1}) != sent(usual), name
 
 
 def test_a_change_keeps_its_fields_in_a_batch_and_alone() -> None:
@@ -172,6 +209,29 @@ def test_a_change_keeps_its_fields_in_a_batch_and_alone() -> None:
 def test_all_operations_are_listed_that_are_not_forwarded_as_their_requests() -> None:
     unlisted = set(get_args(ops.Operation)) - {type(operation()) for operation, _ in OPERATIONS}
     assert unlisted == {ops.ReadCollection, ops.WriteCollection, ops.Transaction}
+
+
+@pytest.mark.parametrize("operation", [make for make, _ in OPERATIONS], ids=lambda make: make.func.__name__)
+def test_a_request_keeps_its_id_and_has_its_key_checked(operation: Make) -> None:
+    message = peer_pb2.Operation()
+    encode.fill_operation(message, operation())
+    [(field, request)] = message.ListFields()
+    if isinstance(operation(), ops.Write):
+        request.attempt.request_id = 7
+        assert fields(decode.key_operation(field.name, request, BOUNDS))["request_id"] == 7
+    request.key = ""
+    with pytest.raises(InvalidArgument):
+        decode.key_operation(field.name, request, BOUNDS)
+
+
+def test_a_batch_knows_beforehand_which_results_have_a_value() -> None:
+    """Otherwise its response has no bound, and a write may take effect whose result cannot be sent."""
+    for make, _ in OPERATIONS:
+        shard, operation = new_shard(), make()
+        writing.apply(shard, ops.Set("k", bytes(100)))
+        [expected] = reading.sizes(shard, [operation])
+        with suppress(FailedPrecondition):  # The value is no counter.
+            assert ops.result_bytes(operation, writing.apply(shard, operation)[0]) <= expected, operation
 
 
 def forwarded(copies: int, operation: Any) -> Any:
