@@ -2,7 +2,11 @@
 
 A request of 20 bytes can copy and replicate a megabyte. So an operation is charged for the entries that it
 has written and the results that wait with them, until the replicas have confirmed them. The charge is
-measured, and thus right for every operation, scripts included. An estimate only decides who may overtake.
+measured, and thus right for every operation, scripts included.
+
+While the window is full, requests wait in window_queue.py. For example, a hundred COPY commands of a 1 MiB
+value run about eight at a time. Reads and small writes of other keys may begin ahead of them.
+Only that choice, in `may_overtake`, rests on an estimate.
 
 Replicas never wait for a window, so the windows of two nodes cannot wait for each other.
 """

@@ -1,4 +1,9 @@
-"""The requests that wait for room in a primary's `Window`."""
+"""The requests that wait for room in a primary's `Window`, its limit on bytes in flight.
+
+A request may have many operations. The caller begins those that fit, and passes the request to `add`. The
+rest begin in order, as replicas confirm earlier writes. Those that still wait shortly before the deadline
+are not executed: a client gets Overloaded, and a node that has forwarded them gets Postponed, and may retry.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,12 @@
 """Lets the entries of a handoff displace colder ones, where free room and spare replicas do not suffice.
 
-Nodes keep no time of an entry's last use, so entries of two nodes are compared by their versions, and by
-their ranks on their own nodes.
+When a node leaves a full cluster, its popular entries should stay, and others' unused ones go. The new owner
+first drops copies of entries that other nodes hold (spare_replicas.py), and then calls `displace_colder`.
+
+An entry is colder than another if it would be evicted sooner; its rank is its place in that order. Ranks on
+two nodes cannot be compared, and nodes keep no time of an entry's last use. But a version tells when it was
+written. So an entry displaces only ones that are both older than it and cold on their own node.
+`colder_below` on the sender and `oldest_in_use` on the receiver lower that bound if old entries are in use.
 """
 
 from __future__ import annotations

@@ -14,9 +14,10 @@ See Nishtala et al., "Scaling Memcache at Facebook" (NSDI 2013), and for the ear
 Chierichetti and Lowenstein, "Optimal Probabilistic Cache Stampede Prevention" (VLDB 2015).
 docs/design/loading.md gives the reasons for these rules:
 
-1. A load decides for the callers that were waiting when it began. Loads are numbered, and a caller's ticket
-   is the number of the key's latest load when it came. So these are the callers with a lower ticket.
-2. Only two slow failures in a row pause a key, and an invalidation ends the pause.
+1. The callers that were waiting when a load began get its value or its failure, even if nothing is stored.
+   B came after A's load began, and so waits for the next. Loads are numbered, and a caller's ticket is the
+   number of the key's latest load when it came. So a load decides for the callers with a lower ticket.
+2. Only two slow failures in a row pause a key, so that nobody may load it. An invalidation ends the pause.
 3. When a load is overdue, one more may begin. The first value wins.
 
 A load that is due may still be *held back*, by its namespace's brake (brakes.py) or rate (load_limits.py).

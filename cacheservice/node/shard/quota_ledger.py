@@ -1,7 +1,11 @@
 """Counts an application's large entries as they are stored.
 
-`Quotas` measures in the background. That is soon enough for values that have to arrive first, but a few short
-commands can copy a collection until the store is full.
+A quota limits the memory of the keys under an application's prefixes. `Quotas` (quotas.py) measures that in
+the background, which is soon enough for values that must cross the network first. But a few short commands,
+such as COPY of a large collection, could fill the store between two measurements, and evict others' entries.
+
+So the shard reports each large entry to `add`. Once these exceed the quota by a quarter, that evicts the
+application's coldest ones. Where nothing may be evicted, `kept_beyond_quota` tells when to refuse writes.
 """
 
 from __future__ import annotations
