@@ -23,9 +23,9 @@ def build_go(folder: Path, sources: Path) -> Path:
     return folder / "program"
 
 
-def build_loader(folder: Path) -> Path:
-    """Builds the load generator, which imports clients/go, into a folder. Returns the executable."""
-    command = ("go", "build", "-buildvcs=false", "-o", folder / "go_load")
+def build_loader(folder: Path, package: str = ".") -> Path:
+    """Builds a load generator, which imports clients/go, into a folder. Returns the executable."""
+    command = ("go", "build", "-buildvcs=false", "-o", folder / "go_load", package)
     subprocess.run(
         command, cwd=ROOT / "benchmarks/client/go_load", env={**os.environ, "GOWORK": "off"}, check=True
     )
