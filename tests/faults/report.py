@@ -68,7 +68,7 @@ class Report:
             self._folder.name,
             len(verdict.faults),
             f"{len(calls):,}",
-            f"{sum(not op.ok for op in calls):,}",
+            f"{sum(not op.ok and 'RpcError' not in op.error for op in calls):,}",  # Not those of stubs.
             *map(count, _COLUMNS),
             ", ".join(other) or 0,
             f"{verdict.longest_outage:.1f} s",

@@ -12,6 +12,8 @@ from pathlib import Path
 from signal import SIGTERM
 from typing import Literal, cast
 
+import grpc
+
 from cacheservice import Client, NearCache, SyncClient
 from cacheservice.errors import CacheServiceError
 from tests.faults.cluster import Cluster
@@ -19,10 +21,12 @@ from tests.faults.history import History
 from tests.faults.jobs import recording
 from tests.faults.redis_cluster import REDIS_ERRORS, RedisClient, RedisCluster
 from tests.faults.scenarios import SCENARIOS, Scenario
+from tests.faults.stubs import StubClient
 from tests.faults.verdict import RECOVERY_SECONDS
 from tests.faults.workloads import (
     BLOCKING_WORKLOADS,
     REDIS_WORKLOADS,
+    STUB_WORKLOADS,
     WORKLOADS,
     Filler,
     Workload,
@@ -61,7 +65,7 @@ class Run:
 
     def execute(self) -> None:
         """Writes the history and logs to `folder`. Needs its own process, whose id selects the addresses."""
-        errors = REDIS_ERRORS if self.redis else (CacheServiceError,)
+        errors = REDIS_ERRORS if self.redis else (CacheServiceError, grpc.RpcError)
         with recording(self.folder, *errors) as history, closing(self._cluster()) as cluster:
             asyncio.run(self._drive(cluster, history))
 
@@ -83,6 +87,11 @@ class Run:
             kinds = REDIS_WORKLOADS if self.redis else WORKLOADS + [Filler] * self.scenario.has_filler
             mixed = clients if self.redis else [clients[0], self._blocking(clients[1], stack), *clients[2:]]
             workloads = [kind(history, mixed if kind in BLOCKING_WORKLOADS else clients) for kind in kinds]
+            if not self.redis:
+                stubs = await stack.enter_async_context(aclosing(StubClient(clients[0].nodes.targets)))
+                for workload in workloads:
+                    if type(workload) in STUB_WORKLOADS:
+                        workload.clients, workload.callers = [*mixed[:3], cast("Client[bytes]", stubs)], 4
             for workload in workloads:
                 await workload.prepare(stack)
             async with asyncio.TaskGroup() as tasks:

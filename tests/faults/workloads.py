@@ -357,5 +357,7 @@ class Filler(Workload):
 
 BLOCKING_WORKLOADS: list[type[Workload]] = [Registers, Expiry, Counters, Queues, SortedSets, Locks]
 """The workloads whose client 1 is a SyncClient."""
+STUB_WORKLOADS: list[type[Workload]] = [Registers, Expiry, Counters, Locks]
+"""The workloads that also have a client 3, which calls through generated stubs."""
 REDIS_WORKLOADS: list[type[Workload]] = [*BLOCKING_WORKLOADS, Probes]
 WORKLOADS: list[type[Workload]] = [*REDIS_WORKLOADS, Tags, NearReads, Swaps, Loading, Topics]
