@@ -289,7 +289,7 @@ def invoke(*arguments: str) -> Result:
 
 
 @pytest.mark.usefixtures("patient_connections")
-def test_commands(shared_cluster: ProcessCluster) -> None:
+def test_commands_read_and_write_entries_of_a_cluster(shared_cluster: ProcessCluster) -> None:
     target = ("--target", shared_cluster.nodes[0].address)
     assert invoke("set", "cli:a", "hello", "--ttl", "60", *target).stdout.startswith("stored on 2 nodes")
     assert invoke("get", "cli:a", *target).stdout == "hello"
@@ -340,7 +340,7 @@ def test_commands(shared_cluster: ProcessCluster) -> None:
     ],
 )
 @pytest.mark.usefixtures("patient_connections")
-def test_failing_commands(
+def test_a_failing_command_explains_itself_on_stderr(
     shared_cluster: ProcessCluster, arguments: list[str], code: int, words: str
 ) -> None:
     if arguments[0] in ("get", "set", "incr") and "--target" not in arguments:
@@ -395,7 +395,7 @@ def test_binary_values_go_through_pipes_unchanged(shared_cluster: ProcessCluster
     assert found.stdout == value
 
 
-def test_version_and_help() -> None:
+def test_version_and_help_are_printed() -> None:
     assert cli("--version").stdout == f"{version('cacheservice')}\n"
     assert "Estimate the hit ratio" in cli("-h").stdout
 
@@ -415,7 +415,7 @@ def test_the_first_of_two_processes_with_one_node_id_stays(tmp_path: Path) -> No
         other.stop()
 
 
-def test_the_embedded_cluster(tmp_path: Path) -> None:
+def test_the_embedded_cluster_starts_and_prints_how_to_use_it(tmp_path: Path) -> None:
     base = free_port(22)
     command = [sys.executable, "-m", "cacheservice", "cluster", "--nodes", "2", "--base-port", str(base)]
     environment = {**os.environ, "TMPDIR": str(tmp_path)}

@@ -122,7 +122,7 @@ def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
         (SetMachine, RedisSet),
     ],
 )
-def test_both_answer_alike(
+def test_collections_respond_as_those_of_redis_do(
     client: Any, machine: type[RuleBasedStateMachine], other: Callable[[Any], Any]
 ) -> None:
     class BesideRedis(machine):  # type: ignore[misc, valid-type]
@@ -140,7 +140,7 @@ def test_the_documentation_lists_the_differences() -> None:
 
 
 @pytest.mark.parametrize("difference", DIFFERENCES, ids=lambda difference: difference.what)
-def test_differences(client: Any, difference: Difference) -> None:
+def test_known_differences_from_redis_still_hold(client: Any, difference: Difference) -> None:
     client.delete("k")
     for command in difference.commands.encode("latin-1").split(b"; "):
         try:

@@ -49,6 +49,8 @@ def test_the_promises_are_kept(tmp_path: Path, scenario: str, strict: bool) -> N
         ("if_absent", "claim?, claim 1, claim 1", False),
     ],
 )
-def test_porcupine(workload: str, calls: str, is_linearizable: bool) -> None:
+def test_porcupine_flags_only_histories_that_are_not_linearizable(
+    workload: str, calls: str, is_linearizable: bool
+) -> None:
     found = [anomaly.kind for anomaly in check_linearizability(history_of(workload, calls))]
     assert found == ([] if is_linearizable else [Kind.NOT_LINEARIZABLE])

@@ -133,7 +133,7 @@ def test_settings_are_taken_by_a_node(page: Path, tmp_path: Path, monkeypatch: p
 
 
 @each_page
-def test_commands_exist(page: Path) -> None:
+def test_documented_commands_exist(page: Path) -> None:
     """Those in the text, too."""
     text = page.read_text()
     commands = [command for block in BLOCKS[page] for command in block.commands]

@@ -140,7 +140,7 @@ def test_a_key_may_have_3072_bytes(grpcurl: Grpcurl, key: str) -> None:
     assert grpcurl.call("CacheService/Delete", {"key": longest})["outcome"] == "DELETE_OUTCOME_DELETED"
 
 
-def test_delete(grpcurl: Grpcurl, key: str) -> None:
+def test_delete_removes_the_entry(grpcurl: Grpcurl, key: str) -> None:
     version = stored(grpcurl, key)
     removed = grpcurl.call("CacheService/Delete", {"key": key})
     assert removed["outcome"] == "DELETE_OUTCOME_DELETED"
@@ -191,7 +191,7 @@ def test_batches_answer_in_order_whoever_owns_the_keys(nodes: Nodes, grpcurl: Gr
     assert outcomes == ["DELETE_OUTCOME_DELETED"] * len(keys) + ["DELETE_OUTCOME_NOT_FOUND"]
 
 
-def test_touch(nodes: Nodes, grpcurl: Grpcurl, key: str) -> None:
+def test_touch_changes_the_ttl_and_keeps_the_value(nodes: Nodes, grpcurl: Grpcurl, key: str) -> None:
     request = {"key": key, "ttl_seconds": 6_000}
     assert grpcurl.call("CacheService/Touch", request) == {
         "outcome": "TOUCH_OUTCOME_NOT_FOUND",
@@ -206,7 +206,7 @@ def test_touch(nodes: Nodes, grpcurl: Grpcurl, key: str) -> None:
     assert 5_900 < read["ttl_seconds"] < 6_000
 
 
-def test_increment(grpcurl: Grpcurl, key: str) -> None:
+def test_increment_returns_and_stores_the_sum(grpcurl: Grpcurl, key: str) -> None:
     first = grpcurl.call("CacheService/Increment", {"key": key, "delta": 2, "initial": 40})
     second = grpcurl.call("CacheService/Increment", {"key": key, "delta": -50, "initial": 7})
     assert (first["value"], second["value"]) == ("42", "-8")
@@ -231,7 +231,7 @@ def test_set_if_absent_and_if_present(nodes: Nodes, grpcurl: Grpcurl, key: str) 
     assert (read["value"], read["version"]) == (encoded(b"second"), second)
 
 
-def test_compare_and_swap(nodes: Nodes, grpcurl: Grpcurl, key: str) -> None:
+def test_set_with_an_old_version_conflicts(nodes: Nodes, grpcurl: Grpcurl, key: str) -> None:
     first = stored(grpcurl, key, b"first")
     second = stored(grpcurl, key, b"second", if_version=first)
     late = {"key": key, "value": encoded(b"late"), "if_version": first}
@@ -246,6 +246,6 @@ def test_compare_and_swap(nodes: Nodes, grpcurl: Grpcurl, key: str) -> None:
 
 
 @pytest.mark.parametrize("service", ["", "liveness", "readiness"])
-def test_health(nodes: Nodes, service: str) -> None:
+def test_health_reports_serving(nodes: Nodes, service: str) -> None:
     answer = nodes.any.call("grpc.health.v1.Health/Check", {"service": service})
     assert answer == {"status": "SERVING"}

@@ -33,7 +33,7 @@ def stored(address: str) -> bytes | None:
         return cache.get(KEY)
 
 
-def test_ghz(address: str, tmp_path: Path) -> None:
+def test_ghz_stores_a_value(address: str, tmp_path: Path) -> None:
     """ghz learns the messages by reflection."""
     report = run(
         *(program("ghz"), "--insecure", "--total", "1", "--concurrency", "1", "--format", "json"),
@@ -44,7 +44,7 @@ def test_ghz(address: str, tmp_path: Path) -> None:
     assert stored(address) == b"Bob"
 
 
-def test_h2load(address: str, tmp_path: Path) -> None:
+def test_h2load_stores_a_value(address: str, tmp_path: Path) -> None:
     request = pb.SetRequest(key=KEY, value=b"Bob").SerializeToString()
     (tmp_path / "body").write_bytes(b"\0" + len(request).to_bytes(4) + request)
     report = run(

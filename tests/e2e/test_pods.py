@@ -160,7 +160,7 @@ async def test_each_name_prefix_makes_one_cluster(kubernetes: Kubernetes, tool: 
 @pytest.mark.parametrize(
     "ipv6", [pytest.param(False, marks=pytest.mark.soak), True], ids=["IPv4 first", "IPv6 first"]
 )
-async def test_pods_with_both_families(tmp_path: Path, tool: Tool, ipv6: bool) -> None:
+async def test_a_dual_stack_pod_does_not_wait_for_itself(tmp_path: Path, tool: Tool, ipv6: bool) -> None:
     """DNS lists each pod twice. The first one does not take itself for another, and is ready alone."""
     with Kubernetes(tmp_path, 2, ipv6=ipv6, dual_stack=True) as kubernetes:
         pods = kubernetes.install(charted(tool, "--set", NO_WAIT_FOR_SEEDS), replicas=1)
@@ -173,7 +173,7 @@ async def test_pods_with_both_families(tmp_path: Path, tool: Tool, ipv6: bool) -
         wait_until(lambda: len(stored_versions(second, keys)) == 2, "the second pod has both entries")
 
 
-async def test_pods_with_ipv6_alone(tmp_path: Path, tool: Tool) -> None:
+async def test_pods_with_only_ipv6_form_a_cluster(tmp_path: Path, tool: Tool) -> None:
     with Kubernetes(tmp_path, 3, ipv6=True) as kubernetes:
         pods = kubernetes.install(charted(tool))
         pods.wait_ready()

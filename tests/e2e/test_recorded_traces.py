@@ -55,7 +55,7 @@ def monitored(log: Path, commands: list[list[bytes]]) -> None:
         monitor.wait()
 
 
-def test_redis(tmp_path: Path) -> None:
+def test_a_log_recorded_from_redis_reads_as_a_trace(tmp_path: Path) -> None:
     log = tmp_path / "monitor.log"
     commands = [
         [b"GET", b"a"],
@@ -154,7 +154,7 @@ class Watched:
                 file.write(received)
 
 
-def test_memcached(tmp_path: Path) -> None:
+def test_a_log_recorded_from_memcached_reads_as_a_trace(tmp_path: Path) -> None:
     log = tmp_path / "watch.log"
     with running(MemcachedProcess()) as address:
         watched = Watched(address, log)

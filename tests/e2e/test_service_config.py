@@ -100,7 +100,7 @@ def test_reads_of_the_c_core_in_a_crash(config: Path, failures: int) -> None:
         assert sum(read.exception() is not None for read in reads) == failures
 
 
-async def test_grpc_java(java: list[str], stack: AsyncExitStack) -> None:
+async def test_grpc_java_retries_writes_and_hedges_reads(java: list[str], stack: AsyncExitStack) -> None:
     cluster, proxy, port = await stack.enter_async_context(LocalCluster(3)), Proxy(), free_port()
     for number, address in enumerate(cluster.addresses, 1):
         node_port = int(address.rpartition(":")[2])

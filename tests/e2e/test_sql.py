@@ -183,7 +183,7 @@ class Note:
     text: str
 
 
-def test_codecs_and_compression(node: ProcessCluster) -> None:
+def test_queries_decode_and_decompress_values(node: ProcessCluster) -> None:
     texts = ["a", "é" * 500]
     with SyncClient(node.addresses, compress_above=100, timeout=60) as cache:
         views: list[Any] = [
@@ -209,7 +209,7 @@ def test_a_field_that_cannot_be_decoded_hides_no_other(cache: SyncClient) -> Non
     assert contents(cache, prefix) == [("1e400", 1, None), (None, None, 2)]
 
 
-def test_collections(cache: SyncClient) -> None:
+def test_collections_become_rows(cache: SyncClient) -> None:
     cache.hash("c:h1").set({"n": b"1", "zip": b"007"})
     cache.hash("c:h2").set({"n": b"2"})
     for key in ("c:l1", "c:l2"):
@@ -225,7 +225,7 @@ def test_collections(cache: SyncClient) -> None:
     assert contents(cache, "c:") == []
 
 
-def test_large_collections(cache: SyncClient) -> None:
+def test_large_collections_are_read_whole(cache: SyncClient) -> None:
     for start in range(0, 70_000, 10_000):
         cache.list("large:l").push(*[b"%d" % number for number in range(start, start + 10_000)])
     cache.hash("large:h").set({f"f{number}": b"%0200d" % number for number in range(4_000)})
@@ -282,7 +282,7 @@ def test_interrupts_end_a_query_that_waits(node: ProcessCluster, cache: SyncClie
         node["n1"].resume()
 
 
-def test_command_line(cache: SyncClient, tmp_path: Path) -> None:
+def test_the_sql_command_prints_results_and_reports_misfits(cache: SyncClient, tmp_path: Path) -> None:
     prefix = stored(cache, b'{"a":1}', b'{"a":2}', b'{"a":"x"}')
     (tables := tmp_path / "t.toml").write_text(f'[t]\nprefix = "{prefix}"\ncolumns = {{ a = "BIGINT" }}')
 
@@ -344,7 +344,9 @@ def test_the_prompt_survives_errors_and_keeps_views(cache: SyncClient) -> None:
         assert "642" in subprocess.check_output(command, stdin=stdin, text=True).split()
 
 
-def test_refusals(cache: SyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_tables_and_a_missing_duckdb_are_explained(
+    cache: SyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with pytest.raises(InvalidArgument, match="ignores case"):
         cache.sql('FROM "a:" x, "A:" y')
     with pytest.raises(InvalidArgument, match="kind 'value' under 'a:'"):

@@ -30,7 +30,7 @@ def cache(shared_cluster: ProcessCluster) -> Iterator[SyncClient]:
         yield client
 
 
-def test_every_call(cache: SyncClient) -> None:
+def test_every_call_works_without_an_event_loop(cache: SyncClient) -> None:
     assert cache.get("sync:a") is None
     assert cache.get("sync:a", b"default") == b"default"
     assert cache.set("sync:a", b"1", ttl=60).replicas == 2
@@ -204,7 +204,7 @@ def test_eventlet_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
         cache.get("a")
 
 
-def test_no_keys_hang_nobody(cache: SyncClient) -> None:
+def test_calls_with_no_keys_return_at_once(cache: SyncClient) -> None:
     def load(_: object) -> dict[str, bytes]:
         raise AssertionError("there is nothing to load")
 

@@ -197,7 +197,9 @@ def test_the_log_says_whether_tls_is_required(
             assert f"is off: anyone {who} has full access" in node.log.read_text()
 
 
-def test_grpcurl_with_certificates(cluster: ProcessCluster, tls: Tls, tool: Callable[[str], str]) -> None:
+def test_grpcurl_connects_with_certificates(
+    cluster: ProcessCluster, tls: Tls, tool: Callable[[str], str]
+) -> None:
     files = ["-cacert", tls.ca, "-cert", tls.cert, "-key", tls.key, "-servername", NAME]
     command = [tool("grpcurl"), *map(str, files), cluster.addresses[0], "list"]
     listed = subprocess.run(command, capture_output=True, check=True, text=True, timeout=60).stdout

@@ -53,7 +53,7 @@ def passes(history: list[Operation], scenario: str, *, strict: bool = False) -> 
         ("run", "unreadable", Kind.UNREADABLE),
     ],
 )
-def test_anomalies(workload: str, calls: str, expected: Kind | None) -> None:
+def test_each_anomaly_is_detected(workload: str, calls: str, expected: Kind | None) -> None:
     found = [anomaly.kind for anomaly in find_anomalies(history_of(workload, calls))]
     assert found == ([expected] if expected else [])
 
@@ -106,7 +106,9 @@ def test_a_value_older_than_a_lease_is_allowed_only_around_a_fault(
         ("counter", "incr 2, final 2", set()),
     ],
 )
-def test_anomalies_that_scenarios_allow(workload: str, calls: str, allowed_in: set[str]) -> None:
+def test_an_anomaly_passes_only_in_scenarios_that_allow_it(
+    workload: str, calls: str, allowed_in: set[str]
+) -> None:
     history = [fault(0, 30), *history_of(workload, calls, 20)]
     names = ("one-way", "partition-45", "partition-halves-30", "full-kill", "two-kill-journal")
     assert {name for name in names if passes(history, name)} == allowed_in

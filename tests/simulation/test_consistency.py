@@ -51,7 +51,7 @@ def test_the_same_seed_gives_the_same_trace() -> None:
         pytest.param([("set", 1, UNKNOWN), ("set", None, True), ("get", None, 1)], id="late write"),
     ],
 )
-def test_the_checker_finds(calls: list[tuple[str, object, object]]) -> None:
+def test_the_checker_finds_each_planted_violation(calls: list[tuple[str, object, object]]) -> None:
     history = [Call(*call, time, time + 0.5) for time, call in enumerate(calls)]
     check_linearizable("key", history[:-1])
     with pytest.raises(Violation):

@@ -56,7 +56,7 @@ def test_the_same_seed_gives_the_same_trace() -> None:
 
 @pytest.mark.simulation
 @pytest.mark.parametrize("rule", MUTANTS)
-def test_a_story_fails_without(rule: str) -> None:
+def test_a_story_fails_without_each_safeguard(rule: str) -> None:
     mutant = MUTANTS[rule]
     with patch.object(mutant.owner, mutant.function, lambda *_, **__: mutant.result):
         found = (each for seed in range(40) for each in run(tell(mutant.kind, seed))[1])

@@ -263,7 +263,7 @@ async def tell(lines: list[str], story: Story) -> list[str]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("path", SCENARIOS, ids=lambda path: path.stem)
-def test_scenario(path: Path) -> None:
+def test_a_scenario_prints_its_expected_lines(path: Path) -> None:
     lines = path.read_text().splitlines()
     told = run(tell(lines, Story()))
     if os.environ.get("REWRITE"):

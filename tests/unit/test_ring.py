@@ -268,5 +268,5 @@ def test_node_ids_are_distinct() -> None:
         ("{{x}}", "{x"),
     ],
 )
-def test_hash_tag(key: str, tag: str) -> None:
+def test_the_hash_tag_is_the_text_in_the_first_braces(key: str, tag: str) -> None:
     assert hash_tag(key) == tag

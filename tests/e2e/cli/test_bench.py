@@ -91,7 +91,7 @@ def figures_after(node: NodeProcess, reads: int, *arguments: str) -> dict[str, A
     return found
 
 
-def test_a_closed_loop(node: NodeProcess) -> None:
+def test_a_closed_loop_reports_counts_and_latencies(node: NodeProcess) -> None:
     found = figures_after(node, 2_000, "--mix", "8:1:1", "--distribution", "zipf", "--prefix", "closed:")
     assert found["load"] == "closed loop, 8 callers in 1 process; 100 keys, zipf 0.99; values of 100 bytes"
     assert found["operations"].keys() == {"get", "set", "delete"}
@@ -141,7 +141,7 @@ def test_get_or_load_writes_what_it_misses(node: NodeProcess, batch: str) -> Non
         assert len(cache.get_many([f"{prefix}{number}" for number in range(20)])) == 20
 
 
-def test_a_log(node: NodeProcess, tmp_path: Path) -> None:
+def test_a_log_sets_the_mix_of_operations(node: NodeProcess, tmp_path: Path) -> None:
     log = tmp_path / "log.csv.gz"
     with gzip.open(log, "wt") as file:
         file.write("a,300\nb,20,5,set\na\nc,10,,delete\nd,1\nx\n")
@@ -161,7 +161,7 @@ def test_a_log(node: NodeProcess, tmp_path: Path) -> None:
         assert not cache.get("log:x")
 
 
-def test_the_text(node: NodeProcess) -> None:
+def test_the_text_report_has_a_row_for_each_operation(node: NodeProcess) -> None:
     done = cli("--target", node.address, *SHORT, "--warm-up", "0", "--mix", "9:1", "--rate", "300")
     assert done.exit_code == 0, done.stderr
     lines = done.stdout.splitlines()
@@ -174,7 +174,7 @@ def test_the_text(node: NodeProcess) -> None:
     assert "started late by p50 " in done.stdout
 
 
-def test_the_plot(node: NodeProcess, tmp_path: Path) -> None:
+def test_the_plot_is_written_as_a_png(node: NodeProcess, tmp_path: Path) -> None:
     pytest.importorskip("matplotlib", reason="the group benchmark is not installed")
     picture = tmp_path / "load.png"
     done = cli("--target", node.address, *SHORT, "--mix", "9:1", "--prefix", "plot:", "--plot", str(picture))
@@ -290,7 +290,7 @@ def test_a_node_that_dies_does_not_end_it(tmp_path: Path) -> None:
         (["--target", "127.0.0.1:1"], 1, "UNAVAILABLE"),
     ],
 )
-def test_wrong_usage(arguments: list[str], code: int, words: str) -> None:
+def test_wrong_usage_is_explained_without_a_traceback(arguments: list[str], code: int, words: str) -> None:
     done = cli(*arguments)
     assert (done.exit_code, done.stdout) == (code, "")
     assert words in done.stderr

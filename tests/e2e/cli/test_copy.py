@@ -163,7 +163,7 @@ def test_a_later_copy_knows_nothing_of_deletions(old: SyncClient, new: SyncClien
 
 
 @pytest.mark.usefixtures("new")
-def test_the_result_for_people(old: SyncClient, flags: list[str]) -> None:
+def test_copy_prints_a_readable_summary(old: SyncClient, flags: list[str]) -> None:
     old.set("a", b"1")
     done = CliRunner().invoke(app, [*flags, "--rate", "1000"])
     assert (done.exit_code, done.stderr) == (0, "")

@@ -142,7 +142,7 @@ def test_ping_reports_each_target() -> None:
 @pytest.mark.parametrize(
     ("typed", "word"), [("inv", "invalidate"), ("get --ra", "--raw"), ("serve --policy a", "adaptive")]
 )
-def test_shell_completion(typed: str, word: str) -> None:
+def test_the_shell_completes_a_partial_word(typed: str, word: str) -> None:
     variables = {
         "_CACHESERVICE_COMPLETE": "complete_bash",
         "COMP_WORDS": f"cacheservice {typed}",

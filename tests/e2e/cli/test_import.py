@@ -45,7 +45,7 @@ def cli(node: NodeProcess, *arguments: str) -> Result:
     return CliRunner().invoke(app, ["import", "--target", node.address, *arguments])
 
 
-def test_every_entry_of_redis(node: NodeProcess, cache: SyncClient, server: RedisProcess) -> None:
+def test_every_entry_of_redis_is_imported(node: NodeProcess, cache: SyncClient, server: RedisProcess) -> None:
     chosen = random.Random(7)
     values = {f"k{number}": chosen.randbytes(chosen.randrange(300)) for number in range(3_000)}
     ttls = {key: chosen.choice([0, chosen.randrange(600_000, 10**9)]) for key in values}
@@ -127,7 +127,7 @@ def test_no_password_is_shown_or_saved(node: NodeProcess, tmp_path: Path) -> Non
         assert "hunter" not in done.output + (file.read_text() if file.exists() else ""), arguments
 
 
-def test_a_file(node: NodeProcess, cache: SyncClient) -> None:
+def test_a_file_is_imported_with_its_expiry_times(node: NodeProcess, cache: SyncClient) -> None:
     done = cli(node, str(SAMPLE), "--match", "t*", "--match", "later", "--map", "t*=T:*", "--json")
     assert (done.exit_code, done.stderr) == (0, "")
     assert json.loads(done.stdout)["imported"] == 3
@@ -262,7 +262,9 @@ def test_missing_packages_are_named(node: NodeProcess, source: str, monkeypatch:
         ([str(SAMPLE), "--target", "127.0.0.1:1"], 1, "UNAVAILABLE"),
     ],
 )
-def test_wrong_usage(node: NodeProcess, arguments: list[str], code: int, words: str) -> None:
+def test_wrong_usage_is_explained_without_a_traceback(
+    node: NodeProcess, arguments: list[str], code: int, words: str
+) -> None:
     done = cli(node, *arguments)
     assert (done.exit_code, done.stdout) == (code, "")
     assert words in done.stderr

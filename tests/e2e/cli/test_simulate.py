@@ -86,7 +86,7 @@ def test_ignored_commands_are_counted(tmp_path: Path, caplog: pytest.LogCaptureF
     assert "PERSIST: 2; FLUSHALL: 1" in caplog.text
 
 
-def test_limit_and_policy(log: Path) -> None:
+def test_the_limit_and_policy_options_apply(log: Path) -> None:
     figures = simulate("--trace", str(log), "--max-entries", "200", "--limit", "100", "--policy", "fifo")
     assert (figures["requests"], figures["policy"]) == (100, "fifo")
 
@@ -145,7 +145,7 @@ def test_a_format_can_be_named(tmp_path: Path) -> None:
         ["--max-entries", "0"],
     ],
 )
-def test_bad_usage(log: Path, arguments: list[str]) -> None:
+def test_wrong_usage_exits_with_status_2(log: Path, arguments: list[str]) -> None:
     result = CliRunner().invoke(app, ["simulate", "--trace", str(log), *arguments])
     assert result.exit_code == 2
 

@@ -81,7 +81,7 @@ def test_scan_pages_through_all_or_as_many_as_wanted(cache: SyncClient, target: 
     assert len(cli("scan", "--prefix", "cli:001", *target).stdout.splitlines()) == 10
 
 
-def test_scan_with_values(cache: SyncClient, target: tuple[str, str]) -> None:
+def test_scan_prints_values_as_text_or_json(cache: SyncClient, target: tuple[str, str]) -> None:
     cache.set("cli:binary", b"\xff\x00", tags=["t"])
     cache.set("cli:lines\n", b"one\ntwo")
     cache.set("cli:ключ", "значение".encode())
@@ -176,7 +176,9 @@ def test_gradual_flushes_show_in_stats(tmp_path: Path) -> None:
         (["drain", "--target", "127.0.0.1:1"], 1, "UNAVAILABLE"),
     ],
 )
-def test_wrong_usage(target: tuple[str, str], arguments: list[str], code: int, words: str) -> None:
+def test_wrong_usage_is_explained_on_stderr(
+    target: tuple[str, str], arguments: list[str], code: int, words: str
+) -> None:
     done = cli(*arguments, *(() if "--target" in arguments else target))
     assert (done.exit_code, done.stdout) == (code, "")
     assert words in done.stderr

@@ -193,6 +193,6 @@ def test_without_a_node_nothing_is_loaded(module: str) -> None:
     assert __import__(module).calls == []
 
 
-def test_a_log_without_reads(address: str, module: str) -> None:
+def test_a_log_without_reads_is_reported(address: str, module: str) -> None:
     Path("access.csv").write_text("a,,,set\n")
     assert "holds no reads" in warm(address, "access.csv", f"{module}:plain").stderr

@@ -102,7 +102,7 @@ async def test_nginx_gives_a_protected_response_to_nobody_else(
 
 
 @pytest.mark.soak
-def test_the_oldest_supported_fastapi(tmp_path: Path) -> None:
+def test_the_oldest_supported_fastapi_passes_our_tests(tmp_path: Path) -> None:
     assert f'"fastapi>={OLDEST_FASTAPI.removesuffix(".0")}"' in (ROOT / "pyproject.toml").read_text()
     install = ["install", "--quiet", "--no-deps", "--target", str(tmp_path)]
     subprocess.run(

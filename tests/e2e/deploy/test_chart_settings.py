@@ -42,7 +42,7 @@ def flags(text: str) -> tuple[str, str]:
         ("tls_client_auth: optional", "tls.enabled"),
     ],
 )
-def test_both_refuse(tool: Tool, text: str, words: str) -> None:
+def test_the_chart_and_the_server_refuse_the_same_settings(tool: Tool, text: str, words: str) -> None:
     assert words in refusal(tool, *flags(text))
     with pytest.raises(ValidationError):
         Settings(**yaml.safe_load(f"{{data_dir: /data, {text}}}"))
@@ -56,7 +56,7 @@ def test_both_refuse(tool: Tool, text: str, words: str) -> None:
         "journal: second, settle_seconds: 1, namespaces: {a: {consistency: strict, settle_seconds: 0}}",
     ],
 )
-def test_both_accept(tool: Tool, text: str) -> None:
+def test_the_chart_and_the_server_accept_the_same_settings(tool: Tool, text: str) -> None:
     assert settings(charted(tool, *flags(text))).namespaces
 
 

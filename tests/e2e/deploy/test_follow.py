@@ -43,7 +43,9 @@ def test_followers_reach_the_nodes_and_are_not_taken_for_nodes(tool: Tool, kind:
         ({"problems": "1x60", "flushes_total": "0+1x60"}, "FollowIncomplete FollowFlushesOften"),
     ],
 )
-def test_alerts(tmp_path: Path, changed: dict[str, str], fired: str) -> None:
+def test_alerts_fire_only_for_an_unhealthy_follower(
+    tmp_path: Path, changed: dict[str, str], fired: str
+) -> None:
     healthy = {"lag_seconds": "1x60", "ready": "1x60", "problems": "0x60", "flushes_total": "0x9 20x50"}
     series = [
         {"series": f'cacheservice_follow_{name}{{job="follow"}}', "values": values}

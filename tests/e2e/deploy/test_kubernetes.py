@@ -65,7 +65,7 @@ def with_tls(request: pytest.FixtureRequest, tool: Tool) -> list[Object]:
 
 
 @pytest.mark.parametrize("version", [OLDEST, NEWEST])
-def test_valid_strictly(objects: list[Object], version: str) -> None:
+def test_manifests_pass_strict_validation(objects: list[Object], version: str) -> None:
     assert {"PodDisruptionBudget", "Service", "ServiceAccount", "StatefulSet"} <= {
         found["kind"] for found in objects
     }
@@ -107,7 +107,7 @@ def test_a_pod_knows_who_and_where_it_is(objects: list[Object]) -> None:
 
 
 @pytest.mark.parametrize(("ip", "address"), [("10.0.0.1", "10.0.0.1:7700"), ("fd00::1", "[fd00::1]:7700")])
-def test_addresses_of_both_families(objects: list[Object], ip: str, address: str) -> None:
+def test_a_pod_advertises_an_address_of_either_family(objects: list[Object], ip: str, address: str) -> None:
     found = settings(objects, **{"status.podIP": ip})
     assert found.advertise == address
     assert found.listen == "[::]:7700"
@@ -282,7 +282,7 @@ def test_installations_of_the_same_name_in_two_namespaces_are_two_clusters(objec
 def test_odd_names_make_valid_manifests(tool: Tool, release: str, values: str) -> None:
     """Also those that YAML takes for numbers, or for nothing."""
     objects = charted(tool, "--set", "tls.enabled=true", "--set-string", values, release=release)
-    test_valid_strictly(objects, NEWEST)
+    test_manifests_pass_strict_validation(objects, NEWEST)
     for found in objects:
         longest = 52 if found["kind"] == "StatefulSet" else 63
         name = found["metadata"]["name"]

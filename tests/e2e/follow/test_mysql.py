@@ -76,7 +76,9 @@ def invisible_commit(database: Mysql, statement: str) -> Iterator[None]:
     commit.result()
 
 
-def test_rows_and_statements(database: Mysql, cache: SyncClient, follow: Follow) -> None:
+def test_row_changes_and_statements_remove_their_entries(
+    database: Mysql, cache: SyncClient, follow: Follow
+) -> None:
     follower = follow()
     for statement, expected in {
         "UPDATE users SET n = 1": "user:1",
@@ -249,7 +251,9 @@ def test_the_follower_moves_with_the_address(database: Mysql, node: NodeProcess,
         wait_until(lambda: not follower.status.is_ready, "the replica to be noticed")
 
 
-def test_partitions(database: Mysql, cache: SyncClient, follow: Follow) -> None:
+def test_changes_of_partitions_remove_their_entries(
+    database: Mysql, cache: SyncClient, follow: Follow
+) -> None:
     database.sql("ALTER TABLE users PARTITION BY RANGE (id) (PARTITION a VALUES LESS THAN (2))")
     follower = follow()
     for statement, expected in {
@@ -322,7 +326,7 @@ def test_values_are_spelled_as_those_of_postgresql(
     assert inexact.metric("problems") == 4
 
 
-def test_fractions_of_seconds(database: Mysql, cache: SyncClient, follow: Follow) -> None:
+def test_fractional_seconds_match_their_keys(database: Mysql, cache: SyncClient, follow: Follow) -> None:
     database.sql("CREATE TABLE t (a datetime, b datetime(3), c timestamp(6))")
     follower = follow("tables.t.keys = ['t:{a:text}/{b:text}/{c:text}']")
     times = [f"2026-12-31 23:59:50{fraction}" for fraction in ("", ".05", ".000001")]
@@ -363,7 +367,7 @@ def test_the_settings_of_a_writer_hide_nothing(database: Mysql, cache: SyncClien
     assert follower.flushes()["gap"] == 1
 
 
-def test_cascades(database: Mysql, cache: SyncClient, follow: Follow) -> None:
+def test_cascading_changes_remove_their_entries(database: Mysql, cache: SyncClient, follow: Follow) -> None:
     database.sql(
         "CREATE TABLE carts (id int PRIMARY KEY, user int,"
         " FOREIGN KEY (user) REFERENCES users (id) ON DELETE CASCADE ON UPDATE CASCADE);"
@@ -391,7 +395,7 @@ def test_a_restart_with_native_foreign_keys(database: Mysql, cache: SyncClient, 
     database.start()
     follower.catch_up()
     assert cache.get("user:2") is None
-    test_cascades(database, cache, follow)
+    test_cascading_changes_remove_their_entries(database, cache, follow)
 
 
 def test_a_delete_from_a_versioned_table(database: Mysql, cache: SyncClient, follow: Follow) -> None:
@@ -530,7 +534,7 @@ def test_a_view_is_invalidated_more_and_stops_no_table(
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_random_histories(
+def test_random_histories_leave_no_stale_entry(
     database: Mysql, cache: SyncClient, follow: Follow, caplog: pytest.LogCaptureFixture, seed: int
 ) -> None:
     check_history(seed + 100, database, cache, follow, caplog)

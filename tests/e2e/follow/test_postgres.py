@@ -478,7 +478,7 @@ def test_a_follower_in_another_region_closes_no_gap(database: Postgres) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_random_histories(
+def test_random_histories_leave_no_stale_entry(
     database: Postgres, cache: SyncClient, follow: Follow, caplog: pytest.LogCaptureFixture, seed: int
 ) -> None:
     check_history(seed, database, cache, follow, caplog)

@@ -21,12 +21,12 @@ from cacheservice.tools.follow.postgres.database import libpq_url
         ("host=h dbname=d", {"schema": "public", "host": "h"}),
     ],
 )
-def test_postgres(url: str, expected: dict[str, str]) -> None:
+def test_a_postgres_url_becomes_a_dsn_and_a_schema(url: str, expected: dict[str, str]) -> None:
     translated, schema = libpq_url(url)
     assert expected.items() <= (parse_dsn(translated) | {"schema": schema}).items()
 
 
-def test_mysql() -> None:
+def test_a_mysql_url_becomes_connection_parameters() -> None:
     parameters, schema = connection_parameters(
         "mariadb+x://u:a%40b@h/d?connection_limit=5&sslaccept=strict", 1
     )

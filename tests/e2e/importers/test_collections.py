@@ -94,7 +94,9 @@ def write_each_kind(client: Any, prefix: str) -> None:
     client.zadd(f"{prefix}:zset", {name: SCORES[at % len(SCORES)] for at, name in enumerate(names)})
 
 
-def test_each_encoding(imported: Importing, cache: SyncClient, server: RedisProcess) -> None:
+def test_each_encoding_is_imported_unchanged(
+    imported: Importing, cache: SyncClient, server: RedisProcess
+) -> None:
     client = server.client
     for prefix, limit, depth in (("compact", 100_000, 0), ("plain", 0, 1)):
         for name in (*_LIMITS, "set-max-intset-entries", *client.config_get("set-max-listpack-entries")):

@@ -137,7 +137,7 @@ def test_concurrent_writes_win_over_imported_entries(node: NodeProcess, cache: S
     }
 
 
-def test_overwriting(node: NodeProcess, cache: SyncClient) -> None:
+def test_overwrite_replaces_the_value_and_its_ttl(node: NodeProcess, cache: SyncClient) -> None:
     cache.set("there", b"own", ttl=100)
     assert imported(node, Pairs(values_of("there", "new")), overwrite=True) == KeyTally(imported=2)
     assert cache.get_many(["there", "new"]) == {"there": b"imported", "new": b"imported"}

@@ -46,7 +46,7 @@ def test_strings_and_collections_come_as_they_are_and_others_are_counted(name: s
     assert 0.99 < source.progress() <= 1
 
 
-def test_another_database() -> None:
+def test_only_the_chosen_database_is_read() -> None:
     found, _, _ = read(opened(SAMPLES["redis-7.0"], database=OTHER_DATABASE))
     assert found == {b"other": SourceValue(b"v", 0)}
 
@@ -142,7 +142,7 @@ def test_other_files_are_refused(tmp_path: Path, content: bytes) -> None:
         read(opened(path))
 
 
-def test_a_missing_file(tmp_path: Path) -> None:
+def test_a_missing_file_is_reported(tmp_path: Path) -> None:
     with pytest.raises(SourceFailed, match="No such file"):
         opened(tmp_path / "none")
 
@@ -174,7 +174,7 @@ def compressed(data: bytes) -> bytes:
 
 
 @given(st.lists(st.tuples(st.binary(max_size=12), st.integers(1, 40))))
-def test_lzf(pieces: list[tuple[bytes, int]]) -> None:
+def test_lzf_is_decompressed_and_damage_is_refused(pieces: list[tuple[bytes, int]]) -> None:
     data = b"".join(piece * times for piece, times in pieces)
     packed = compressed(data)
     assert decompress(packed, len(data)) == data

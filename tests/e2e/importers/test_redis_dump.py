@@ -39,7 +39,7 @@ def compact(entries: bytes, count: int, *, tail: bytes = b"") -> bytes:
         (b"\x12\x02\x01\x01a\x02" + compact(b"\x07\x01", 0xFFFF), [b"a", b"7"]),
     ],
 )
-def test_rare_encodings(value: bytes, expected: Contents) -> None:
+def test_rare_encodings_are_decoded(value: bytes, expected: Contents) -> None:
     found = read(value)
     assert found is not None
     assert unpacked(found.value) == expected

@@ -98,7 +98,7 @@ def test_reading_resumes_from_a_position_while_the_server_runs(server: RedisProc
     assert read(server.url, start=other)[0].keys() == keys
 
 
-def test_a_restart_meanwhile(server: RedisProcess) -> None:
+def test_a_restart_of_the_source_loses_no_key(server: RedisProcess) -> None:
     keys = {f"k{number}".encode() for number in range(2_000)}
     server.client.mset(dict.fromkeys(keys, "v"))
     source = RedisSource(server.url, KeyRules().selects, SystemClock(), 50)
@@ -196,7 +196,7 @@ def test_errors_name_their_reason(server: RedisProcess) -> None:
     assert read(server.url.replace("//", "//:secret@"))[0] == {}
 
 
-def test_tls(tmp_path: Path) -> None:
+def test_tls_verifies_the_certificate_of_the_source(tmp_path: Path) -> None:
     tls = Authority().issue(tmp_path)
     port = free_port()
     files = ("--tls-ca-cert-file", tls.ca, "--tls-cert-file", tls.cert, "--tls-key-file", tls.key)
@@ -314,7 +314,7 @@ def test_a_server_without_auth_does_not_get_the_password_quoted(tmp_path: Path) 
 def test_a_restart_is_noticed_without_info(tmp_path: Path) -> None:
     server = RedisProcess(tmp_path, "redis-server", "--rename-command", "INFO", "")
     try:
-        test_a_restart_meanwhile(server)
+        test_a_restart_of_the_source_loses_no_key(server)
     finally:
         server.stop()
 

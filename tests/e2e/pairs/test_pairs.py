@@ -116,7 +116,9 @@ def sites(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
 
 
 @pytest.mark.parametrize("carrier", CARRIERS)
-def test_all_pairs(carrier: Callable[[Site], None], sites: Sites, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_carrier_preserves_all_pairs(
+    carrier: Callable[[Site], None], sites: Sites, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("cacheservice.tools.importers.retries.GIVE_UP_SECONDS", 5)
     monkeypatch.setattr("cacheservice.tools.importers.copier.RECHECK_SECONDS", 0.05)
     pairs = all_pairs(swapped=sites.access is None)

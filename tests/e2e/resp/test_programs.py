@@ -172,7 +172,7 @@ async def balancer(ports: list[int]) -> AsyncIterator[Balancer]:
         for name in names.split()
     ],
 )
-async def test_program(
+async def test_a_program_runs_unless_it_is_listed_as_unsupported(
     folder: str, name: str, command_of: Callable[[str], list[str]], balancer: Balancer
 ) -> None:
     status, output = await balancer.run(*command_of(folder), name, balancer.port)

@@ -97,7 +97,9 @@ async def verdicts(
     return passed
 
 
-async def test_h2spec(h2spec: Path, stack: AsyncExitStack, caplog: pytest.LogCaptureFixture) -> None:
+async def test_h2spec_fails_only_the_known_cases(
+    h2spec: Path, stack: AsyncExitStack, caplog: pytest.LogCaptureFixture
+) -> None:
     node = await started(stack)
     await CacheServiceStub(await channel_to(stack, node)).Set(SetRequest(key="h2spec", value=b"a value"))
     passed = await verdicts(h2spec, node, "Get")

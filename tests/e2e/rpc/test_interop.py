@@ -53,7 +53,7 @@ async def port() -> AsyncIterator[int]:
 
 
 @pytest.mark.parametrize("case", CASES)
-async def test_official_case(port: int, tool: Callable[[str], str], case: str) -> None:
+async def test_the_official_interop_case_passes(port: int, tool: Callable[[str], str], case: str) -> None:
     command = (tool("client"), "--server_host=127.0.0.1", f"--server_port={port}", f"--test_case={case}")
     playing = await asyncio.create_subprocess_exec(
         *command, env={**os.environ, "GRPC_GO_LOG_SEVERITY_LEVEL": "info"}, stderr=asyncio.subprocess.PIPE
@@ -69,7 +69,7 @@ def method(channel: grpc.aio.Channel, kind: str, name: str, request: str, respon
     return made(f"/{SERVICE}/{name}", message(request).SerializeToString, message(response).FromString)
 
 
-async def test_compressed_unary_requests() -> None:
+async def test_the_server_sees_whether_a_unary_request_was_compressed() -> None:
     """client_compressed_unary, beginning with its probe."""
 
     def request(expect_compressed: bool) -> Any:
@@ -86,7 +86,7 @@ async def test_compressed_unary_requests() -> None:
         assert (await ask(request(False))).payload.body == bytes(314_159)
 
 
-async def test_compressed_unary_messages() -> None:
+async def test_compressed_unary_calls_return_their_payload() -> None:
     """server_compressed_unary, with compressed requests."""
     async with serving(interop_methods(), compression=grpc.Compression.Gzip) as channel:
         ask = method(channel, "unary_unary", "UnaryCall", "SimpleRequest", "SimpleResponse")

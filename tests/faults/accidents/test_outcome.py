@@ -43,7 +43,7 @@ def outcome_of(
         ("stalls", [1, 0], 1, ("0 s", "100 %", "1"), ["too many failed probes"]),
     ],
 )
-def test_bounds(
+def test_an_outcome_reports_the_bounds_that_it_misses(
     tmp_path: Path,
     name: str,
     failures: list[int],

@@ -29,7 +29,7 @@ def mistakes(toml: bytes = b"", **flags: str) -> str:
 @pytest.mark.parametrize(
     ("text", "size"), [("512Mi", 2**29), ("2Gi", 2**31), ("0.5 GiB", 2**29), ("2G", 2e9), ("2000000", 2e6)]
 )
-def test_sizes(text: str, size: int) -> None:
+def test_sizes_are_parsed_with_their_units(text: str, size: int) -> None:
     assert load_settings({"max_memory": text}).max_memory == size
 
 
@@ -38,7 +38,7 @@ def test_all_sizes_are_known_as_such() -> None:
 
 
 @pytest.mark.parametrize(("text", "seconds"), [("90", 90), ("500ms", 0.5), ("1.5m", 90), ("1d1h1s", 90_001)])
-def test_durations(text: str, seconds: float) -> None:
+def test_durations_are_parsed_and_formatted(text: str, seconds: float) -> None:
     Path("node.toml").write_text(f'namespaces.a.max_ttl_seconds = "{text}"')
     settings = load_settings({"stale_seconds": text, "config": "node.toml"})
     assert settings.stale_seconds == settings.namespaces["a"].max_ttl_seconds == seconds

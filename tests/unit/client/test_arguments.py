@@ -19,7 +19,7 @@ from cacheservice.wire import flat
 
 
 @pytest.mark.parametrize("ttl", [timedelta(minutes=1), 60, 60.0, Decimal(60)])
-async def test_durations(cache: Client, ttl: Any) -> None:
+async def test_a_ttl_may_be_any_kind_of_duration(cache: Client, ttl: Any) -> None:
     await cache.set("a", b"1", ttl=ttl, stale=ttl)
     await cache.set_many({"b": b"1"}, ttl)
     assert await cache.touch("b", ttl)
@@ -55,7 +55,7 @@ async def test_the_time_to_live_of_a_result_can_be_passed_back(cache: Client) ->
         assert await cache.set("b", b"1", found.ttl, stale=0)
 
 
-async def test_no_duration(cache: Client) -> None:
+async def test_an_entry_without_a_duration_does_not_expire(cache: Client) -> None:
     await cache.set("a", b"1", ttl=None)
     assert (await cache.lookup("a")).ttl is None
 

@@ -57,7 +57,7 @@ async def test_waiters_of_all_clients_are_served_in_order(
         assert len((await waiter).elements) == 1
 
 
-async def test_timeouts_and_errors(client: Client, stub: Any) -> None:
+async def test_a_blocking_pop_ends_at_its_timeout_or_an_error(client: Client, stub: Any) -> None:
     jobs = client.list("k")
     assert not await jobs.pop(timeout=0.01)
     assert not (await stub.ListPop(pb.ListPopRequest(key="k", wait_ms=1))).elements

@@ -37,7 +37,7 @@ from tests.waiting import until
 pytest_generate_tests = in_ways(*DIRECT, *PROXY)
 
 
-def test_public_names() -> None:
+def test_the_package_exports_the_names_of_the_client() -> None:
     names = [
         "Client",
         "Codec",
@@ -76,7 +76,7 @@ async def test_another_servers_port_is_reported() -> None:
                 await cache.get("a")
 
 
-async def test_get_and_set(cache: Client) -> None:
+async def test_get_returns_what_was_set_until_it_is_deleted(cache: Client) -> None:
     assert await cache.get("a") is None
     assert await cache.get("a", b"default") == b"default"
     stored = await cache.set("a", b"v", ttl=60)
@@ -93,7 +93,7 @@ async def test_an_empty_value_is_no_miss(cache: Client) -> None:
     assert await cache.get_many(["a", "b"]) == {"a": b""}
 
 
-async def test_lookup(cache: Client) -> None:
+async def test_lookup_returns_the_outcome_and_metadata(cache: Client) -> None:
     missing = await cache.lookup("a")
     assert (missing.outcome, missing.found, missing.value, missing.version) == (Outcome.MISS, False, None, 0)
     stored = await cache.set("a", b"v", ttl=60, tags=["t"])
@@ -104,7 +104,7 @@ async def test_lookup(cache: Client) -> None:
     assert 0 <= found.age < 30
 
 
-async def test_stale(cache: Client) -> None:
+async def test_a_stale_entry_is_served_and_marked(cache: Client) -> None:
     await cache.set("a", b"v", ttl=0.001, stale=60)
     found = await cache.lookup("a")
     while not found.stale:
@@ -113,7 +113,7 @@ async def test_stale(cache: Client) -> None:
     assert await cache.get("a") == b"v"
 
 
-async def test_conditions(cache: Client) -> None:
+async def test_a_conditional_set_stores_only_if_its_condition_holds(cache: Client) -> None:
     assert not await cache.set("a", b"1", if_present=True)
     first = await cache.set("a", b"2", if_absent=True)
     assert not await cache.set("a", b"3", if_absent=True)
@@ -125,7 +125,7 @@ async def test_conditions(cache: Client) -> None:
 
 
 @pytest.mark.slow
-async def test_many(cache: Client) -> None:
+async def test_batch_calls_skip_missing_keys(cache: Client) -> None:
     values = {f"k{number}": str(number).encode() for number in range(MAX_BATCH + 1)}
     await cache.set_many(values, ttl=60)
     assert await cache.get_many([*values, "missing", "k1"]) == values
@@ -157,7 +157,7 @@ async def test_a_batch_with_an_invalid_key_sends_nothing(cache: Client) -> None:
     assert await cache.get("a") == b"1"
 
 
-async def test_touch_and_incr(cache: Client) -> None:
+async def test_touch_sets_a_ttl_and_incr_counts(cache: Client) -> None:
     assert not await cache.touch("a", 60)
     await cache.set("a", b"v")
     assert await cache.touch("a", 60)
@@ -334,7 +334,7 @@ async def test_closing_the_client_ends_calls_in_flight_with_an_error(stack: Asyn
         await reading
 
 
-async def test_arguments_of_another_type(cache: Client) -> None:
+async def test_arguments_of_another_type_raise_type_error(cache: Client) -> None:
     wrong: Any
     for wrong in (None, "text", 5, bytearray(b"v")):
         with pytest.raises(TypeError, match="must be bytes"):

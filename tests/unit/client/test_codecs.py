@@ -174,7 +174,7 @@ async def test_a_client_without_the_codec_sees_the_compressed_bytes(
     assert await cache.get("long") == ["not compressed"]
 
 
-async def test_compression_without_a_codec(address: str, stack: AsyncExitStack, plain: Client) -> None:
+async def test_compression_needs_no_codec(address: str, stack: AsyncExitStack, plain: Client) -> None:
     cache, other = [
         await stack.enter_async_context(Client(address, timeout=10, compress_above=above))
         for above in (100, 5_000)
@@ -235,7 +235,7 @@ async def test_values_that_the_codec_cannot_encode(cache: Client[Any]) -> None:
     assert await cache.get_many([*"ab"]) == {}
 
 
-async def test_codecs_of_the_application(address: str) -> None:
+async def test_a_custom_codec_is_used_and_must_return_bytes(address: str) -> None:
     async with Client(address, timeout=10, codec=Reversed()) as cache:
         await cache.set("a", "Ada")
         assert await cache.get("a") == "Ada"
@@ -245,7 +245,7 @@ async def test_codecs_of_the_application(address: str) -> None:
         assert await cache.get("a") == "adA"
 
 
-async def test_types_of_values(address: str) -> None:
+async def test_the_codec_determines_the_static_type_of_values(address: str) -> None:
     async with Client(address, timeout=10) as plain, Client(address, timeout=10, codec=Reversed()) as cache:
         assert_type(plain, Client[bytes])
         assert_type(await plain.get("k"), bytes | None)
@@ -258,7 +258,7 @@ async def test_types_of_values(address: str) -> None:
     assert_type(SyncClient(address, codec=JsonCodec()), SyncClient[Any])
 
 
-async def test_the_same_for_threads(address: str) -> None:
+async def test_a_sync_client_applies_its_codec(address: str) -> None:
     def work() -> None:
         with SyncClient(address, timeout=10, codec=JsonCodec(), compress_above=100) as cache:
             values = {"a": 1, "b": ["text"] * 100, "c": {"d": None}}

@@ -116,7 +116,7 @@ class Position:
         return 1
 
 
-async def test_integers_of_other_types(cache: Any) -> None:
+async def test_positions_may_be_integers_of_other_types(cache: Any) -> None:
     recent = cache.list("recent")
     await recent.push(b"a", b"b", b"c")
     assert await recent.range(Position()) == [b"b", b"c"]

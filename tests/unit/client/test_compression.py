@@ -55,7 +55,7 @@ def test_long_values_are_compressed() -> None:
     ],
     ids=["nothing", "text", "cut", "more", "checksum"],
 )
-def test_damaged_bytes(stored: bytes) -> None:
+def test_damaged_bytes_fail_to_decompress(stored: bytes) -> None:
     with pytest.raises((ValueError, zlib.error)):
         decompress(stored)
 

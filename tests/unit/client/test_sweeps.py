@@ -61,7 +61,7 @@ async def test_a_scan_describes_an_entry(cache: Client) -> None:
 
 
 @pytest.mark.parametrize("wrong", [None, b"bytes", 5])
-async def test_arguments_of_another_type(cache: Client, wrong: Any) -> None:
+async def test_arguments_of_another_type_raise_type_error(cache: Client, wrong: Any) -> None:
     for call in (cache.invalidate_tag, cache.invalidate_prefix):
         with pytest.raises(TypeError, match="must be str"):
             await call(wrong)
@@ -83,7 +83,7 @@ Call = Callable[[Client], Any]
         (lambda cache: anext(aiter(cache.scan("x" * 4_000))), "prefix"),
     ],
 )
-async def test_arguments_out_of_bounds(cache: Client, call: Call, field: str) -> None:
+async def test_an_argument_out_of_bounds_is_named_in_the_error(cache: Client, call: Call, field: str) -> None:
     with pytest.raises(InvalidArgument) as caught:
         await call(cache)
     assert caught.value.metadata["field"] == field
@@ -115,7 +115,9 @@ async def test_nodes_that_gave_no_response_are_named(stack: AsyncExitStack) -> N
         assert [(entry.key, found.unreachable) async for entry in found] == [("a", ()), ("b", ("n2", "n3"))]
 
 
-async def test_the_same_for_threads(address: str, way: Way, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_sync_client_scans_and_invalidates(
+    address: str, way: Way, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(scan_module, "PAGE_SIZE", 7)
 
     def work() -> tuple[list[EntryInfo], tuple[str, ...], list[Invalidated]]:

@@ -61,7 +61,9 @@ async def test_without_an_sdk_a_client_is_as_it_was(address: str, stack: AsyncEx
     assert sdk.telemetry is None
 
 
-async def test_one_can_do_without(application: Application, address: str, stack: AsyncExitStack) -> None:
+async def test_telemetry_can_be_turned_off(
+    application: Application, address: str, stack: AsyncExitStack
+) -> None:
     application.set_up()
     cache = await stack.enter_async_context(Client(address, timeout=20, telemetry=False))
     await cache.set("a", b"v")

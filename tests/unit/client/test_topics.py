@@ -96,7 +96,7 @@ async def test_a_message_that_cannot_be_decoded_is_a_gap(stack: AsyncExitStack, 
         assert await following(messages, 2) == [TopicGap(1), 1]
 
 
-async def test_errors(stack: AsyncExitStack, connect: Connect) -> None:
+async def test_invalid_topics_and_closed_clients_are_refused(stack: AsyncExitStack, connect: Connect) -> None:
     [server] = await cluster(stack, 1)
     cache = await connect([address_of(server)])
     with pytest.raises(InvalidArgument, match="topic must be"):

@@ -64,7 +64,7 @@ async def make(clients: Clients) -> Callable[..., Any]:
 
 
 @in_both_forms
-async def test_a_sorted_set(make: Callable[..., Any]) -> None:
+async def test_a_sorted_set_orders_members_by_score(make: Callable[..., Any]) -> None:
     board = make("sorted_set", "board")
     done = await board.add({"ada": 3, "bob": 1, "eve": 2})
     assert (done.done, done.added, done.size, done.replicas) == (True, 3, 3, 2)
@@ -102,7 +102,7 @@ async def test_a_feed_with_its_posts(make: Callable[..., Any], caplog: pytest.Lo
 
 
 @in_both_forms
-async def test_a_hash(make: Callable[..., Any]) -> None:
+async def test_a_hash_stores_and_returns_fields(make: Callable[..., Any]) -> None:
     session = make("hash", "session")
     assert (await session.set({"user": 17, "theme": ["dark"]}, ttl=60)).added == 2
     assert (await session.set({"user": 18, "visits": 1}, if_absent=True)).added == 1
@@ -124,7 +124,7 @@ async def test_a_hash(make: Callable[..., Any]) -> None:
 
 @pytest.mark.slow
 @in_both_forms
-async def test_a_list(make: Callable[..., Any]) -> None:
+async def test_a_list_pushes_trims_and_pops_in_order(make: Callable[..., Any]) -> None:
     recent = make("list", "recent")
     await recent.push("a", {"b": 1})
     assert (await recent.push("1", "2", at_front=True, keep_newest=3)).size == 3
@@ -142,7 +142,7 @@ async def test_a_list(make: Callable[..., Any]) -> None:
 
 
 @in_both_forms
-async def test_sets(make: Callable[..., Any]) -> None:
+async def test_a_set_holds_each_member_once(make: Callable[..., Any]) -> None:
     liked, read = make("unsorted_set", "{u1}:liked", int), make("unsorted_set", "{u1}:read", int)
     assert (await liked.add(1, 2, 3, 2)).added == 3
     await read.add(3, 4)

@@ -70,7 +70,7 @@ def test_long_and_odd_keys_do_not_meet(node: str) -> None:
     assert cache.get_many(keys) == {}
 
 
-def test_timeouts(node: str) -> None:
+def test_timeouts_become_ttls(node: str) -> None:
     cache = CacheServiceCache(node, {"KEY_PREFIX": "timeouts", "TIMEOUT": 600, "OPTIONS": {"timeout": 10}})
     cache.set("default", 1)
     cache.set("none", 1, None)
@@ -323,7 +323,7 @@ class Json:
 
 
 @pytest.mark.parametrize("serializer", [Json, Json(), f"{__name__}.Json"])
-def test_other_serializers(node: str, serializer: Any) -> None:
+def test_another_serializer_round_trips_values(node: str, serializer: Any) -> None:
     cache = cache_at(node, "json", serializer=serializer)
     cache.set("a", {"b": (1, 2)})
     assert cache.get("a") == {"b": [1, 2]}
@@ -465,7 +465,7 @@ print("done")
 
 @pytest.mark.slow
 @pytest.mark.parametrize("script", [PREFORK, GEVENT], ids=["fork, loops and threads", "gevent"])
-def test_process_models(node: str, script: str) -> None:
+def test_the_backend_works_in_each_process_model(node: str, script: str) -> None:
     done = run(script, node)
     assert (done.stdout, done.returncode) == ("done\n", 0), done.stderr
 

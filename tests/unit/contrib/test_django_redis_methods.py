@@ -85,7 +85,7 @@ def test_a_pattern_keeps_a_running_load_from_being_stored(make: Make) -> None:
     assert cache.get_many(["price:1", "name:1"]) == {"name:1": 0}
 
 
-def test_times_to_live(make: Make) -> None:
+def test_ttl_expire_and_persist_act_as_in_django_redis(make: Make) -> None:
     cache = make()
     assert (cache.ttl("k"), cache.expire("k", 5), cache.persist("k")) == (0, False, False)
     cache.set("k", "v", None, version=2)

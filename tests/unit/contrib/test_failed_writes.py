@@ -151,7 +151,7 @@ def test_dogpile_deletes_while_the_process_is_idle(node: str, monkeypatch: pytes
 
 
 @pytest.mark.parametrize("by", ["path", "tag"])
-async def test_responses(node: str, by: str) -> None:
+async def test_responses_bypass_the_cache_after_a_failed_invalidation(node: str, by: str) -> None:
     responses, app, prices = ResponseCache(node, namespace=by, timeout=10), FastAPI(), iter(range(9))
     app.add_middleware(responses.middleware)
 

@@ -234,7 +234,7 @@ async def test_one_request_in_all_processes_makes_a_response(shop: Shop, node: s
     assert len(shop.calls + elsewhere.calls) == 1
 
 
-async def test_invalidation(shop: Shop) -> None:
+async def test_an_invalidated_response_is_computed_again(shop: Shop) -> None:
     async with client_of(shop.app) as client:
         for invalidate, what in [
             (shop.responses.invalidate_tag, "product:7"),
@@ -257,7 +257,7 @@ async def test_a_request_that_identifies_its_caller_bypasses_the_cache(shop: Sho
         assert (await client.get("/sync")).json() == (await client.get("/sync")).json() == 5
 
 
-async def test_responses_by_request_header(shop: Shop) -> None:
+async def test_responses_vary_by_request_header(shop: Shop) -> None:
     async with client_of(shop.app) as client:
         for path, header in [("/greeting", "accept-language"), ("/mine", "authorization")]:
             found = [await client.get(path, headers={header: value}) for value in ("a", "b", "a")]
@@ -367,7 +367,7 @@ async def test_functions_that_are_called_by_other_routes_are_not_cached_as_those
         assert (await client.get("/page")).json() == "a page with id=7 call=2"
 
 
-def test_wrong_arguments() -> None:
+def test_wrong_arguments_are_refused() -> None:
     responses = ResponseCache(NOBODY)
     with pytest.raises(TypeError, match="tags"):
         responses.cached(ttl=60, tags="product")
@@ -388,7 +388,7 @@ async def test_routes_respond_without_a_cache() -> None:
         assert (await client.get("/private/cookie")).json() == 1
 
 
-async def test_starlette(node: str) -> None:
+async def test_plain_starlette_routes_are_cached(node: str) -> None:
     responses = ResponseCache(node, namespace=next(_namespaces), timeout=10)
     calls = []
 

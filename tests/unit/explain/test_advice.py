@@ -58,7 +58,7 @@ def test_no_longer_time_to_live_for_values_that_change() -> None:
     assert "ttl" not in replay(reads(1_000, ttl=0.5, size=lambda _, step: step // 500))[1]
 
 
-def test_more_memory() -> None:
+def test_advice_predicts_the_hit_ratio_with_more_memory() -> None:
     before, advice = replay(reads(10_000))
     assert advice["memory"].text.startswith("With twice the memory, the overall hit ratio would rise")
     assert advice["memory"].hit_ratio == pytest.approx(replay(reads(10_000), 2 * MEMORY)[0], abs=0.03)

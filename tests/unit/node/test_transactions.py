@@ -219,5 +219,5 @@ async def test_an_expiry_changes_a_watched_key(cluster: Cluster) -> None:
         ("RENAME a {a}b", "read a, write a, write {a}b"),
     ],
 )
-async def test_rights(command: str, rights: str) -> None:
+async def test_commands_require_rights_on_their_keys(command: str, rights: str) -> None:
     assert ", ".join(map(" ".join, required_rights(transaction(command)))) == rights

@@ -23,7 +23,9 @@ from cacheservice.resp.glob import MAX_PATTERN_BYTES, Glob
         (b"\\*.\\", b"*.\\", [b"*.\\"], [b"a.\\", b"*a\\"]),
     ],
 )
-def test_patterns(pattern: bytes, prefix: bytes, matching: list[bytes], others: list[bytes]) -> None:
+def test_a_pattern_has_a_prefix_and_matches_only_its_keys(
+    pattern: bytes, prefix: bytes, matching: list[bytes], others: list[bytes]
+) -> None:
     glob = Glob(pattern)
     assert glob.prefix == prefix
     assert list(filter(glob.matches, matching + others)) == matching

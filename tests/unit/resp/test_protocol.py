@@ -29,7 +29,7 @@ from tests.fuzz.resp import parsed
     ],
     ids=lambda value: repr(value)[:24],
 )
-def test_requests(data: bytes, expected: list[object]) -> None:
+def test_requests_are_parsed_however_they_are_split(data: bytes, expected: list[object]) -> None:
     for step in (1, 2, 7, len(data)):
         assert parsed(data, step) == expected
 
@@ -99,7 +99,7 @@ def test_a_large_argument_must_end_with_crlf() -> None:
         (protocol.Verbatim("a"), "$1 a ", "=5 txt:a "),
     ],
 )
-def test_replies(reply: object, resp2: str, resp3: str) -> None:
+def test_replies_are_encoded_in_resp2_and_resp3(reply: object, resp2: str, resp3: str) -> None:
     assert [encode(reply, version).decode().replace("\r\n", " ") for version in (2, 3)] == [resp2, resp3]
 
 
@@ -107,6 +107,6 @@ def test_an_error_is_one_line() -> None:
     assert encode(protocol.Error("ERR a\r\nb"), 2) == b"-ERR a  b\r\n"
 
 
-def test_doubles() -> None:
+def test_doubles_are_formatted_without_loss() -> None:
     for text in (b"3", b"0.00001", b"1.234e-4", b"1e+20", b"-inf", b"3.141592653589793"):
         assert format_double(float(text)) == text

@@ -40,7 +40,7 @@ GZIP = grpc.Compression.Gzip
 
 
 @pytest.mark.parametrize("size", [0, 1, 16_000, 16_379, 65_535, 5_000_000])
-async def test_answers_of_all_sizes(channel: grpc.aio.Channel, size: int) -> None:
+async def test_responses_of_all_sizes_arrive_whole(channel: grpc.aio.Channel, size: int) -> None:
     assert await one(channel, str(size).encode()) == bytes(size)
     assert await one(channel, b"x" * size) == b"X" * size
 
@@ -170,7 +170,7 @@ async def test_a_call_of_one_request_has_one(
     assert servicer.begun == 0
 
 
-async def test_compressed_requests(methods: Methods) -> None:
+async def test_compressed_requests_are_decompressed(methods: Methods) -> None:
     async with serving(methods, compression=GZIP) as channel:
         assert await one(channel, b"a" * 100_000) == b"A" * 100_000
         call = both(channel)
@@ -219,7 +219,7 @@ async def test_a_status_that_is_too_long_is_cut(methods: Methods, channel: grpc.
     assert await one(channel, b"a") == b"A"
 
 
-async def test_health_of_grpcio(methods: Methods) -> None:
+async def test_the_health_stub_of_grpcio_checks_and_watches(methods: Methods) -> None:
     servicer: Any = health.aio.HealthServicer()
     for path, method in service_methods({HEALTH: servicer}).items():
         methods.add(path, method)

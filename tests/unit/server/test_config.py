@@ -174,7 +174,7 @@ def test_settings_are_frozen() -> None:
 
 
 @pytest.mark.parametrize("address", ["localhost:80", "[::1]:7700", "10.0.0.1:0"])
-def test_addresses(address: str) -> None:
+def test_addresses_are_split_and_joined_without_loss(address: str) -> None:
     assert join_address(*split_address(address)) == address
 
 

@@ -56,7 +56,7 @@ async def test_a_port_that_is_taken_is_named(taken: int, field: str) -> None:
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "[::]", "localhost"])
-async def test_hosts(start: Start, host: str) -> None:
+async def test_a_node_is_reachable_on_each_kind_of_host(start: Start, host: str) -> None:
     server = await start(listen=f"{host}:0", advertise=None if host == "localhost" else "127.0.0.1:1")
     async with Client(address_of(server), routing="proxy", timeout=10) as cache:
         assert await cache.get("k") is None

@@ -132,7 +132,7 @@ def test_a_plain_entry_costs_25_bytes_beside_its_value(value: bytes) -> None:
     assert packed[FLAGS] == 0
 
 
-def test_freshness() -> None:
+def test_an_entry_is_fresh_until_it_expires() -> None:
     entry = Entry(b"", 1, created=0, expires=100, stale_ms=50)
     assert entry.is_fresh(99)
     assert not entry.is_fresh(100)

@@ -40,7 +40,7 @@ def test_reasons_are_distinct_and_drawn_in_the_docstring() -> None:
         assert f"── {kind.__name__}" in errors.__doc__
 
 
-def test_error_info() -> None:
+def test_a_status_carries_reason_domain_and_metadata() -> None:
     [detail] = to_status(errors.InvalidArgument.of("key", "1 to 3 bytes", "9")).details
     info = ErrorInfo()
     assert detail.Unpack(info)
@@ -69,7 +69,9 @@ def rpc_error(code: grpc.StatusCode, details: str, *metadata: tuple[str, bytes])
         (grpc.StatusCode.UNKNOWN, CacheServiceError),
     ],
 )
-def test_statuses_that_grpc_makes(code: grpc.StatusCode, kind: type[CacheServiceError]) -> None:
+def test_statuses_that_grpc_makes_become_our_errors(
+    code: grpc.StatusCode, kind: type[CacheServiceError]
+) -> None:
     error = from_rpc_error(rpc_error(code, "words"))
     assert type(error) is kind
     assert error.message == "words"

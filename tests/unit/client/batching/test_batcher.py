@@ -203,7 +203,7 @@ async def test_with_several_nodes_all_leaves_together_but_changes_gather_while_s
     assert [type(batch) for batch in taken(waiting, has_writes_in_flight=True)] == [WriteBatch, ReadBatch]
 
 
-async def test_bounds_of_one_batch() -> None:
+async def test_a_batch_is_split_at_its_bounds() -> None:
     waiting = pending()
     for number in range(MAX_COMBINED + 1):
         waiting.read(str(number))

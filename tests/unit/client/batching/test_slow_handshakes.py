@@ -73,7 +73,7 @@ async def test_the_stream_of_a_blocking_client(node: BusyNode, monkeypatch: pyte
     assert len(node.writers) == 1
 
 
-async def test_blocking_unary_calls(node: BusyNode, stack: AsyncExitStack) -> None:
+async def test_blocking_unary_calls_share_one_slow_handshake(node: BusyNode, stack: AsyncExitStack) -> None:
     channel = BlockingChannel(node.address, Connector(MAX_MESSAGE_BYTES))
     stack.push_async_callback(channel.close)
     for _ in range(3):
@@ -85,7 +85,7 @@ async def test_blocking_unary_calls(node: BusyNode, stack: AsyncExitStack) -> No
     assert len(node.writers) == 1
 
 
-async def test_gossip_with_a_seed(node: BusyNode, stack: AsyncExitStack) -> None:
+async def test_gossip_with_a_seed_keeps_one_slow_handshake(node: BusyNode, stack: AsyncExitStack) -> None:
     channels = PeerChannels(MAX_MESSAGE_BYTES)
     stack.push_async_callback(channels.close)
     for _ in range(5):

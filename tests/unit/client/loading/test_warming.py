@@ -93,7 +93,7 @@ async def test_nothing_is_loaded_that_could_not_be_cached() -> None:
     assert origin.calls == []
 
 
-async def test_with_threads(address: str, cache: Client) -> None:
+async def test_a_sync_client_warms_keys_and_reports_errors(address: str, cache: Client) -> None:
     def load(key: str) -> bytes | None:
         if key == "b":
             raise LookupError(key)

@@ -26,7 +26,7 @@ from tests.waiting import until
 pytest_generate_tests = in_ways(DIRECT[0], PROXY[1])
 
 
-async def test_write_through(connect: Connect) -> None:
+async def test_readers_see_the_value_of_a_write_through(connect: Connect) -> None:
     cache, other = await connect(), await connect()
     origin = Origin(a=b"old")
     await cache.get_or_load("a", origin.load)
@@ -101,7 +101,7 @@ async def test_a_writer_that_fails_leaves_nothing_cached_and_nothing_stuck(cache
     assert await cache.get_or_load("a", Origin(a=b"loaded").load) == b"loaded"
 
 
-async def test_write_behind(cache: Client) -> None:
+async def test_write_behind_caches_at_once_and_writes_in_batches(cache: Client) -> None:
     written: list[Mapping[str, bytes]] = []
     may_go_on = asyncio.Event()
 
@@ -137,7 +137,9 @@ async def test_write_behind(cache: Client) -> None:
 
 
 @pytest.mark.slow
-async def test_write_behind_from_threads(address: str, way: Way) -> None:
+async def test_sync_write_behind_writes_in_another_thread_and_flushes_on_close(
+    address: str, way: Way
+) -> None:
     written: dict[str, bytes] = {}
     threads: set[int] = set()
     attempts = 0
@@ -171,7 +173,7 @@ async def test_write_behind_from_threads(address: str, way: Way) -> None:
     await asyncio.to_thread(work)
 
 
-async def test_bounds_of_write_behind(cache: Client) -> None:
+async def test_write_behind_refuses_invalid_bounds(cache: Client) -> None:
     for pending, batch in ((0, 0), (5, 6), (5, 0)):
         with pytest.raises(ValueError, match="max_batch"):
             cache.write_behind(lambda _: asyncio.sleep(0), max_pending=pending, max_batch=batch)

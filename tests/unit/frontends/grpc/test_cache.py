@@ -52,7 +52,7 @@ def cache(channel: grpc.aio.Channel) -> Any:
     return CacheServiceStub(channel)
 
 
-async def test_set_get_touch_delete(cache: Any) -> None:
+async def test_an_entry_is_set_read_touched_and_deleted(cache: Any) -> None:
     stored = await cache.Set(pb.SetRequest(key="a", value=b"v", ttl_seconds=60))
     assert stored.outcome == pb.SET_OUTCOME_STORED
     assert (stored.replicas, stored.ring_epoch > 0) == (1, True)
@@ -74,7 +74,7 @@ async def test_set_get_touch_delete(cache: Any) -> None:
 
 
 @pytest.mark.parametrize("compression", [None, grpc.Compression.Gzip])
-async def test_large_values(cache: Any, compression: grpc.Compression | None) -> None:
+async def test_large_values_round_trip(cache: Any, compression: grpc.Compression | None) -> None:
     values = {"a": bytes(3_000_000), "b": b"small", "c": b"c" * 20_000, "d": b""}
     for key, value in values.items():
         request = pb.SetRequest(key=key, value=value, ttl_seconds=60, tags=["t"], if_absent=True)
@@ -92,7 +92,7 @@ async def test_large_values(cache: Any, compression: grpc.Compression | None) ->
     assert batch.ring_epoch == found.ring_epoch
 
 
-async def test_increment(cache: Any) -> None:
+async def test_increment_returns_the_sum_and_a_newer_version(cache: Any) -> None:
     first = await cache.Increment(pb.IncrementRequest(key="c", delta=3, initial=10))
     second = await cache.Increment(pb.IncrementRequest(key="c", delta=-20))
     assert (first.value, second.value) == (13, -7)
@@ -266,7 +266,7 @@ async def test_a_node_without_a_folder_writes_no_snapshots(channel: Any) -> None
     assert "data_dir" in error.message
 
 
-async def test_stats(channel: grpc.aio.Channel) -> None:
+async def test_stats_count_operations_and_entries(channel: grpc.aio.Channel) -> None:
     cache: Any = CacheServiceStub(channel)
     admin: Any = AdminServiceStub(channel)
     await cache.Set(pb.SetRequest(key="a", value=b"v"))

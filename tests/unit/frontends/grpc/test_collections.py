@@ -65,7 +65,7 @@ def scored(**scores: float) -> list[pb.ScoredMember]:
     return [pb.ScoredMember(member=member, score=score) for member, score in scores.items()]
 
 
-async def test_a_sorted_set(cluster: Cluster, collections: Any, key: str) -> None:
+async def test_a_sorted_set_orders_members_by_score(cluster: Cluster, collections: Any, key: str) -> None:
     added = await collections.SortedSetAdd(pb.SortedSetAddRequest(key=key, members=scored(a=1, b=3, c=2)))
     assert (added.added, added.changed, added.ring_epoch > 0) == (3, 0, True)
     state = added.state
@@ -130,7 +130,7 @@ async def test_a_feed_comes_with_its_posts(cluster: Cluster, collections: Any, k
     assert again == feed
 
 
-async def test_a_hash(cluster: Cluster, collections: Any, key: str) -> None:
+async def test_a_hash_stores_fields_with_their_ttls(cluster: Cluster, collections: Any, key: str) -> None:
     fields = [pb.HashField(name="a", value=b"1"), pb.HashField(name="b", value=b"x", ttl_seconds=60)]
     written = await collections.HashSet(pb.HashSetRequest(key=key, fields=fields))
     assert (written.added, written.state.size) == (2, 2)
@@ -153,7 +153,7 @@ async def test_a_hash(cluster: Cluster, collections: Any, key: str) -> None:
     assert (removed.removed, removed.state.size) == (2, 2)
 
 
-async def test_a_list(cluster: Cluster, collections: Any, key: str) -> None:
+async def test_a_list_pushes_trims_and_pops_in_order(cluster: Cluster, collections: Any, key: str) -> None:
     await collections.ListPush(pb.ListPushRequest(key=key, elements=[b"a", b"b"]))
     pushed = await collections.ListPush(
         pb.ListPushRequest(key=key, elements=[b"1", b"2"], at_front=True, keep_newest=3)
@@ -171,7 +171,7 @@ async def test_a_list(cluster: Cluster, collections: Any, key: str) -> None:
     assert (await collections.ListPop(pb.ListPopRequest(key=key))).elements == []
 
 
-async def test_sets(cluster: Cluster, collections: Any, key: str) -> None:
+async def test_sets_are_queried_and_combined(cluster: Cluster, collections: Any, key: str) -> None:
     other = f"{key}:other"
     added = await collections.SetAdd(pb.SetAddRequest(key=key, members=["c", "a", "b", "a"]))
     assert (added.added, added.state.size) == (3, 3)
@@ -210,7 +210,9 @@ async def test_a_write_with_the_same_id_is_made_once(cluster: Cluster, collectio
     assert [(await collections.SortedSetIncrement(add)).score for _ in range(2)] == [2, 2]
 
 
-async def test_conditions_and_times(cluster: Cluster, collections: Any, key: str) -> None:
+async def test_collection_writes_honour_conditions_and_ttls(
+    cluster: Cluster, collections: Any, key: str
+) -> None:
     def adding(member: str, **terms: Any) -> pb.SetAddRequest:
         return pb.SetAddRequest(key=key, members=[member], terms=pb.CollectionTerms(**terms))
 
@@ -244,7 +246,9 @@ async def test_one_caller_loads_a_collection(cluster: Cluster, collections: Any,
     assert late.state.outcome == pb.COLLECTION_OUTCOME_LEASE_VOID
 
 
-async def test_another_kind(cluster: Cluster, collections: Any, key: str) -> None:
+async def test_an_operation_on_another_kind_names_the_kind_found(
+    cluster: Cluster, collections: Any, key: str
+) -> None:
     await cluster.cache.Set(cache_pb2.SetRequest(key=key, value=b"text"))
     error = await error_of(collections.ListPush(pb.ListPushRequest(key=key, elements=[b"a"])))
     assert isinstance(error, WrongKind)

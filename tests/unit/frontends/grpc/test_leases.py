@@ -267,7 +267,7 @@ async def test_an_entry_that_outlived_its_time_is_there_for_errors(cache: Any) -
     assert (told.outcome, told.value, told.load_failure.error) == (pb.GET_OUTCOME_STALE, b"old", "down")
 
 
-async def test_known_absence(cache: Any) -> None:
+async def test_a_known_absence_is_returned_with_its_ttl(cache: Any) -> None:
     await cache.Set(pb.SetRequest(key=KEY, absent=True, ttl_seconds=60))
     found = await leased(cache)
     assert (found.outcome, found.value) == (pb.GET_OUTCOME_ABSENT, b"")
@@ -292,7 +292,9 @@ async def test_batches_take_leases_and_wait(cache: Any) -> None:
     assert found == [b"loaded", b"v", b"loaded"]
 
 
-async def test_leases_on_a_stream(channel: grpc.aio.Channel, cache: Any, clock: ManualClock) -> None:
+async def test_leases_are_granted_and_filled_on_a_stream(
+    channel: grpc.aio.Channel, cache: Any, clock: ManualClock
+) -> None:
     get = pb.GetColumns(keys=["there", KEY, "", OTHER], lease=pb.LeaseOptions(), values_only=True)
     await cache.Set(pb.SetRequest(key="there", value=b"v"))
     [answer] = await exchange(channel, pb.ExchangeRequest(batch_id=1, get=get))

@@ -122,7 +122,9 @@ async def test_a_returning_subscriber_is_told_of_a_gap_only_if_there_was_one(nod
 
 
 @pytest.mark.slow
-async def test_subscriptions_last(nodes: Callers, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_subscriptions_outlast_their_renewal_period(
+    nodes: Callers, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Their nodes renew them at the owners."""
     monkeypatch.setattr(subscriptions, "RENEW_MS", 10)
     readers = [await node.subscribe(topic) for node in nodes for topic in ("a", "b", "c", "d")]
@@ -156,7 +158,7 @@ async def test_a_slow_reader_loses_the_oldest_and_is_told_how_many(stack: AsyncE
 
 
 @pytest.mark.slow
-async def test_bounds(nodes: Callers) -> None:
+async def test_topics_and_values_are_accepted_up_to_their_bounds(nodes: Callers) -> None:
     large, most = 2 << 20, 8 << 20  # By default, a stub receives at most 4 MiB.
     subscription = await nodes[0].subscribe("t" * 3_072)
     assert await nodes[1].publish("t" * 3_072, b"v" * large) == 1

@@ -173,7 +173,7 @@ async def test_an_element_popped_for_a_departed_client_is_put_back(
     assert (len(ran), await redis(read)) == (2, before)
 
 
-async def test_client_unblock(cluster: RedisCluster, redis: RedisClient) -> None:
+async def test_client_unblock_ends_a_wait(cluster: RedisCluster, redis: RedisClient) -> None:
     waiter = await cluster.connect()
     number = await waiter("CLIENT ID")
     assert await redis(f"CLIENT UNBLOCK {number}") == 0

@@ -79,7 +79,7 @@ async def cluster() -> AsyncIterator[RedisCluster]:
         yield running
 
 
-async def test_conversions_and_libraries(redis: RedisClient) -> None:
+async def test_scripts_convert_values_and_have_their_libraries(redis: RedisClient) -> None:
     assert {script: await redis(["EVAL", script, "1", "k", "a"]) for script in RESULTS} == RESULTS
 
 

@@ -17,7 +17,7 @@ async def multi(redis: RedisClient, *commands: str) -> Any:
 
 
 @pytest.mark.slow
-async def test_commands_across_owners() -> None:
+async def test_a_transaction_may_span_owners() -> None:
     async with redis_cluster(3) as cluster:
         redis, keys = await cluster.connect(), [f"key{number}" for number in range(12)]
         mset = "MSET " + " ".join(f"{key} {key}" for key in keys)
@@ -49,7 +49,7 @@ async def test_a_need_for_atomicity_across_hash_tags_is_refused(redis: RedisClie
     assert await redis("EXISTS a b {x}a") == 0
 
 
-async def test_the_queue(redis: RedisClient) -> None:
+async def test_a_refused_command_aborts_the_queued_transaction(redis: RedisClient) -> None:
     assert await redis.pipeline("EXEC", "DISCARD") == ["ERR EXEC without MULTI", "ERR DISCARD without MULTI"]
     assert await multi(redis) == []
     for refused in "NOSUCH", "GET", "MULTI", "WATCH a":
@@ -72,7 +72,9 @@ async def test_the_queue_and_the_replies_are_bounded() -> None:
         assert "max_value_bytes" in await redis("SETRANGE a 50000 x")
 
 
-async def test_watch(cluster: RedisCluster, redis: RedisClient) -> None:
+async def test_a_change_of_a_watched_key_aborts_the_transaction(
+    cluster: RedisCluster, redis: RedisClient
+) -> None:
     other = await cluster.connect()
     for between, aborts in [
         (["SET a 1", "DEL a"], True),

@@ -72,7 +72,7 @@ def test_a_damaged_value_that_passes_the_check_is_well_formed(value: bytes, data
 
 
 @given(st.sampled_from([SORTED_SET, HASH, LIST, SET]), st.binary())
-def test_anything_may_come(kind: int, columns: bytes) -> None:
+def test_arbitrary_bytes_are_refused_or_canonical(kind: int, columns: bytes) -> None:
     value = bytes([kind, ENCODING_VERSION, 0, 0]) + columns
     assert not is_accepted(value) or written_anew(value) == value
 
@@ -136,11 +136,11 @@ DAMAGED = {
 
 
 @pytest.mark.parametrize("name", SOUND)
-def test_sound_values(name: str) -> None:
+def test_sound_values_are_accepted(name: str) -> None:
     assert is_accepted(SOUND[name])
     assert written_anew(SOUND[name]) == SOUND[name]
 
 
 @pytest.mark.parametrize("name", DAMAGED)
-def test_damages(name: str) -> None:
+def test_damaged_values_are_refused(name: str) -> None:
     assert not is_accepted(DAMAGED[name])

@@ -16,7 +16,7 @@ from tests.unit.node.collections.hash_machine import HashMachine
 
 
 @pytest.mark.slow
-def test_beside_a_dict() -> None:
+def test_a_hash_behaves_like_a_dict() -> None:
     run_state_machine_as_test(
         HashMachine, settings=settings(max_examples=examples(100), stateful_step_count=30)
     )

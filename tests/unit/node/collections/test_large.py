@@ -132,7 +132,7 @@ class LargeHashMachine(Trees, HashMachine):
 @pytest.mark.parametrize(
     "machine", [LargeSetMachine, LargeListMachine, LargeSortedSetMachine, LargeHashMachine]
 )
-def test_beside_naive_ones(machine: Any) -> None:
+def test_large_collections_behave_like_naive_ones(machine: Any) -> None:
     run_state_machine_as_test(machine, settings=settings(max_examples=examples(40), stateful_step_count=30))
 
 

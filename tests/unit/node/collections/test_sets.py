@@ -15,7 +15,7 @@ from tests.unit.node.collections.set_machine import SetMachine
 
 
 @pytest.mark.slow
-def test_beside_a_set() -> None:
+def test_a_set_behaves_like_a_python_set() -> None:
     run_state_machine_as_test(
         SetMachine, settings=settings(max_examples=examples(100), stateful_step_count=30)
     )

@@ -18,7 +18,7 @@ from tests.unit.node.collections.sorted_set_machine import (
 
 
 @pytest.mark.slow
-def test_beside_a_dict() -> None:
+def test_a_sorted_set_behaves_like_a_dict_of_scores() -> None:
     run_state_machine_as_test(
         SortedSetMachine, settings=settings(max_examples=examples(100), stateful_step_count=30)
     )

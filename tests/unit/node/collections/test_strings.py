@@ -19,7 +19,7 @@ HEAD = b"head"
 
 
 @given(ROWS)
-def test_reads(rows: list[bytes]) -> None:
+def test_rows_are_read_by_index_and_by_slice(rows: list[bytes]) -> None:
     buffer = HEAD + packed(rows) + b"tail"
     strings = PackedStrings(buffer, len(HEAD), len(rows))
     assert [strings[row] for row in range(len(rows))] == rows
@@ -30,7 +30,7 @@ def test_reads(rows: list[bytes]) -> None:
 
 
 @given(st.sets(st.binary(max_size=3)), st.lists(st.binary(max_size=3), max_size=2 * BULK_LOOKUP_THRESHOLD))
-def test_searches(held: set[bytes], wanted: list[bytes]) -> None:
+def test_search_returns_the_position_of_a_string(held: set[bytes], wanted: list[bytes]) -> None:
     rows = sorted(held)
     strings = PackedStrings(packed(rows) if rows else NO_STRINGS, 0, len(rows))
     expected = [rows.index(string) if string in held else ~bisect_left(rows, string) for string in wanted]

@@ -69,7 +69,7 @@ def height_of(node: Node) -> int:
 
 @settings(max_examples=examples(100))
 @given(st.data())
-def test_splices_beside_a_list(data: st.DataObject) -> None:
+def test_a_tree_splices_like_a_list(data: st.DataObject) -> None:
     root = EMPTY
     model: list[bytes] = []
     for _ in range(8):

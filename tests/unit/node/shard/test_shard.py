@@ -73,7 +73,7 @@ def test_a_known_version_is_not_sent_again(at: Fixture) -> None:
     assert reading.get(at.shard, Get("a", known_version=version - 1)).value == b"value"
 
 
-def test_conditions(at: Fixture) -> None:
+def test_a_conditional_set_stores_only_if_its_condition_holds(at: Fixture) -> None:
     assert at.set("a", if_present=True) == SetResult(False, 0, reason=NotStored.CONDITION)
     first = at.set("a", b"1", if_absent=True)
     assert first.stored
@@ -109,7 +109,7 @@ def test_a_negative_entry_is_deleted_by_its_version(at: Fixture) -> None:
     assert at.shard.store.peek("a", at.clock.now_ms()) is None
 
 
-def test_delete(at: Fixture) -> None:
+def test_delete_checks_the_version_and_removes_the_entry(at: Fixture) -> None:
     stored = at.set("a")
     conflict = at.do(Delete("a", if_version=stored.version + 1))
     assert conflict == DeleteResult(DeleteOutcome.CONFLICT, stored.version)
@@ -139,7 +139,7 @@ def test_touch_moves_expiry_and_keeps_the_rest(at: Fixture) -> None:
     assert at.do(Touch("missing", 5)) == TouchResult(False)
 
 
-def test_increment(at: Fixture) -> None:
+def test_increment_counts_from_the_initial_value_and_keeps_the_first_ttl(at: Fixture) -> None:
     assert counted(at, Increment("c", 5)) == 5
     assert counted(at, Increment("c", -7)) == -2
     assert at.value("c") == b"-2"

@@ -185,11 +185,13 @@ async def echoed(target: str, opener: Connector) -> bytes:
 
 
 @pytest.mark.parametrize("scheme", ["", "ipv4:", "dns:", "dns:///"])
-async def test_targets_with_a_scheme(echoes: Echoes, opener: Connector, scheme: str) -> None:
+async def test_a_target_may_have_a_scheme(echoes: Echoes, opener: Connector, scheme: str) -> None:
     assert await echoed(f"{scheme}127.0.0.1:{echoes.listen()}", opener) == b"x"
 
 
-async def test_a_unix_socket(stack: AsyncExitStack, tmp_path: Path, opener: Connector) -> None:
+async def test_a_target_may_be_a_unix_socket(
+    stack: AsyncExitStack, tmp_path: Path, opener: Connector
+) -> None:
     async def echo(requests: Any, context: Any) -> None:
         async for request in requests:
             await context.write(request)

@@ -119,7 +119,7 @@ def test_answers_that_nobody_reads_are_bounded_however_slowly_they_are_asked_for
     floods(server, parts())
 
 
-def test_headers_without_end(server: Victim) -> None:
+def test_endless_headers_close_the_connection(server: Victim) -> None:
     server.receive(frame(FrameKind.HEADERS, 0, 3, bytes(MAX_BLOCK_BYTES)))
     server.refuses(frame(FrameKind.CONTINUATION, 0, 3, b"x"), ErrorCode.ENHANCE_YOUR_CALM)
 

@@ -43,7 +43,7 @@ def test_details_that_are_no_status_leave_what_else_is_told(details: bytes) -> N
     assert (type(error), error.message) == (InvalidArgument, "a bound")
 
 
-def test_calls_without_a_status() -> None:
+def test_a_call_without_a_status_is_unavailable() -> None:
     assert status_of(End({})) == (14, "the call ended without a status", b"")
     assert status_of(End({":status": "404"})) == (14, "HTTP status 404", b"")
     assert isinstance(from_call(*status_of(End({}, "cut"))), Unavailable)
@@ -53,7 +53,7 @@ def test_calls_without_a_status() -> None:
     ("text", "seconds"),
     [("1H", 3_600), ("2M", 120), ("3S", 3), ("40m", 0.04), ("50u", 0.00005), ("99999999n", 0.099999999)],
 )
-def test_timeouts(text: str, seconds: float) -> None:
+def test_timeouts_are_parsed_with_their_units(text: str, seconds: float) -> None:
     assert parse_timeout(text) == pytest.approx(seconds)
 
 

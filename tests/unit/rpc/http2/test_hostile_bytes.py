@@ -200,7 +200,7 @@ def test_headers_after_the_end_of_a_stream_reset_it(server: Victim, flags: int) 
     server.has_reset(1, ErrorCode.STREAM_CLOSED)
 
 
-def test_headers_amid_a_request(server: Victim) -> None:
+def test_headers_amid_a_request_reset_the_stream(server: Victim) -> None:
     server.receive(server.headers(1))
     server.has_reset(1, ErrorCode.PROTOCOL_ERROR)
 

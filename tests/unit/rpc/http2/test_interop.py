@@ -139,7 +139,7 @@ async def test_calls_to_grpcio_end_with_its_status(serve: Serve, open_to: OpenTo
     assert await messages.next() == b"first"
 
 
-async def test_last_headers_alone(serve: Serve, open_to: OpenTo) -> None:
+async def test_a_trailers_only_response_gives_its_status(serve: Serve, open_to: OpenTo) -> None:
     _, target = await serve(GrpcRefusal())
     stream, _ = await open_to(target)
     assert await failure(stream) == CallStatus(7, "not you")
@@ -157,7 +157,7 @@ async def test_a_method_that_grpcio_does_not_serve(open_to: OpenTo, serve: Serve
 
 @pytest.mark.slow
 @pytest.mark.parametrize("grace", [0, 1])
-async def test_grpcio_shuts_down(serve: Serve, open_to: OpenTo, grace: int) -> None:
+async def test_a_call_fails_when_grpcio_shuts_down(serve: Serve, open_to: OpenTo, grace: int) -> None:
     server, target = await serve(GrpcEcho())
     stream, messages = await open_to(target)
     stream.stream.send(b"x")
@@ -280,7 +280,7 @@ async def test_grpcio_calls_what_there_is_not(channel: grpc.aio.Channel) -> None
 
 
 @pytest.mark.slow
-async def test_messages_that_grpcio_compresses(echoes: Echoes) -> None:
+async def test_messages_that_grpcio_compresses_are_refused(echoes: Echoes) -> None:
     target = f"127.0.0.1:{echoes.listen()}"
     async with grpc.aio.insecure_channel(target, OPTIONS, compression=grpc.Compression.Gzip) as channel:
         await test_messages_of_all_sizes_come_back_to_grpcio(channel)
@@ -341,7 +341,9 @@ def opener(tls: Tls) -> Connector:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("server_name", ["", NAME])
-async def test_our_client_over_tls(encrypted: str, open_to: OpenTo, tls: Tls, server_name: str) -> None:
+async def test_our_client_calls_grpcio_over_tls(
+    encrypted: str, open_to: OpenTo, tls: Tls, server_name: str
+) -> None:
     stream, messages = await open_to(encrypted, opener(replace(tls, server_name=server_name)))
     for size in SIZES:
         stream.stream.send(contents(size))

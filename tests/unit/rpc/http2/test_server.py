@@ -347,7 +347,9 @@ async def test_a_port_that_is_taken(port: int) -> None:
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "0.0.0.0", "::", "localhost"])
-async def test_hosts(echoes: Echoes, stack: AsyncExitStack, host: str) -> None:
+async def test_the_server_is_reachable_on_each_kind_of_host(
+    echoes: Echoes, stack: AsyncExitStack, host: str
+) -> None:
     """All of IPv6 is all of IPv4, too."""
     client = await connected(stack, echoes.listen(host))
     client.call()

@@ -175,7 +175,9 @@ def test_a_closed_connection_frees_its_buffers_while_its_protocol_lives(tls: Tls
         ({"subject": ((("organizationName", "o"),),)}, ("(no name)",)),
     ],
 )
-def test_names_in_certificates(certificate: dict[str, object] | None, names: tuple[str, ...]) -> None:
+def test_names_are_read_from_certificates(
+    certificate: dict[str, object] | None, names: tuple[str, ...]
+) -> None:
     assert names_in(certificate) == names
 
 

@@ -36,13 +36,13 @@ MEMBERS = st.builds(
 
 @pytest.mark.slow
 @given(MEMBERS)
-def test_members(member: Member) -> None:
+def test_members_round_trip(member: Member) -> None:
     wire = gossip_codec.member_to_proto(member).SerializeToString()
     assert gossip_codec.member_from_proto(cluster_pb2.Member.FromString(wire)) == member
 
 
 @given(st.lists(MEMBERS, max_size=3), st.lists(MEMBERS, max_size=3), st.integers(0, 2**64 - 1))
-def test_messages(known: list[Member], told: list[Member], digest: int) -> None:
+def test_gossip_messages_round_trip(known: list[Member], told: list[Member], digest: int) -> None:
     rumours = tuple(Rumour(member, frozenset({"n1", "n2"})) for member in told)
     for body in (Sync(tuple(known), reply_wanted=True), Ping(7), None):
         message = Message(body, rumours, digest)

@@ -48,7 +48,7 @@ def key_of(server: NodeServer) -> str:
     return next(key for key in map(str, range(1_000)) if server._node.ownership.is_primary(key))
 
 
-async def test_forwarded_reads_and_writes(servers: list[NodeServer]) -> None:
+async def test_a_forwarded_read_sees_a_forwarded_write(servers: list[NodeServer]) -> None:
     transport, key, foreign = servers[0]._transport, key_of(servers[1]), key_of(servers[0])
     assert await transport.read("n2", [key], values_only=True, **PATIENT) == Reads([GetOutcome.MISS], [b""])
     for value in (b"", b"small", bytes(MAX_FLAT_BYTES)):
@@ -62,7 +62,9 @@ async def test_forwarded_reads_and_writes(servers: list[NodeServer]) -> None:
 
 @pytest.mark.parametrize("size", [None, 5, MAX_FLAT_BYTES])
 @pytest.mark.parametrize("primary", [0, 1])
-async def test_a_forwarded_entry(servers: list[NodeServer], primary: int, size: int | None) -> None:
+async def test_a_forwarded_entry_is_the_same_alone_and_in_a_batch(
+    servers: list[NodeServer], primary: int, size: int | None
+) -> None:
     transport, key = servers[0]._transport, key_of(servers[primary])
     if size is not None:
         await transport.forward("n2", [Set(key, bytes(size), 600_000)], hops_left=1, **PATIENT)
@@ -76,7 +78,7 @@ async def test_a_forwarded_entry(servers: list[NodeServer], primary: int, size: 
 
 
 @pytest.mark.parametrize("primary", [0, 1])
-async def test_forwarded_writes(servers: list[NodeServer], primary: int) -> None:
+async def test_forwarded_writes_keep_their_value_and_times(servers: list[NodeServer], primary: int) -> None:
     transport, key, shard = servers[0]._transport, key_of(servers[primary]), servers[primary]._node.shard
 
     async def forward(write: Operation) -> Result:
@@ -131,7 +133,7 @@ async def test_forwarded_columns_keep_times_request_ids_and_errors(servers: list
     assert (entry.value, entry.expires - entry.created, entry.stale_ms) == (b"new", 600_000, 5_000)
 
 
-async def test_copies(servers: list[NodeServer]) -> None:
+async def test_a_copy_is_stored_unless_its_term_or_age_is_wrong(servers: list[NodeServer]) -> None:
     node, shard, key = servers[0]._node, servers[1]._node.shard, key_of(servers[0])
 
     async def copy(term: int, age_ms: int = 0) -> list[int]:

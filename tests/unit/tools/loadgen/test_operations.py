@@ -33,7 +33,7 @@ def test_the_mix_sizes_and_keys_are_those_of_the_plan() -> None:
     assert {ttl for *_, ttl in drawn} == {3.0}
 
 
-def test_operations_of_many_keys() -> None:
+def test_each_operation_has_as_many_keys_as_the_batch_size() -> None:
     for batch in (3, 1_000):
         assert {len(keys) for _, keys, _, _ in first(10, plan(batch=batch))} == {batch}
 
