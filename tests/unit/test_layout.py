@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import re
+from pathlib import Path
 
 import pytest
 
 IMPORT = re.compile(r"(?m)^ *(?:from [\w.]+ )?import (?:\([^)]*\)|.*)")
+PRIVATE = re.compile(r'\._(?<!self\._)(?!_|replace\b|asdict\b|fields\b|exit\b)\w+\b(?!")')
 
 
 def test_no_file_imports_a_test_file(pytestconfig: pytest.Config) -> None:
@@ -20,3 +22,12 @@ def test_no_file_imports_a_test_file(pytestconfig: pytest.Config) -> None:
         for statement in IMPORT.findall(path.read_text())
         if test_files.intersection(re.findall(r"\w+", statement))
     ]
+
+
+def test_tests_of_the_client_and_the_front_ends_use_no_private_attribute() -> None:
+    """A fault, clock or leak check that needs one is a named helper, as in server/internals.py."""
+    paths = [
+        path for each in ("client", "frontends") for path in Path(__file__).with_name(each).rglob("test_*.py")
+    ]
+    assert paths
+    assert not [f"{path}: {name}" for path in paths for name in PRIVATE.findall(path.read_text())]

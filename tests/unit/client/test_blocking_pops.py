@@ -11,12 +11,13 @@ import pytest
 
 from cacheservice.client import Client, SyncClient
 from cacheservice.errors import InvalidArgument, OutcomeUnknown, WrongKind
-from cacheservice.frontends.grpc import blocking
 from cacheservice.server.codecs import collections as codec
 from cacheservice.testing import LocalCluster
 from cacheservice.v1 import collections_pb2 as pb
 from cacheservice.v1.collections_pb2_grpc import CollectionServiceStub
+from tests.unit.frontends.faults import cancel_calls_as_they_pop
 from tests.unit.frontends.resp.clients import until_blocked
+from tests.unit.server.internals import gateway_of
 
 
 @pytest.fixture
@@ -90,7 +91,7 @@ async def test_a_wait_outlasts_its_node(cluster: LocalCluster, client: Client) -
     waiter = asyncio.create_task(jobs.pop(timeout=None))
     await until_blocked(cluster, 1)
     await cluster.remove(
-        next(name for name, each in cluster.servers.items() if each._gateway.blocked_callers())
+        next(name for name, each in cluster.servers.items() if gateway_of(each).blocked_callers())
     )
     await jobs.push(b"a")
     assert (await waiter).elements == [b"a"]
@@ -99,15 +100,7 @@ async def test_a_wait_outlasts_its_node(cluster: LocalCluster, client: Client) -
 async def test_the_node_puts_back_what_it_took_for_a_cancelled_call(
     client: Client, stub: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    start, writes = blocking._start, asyncio.Queue[asyncio.Task[Any]]()
-
-    def cancel_and_start(*arguments: Any) -> asyncio.Task[Any]:
-        if call := asyncio.current_task():
-            call.cancel()
-        writes.put_nowait(write := start(*arguments))
-        return write
-
-    monkeypatch.setattr(blocking, "_start", cancel_and_start)
+    writes = cancel_calls_as_they_pop(monkeypatch)
     await client.list("k").push(b"a", b"b", b"c")
     with pytest.raises(grpc.aio.AioRpcError):
         await stub.ListPop(pb.ListPopRequest(key="k", count=2, wait_ms=600_000))

@@ -22,9 +22,6 @@ from cacheservice.errors import (
     Unavailable,
 )
 from cacheservice.limits import MAX_BATCH
-from cacheservice.rpc.http2.frames import ErrorCode, FrameKind, goaway
-from cacheservice.rpc.http2.protocol import Http2Protocol
-from cacheservice.rpc.http2.server import Server
 from cacheservice.server.app import NodeServer
 from cacheservice.server.config import Settings
 from cacheservice.testing.local import TEST_SETTINGS
@@ -32,6 +29,7 @@ from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.cache_pb2_grpc import CacheServiceServicer, add_CacheServiceServicer_to_server
 from cacheservice.wire.status import STATUS_DETAILS_KEY, to_status
 from tests.unit.client.conftest import DIRECT, PROXY, Connect, Start, Way, in_ways
+from tests.unit.frontends.faults import go_away_twice
 from tests.waiting import until
 
 pytest_generate_tests = in_ways(*DIRECT, *PROXY)
@@ -230,26 +228,7 @@ async def test_a_request_refused_by_a_stopping_node_fails_over(
     address: str, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Through a proxy that is the same address. Here the node refuses the first call of two connections."""
-    refusing: list[Http2Protocol] = []
-    opened = Server._opened
-
-    def refuse(server: Server, protocol: Http2Protocol) -> None:
-        opened(server, protocol)
-        if len(refusing) == 2:
-            return
-        refusing.append(protocol)
-        connection = protocol.connection
-        write = connection.write
-        connection.is_going_away = True
-
-        def written(data: bytes) -> None:
-            write(data)
-            if data[3] == FrameKind.RST_STREAM:
-                write(goaway(0, ErrorCode.NO_ERROR))
-
-        connection.write = written
-
-    monkeypatch.setattr(Server, "_opened", refuse)
+    refusing = go_away_twice(monkeypatch)
     cache = await connect(address)
     assert await cache.incr("a") == 1
     assert len(refusing) == 2

@@ -8,10 +8,9 @@ from pathlib import Path
 import pytest
 
 from cacheservice import Client, SyncClient
-from cacheservice.client.client import ClientHost
-from cacheservice.client.sync import forking
 from cacheservice.errors import NotReady
 from cacheservice.testing import LocalCluster, wait_until
+from tests.unit.client.internals import has_lost_invalidations, paused_for_fork, renew_now
 from tests.unit.client.invalidations import NAMESPACES, Coordinator
 
 
@@ -23,8 +22,7 @@ async def test_equal_invalidations_share_repeats_and_locks_are_renewed_meanwhile
         node, lock = Coordinator(cluster), cache.lock("lock", 60)
         await lock.acquire()
         await asyncio.gather(*(cache.invalidate_tag("t") for _ in range(20)), return_exceptions=True)
-        assert lock._claim is not None
-        await lock._claim.renew(ClientHost(cache))
+        await renew_now(cache, lock)
         assert (await cache.lookup("lock")).version > lock.token
         node.error = None
         assert await lock.release()
@@ -53,11 +51,11 @@ async def test_a_sync_client_repeats_until_it_is_closed(meanwhile: str, tmp_path
                 node.seconds = 0.1
                 calls = node.calls
                 wait_until(lambda: node.calls > calls, "an attempt is in flight")
-                forking._before_fork()
-                node.seconds = 0
-                lost = [each for each in cache._commands._failed_invalidations._failed if each.live_until]
-                forking._after_fork_in_parent()
-                assert not lost, "later writes would wait until the attempt has expired"
+                with paused_for_fork():
+                    node.seconds = 0
+                    assert not has_lost_invalidations(cache), (
+                        "later writes would wait until the attempt has expired"
+                    )
             if meanwhile == "close":
                 cache.close()  # The node keeps failing, so a repeat would block the write.
             else:

@@ -8,18 +8,19 @@ from cacheservice.client import Client, NearCache
 from cacheservice.client.cluster.placement import Placement
 from cacheservice.testing import LocalCluster
 from cacheservice.v1.cluster_pb2 import MEMBER_STATE_SUSPECT
+from tests.unit.client.internals import check_streams_now, open_streams, router_of
 from tests.waiting import until
 
 
 @pytest.mark.parametrize("near_cache", [None, NearCache()])
 async def test_only_the_nodes_that_calls_need_are_connected(near_cache: NearCache | None) -> None:
     async with LocalCluster(3) as nodes, Client(nodes.addresses, timeout=60, near_cache=near_cache) as cache:
-        router = cache._router()
+        router = router_of(cache)
         await until(lambda: router.placement)
-        router._check(router.driver.time())
+        check_streams_now(cache)
         await cache.set("k", b"v")
         assert await cache.get("k") == b"v"
-        assert [each for each in router._streams.values() if each.is_open] == [router.stream("k")]
+        assert open_streams(cache) == [router.stream("k")]
 
 
 async def test_a_ring_is_built_only_when_it_has_changed(cache: Client) -> None:

@@ -12,7 +12,9 @@ from cacheservice import Client, SyncClient, TopicMessage
 from cacheservice.client.sync.background import ThreadCall
 from cacheservice.client.sync.commands import BlockingCommands
 from cacheservice.errors import DeadlineExceeded, InvalidArgument
+from cacheservice.v1.cache_pb2 import GetRequest, LeaseOptions
 from tests.unit.client.conftest import Connect
+from tests.unit.client.internals import cut_subscription, has_batch_in_flight
 
 
 class Alarm(BaseException):
@@ -60,7 +62,7 @@ async def test_closing_waits_until_an_emptied_list_is_restored(
     first = await cache.list("jobs").push(b"1", ttl=60, tags=["t"])
     consumer = await connect(address)
     pop = asyncio.create_task(consumer.list("jobs").pop())
-    while not consumer._router().stream("jobs")._in_flight:
+    while not has_batch_in_flight(consumer, "jobs"):
         await asyncio.sleep(0)
     pop.cancel()
     await asyncio.wait([pop])
@@ -105,7 +107,8 @@ async def test_an_interrupted_miss_releases_its_lease(address: str, cache: Clien
             blocking.get_or_load("a", load)
 
     await asyncio.to_thread(work)
-    assert (await cache._router().read_leased("a")).token
+    read = await cache.nodes.at(address).cache.Get(GetRequest(key="a", lease=LeaseOptions()))
+    assert read.lease_token
 
 
 async def test_a_subscription_goes_on_after_a_timeout(cache: Client) -> None:
@@ -121,7 +124,7 @@ async def test_a_subscription_goes_on_after_a_timeout(cache: Client) -> None:
 
 async def test_a_subscription_reconnects_while_it_is_only_polled(cache: Client) -> None:
     async with cache.subscribe("news", timeout=0) as messages, asyncio.timeout(20):
-        messages._call.cancel()
+        cut_subscription(messages)
         while True:
             await cache.publish("news", b"1")
             try:

@@ -15,6 +15,7 @@ from cacheservice.testing import LocalCluster
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.admin_pb2 import StatsRequest
 from tests.unit.contracts.clients import Clients
+from tests.unit.server.internals import node_of
 
 RING = Ring([RingMember("n1", "a"), RingMember("n2", "b"), RingMember("n3", "c")])
 KEY, STRICT = (
@@ -92,7 +93,7 @@ async def test_hits_spare_the_primary_and_are_refreshed_early(
         with monkeypatch.context() as patch:  # The draw is due, but that of the primary is not.
             patch.setattr("cacheservice.client.near_cache.store._random", first_time(0.0, 1.0))
             if by == REPLICA:
-                patch.setattr(zones.cluster.servers["n2"]._node.shard.random, "random", lambda: 1 - 1e-15)
+                patch.setattr(node_of(zones.cluster.servers["n2"]).shard.random, "random", lambda: 1 - 1e-15)
             assert await zones.served(read) == (2, PRIMARY)
         await zones.until_served(read, 2, by)
 

@@ -22,6 +22,7 @@ from cacheservice.contrib.dogpile import unpickled
 from cacheservice.errors import LoadFailed
 from cacheservice.testing import LocalCluster
 from tests.steady_time import SteadyTime
+from tests.unit.client.internals import decode_with
 
 
 class TimeLimit(ValueError):
@@ -90,7 +91,7 @@ WORK: dict[str, Callable[[], object]] = {
     "compare": lambda: compare(PICKLES, "k", DATA, pickle.dumps(1)),
     "key": lambda: converted("1", SlowNumber, "id"),
     "warm": warm,
-    "django": lambda: CacheServiceCache("127.0.0.1:1", {})._read(DATA, None),
+    "django": lambda: decode_with(CacheServiceCache("127.0.0.1:1", {}), DATA),
     "dogpile": lambda: unpickled(DATA),
 }
 

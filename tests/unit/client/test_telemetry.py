@@ -26,6 +26,7 @@ from tests.unit.client.application import (
     identity,
     parent,
 )
+from tests.unit.client.internals import peek_copy
 from tests.unit.client.invalidations import NAMESPACES, Coordinator
 from tests.waiting import until
 
@@ -300,7 +301,10 @@ async def test_hits_in_the_calling_thread_are_counted_once(application: Applicat
     def read() -> None:
         with SyncClient(address, timeout=20, near_cache=NearCache()) as cache:
             cache.set_many({"a": b"v", "b": b"v"})
-            wait_until(lambda: cache.get_many(["a", "b"]) and cache._peek_all(["a", "b"]), "both are kept")
+            wait_until(
+                lambda: cache.get_many(["a", "b"]) and all(peek_copy(cache, key) for key in "ab"),
+                "both are kept",
+            )
             (hits, near_hits), spans = counts(), application.names()
             cache.get("a")
             cache.get_or_load("a", str.encode)

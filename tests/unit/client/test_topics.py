@@ -13,6 +13,7 @@ from cacheservice import Client, JsonCodec, SyncClient, TopicGap, TopicMessage
 from cacheservice.client import Subscription
 from cacheservice.errors import InvalidArgument, Unavailable
 from cacheservice.server.app import NodeServer
+from tests.unit.client.internals import cut_subscription
 from tests.unit.client.nodes import Connect, address_of, cluster
 from tests.unit.server.reports import key_on
 from tests.unit.server.telemetry.fetching import samples_of
@@ -78,7 +79,7 @@ async def test_messages_missed_by_an_idle_subscriber_are_reported_as_a_gap(
     async with cache.subscribe("a") as messages:
         await cache.publish("a", b"1")
         assert await following(messages, 1) == [b"1"]
-        messages._call.cancel()
+        cut_subscription(messages)
         await cache.publish("a", b"2")
         await cache.publish("a", b"3")
         assert await following(messages, 1) == [TopicGap(2)]

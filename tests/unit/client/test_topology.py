@@ -18,6 +18,7 @@ from cacheservice.v1.cluster_pb2 import (
     DescribeResponse,
     Topology,
 )
+from tests.unit.client.internals import refresh_now
 from tests.unit.client.scripted import Teller
 
 
@@ -86,7 +87,7 @@ async def test_a_node_of_another_cluster_at_a_members_address_is_not_believed() 
     async def ask(address: str, cluster_id: str, member: str) -> None:
         tellers[address].cluster_id = cluster_id
         tellers[address].tell({member: MEMBER_STATE_ALIVE})
-        await watch._refresh(address, epoch=1)
+        await refresh_now(watch, address)
 
     await ask("target", "ours", "a")
     await ask("member", "ours", "b")

@@ -94,9 +94,12 @@ def test_a_view_that_reconnects_in_a_new_loop_leaves_the_clients_codec(blocking:
 
 
 def test_a_blocking_view_applies_to_all_methods(blocking: SyncClient) -> None:
-    blocking.typed(User).call(lambda users: users.set("a", ADA))
-    assert blocking._finalizer is not None
-    assert blocking._finalizer.alive, "dropping the view must not end the client's thread"
+    async def store(users: Client[User]) -> object:
+        await users.set("a", ADA)
+        return asyncio.get_running_loop()
+
+    loop = blocking.typed(User).call(store)
+    assert blocking.typed(User).call(store) is loop, "dropping the view must not end the client's thread"
     users = blocking.typed(User)
     users.set_many({"b": ADA})
     users.write_through("c", ADA, lambda *_: None)

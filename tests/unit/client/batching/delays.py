@@ -63,27 +63,34 @@ async def replay(stack: AsyncExitStack, address: str, message: bytes) -> None:
     await responses.get()
 
 
+send_unary = Channel._call_unary
+
+
+def intercept_unary(monkeypatch: pytest.MonkeyPatch, send: Callable[..., Coroutine[Any, Any, bytes]]) -> None:
+    """Gives all unary calls to `send`, which may pass them on to `send_unary`."""
+    monkeypatch.setattr(Channel, "_call_unary", send)
+
+
 class DelayedCall:
     """Holds the next unary write back, as a proxy may, even if its caller or its connection is gone."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, *, disconnects: bool = False) -> None:
         self._released = asyncio.Event()
         self.held: list[asyncio.Task[bytes]] = []
-        send = Channel._call_unary
 
         async def send_later(*call: Any) -> bytes:
             await self._released.wait()
-            return await send(*call)
+            return await send_unary(*call)
 
         async def delayed(channel: Channel, head: bytes, request: bytes, timeout: float | None) -> bytes:
             if self.held or CLOCK_ID.encode() not in head:
-                return await send(channel, head, request, timeout)
+                return await send_unary(channel, head, request, timeout)
             self.held.append(asyncio.create_task(send_later(channel, head, request, timeout)))
             if disconnects:
                 raise CallFailed(CallStatus(UNAVAILABLE, "the connection was lost"))
             return await asyncio.shield(self.held[0])
 
-        monkeypatch.setattr(Channel, "_call_unary", delayed)
+        intercept_unary(monkeypatch, delayed)
 
     async def deliver(self) -> None:
         self._released.set()

@@ -9,11 +9,11 @@ from contextlib import AsyncExitStack
 import pytest
 
 from cacheservice.client import Client, SyncClient
-from cacheservice.client.sync import forking
 from cacheservice.errors import Unavailable
 from cacheservice.testing.relay import Relay
 from cacheservice.util.address import split_address
 from tests.unit.client.batching.delays import cancel_in_flight, message_with, replay
+from tests.unit.client.internals import paused_for_fork
 from tests.unit.client.nodes import Connect, address_of, connect_fixture  # noqa: F401
 from tests.unit.server.serving import started
 
@@ -39,8 +39,8 @@ def between_loops(relay: Relay, is_cancelled: bool) -> None:
 
 
 def fork_and_go_on(cache: SyncClient) -> None:
-    forking._before_fork()
-    forking._after_fork_in_parent()
+    with paused_for_fork():
+        pass
     cache.delete("lock")
 
 

@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 
 from cacheservice.client import Client, SyncClient
-from cacheservice.client.loading.load import CachingOptions
 from cacheservice.testing.relay import Relay
 from cacheservice.util.address import split_address
 from tests.unit.client.batching.delays import cancel_in_flight
+from tests.unit.client.internals import begin_load, end_load, load_backend_of
 from tests.unit.client.nodes import Connect, address_of, connect_fixture  # noqa: F401
 from tests.unit.server.serving import started
 
@@ -50,7 +50,7 @@ async def test_an_interrupted_write_through_ends_before_a_later_write(
 
             def commit(key: str, _: bytes) -> None:
                 cache.set(key, b"old")
-                monkeypatch.setattr(cache._read_through.loads.backend, "_outcome", interrupt)
+                monkeypatch.setattr(load_backend_of(cache), "_outcome", interrupt)
 
             with pytest.raises(KeyboardInterrupt):
                 cache.write_through("k", b"abandoned", commit)
@@ -100,11 +100,8 @@ async def test_no_caller_waits_for_a_load_whose_last_step_is_cancelled(
 ) -> None:
     cache = SyncClient(address_of(await started(stack)), timeout=60)
     stack.push_async_callback(asyncio.to_thread, cache.close)
-    loads = (await cache.acall(lambda client: client._loading().claim("k", client._values))).due
-    if fails:
-        await give_up(cache, lambda client: client._loading().fail(loads, OSError(), client._values, ()))
-    else:
-        await give_up(cache, lambda client: client._loading().complete(loads[0], b"v", CachingOptions()))
+    load = await cache.acall(lambda client: begin_load(client, "k"))
+    await give_up(cache, lambda client: end_load(client, load, fails=fails))
     assert await asyncio.to_thread(cache.get_or_load, "k", lambda _: b"v", wait=20) == b"v"
 
 

@@ -2,30 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Any
 
 import pytest
 
 from cacheservice import Client
-from cacheservice.errors import Overloaded
 from cacheservice.v1 import cache_pb2 as pb
+from tests.unit.client.internals import refuse_urgent_writes
 from tests.unit.client.origin import Origin
 from tests.waiting import until
 
 
 @pytest.fixture
 def accepted(cache: Client, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
-    """Refuses the fills and releases that would have to be answered soon, and two of the others."""
-    execute, refusals, accepted = cache._execute_many, [1, 2], list[Any]()
-
-    async def busy(operations: Sequence[Any], extra_seconds: float) -> list[Any]:
-        if not extra_seconds or (refusals and refusals.pop()):
-            return [Overloaded("busy")] * len(operations)
-        accepted.extend(await execute(operations, extra_seconds))
-        return accepted[-len(operations) :]
-
-    monkeypatch.setattr(cache, "_execute_many", busy)
+    accepted = refuse_urgent_writes(cache, monkeypatch)
     for module in ("upkeep", "single_flight"):
         monkeypatch.setattr(f"cacheservice.client.loading.{module}.RETRY_DELAYS_SECONDS", (0.001,) * 3)
     return accepted

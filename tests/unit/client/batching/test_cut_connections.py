@@ -15,6 +15,7 @@ from cacheservice.testing.relay import Relay
 from cacheservice.util.address import split_address
 from tests.steady_time import SteadyTime
 from tests.unit.client.conftest import Connect
+from tests.unit.client.internals import expire_lost_invalidations
 
 NAME = "what-is-cut"
 Call = Callable[[Client], Awaitable[object]]
@@ -36,12 +37,6 @@ REPEATABLE: dict[str, Call] = {
     "scan": scan,
     "subscribe": subscribe,
 }
-
-
-def expire_lost_invalidations(cache: Client) -> None:
-    cache._inspect(lambda router: router.abandoned.calls.clear())
-    for invalidation in cache._failed_invalidations._failed:
-        invalidation.live_until = 0
 
 
 @pytest.fixture

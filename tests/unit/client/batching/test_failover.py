@@ -34,6 +34,7 @@ from cacheservice.v1.cluster_pb2 import (
     MemberState,
 )
 from cacheservice.wire.status import to_status
+from tests.unit.client.internals import fail_all_streams, router_of
 from tests.unit.client.nodes import (
     Connect,
     Play,
@@ -454,18 +455,14 @@ async def test_requests_for_a_silent_node_go_to_the_first_node_that_is_back(
     silent = await Relay.start(split_address(address)[1], stack)
     silent.swallows = True
     cache = await connect([f"127.0.0.1:{silent.port}", address], timeout=3_600, routing="proxy")
-    router = cache._router()
-    router.stream("n")
-    for stream in router._streams.values():
-        stream.wake()
-        stream.failed(Unavailable("the connection was lost"))
+    fail_all_streams(cache)
     async with asyncio.timeout(30):
         assert await cache.incr("n") == 1
 
 
 async def test_a_node_that_is_slow_to_connect_gets_the_whole_timeout(address: str, connect: Connect) -> None:
     cache = await connect(address, timeout=3_600)
-    stream = cache._router().stream("n")
+    stream = router_of(cache).stream("n")
     call = asyncio.ensure_future(cache.incr("n"))
     await asyncio.sleep(0)
     for _ in range(5):

@@ -28,6 +28,7 @@ from tests.unit.client.batching.delays import (
     relayed_pair,
     replay,
 )
+from tests.unit.client.internals import add_unreachable_node, attempt_lifetimes, multiplexer_of, router_of
 from tests.unit.client.lone import prepare_lone_call
 from tests.unit.client.nodes import (
     Connect,
@@ -42,6 +43,7 @@ from tests.unit.client.nodes import (
 )
 from tests.unit.client.scripted import Script
 from tests.unit.contracts.clients import InThreads
+from tests.unit.server.internals import backdate_start
 from tests.unit.server.serving import started
 from tests.waiting import until
 
@@ -78,8 +80,7 @@ def alone(request: pytest.FixtureRequest, stack: AsyncExitStack, connect: Connec
 async def relayed(stack: AsyncExitStack) -> tuple[Relay, str]:
     """Starts a node, and returns a relay to it with the relay's address."""
     server = await started(stack)
-    # A node refuses retries whose first attempt may precede its own start, and estimates that time early.
-    server._node.shard.completions._started -= 10_000
+    backdate_start(server)
     relay = await Relay.start(server.port, stack)
     return relay, f"127.0.0.1:{relay.port}"
 
@@ -164,7 +165,7 @@ async def test_a_cancelled_write_does_not_follow_one_through_another_node(
     cache = await alone_in_a_task(await connect(addresses, 600, routing="proxy"))
     await cancel_in_flight(slow, cache.set("k", b"abandoned"))
     assert flat_request(b"abandoned", slow.held_data).request_id
-    cache._router().stream("k").avoid(600)
+    router_of(cache).stream("k").avoid(600)
     await cache.get("ready")
     await cache.set("k", b"later")
     await deliver(slow)
@@ -232,7 +233,7 @@ async def test_a_write_waits_for_the_cleanup_of_a_call_that_was_just_cancelled(
         if not task.cancel():
             break
         await (cache.delete("k") if abandoned == "pop" else cache.set("k", b"later"))
-        cleanups: Any = cache._router().cleanups
+        cleanups: Any = router_of(cache).cleanups
         await asyncio.wait([task, *cleanups])
         assert await cache.get("k") == (None if abandoned == "pop" else b"later")
 
@@ -241,13 +242,12 @@ async def test_an_attempt_counts_for_as_long_as_it_was_sent_for(stack: AsyncExit
     """With a second node, later attempts get only half of the timeout."""
     relay, address = await relayed(stack)
     cache = await alone_in_a_thread(stack, address, timeout=18)
-    multiplexer = await asyncio.to_thread(cache._multiplexers.current)
-    cache._commands.nodes.addresses = [address, "127.0.0.1:1"]
+    multiplexer = await asyncio.to_thread(multiplexer_of, cache)
+    add_unreachable_node(cache)
     relay.holds_at = b"held"
     writing = asyncio.create_task(asyncio.to_thread(cache.set, "k", b"held"))
-    await until(lambda: relay.is_holding and multiplexer._sent)
-    [batch] = multiplexer._sent.values()
-    seconds = batch.expires_at - batch.sent_at
+    await until(lambda: relay.is_holding and attempt_lifetimes(multiplexer))
+    [seconds] = attempt_lifetimes(multiplexer)
     relay.release()
     await writing
     assert seconds == pytest.approx(flat_request(b"held", relay.held_data).timeout_ms / 1_000)
@@ -257,7 +257,7 @@ async def test_a_traced_call_carries_its_context(play: Play, stack: AsyncExitSta
     node, address = await play(hits)
     cache, call = await alone_in_a_thread(stack, address), call_of(Get("a", False))
     call.traceparent = f"00-{'1' * 32}-{'2' * 16}-01"
-    await asyncio.to_thread(lambda: cache._multiplexers.current().run(call))
+    await asyncio.to_thread(lambda: multiplexer_of(cache).run(call))
     assert node.requests[-1].traceparents == [call.traceparent]
 
 

@@ -11,12 +11,11 @@ from cacheservice.client import Client
 from cacheservice.errors import NotReady
 from cacheservice.rpc.http2.connection import Stream
 from cacheservice.rpc.http2.dispatch import Handler
-from cacheservice.rpc.http2.frames import ErrorCode
 from cacheservice.rpc.http2.headers import trailers
 from cacheservice.rpc.http2.receiver import NULL_RECEIVER, Receiver
 from cacheservice.rpc.server import call_status
 from cacheservice.v1.cache_pb2 import IncrementRequest
-from tests.unit.rpc.handlers import builtin_of
+from tests.unit.frontends.faults import handlers_of, refused_stream
 from tests.unit.server.serving import address_of, started
 
 Refuse = Callable[[Stream], None]
@@ -24,10 +23,6 @@ Refuse = Callable[[Stream], None]
 
 def not_ready(stream: Stream) -> None:
     stream.finish(trailers(call_status(NotReady("this node is about to stop"))))
-
-
-def refused_stream(stream: Stream) -> None:
-    stream._connection.abort(stream, ErrorCode.REFUSED_STREAM, "refused")
 
 
 class RefusingTwice:
@@ -52,7 +47,7 @@ async def test_an_increment_refused_by_a_proxy_is_sent_again(
     stack: AsyncExitStack, method: str, refuse: Refuse
 ) -> None:
     server = await started(stack)
-    handlers, path = builtin_of(server)._methods.handlers, f"/cacheservice.v1.CacheService/{method}"
+    handlers, path = handlers_of(server), f"/cacheservice.v1.CacheService/{method}"
     handlers[path] = refusing = RefusingTwice(handlers[path], refuse)
     async with Client(address_of(server), routing="proxy", timeout=20) as cache:
         if method == "Exchange":

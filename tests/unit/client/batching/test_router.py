@@ -217,7 +217,7 @@ async def test_more_reads_leave_for_one_of_several_nodes_when_they_are_worth_a_m
     teller.tell(dict.fromkeys((address, (await play(served))[1]), MEMBER_STATE_ALIVE))
     cache = await connect([address], timeout=20)
     await routed_by(cache, 2)
-    placement = cache._watch.placement
+    placement = cache.placement
     assert placement is not None
     keys = (key for key in map(str, itertools.count()) if placement.owners(key)[0] == address)
     node.script = silence

@@ -20,6 +20,7 @@ from cacheservice.rpc.channel import BlockingChannel, Channel, ConnectFailed, Co
 from cacheservice.rpc.http2 import frames, protocol
 from cacheservice.server.peers.channels import PeerChannels
 from tests.loop_time import let_pass
+from tests.unit.client.internals import router_of
 from tests.waiting import until
 
 MAX_MESSAGE_BYTES = 1_000
@@ -50,7 +51,7 @@ async def node() -> AsyncIterator[BusyNode]:
 
 async def test_the_stream_of_a_client(node: BusyNode) -> None:
     async with Client(node.address, routing="proxy", timeout=3_600) as cache:
-        stream = cache._router().stream("key")
+        stream = router_of(cache).stream("key")
         stream.wake()
         await until(lambda: node.writers)
         for _ in range(10):

@@ -9,6 +9,7 @@ import pytest
 from cacheservice import Client, JsonCodec
 from cacheservice.errors import Unavailable
 from tests.unit.client.conftest import Connect
+from tests.unit.client.internals import load_backend_of
 from tests.unit.client.origin import Origin, waiting_calls
 from tests.waiting import until
 
@@ -18,7 +19,7 @@ async def test_a_late_caller_does_not_share_a_delayed_response(
     delayed: str, cache: Client, address: str, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     other, origin, waiting = await connect(address), Origin(k=b"old"), waiting_calls(monkeypatch)
-    backend: Any = cache._read_through.loads.backend
+    backend = load_backend_of(cache)
     send, executed, arrives = getattr(backend, delayed), asyncio.Event(), asyncio.Event()
 
     async def delay(*arguments: Any, **options: Any) -> Any:
@@ -53,7 +54,7 @@ async def test_a_value_that_is_not_cached_goes_only_to_earlier_callers(
     other, waiting, backend = (
         await connect(address),
         waiting_calls(monkeypatch),
-        cache._read_through.loads.backend,
+        load_backend_of(cache),
     )
     rows, may_return = ["old", "new"], asyncio.Event()
 

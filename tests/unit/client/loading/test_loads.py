@@ -19,6 +19,7 @@ from cacheservice.errors import CacheServiceError, DeadlineExceeded, LoadFailed,
 from cacheservice.server.config import NamespaceSettings
 from tests.steady_time import SteadyTime
 from tests.unit.client.conftest import Connect, Start
+from tests.unit.client.internals import claim_without_loading, is_circuit_open, load_backend_of
 from tests.unit.client.origin import Origin, all_wait, misses
 
 LEASE_SECONDS = 0.2
@@ -247,7 +248,7 @@ async def test_while_no_node_responds_callers_do_not_wait_for_it_one_by_one(
     cache = await stack.enter_async_context(Client(f"{host}:{port}", timeout=0.05))
     origin = Origin(a=b"1")
     asked: list[str] = []
-    backend: Any = cache._read_through.loads.backend
+    backend = load_backend_of(cache)
     read = backend.read
 
     def counted(key: str) -> Any:
@@ -277,7 +278,7 @@ async def test_cancelled_calls_open_the_circuit_and_no_caller_waits_for_a_probe(
         for _ in range(calls):
             with pytest.raises(TimeoutError):
                 await asyncio.wait_for(cache.get_or_load("a", origin.load), 0.001)
-        assert cache._read_through.loads.circuit.is_open == is_open
+        assert is_circuit_open(cache) == is_open
     assert [await cache.get_or_load("a", origin.load) for _ in range(3)] == [b"1"] * 3
 
 
@@ -287,7 +288,7 @@ async def test_the_cache_is_used_again_once_it_responds(
     monkeypatch.setattr(circuit_breaker, "OPEN_SECONDS", 0.05)
     cache = await connect(address)
     origin = Origin(a=b"1")
-    backend: Any = cache._read_through.loads.backend
+    backend = load_backend_of(cache)
     read = backend.read
 
     async def fails(_: str) -> Any:
@@ -322,7 +323,7 @@ async def test_a_load_whose_thread_was_ended_is_given_up(address: str) -> None:
 
     def work() -> None:
         with SyncClient(address, timeout=20) as threads:
-            begun = threads._load(threads._read_through.claim("a", threads._values))
+            begun = claim_without_loading(threads, "a")
             assert [load.key for load in begun.due] == ["a"]
             found: list[bytes | None] = []
             waiting = threading.Thread(target=lambda: found.append(threads.get_or_load("a", lambda _: b"1")))

@@ -19,6 +19,7 @@ from cacheservice import Client, JsonCodec, NearCache, SyncClient
 from cacheservice.client.loading import single_flight, waiting
 from cacheservice.errors import LoadFailed
 from tests.unit.client.conftest import Connect, Start
+from tests.unit.client.internals import background_threads, has_background_connected, load_waiters
 from tests.unit.client.origin import Origin, waiting_calls
 from tests.waiting import until
 
@@ -77,8 +78,7 @@ async def test_the_rules_for_failures_hold_in_an_outage(
     origin.error = OSError()
 
     async def load(key: str) -> bytes | None:
-        flights = cache._read_through.loads.running(key)
-        await until(lambda: len(origin.calls) > 1 or len(flights[0].wakers) == 4 - len(origin.calls))
+        await until(lambda: len(origin.calls) > 1 or load_waiters(cache, key) == 4 - len(origin.calls))
         return await origin.load(key)
 
     async with Client("127.0.0.1:1", timeout=60) as cache:
@@ -145,9 +145,9 @@ async def test_a_blocking_miss_stays_in_its_thread(address: str, monkeypatch: py
             for key in "abc":
                 assert cache.get_or_load(key, lambda _: noted(b"1"), cache_if=noted) == b"1"
                 with cache.lock(f"lock:{key}"):
-                    renewers.update(cache._background._threads)
+                    renewers.update(background_threads(cache))
             assert (threads, len(renewers)) == ({threading.get_ident()}, 1)
-            assert not cache._background.client.nodes.has_connected
+            assert not has_background_connected(cache)
             with pytest.raises(StopIteration):
                 cache.get_or_load("d", lambda _: next(iter(())))
 

@@ -9,6 +9,7 @@ from typing import Any
 from cacheservice.client.loading.write_behind import CacheAccess, WriteBehind
 from cacheservice.client.values.results import SetResult
 from cacheservice.errors import Unavailable
+from tests.unit.client.internals import is_verifier_blocked_or_done
 from tests.waiting import until
 
 
@@ -38,7 +39,7 @@ async def test_verification_goes_on_after_a_flush_was_cancelled_while_it_verifie
         flush = asyncio.create_task(queue.flush())
         await is_checking.wait()
         # The background task has ended its pause, and found that `flush` has taken the key.
-        await until(lambda: bool(queue._verifying._waiters) or not queue._verifier or queue._verifier.done())
+        await until(lambda: is_verifier_blocked_or_done(queue))
         flush.cancel()
         await asyncio.wait([flush])
         await until(lambda: deleted == ["row"])

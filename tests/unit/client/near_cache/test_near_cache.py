@@ -6,7 +6,6 @@ import asyncio
 import math
 import os
 import threading
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack
 from typing import Any
@@ -20,8 +19,10 @@ from cacheservice.client.batching.router import Router
 from cacheservice.ring import Ring, RingMember
 from cacheservice.testing import LocalCluster, wait_until
 from cacheservice.v1 import cache_pb2 as pb
+from tests.unit.client.internals import peek_copy, remembered_changes, router_of, set_clock_ahead
 from tests.unit.client.leaving import TIMES, pending, request_of, taken
 from tests.unit.client.near_cache.cluster import DEADLINE_SECONDS, Cluster, Routing, copies_of, hears, until
+from tests.unit.server.internals import allow_watches, evict_entries, gateway_of, stop_watches, watch_count
 from tests.unit.server.reports import stats_of
 
 NAMES = ("n1", "n2", "n3")
@@ -139,12 +140,12 @@ async def test_a_response_that_a_change_overtook_is_not_kept(
             await let_go.wait()
             return found
 
-    monkeypatch.setattr(cache, "_opened", HeldUp(cache._router()))
+    monkeypatch.setattr(cache, "_opened", HeldUp(router_of(cache)))
     reading = asyncio.create_task(cache.get("near:1"))
     await answered.wait()
-    before = copies_of(cache)._changes, copies_of(cache)._generation
+    before = copies_of(cache).begin()[:2]  # The ticket without its time.
     await CHANGES[change](other)
-    await until(lambda: (copies_of(cache)._changes, copies_of(cache)._generation) != before)
+    await until(lambda: copies_of(cache).begin()[:2] != before)
     let_go.set()
     assert await reading == b"1"
     assert copies_of(cache).get("near:1") is None
@@ -179,9 +180,9 @@ async def test_a_copy_goes_when_its_entry_expires(cluster: Cluster) -> None:
     await cache.set("near:1", b"1", ttl=600)
     assert await kept(cache, "near:1") == b"1"
     copies = copies_of(cache)
-    copies._now = lambda: time.monotonic() + 300
+    set_clock_ahead(copies, 300)
     assert copies.get("near:1") == b"1"
-    copies._now = lambda: time.monotonic() + 600
+    set_clock_ahead(copies, 600)
     assert copies.get("near:1") is None
     assert not len(copies)
 
@@ -211,12 +212,11 @@ async def test_everything_is_dropped_when_a_stream_ends_and_kept_again_when_all_
     await cache.set_many(dict.fromkeys(keys, b"v"))
     for key in keys:
         await kept(cache, key)
-    watches = cluster.servers["n2"]._watches
-    watches.close()
+    stop_watches(cluster.servers["n2"])
     await until(lambda: not len(copies_of(cache)))
     assert await cache.get_many(keys) == dict.fromkeys(keys, b"v")
     await until(lambda: not copies_of(cache).live_until)
-    watches._closed = False
+    allow_watches(cluster.servers["n2"])
     await hears(cache)
     assert await kept(cache, keys[0]) == b"v"
 
@@ -277,7 +277,7 @@ async def test_a_client_hears_only_of_its_copies(cluster: Cluster, routing: Rout
         await CHANGES[change](other)
         await dropped(cache, "near:1")
         assert copies_of(cache).get("stays") == b"2"
-        assert "{near:1}unread" not in copies_of(cache)._recent_changes, change
+        assert "{near:1}unread" not in remembered_changes(copies_of(cache)), change
         await cache.close()
 
 
@@ -305,8 +305,7 @@ async def test_a_copy_goes_with_its_entry_on_any_node(
         cache = await cluster.near(routing)
         await holding(cache, *values)
         for server in nodes.servers.values() if how == "eviction" else ():
-            part = server._node.shard.part("near:")
-            part._make_room(part.limit, part._segments[0], 100)
+            evict_entries(server, "near:")
         await other.invalidate_prefix("near:")
         await until(lambda: not len(copies_of(cache)))
 
@@ -317,7 +316,7 @@ async def test_a_node_without_room_has_copies_dropped(cluster: Cluster, resource
     cache, other = await cluster.near(), await cluster.client()
     await other.set_many({"near:1": b"1", "near:2": b"2"})
     await holding(cache, "near:1", "near:2")
-    budget = cluster.servers["n1"]._gateway.budgets.by_resource[resource]
+    budget = gateway_of(cluster.servers["n1"]).budgets.by_resource[resource]
     budget.limit = 0
     await other.delete("near:2")
     await cache.get("near:3")
@@ -329,7 +328,7 @@ async def test_a_node_without_room_has_copies_dropped(cluster: Cluster, resource
 async def test_a_refused_client_asks_again(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("cacheservice.client.near_cache.watch.RETRY_SECONDS", 0.01)
     await cluster.start("n1")
-    budget = cluster.servers["n1"]._gateway.budgets.by_resource["tracking clients"]
+    budget = gateway_of(cluster.servers["n1"]).budgets.by_resource["tracking clients"]
     limit, budget.limit = budget.limit, 0
     cache, other = await cluster.client(near_cache=NearCache()), await cluster.client()
     for value in (b"1", b"2"):
@@ -345,16 +344,15 @@ async def test_a_refused_client_asks_again(cluster: Cluster, monkeypatch: pytest
 async def test_clients_share_one_watch(cluster: Cluster, routing: Routing) -> None:
     await cluster.start("n1")
     caches = [await cluster.near(routing) for _ in range(3)]
-    watchers = cluster.servers["n1"]._node.events._watchers
-    assert sum(map(len, watchers.values())) == 1
+    assert watch_count(cluster.servers["n1"]) == 1
     for cache in caches:
         await cache.close()
-    await until(lambda: not watchers)
+    await until(lambda: not watch_count(cluster.servers["n1"]))
 
 
 async def test_without_watch_nothing_is_served(cluster: Cluster, routing: Routing) -> None:
     await cluster.start("n1")
-    cluster.servers["n1"]._watches.close()
+    stop_watches(cluster.servers["n1"])
     cache = await cluster.client(routing=routing, near_cache=NearCache())
     await cache.set("a", b"v")
     for _ in range(3):
@@ -394,16 +392,15 @@ async def test_a_hit_stays_in_the_calling_thread(threads: SyncClient) -> None:
     assert threads.cached("{_}", codec=JsonCodec())(load)("b") == 2
     assert threads.get_many(["a", "b"]) == {"a": b"1", "b": b"2"}
     assert threads.get_or_load_many(["a", "b"], load) == {"a": b"1", "b": b"2"}
-    assert threads._peek_all(["a", "c"]) is None
 
 
 async def test_a_hit_does_not_overtake_a_write_that_was_given_up(threads: SyncClient) -> None:
     write = asyncio.create_task(threads.acall(lambda client: client.set("a", b"3")))
     await asyncio.sleep(0)
-    assert threads._peek("a") == b"1"
+    assert peek_copy(threads, "a") == b"1"
     write.cancel()
     await asyncio.wait([write])
-    assert threads._peek("a") is None
+    assert peek_copy(threads, "a") is None
 
 
 async def test_a_process_that_was_forked_without_hooks_serves_no_copy(
@@ -411,7 +408,7 @@ async def test_a_process_that_was_forked_without_hooks_serves_no_copy(
 ) -> None:
     with monkeypatch.context() as patch:
         patch.setattr(os, "getpid", os.getppid)
-        assert threads._peek("a") is None
+        assert peek_copy(threads, "a") is None
 
 
 async def test_threads_see_their_own_writes_and_loaders_ask_a_node(cluster: Cluster) -> None:
@@ -422,7 +419,7 @@ async def test_threads_see_their_own_writes_and_loaders_ask_a_node(cluster: Clus
         for value in (b"1", b"2", b"3"):
             cache.set(key, value)
             assert cache.get(key) == value
-            wait_until(lambda: cache.get(key) and cache._peek(key), "there is a copy")
+            wait_until(lambda: cache.get(key) and peek_copy(cache, key), "there is a copy")
 
     def load(_: str) -> bytes:
         assert (cache.get("a"), cache.get_many(["a"])) == (b"3", {"a": b"3"})

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack
 from functools import partial
@@ -18,8 +17,10 @@ from cacheservice.errors import WrongKind
 from cacheservice.limits import MAX_MEMBER_BYTES
 from cacheservice.v1 import collections_pb2 as pb
 from cacheservice.v1.collections_pb2_grpc import CollectionServiceStub
+from tests.unit.client.internals import cached_requests, set_clock_ahead
 from tests.unit.client.near_cache.cluster import DEADLINE_SECONDS, Cluster, Routing, copies_of, until
 from tests.unit.client.near_cache.copies import live
+from tests.unit.server.internals import node_of
 from tests.unit.server.reports import ring_at
 from tests.unit.server.serving import channel_to
 
@@ -84,7 +85,7 @@ CHANGES: dict[str, Callable[[Client], Awaitable[object]]] = {
 
 def evict(cluster: Cluster) -> None:
     for server in cluster.servers.values():
-        assert server._node.shard.store.drop(KEY)
+        assert node_of(server).shard.store.drop(KEY)
 
 
 @pytest.mark.slow
@@ -133,11 +134,11 @@ async def test_a_response_outlives_neither_the_hash_nor_a_field(cluster: Cluster
         await cache.delete(KEY)
         await fields.set({"a": b"1"}, ttl=ttl, field_ttl=field_ttl)
         await kept(cluster, fields.size)
-        [request] = copies._copies[KEY].responses
+        [request] = cached_requests(copies, KEY)
         copies.live_until = inf
-        copies._now = lambda: time.monotonic() + 300
+        set_clock_ahead(copies, 300)
         assert copies.get_response(KEY, request) is not None
-        copies._now = lambda: time.monotonic() + 600
+        set_clock_ahead(copies, 600)
         assert copies.get_response(KEY, request) is None
 
 

@@ -20,6 +20,7 @@ from cacheservice.client.near_cache.store import COPY_BYTES, NearCacheStore, Tic
 from cacheservice.client.near_cache.watch import LIVE_SECONDS, NearWatch, TrackedStream
 from cacheservice.v1 import cache_pb2 as pb
 from tests.effort import examples
+from tests.unit.client.internals import remembered_changes
 from tests.unit.client.near_cache.copies import FOR_EVER, live
 
 KEYS = ("a", "b")
@@ -145,7 +146,7 @@ def test_a_read_that_too_many_changes_passed_by_is_not_kept(monkeypatch: pytest.
     copies.changed(["k", *"0123456789"])
     copies.offer("k", found(), ticket)
     assert copies.get("k") is None
-    assert len(copies._recent_changes) == 10
+    assert len(remembered_changes(copies)) == 10
 
 
 def test_own_writes_drop_what_was_read_before_they_completed() -> None:

@@ -34,6 +34,7 @@ from cacheservice.wire.status import from_status
 from tests.grpcio import error_of
 from tests.unit.server.codecs.copies import copies_of
 from tests.unit.server.conftest import StartNode
+from tests.unit.server.internals import node_of
 from tests.unit.server.serving import address_of, started
 
 pytestmark = pytest.mark.usefixtures("transport")
@@ -334,7 +335,9 @@ async def test_a_rejected_replica_drops_its_predecessor_or_fails_the_write(
         version = (await cache.Set(pb.SetRequest(key="k", value=b"old"))).version + 1
         changes = [Change.of("a", Entry(b"v", version, 0)), Change.of("k", Entry(b"v", version, 0, 1 << 62))]
         replicate = peer_pb2.ReplicateRequest(copies=copies_of(changes))
-        request = peer_pb2.PeerServiceExchangeRequest(replicate=replicate, term=server._node.ownership.term)
+        request = peer_pb2.PeerServiceExchangeRequest(
+            replicate=replicate, term=node_of(server).ownership.term
+        )
         answer = await asked(PeerServiceStub(channel), request)
         assert answer.replicate.versions == [version, response], answer
         assert (await cache.Get(pb.GetRequest(key="k"))).value == left

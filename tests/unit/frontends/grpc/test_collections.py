@@ -18,6 +18,7 @@ from cacheservice.v1 import collections_pb2 as pb
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from cacheservice.v1.collections_pb2_grpc import CollectionServiceStub
 from tests.grpcio import error_of
+from tests.unit.server.internals import node_of
 from tests.unit.server.reports import key_on
 from tests.unit.server.serving import address_of, two_settled
 
@@ -38,7 +39,7 @@ class Cluster:
 
     def held(self, key: str) -> set[bytes]:
         """What the nodes hold of the key, without times."""
-        changes = [node._node.shard.change(key) for node in self.nodes]
+        changes = [node_of(node).shard.change(key) for node in self.nodes]
         return {change.entry.value for change in changes if change is not None and change.entry is not None}
 
 

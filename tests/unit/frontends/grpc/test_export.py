@@ -15,6 +15,7 @@ from cacheservice.node.export.columns import COLUMNS
 from cacheservice.store import Entry, pack
 from cacheservice.v1.cache_pb2 import ExportRequest
 from cacheservice.v1.peer_pb2 import ExportCursor
+from tests.unit.server.internals import node_of
 from tests.unit.server.reports import ring_at
 from tests.unit.server.serving import address_of, started, two_settled
 from tests.unit.server.telemetry.fetching import samples_of
@@ -43,7 +44,7 @@ async def test_columns_of_every_kind_of_entry() -> None:
         await cache.list("a:list").push(b"y", b"x")
         await cache.unsorted_set("a:set").add("m", "n")
         await cache.sorted_set("a:ranks").add({"high": 2.5, "low": -1})
-        store = server._node.shard.store.parts[""]
+        store = node_of(server).shard.store.parts[""]
         store.set("a:absent", pack(Entry(b"", 1, 0, absent=True)))
         store.set("a:expired", pack(Entry(b"", 1, 0, expires=1)))
         store.set("a:stale", pack(Entry(b"", 1, 0, expires=1, stale_ms=1 << 47)))

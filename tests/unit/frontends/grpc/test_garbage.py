@@ -18,6 +18,7 @@ from cacheservice.server.app import NodeServer
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from tests.unit.client.nodes import cluster
+from tests.unit.server.internals import node_of
 from tests.unit.server.serving import address_of, settled
 
 KEYS = [f"key {number}" for number in range(20)]
@@ -86,7 +87,7 @@ async def test_invalid_rows_of_a_batch(cache: Any, batch: dict[str, Any]) -> Non
 async def test_writes_that_a_peer_does_not_answer(
     server: NodeServer, cache: Any, write: Callable[[Any, str], Any]
 ) -> None:
-    responds, send = cycle([False, False, True]), server._node.transport.forward
+    responds, send = cycle([False, False, True]), node_of(server).transport.forward
 
     def forward(node_id: str, *args: Any, **options: Any) -> Any:
         if next(responds):
@@ -96,7 +97,7 @@ async def test_writes_that_a_peer_does_not_answer(
         return sent
 
     with pytest.MonkeyPatch.context() as patch, no_frames_in_cycles():
-        patch.setattr(server._node.transport, "forward", forward)
+        patch.setattr(node_of(server).transport, "forward", forward)
         for key in KEYS:
             with suppress(grpc.aio.AioRpcError):
                 await write(cache, key)

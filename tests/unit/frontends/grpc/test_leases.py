@@ -25,6 +25,7 @@ from cacheservice.v1.collections_pb2_grpc import CollectionServiceStub
 from tests.grpcio import from_rpc_error
 from tests.unit.frontends.grpc.exchanges import exchange
 from tests.unit.server.conftest import StartNode
+from tests.unit.server.internals import set_lease_clock
 from tests.unit.server.serving import channel_to, two_settled
 
 pytestmark = pytest.mark.usefixtures("transport")
@@ -46,7 +47,7 @@ async def two_nodes(
     """Two nodes which keep one copy of each entry. Leases and the pauses between loads go by `clock`."""
     first, second = await two_settled(stack, replication_factor=1, retry_seconds=60, **settings)
     for server in (first, second):
-        server._node.shard.leases._clock = clock
+        set_lease_clock(server, clock)
     return {"n1": await channel_to(stack, first), "n2": await channel_to(stack, second)}
 
 

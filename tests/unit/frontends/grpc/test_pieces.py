@@ -21,6 +21,7 @@ from cacheservice.tools.importers.tally import KeyTally
 from cacheservice.tools.importers.uploads import each_of, upload
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.peer_pb2 import ExportCursor
+from tests.unit.server.internals import drop_export_pins, pinned_keys
 from tests.unit.server.serving import address_of, started, two_settled
 from tests.unit.server.telemetry.fetching import samples_of
 
@@ -67,12 +68,10 @@ def after_first_pieces(cache: Client, server: NodeServer, method: str, *, loses_
 
     async def meddling(*arguments: Any) -> Any:
         page = await fetch(*arguments)
-        pins = server._node.exporter._pins
-        for account, export_id, key in list(pins._pins):
-            if key == "a:list" and pushes:
-                await cache.list(key).push(pushes.pop())
-                if loses_pins:
-                    pins.drop(account, export_id, key)
+        if "a:list" in pinned_keys(server) and pushes:
+            await cache.list("a:list").push(pushes.pop())
+            if loses_pins:
+                drop_export_pins(server, "a:list")
         return page
 
     setattr(cache, method, meddling)
@@ -151,7 +150,7 @@ async def test_an_export_has_one_version_of_each_collection(loses_pins: bool) ->
         await fill(cache)
         after_first_pieces(cache, server, "export_page", loses_pins=loses_pins)
         assert await rows_of(cache) == rows_after(loses_pins=loses_pins)
-        assert not server._node.exporter._pins._pins
+        assert not pinned_keys(server)
 
 
 @pytest.mark.slow

@@ -18,6 +18,7 @@ from cacheservice.v1 import topics_pb2 as pb
 from cacheservice.v1.topics_pb2_grpc import TopicServiceStub
 from tests.grpcio import from_rpc_error
 from tests.unit.client.nodes import cluster
+from tests.unit.server.internals import limit_topic_memory
 from tests.unit.server.serving import address_of, settled
 
 pytestmark = pytest.mark.usefixtures("transport")
@@ -138,8 +139,7 @@ async def test_subscriptions_outlast_their_renewal_period(
 
 async def test_a_slow_reader_loses_the_oldest_and_is_told_how_many(stack: AsyncExitStack) -> None:
     [caller] = await callers(stack, servers := await cluster(stack, 1))
-    memory = servers[0]._pubsub.topics.subscriptions._memory
-    memory.budget.limit = 4_000_000
+    limit_topic_memory(servers[0], 4_000_000)
     subscription = await caller.subscribe("a")
     count = 30
     for number in range(count):

@@ -9,16 +9,17 @@ from typing import Any
 from cacheservice.frontends.grpc.tracking import MAX_QUEUED_BYTES, StreamTracking
 from cacheservice.server.gateway import Caller
 from cacheservice.v1 import cache_pb2 as pb
+from tests.unit.frontends.faults import flood_with_reports
+from tests.unit.server.internals import gateway_of
 from tests.unit.server.serving import started
 from tests.waiting import until
 
 
 async def test_reports_queue_behind_responses_up_to_a_bound(stack: AsyncExitStack) -> None:
-    gateway, sent = (await started(stack))._gateway, list[bytes]()
+    gateway, sent = gateway_of(await started(stack)), list[bytes]()
     context: Any = SimpleNamespace(send=sent.append, is_behind=lambda: True)
     tracking = StreamTracking(gateway, Caller(""), context, pb.TrackRequest(this_node_only=True))
     stack.callback(tracking.close)
     await until(lambda: sent)
-    for _ in range(200):
-        tracking._push(["k" * 200], False, 1)
+    flood_with_reports(tracking)
     assert MAX_QUEUED_BYTES <= sum(map(len, sent)) < 2 * MAX_QUEUED_BYTES

@@ -15,15 +15,14 @@ from google.protobuf.message import Message
 from cacheservice.frontends.grpc.cache import MAX_PAUSED, ROWS_PER_STEP
 from cacheservice.rpc.http2.connection import Connection
 from cacheservice.rpc.http2.headers import request_head, status_of, timeout_header
-from cacheservice.rpc.http2.memory_budget import MemoryBudget
-from cacheservice.rpc.http2.protocol import Http2Protocol
 from cacheservice.server.app import NodeServer
 from cacheservice.server.peers.channels import OpenStream, PeerStream
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.peer_pb2 import PeerServiceExchangeResponse
 from cacheservice.wire.format import FIELDS_PER_STEP, MAX_MESSAGE_FIELDS
+from tests.unit.frontends.faults import accept_without_socket
 from tests.unit.rpc.both_ends import MAX_MESSAGE_BYTES, Heard, joining
-from tests.unit.rpc.handlers import builtin_of
+from tests.unit.server.internals import gateway_of
 from tests.unit.server.reports import ring_at
 from tests.unit.server.serving import settled, started, two_settled
 from tests.waiting import until
@@ -35,17 +34,13 @@ class Caller:
     """Connected to a node without a socket, so that the test decides what arrives together."""
 
     def __init__(self, stack: AsyncExitStack, server: NodeServer) -> None:
-        # The queue's clock stands still, because after a pause it would defer the calls by a turn.
-        queue = builtin_of(server)._methods._queue
-        queue._now = lambda: queue._turn_started
         # Compiled code checks what these return.
         methods = ("get_extra_info", "set_write_buffer_limits", "pause_reading", "resume_reading")
         self.socket = Mock(asyncio.Transport, **{f"{method}.return_value": None for method in methods})
         self.socket.is_closing.return_value = False
         self._sent: list[bytes] = []
         self._ours = Connection(self._sent.append, joining(self._sent.append), MAX_MESSAGE_BYTES, None)
-        buffers = MemoryBudget(soon=asyncio.get_running_loop().call_soon)
-        self._theirs = Http2Protocol(MAX_MESSAGE_BYTES, builtin_of(server)._http2._accept, buffers)
+        self._theirs = accept_without_socket(server, MAX_MESSAGE_BYTES)
         self.socket.write.side_effect = self._ours.receive
         self.socket.writelines.side_effect = lambda parts: self._ours.receive(b"".join(parts))
         self._ours.begin()
@@ -161,7 +156,7 @@ async def test_small_calls_do_not_wait_while_the_fields_of_a_large_one_are_count
 async def test_only_a_long_batch_is_a_job_and_few_wait(stack: AsyncExitStack) -> None:
     server = await started(stack, "n1")
     await settled(server)
-    caller, stats = Caller(stack, server), server._scheduler.stats
+    caller, stats = Caller(stack, server), gateway_of(server).scheduler.stats
 
     async def steps_after(calls: int, keys: list[str]) -> int:
         heard = caller.call("BatchGet", [pb.BatchGetRequest(keys=keys)] * calls)

@@ -23,6 +23,13 @@ from cacheservice.v1.admin_pb2_grpc import AdminServiceStub
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from cacheservice.v1.cluster_pb2_grpc import ClusterServiceStub
 from tests.grpcio import from_rpc_error
+from tests.unit.server.internals import (
+    has_dropped_events,
+    limit_watch_backlog,
+    node_of,
+    stop_watches,
+    watch_count,
+)
 
 pytestmark = pytest.mark.usefixtures("transport")
 
@@ -55,7 +62,7 @@ class Nodes:
         return Watch(self.cache(node_id).Watch(request))
 
     def watchers(self, node_id: str) -> int:
-        return sum(map(len, self.servers[node_id]._node.events._watchers.values()))
+        return watch_count(self.servers[node_id])
 
 
 class Watch:
@@ -197,7 +204,7 @@ async def test_nodes_that_come_and_go_are_followed(nodes: Nodes) -> None:
     await nodes.cluster.wait_converged()
     epochs = {before, changed.ring_epoch, 0}
     await watch.until(lambda message: message.node == "n1" and message.ring_epoch not in epochs)
-    term = nodes.servers["n1"]._node.ownership.term  # Until a term without it, n2 may be a primary.
+    term = node_of(nodes.servers["n1"]).ownership.term  # Until a term without it, n2 may be a primary.
     await watch.until(lambda message: message.node == "n1" and message.term >= term)
     start = len(watch.seen)
     await watch.hears("n1", "n3")
@@ -210,7 +217,7 @@ async def test_a_node_that_is_gone_but_in_the_ring_has_a_gap(nodes: Nodes) -> No
     await nodes.start("n1", "n2")
     watch = nodes.watch("n1", this_node_only=False)
     await watch.hears("n1", "n2")
-    nodes.servers["n2"]._watches.close()
+    stop_watches(nodes.servers["n2"])
     gap = await watch.until(lambda message: message.node == "n2" and not message.HasField("heartbeat"))
     assert (gap.HasField("gap"), gap.gap.lost, gap.sequence) == (True, 0, 0)
     start = len(watch.seen)
@@ -229,9 +236,8 @@ async def test_a_slow_reader_is_told_how_much_it_has_missed(nodes: Nodes, stack:
     written = 0
     padding = "x" * 1_000
     last = ""
-    [[backlog]] = nodes.servers["n1"]._node.events._watchers.values()
-    backlog._size = 50
-    while not backlog._lost:
+    limit_watch_backlog(nodes.servers["n1"], 50)
+    while not has_dropped_events(nodes.servers["n1"]):
         keys = [f"k{written + number}{padding}" for number in range(200)]
         requests = [pb.SetRequest(key=key, value=b"v") for key in keys]
         await nodes.cache("n1").BatchSet(pb.BatchSetRequest(requests=requests))

@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import sys
 from collections.abc import AsyncIterator
-from typing import Any
 
 import pytest
 
-from cacheservice.frontends.resp import blocking
 from cacheservice.frontends.resp.clients import LARGE_BYTES
-from cacheservice.frontends.resp.connection import Connection
 from cacheservice.testing import LocalCluster
+from tests.unit.frontends.faults import disconnect_clients_as_they_pop
 from tests.unit.frontends.resp.clients import RedisClient, RedisCluster, redis_cluster, until_blocked
+from tests.unit.server.internals import gateway_of
 from tests.unit.server.reports import key_on
 
 
@@ -158,14 +157,8 @@ async def test_nothing_is_popped_for_a_client_that_left_with_unread_commands(
 async def test_an_element_popped_for_a_departed_client_is_put_back(
     cluster: RedisCluster, monkeypatch: pytest.MonkeyPatch, version: int, fill: str, pop: str, read: str
 ) -> None:
-    redis, waiter, run, ran = await cluster.connect(), await cluster.connect(), blocking._run, []
-
-    async def leave_and_run(connection: Connection, args: list[bytes]) -> Any:
-        connection.finish()
-        ran.append(args)
-        return await run(connection, args)
-
-    monkeypatch.setattr(blocking, "_run", leave_and_run)
+    redis, waiter = await cluster.connect(), await cluster.connect()
+    ran = disconnect_clients_as_they_pop(monkeypatch)
     [_, before] = await redis.pipeline(fill, read)
     await waiter(f"HELLO {version}")
     waiter.send(pop, "DEL k")
@@ -186,7 +179,7 @@ async def test_client_unblock_ends_a_wait(cluster: RedisCluster, redis: RedisCli
 
 async def test_waiters_are_bounded(cluster: RedisCluster, redis: RedisClient) -> None:
     await blocked(cluster, "BLPOP k 0")
-    budget = cluster.servers["n1"]._access.budgets.by_resource["pop waiters"]
+    budget = gateway_of(cluster.servers["n1"]).budgets.by_resource["pop waiters"]
     budget.limit = budget.total
     assert "pop waiters" in await redis("BLPOP k 0")
 

@@ -16,6 +16,7 @@ from cacheservice.frontends.resp.clients import PATIENCE_SECONDS, Clients
 from cacheservice.frontends.resp.listener import RedisListener
 from tests.certificates import NAME, Authority, put, settings_of
 from tests.unit.frontends.resp.clients import RedisClient, RedisCluster, redis_cluster
+from tests.unit.server.internals import not_joined, redis_listener_of
 from tests.unit.server.telemetry.fetching import samples_of
 from tests.waiting import until
 
@@ -34,7 +35,7 @@ def _manual_ticks(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def clients_of(cluster: RedisCluster) -> Clients:
-    return cluster.servers["n1"]._redis.clients
+    return redis_listener_of(cluster.servers["n1"]).clients
 
 
 def lose_patience(cluster: RedisCluster) -> None:
@@ -162,9 +163,9 @@ async def test_http_is_refused(cluster: RedisCluster) -> None:
 
 
 async def test_a_node_that_has_not_joined_is_loading(cluster: RedisCluster, redis: RedisClient) -> None:
-    cluster.servers["n1"]._admission.is_open = False
-    assert (await redis("GET a")).startswith("LOADING")
-    assert b"loading:1" in await redis("INFO")
+    with not_joined(cluster.servers["n1"]):
+        assert (await redis("GET a")).startswith("LOADING")
+        assert b"loading:1" in await redis("INFO")
 
 
 @pytest.mark.parametrize("ending", ["reads", "stalls", "node stops"])
@@ -245,7 +246,7 @@ def test_a_client_that_connects_during_the_stop_is_closed() -> None:
         async with redis_cluster() as cluster:
             server = cluster.servers["n1"]
             with socket.create_connection(("127.0.0.1", server.redis_port)):
-                await server._redis.stop(60)
+                await redis_listener_of(server).stop(60)
                 assert not clients_of(cluster).by_id
 
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:

@@ -5,6 +5,7 @@ from itertools import cycle
 import pytest
 
 from tests.unit.frontends.resp.clients import RedisClient, RedisCluster, redis_cluster
+from tests.unit.server.internals import node_of
 
 NAMES = {b"k%d" % number for number in range(500)}
 
@@ -62,7 +63,7 @@ async def test_a_flush_spares_other_databases(
 async def test_a_flush_of_database_0_covers_what_no_scan_finds(
     cluster: RedisCluster, redis: RedisClient
 ) -> None:
-    shards = [server._node.shard for server in cluster.servers.values()]
+    shards = [node_of(server).shard for server in cluster.servers.values()]
     before = max(shard.next_version() for shard in shards)
     assert await redis("FLUSHDB") == b"OK"
     for shard in shards:
@@ -74,7 +75,7 @@ async def test_a_scan_waits_until_its_node_has_rejoined(
     cluster: RedisCluster, redis: RedisClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await fill(redis, {b"a"})
-    node = cluster.servers["n1"]._node
+    node = node_of(cluster.servers["n1"])
 
     async def refuse(*_: int) -> None:
         raise node.ownership.no_read_lease()

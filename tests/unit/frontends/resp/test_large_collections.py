@@ -12,6 +12,7 @@ from cacheservice.node.shard.cursors import CURSOR_BYTES, MAX_OPEN_BYTES, Cursor
 from cacheservice.resp import database, slices
 from tests.unit.frontends.resp.clients import RedisClient, redis_cluster
 from tests.unit.node.collections.tiny import tiny_sizes
+from tests.unit.server.internals import redis_buffer_bytes
 
 NAMES = [b"%03d" % number for number in range(100)]
 WORDS = b" ".join(NAMES).decode()
@@ -86,7 +87,7 @@ async def test_long_replies_keep_their_place_and_free_their_memory() -> None:
             await redis.pipeline(f"SADD k {WORDS}", ["SET", "v", b"\0R"])
             assert await redis.pipeline("GET v", "SMEMBERS k", "GET none") == [b"\0R", NAMES, None]
             assert await in_multi(redis, "SMEMBERS k", ["ECHO", b"\0P"], "DEL k") == [NAMES, b"\0P", 1]
-            assert await redis("EXISTS k") == server._redis.clients.budget.used == 0
+            assert await redis("EXISTS k") == redis_buffer_bytes(server) == 0
 
 
 async def test_a_reply_beyond_a_message_is_refused_and_pops_nothing() -> None:

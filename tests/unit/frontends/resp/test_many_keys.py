@@ -8,6 +8,7 @@ from cacheservice.limits import MAX_BATCH
 from cacheservice.resp.protocol import SLICE_KEYS, Parser, encode
 from cacheservice.resp.table import MAX_ARGUMENTS
 from tests.unit.frontends.resp.clients import Command, RedisClient, RedisCluster, redis_cluster
+from tests.unit.server.internals import redis_buffer_bytes
 
 
 def names(prefix: str = "", count: int = MAX_BATCH + 1) -> list[str]:
@@ -55,7 +56,7 @@ async def test_a_command_may_exceed_a_message_also_in_a_transaction(prefix: str)
         )
         assert replies == [b"OK", *[b"QUEUED"] * 3, [b"OK", stored + 1, b"OK"]]
         assert await redis(["MGET", *keys[:3]]) == [None, None, b"v"]
-        assert cluster.servers["n1"]._redis.clients.budget.used == 0
+        assert redis_buffer_bytes(cluster.servers["n1"]) == 0
 
 
 async def test_a_transaction_that_needs_atomicity_is_refused(redis: RedisClient) -> None:
@@ -100,4 +101,4 @@ async def test_hdel_takes_more_fields_than_other_commands(cluster: RedisCluster,
     fields = names(count=MAX_ARGUMENTS)
     await redis(["HSET", "h", fields[0], "v", fields[1_000], "v", fields[-1], "v", "kept", "v"])
     assert await redis.pipeline(["HDEL", "h", *fields], "HKEYS h") == [3, [b"kept"]]
-    assert all(server._redis.clients.budget.used == 0 for server in cluster.servers.values())
+    assert all(redis_buffer_bytes(server) == 0 for server in cluster.servers.values())

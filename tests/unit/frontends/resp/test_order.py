@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from tests.unit.frontends.resp.clients import RedisClient, redis_cluster
+from tests.unit.server.internals import node_of
 from tests.unit.server.reports import ring_at
 
 PADDING = "." * 30_000
@@ -73,7 +74,7 @@ async def test_pipelined_reads_do_not_go_back_in_time() -> None:
         await writer(f"MSET large {PADDING} larger {PADDING * 3}")
         await writer("HSET h " + " ".join(f"{member} v" for member in MEMBERS))
         for server in cluster.servers.values():
-            server._node.shard.max_response_bytes = 5 * len(PADDING)
+            node_of(server).shard.max_response_bytes = 5 * len(PADDING)
         disordered = set()
         async with writing(writer, commands):
             for node_id in cluster.servers:

@@ -10,6 +10,7 @@ from redis.asyncio import Redis
 
 from cacheservice.server.config import Settings
 from tests.unit.frontends.resp.clients import Command, redis_cluster
+from tests.unit.server.internals import redis_listener_of
 
 
 @pytest.fixture
@@ -45,7 +46,7 @@ async def test_a_removed_password_ends_its_connections_but_an_empty_file_opens_n
         assert [await old("AUTH old"), await new(["AUTH", "néw one"])] == [b"OK", b"OK"]
         await asyncio.to_thread(file.write_bytes, "néw one".encode())
         assert await old.until_closed() == []
-        passwords = cluster.servers["n1"]._redis.port.passwords
+        passwords = redis_listener_of(cluster.servers["n1"]).port.passwords
         assert passwords is not None
         await asyncio.to_thread(file.write_bytes, b"\n")
         passwords.reload_if_changed()

@@ -4,6 +4,7 @@ import pytest
 
 from cacheservice import Client, TopicMessage
 from tests.unit.frontends.resp.clients import RedisClient, RedisCluster, redis_cluster
+from tests.unit.server.internals import limit_topic_memory
 
 
 @pytest.mark.slow
@@ -91,7 +92,7 @@ async def test_the_sharded_commands_have_their_own_replies(cluster: RedisCluster
 
 async def test_a_gap_closes_the_connection(cluster: RedisCluster, redis: RedisClient) -> None:
     await redis("SUBSCRIBE a")
-    cluster.servers["n1"]._pubsub.topics.memory.budget.limit = 0
+    limit_topic_memory(cluster.servers["n1"], 0)
     await (await cluster.connect())("PUBLISH a dropped")
     assert await redis.until_closed() == []
 

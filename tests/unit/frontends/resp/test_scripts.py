@@ -12,6 +12,7 @@ from cacheservice.resp import scripting
 from cacheservice.resp.lua import interpreter
 from cacheservice.resp.protocol import Error
 from tests.unit.frontends.resp.clients import RedisClient, RedisCluster, redis_cluster
+from tests.unit.server.internals import is_interpreter_running
 
 pytest.importorskip("lupa")
 
@@ -310,4 +311,4 @@ async def test_a_script_fails_if_its_message_is_too_large() -> None:
 async def test_the_interpreter_runs_before_the_first_script() -> None:
     scripting.INTERPRETER.close()
     async with redis_cluster(redis_scripts=True):
-        assert scripting.INTERPRETER._child is not None
+        assert is_interpreter_running()

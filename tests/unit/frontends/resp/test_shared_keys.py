@@ -7,12 +7,12 @@ from random import Random
 import pytest
 
 from cacheservice.node.operations import TransactionResult
-from cacheservice.node.shard.settling import LONG_AGO, RoleHistory
 from cacheservice.resp import transaction
 from cacheservice.server.gateway import Caller, resolve
 from cacheservice.store import Packed, is_provisional, unpack
 from tests.unit.frontends.resp.clients import Command, RedisClient, RedisCluster, redis_cluster
 from tests.unit.node.collections.tiny import tiny_sizes
+from tests.unit.server.internals import end_initial_settle_window, gateway_of, node_of
 
 COMMANDS = [
     *(
@@ -35,7 +35,7 @@ def _no_hurry(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def commits(cluster: RedisCluster, key: str) -> set[int]:
     """Returns the number of the key's completion records on each of its holders."""
-    histories = [server._node.shard.completions.histories.get(key) for server in cluster.servers.values()]
+    histories = [node_of(server).shard.completions.histories.get(key) for server in cluster.servers.values()]
     return {sum(record.request_id != 0 for record in history.records()) for history in histories if history}
 
 
@@ -75,7 +75,7 @@ async def test_the_replies_are_those_of_single_commands(
 async def test_a_retry_gets_the_replies_of_its_first_attempt(
     cluster: RedisCluster, redis: RedisClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    gateway = cluster.servers["n1"]._redis.port.gateway
+    gateway = gateway_of(cluster.servers["n1"])
     pipeline = transaction.build([[b"incr", b"a"]] * 3, 2, 0, is_pipeline=True)
     for seconds in (-1.0, 3_600.0):
         monkeypatch.setattr(transaction, "PIPELINE_SECONDS", seconds)
@@ -105,14 +105,14 @@ async def test_long_replies_to_reads_are_not_kept_for_retries() -> None:
         redis, value = await cluster.connect(), bytes(50_000)
         replies = await redis.pipeline(["SET", "a", value], *["GET a", "APPEND a x"] * 4)
         assert replies == [b"OK", *[each for n in range(4) for each in (value + b"x" * n, 50_001 + n)]]
-        records = cluster.servers["n1"]._node.shard.completions.histories["a"].records()
+        records = node_of(cluster.servers["n1"]).shard.completions.histories["a"].records()
         assert max(len(record.result) for record in records) < 100
 
 
 async def test_the_namespaces_policy_applies_to_each_command() -> None:
     async with redis_cluster(namespaces={"s": {"settle_seconds": 60}, "t": {"stale_seconds": 60}}) as cluster:
-        redis, shard = await cluster.connect(), cluster.servers["n1"]._node.shard
-        shard.settling._as_holder = RoleHistory(LONG_AGO)
+        redis, shard = await cluster.connect(), node_of(cluster.servers["n1"]).shard
+        end_initial_settle_window(cluster.servers["n1"])
         await redis.pipeline("DEL s:a", "SET s:a v", "INCR s:b", "SET s:b v", "SET t:a v EX 900", "GET t:a")
         assert [is_provisional(shard.store.peek(key, 0) or b"") for key in ("s:a", "s:b")] == [True, False]
         assert unpack(Packed(shard.store.peek("t:a", 0) or b"")).stale_ms == 60_000

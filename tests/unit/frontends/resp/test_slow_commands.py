@@ -17,6 +17,7 @@ from cacheservice.resp.splitting import MAX_PARTS, Split
 from cacheservice.resp.table import COMMANDS, MAX_ARGUMENTS
 from cacheservice.resp.transaction import build
 from tests.unit.frontends.resp.clients import RedisClient, RedisCluster, redis_cluster
+from tests.unit.server.internals import gateway_of, node_of, pretend_slow_transaction, redis_listener_of
 from tests.unit.server.reports import key_on
 
 
@@ -40,19 +41,19 @@ async def test_a_transaction_whose_last_command_exceeds_the_time_writes_nothing(
 async def test_postponed_commands_run_once_and_in_order() -> None:
     async with redis_cluster(2) as cluster:
         redis, keys = await cluster.connect(), range(10)
-        primaries = [server._redis.port.gateway._coordinator._primary for server in cluster.servers.values()]
-        now = primaries[0]._clock.now_ms()
-        for primary in primaries:
-            primary.transactions.time_share.record("slow", now - 400, now)
+        node = node_of(cluster.servers["n1"])
+        now = node.now_ms()
+        for server in cluster.servers.values():
+            pretend_slow_transaction(server, now - 400, now)
         replies = await redis.pipeline(*[f"{name} {key}" for name in ("INCR", "GETDEL") for key in keys])
         assert replies == [1] * len(keys) + [b"1"] * len(keys)
-        assert primaries[0]._clock.now_ms() >= now + 100 - TOLERATED_MS
+        assert node.now_ms() >= now + 100 - TOLERATED_MS
 
 
 async def test_the_keyless_commands_of_a_transaction_are_steps(
     cluster: RedisCluster, redis: RedisClient
 ) -> None:
-    stats = cluster.servers["n1"]._redis.port.gateway.scheduler.stats
+    stats = gateway_of(cluster.servers["n1"]).scheduler.stats
     await redis.pipeline("MULTI", "SET a 1", "TIME", "EXEC")
     assert "command" not in stats
     await redis.pipeline("MULTI", "TIME", "TIME", "TIME", "EXEC")
@@ -60,7 +61,10 @@ async def test_the_keyless_commands_of_a_transaction_are_steps(
 
 
 async def test_a_command_on_many_hash_tags_needs_memory(cluster: RedisCluster, redis: RedisClient) -> None:
-    budget, command = cluster.servers["n1"]._redis.clients.budget, ["EXISTS", *map(str, range(500))]
+    budget, command = (
+        redis_listener_of(cluster.servers["n1"]).clients.budget,
+        ["EXISTS", *map(str, range(500))],
+    )
     budget.used += budget.limit
     assert "too many calls" in await redis([*command])
     budget.free(budget.limit)

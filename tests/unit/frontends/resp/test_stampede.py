@@ -6,6 +6,7 @@ import pytest
 
 from cacheservice.store import is_provisional, load_ms_of
 from tests.unit.frontends.resp.clients import RedisCluster, redis_cluster
+from tests.unit.server.internals import lease_polls_started, node_of
 from tests.unit.server.reports import stats_of, usage_of
 
 
@@ -28,7 +29,9 @@ async def test_one_reader_in_the_cluster_loads_and_any_connection_may_write() ->
             await until_waiting(cluster, len(readers) - 1)
             assert await writer(f"SET :1:name loaded {options}") == b"OK"
             assert [reply for reply in await replies if reply != b"loaded"] == [None]
-            copies = [server._node.shard.store.peek("@db1::1:name", 0) for server in cluster.servers.values()]
+            copies = [
+                node_of(server).shard.store.peek("@db1::1:name", 0) for server in cluster.servers.values()
+            ]
             assert [load_ms_of(copy) > 0 for copy in copies if copy] == [True, True]
             await writer("DEL :1:name")
             del readers[replies.result().index(None)]
@@ -63,7 +66,7 @@ async def test_a_key_that_nobody_writes_is_awaited_once(monkeypatch: pytest.Monk
         redis_load_wait_seconds=0.01, lease_seconds=600, http_listen="127.0.0.1:0"
     ) as cluster:
         assert [await (await cluster.connect())("GET k") for _ in range(4)] == [None] * 4
-        assert cluster.servers["n1"]._node.lease_waits._polls_started <= 1
+        assert lease_polls_started(cluster.servers["n1"]) <= 1
         await cluster.clients[0].pipeline("SET k late", "GET k")
         assert not await usage_of(cluster.servers["n1"], "redis loads")
 
@@ -74,7 +77,7 @@ async def test_no_command_extends_an_entry_beyond_its_settle_window() -> None:
         for fill in ("SET {k} v", "SET {k} v KEEPTTL", "SETNX {k} v", "HSET {k} f v", "RPUSH {k} v"):
             await client.pipeline("DEL {k}", fill, "EXPIRE {k} 9000", fill, "PERSIST {k}", "RENAME {k} {k}2")
             assert await client("TTL {k}2") in range(1, 601), fill
-            copies = [server._node.shard.store.peek("{k}2", 0) for server in cluster.servers.values()]
+            copies = [node_of(server).shard.store.peek("{k}2", 0) for server in cluster.servers.values()]
             assert all(copy and is_provisional(copy) for copy in copies)
         await client("SET lock v NX EX 9000")
         assert await client("TTL lock") in range(601, 9001)

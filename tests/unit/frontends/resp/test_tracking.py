@@ -10,6 +10,7 @@ from cacheservice.frontends.resp import tracking
 from cacheservice.server.tracking import feed as change_feed
 from cacheservice.v1.cache_pb2 import WatchRequest, WatchResponse
 from tests.unit.frontends.resp.clients import RedisClient, RedisCluster, redis_cluster
+from tests.unit.server.internals import announce_drain, node_of
 from tests.unit.server.reports import usage_of
 
 FLUSH = [b"invalidate", None]
@@ -61,13 +62,13 @@ async def test_a_primary_that_drains_is_heard_and_is_not_missed_afterwards(
                 return
 
     async with redis_cluster(2, replication_factor=1) as cluster, asyncio.timeout(20):
-        staying, leaving = cluster.servers["n1"]._node, cluster.servers["n2"]._node
+        staying, leaving = node_of(cluster.servers["n1"]), node_of(cluster.servers["n2"])
         key = next(filter(leaving.ownership.is_primary, map(str, range(100))))
         writer = await cluster.connect()
         await writer(f"SET {key} old")
         # This holds up the handoff.
         monkeypatch.setattr(type(leaving), "is_restoring", property(lambda node: node is leaving))
-        await cluster.servers["n2"]._gossip.leave(final=False)
+        await announce_drain(cluster.servers["n2"])
         while not (staying.ownership.configuration.is_moving and len(staying.peers.view.ring.members) == 1):
             await writer("PING")
         readers = {mode: await tracked(cluster, mode) for mode in ("", "BCAST", "OPTIN")}

@@ -10,6 +10,7 @@ from cacheservice import Client
 from cacheservice.errors import InvalidArgument
 from cacheservice.resp.database import key_of, name_of
 from tests.unit.frontends.resp.clients import RedisClient, RedisCluster, redis_cluster
+from tests.unit.server.internals import not_joined
 
 
 async def multi(redis: RedisClient, *commands: str) -> Any:
@@ -136,18 +137,16 @@ async def test_strict_hash_fields_never_depend_on_the_wall_clock() -> None:
 
 async def test_no_part_runs_if_the_node_joins_meanwhile(cluster: RedisCluster, redis: RedisClient) -> None:
     for before, after in (["MULTI", "INCR a"], ["INCR a"]), (["WATCH a"], ["MULTI", "INCR a"]):
-        cluster.servers["n1"]._admission.is_open = False
-        assert (await redis.pipeline(*before))[-1].startswith("LOADING")
-        cluster.servers["n1"]._admission.is_open = True
+        with not_joined(cluster.servers["n1"]):
+            assert (await redis.pipeline(*before))[-1].startswith("LOADING")
         assert (await redis.pipeline(*after, "EXEC", "GET a"))[-1] is None
 
 
 async def test_unwatch_ends_a_watch_refused_before_the_join(
     cluster: RedisCluster, redis: RedisClient
 ) -> None:
-    cluster.servers["n1"]._admission.is_open = False
-    await redis.pipeline("WATCH a", "UNWATCH")
-    cluster.servers["n1"]._admission.is_open = True
+    with not_joined(cluster.servers["n1"]):
+        await redis.pipeline("WATCH a", "UNWATCH")
     assert await multi(redis, "INCR a") == [1]
 
 

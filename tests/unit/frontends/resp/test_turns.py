@@ -6,13 +6,13 @@ import asyncio
 
 import pytest
 
-from cacheservice.clock import ManualClock
 from cacheservice.frontends.resp import turns
 from cacheservice.frontends.resp.batches import COMMANDS_PER_STEP
 from cacheservice.frontends.resp.turns import TurnQueue
 from cacheservice.resp.protocol import ARGUMENTS_PER_STEP, Parser, encode
 from cacheservice.resp.table import COMMANDS
 from tests.unit.frontends.resp.clients import RedisClient, RedisCluster, redis_cluster
+from tests.unit.server.internals import gateway_of, redis_connections, shorten_slices
 
 
 class EarlierCalls:
@@ -71,7 +71,7 @@ async def test_a_long_command_waits_for_its_turn_and_survives_the_end_of_input(
     cluster: RedisCluster, redis: RedisClient
 ) -> None:
     await redis("PING")
-    [connection] = cluster.servers["n1"]._redis._open
+    [connection] = redis_connections(cluster.servers["n1"])
     count = 3 * ARGUMENTS_PER_STEP
     connection.data_received(encode(["RPUSH", "a", *["x"] * count], 2) + b"LLEN a\r\n")
     assert not connection.is_busy
@@ -82,7 +82,7 @@ async def test_a_long_command_waits_for_its_turn_and_survives_the_end_of_input(
 
 @pytest.mark.parametrize("command", ["SET k{} v", "GET k{}", "ECHO {}"])
 async def test_only_a_long_pipeline_is_a_job(cluster: RedisCluster, redis: RedisClient, command: str) -> None:
-    stats = cluster.servers["n1"]._redis.port.gateway.scheduler.stats
+    stats = gateway_of(cluster.servers["n1"]).scheduler.stats
     await redis.pipeline(*map("SET k{} v".format, range(COMMANDS_PER_STEP)))
     assert "pipeline" not in stats
     assert (
@@ -95,7 +95,7 @@ async def test_a_read_overtakes_a_long_pipeline_which_keeps_its_order(cluster: R
     writer, reader = await cluster.connect(), await cluster.connect()
     await writer("CLIENT SETNAME writer")
     await reader("PING")
-    first, second = sorted(cluster.servers["n1"]._redis._open, key=lambda each: "name" not in each.labels)
+    first, second = redis_connections(cluster.servers["n1"])
     count = 2 * COMMANDS_PER_STEP
     first.data_received(b"".join(b"SET k%d %d\r\n" % (n, n) for n in range(count)) + b"GETDEL k0\r\n")
     second.data_received(b"GET k0\r\n")
@@ -108,10 +108,9 @@ async def test_a_read_overtakes_a_long_pipeline_which_keeps_its_order(cluster: R
 async def test_the_reads_of_a_long_pipeline_keep_their_order_in_a_colocated_database() -> None:
     async with redis_cluster(redis_placement="colocated") as cluster:
         writer, reader = await cluster.connect(), await cluster.connect()
-        jobs = cluster.servers["n1"]._redis.port.gateway.scheduler
-        jobs._cpu_ns = ManualClock().cpu_ns  # A step or two in each slice.
+        shorten_slices(cluster.servers["n1"])
         await writer("CLIENT SETNAME writer")
-        [writing] = [each for each in cluster.servers["n1"]._redis._open if "name" in each.labels]
+        writing = redis_connections(cluster.servers["n1"])[0]
         reads = asyncio.ensure_future(reader.pipeline(*["GET a"] * COMMANDS_PER_STEP, "MGET b c", "GET a"))
         count = 0
         while not reads.done():
