@@ -222,7 +222,7 @@ class GrpcioServer:
             # If the call is cancelled, so is the future. `build` raises the future's error.
             with suppress(Exception, asyncio.CancelledError):
                 await result.future
-            result = result.build()
+            result = result.finish()
         elif is_awaitable(result):
             result = await result
         elif method.response_streaming:
@@ -230,7 +230,9 @@ class GrpcioServer:
                 await call.write(response)
         if method.response_streaming:
             return b""
-        message = b"".join(result) if isinstance(result, list) else method.serialize(result)
+        if isinstance(result, list):
+            result = b"".join(result)
+        message = result if isinstance(result, bytes) else method.serialize(result)
         if len(message) > self._options.max_message_bytes:
             raise response_too_large()
         return message

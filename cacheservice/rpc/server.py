@@ -6,7 +6,7 @@ A servicer has one method for each rpc of its service. The signature depends on 
     server stream    async (request, Context), which sends each response with `Context.write`
     bidirectional    (PipelineContext) -> Pipeline
 
-A unary response is a message, or a list of the parts of a serialised message. A method fails by raising
+A unary response is a message, a serialised message, or a list of the parts of one. A method fails by raising
 CacheServiceError. Any other exception is logged, and the caller gets INTERNAL without its text.
 """
 
@@ -17,6 +17,7 @@ import logging
 import ssl
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
+from inspect import iscoroutinefunction
 from typing import Any, Final, NamedTuple, NoReturn, Protocol, TypeAlias
 
 import grpc
@@ -127,6 +128,13 @@ def time_left_ms(context: Context) -> int | None:
     return timeout_ms if left_ms is None else min(left_ms, timeout_ms)
 
 
+class CallObserver:
+    """Learns how a unary call with a PendingResponse has ended."""
+
+    def ended(self, error: BaseException | None) -> None:
+        raise NotImplementedError
+
+
 class PendingResponse:
     """A response that `build` returns once `future` is done. Unlike a coroutine, it needs no task.
 
@@ -136,6 +144,28 @@ class PendingResponse:
     def __init__(self, future: asyncio.Future[Any], build: Callable[[], Any]) -> None:
         self.future = future
         self.build = build
+        self._observers: list[CallObserver] | None = None
+
+    def observe(self, observer: CallObserver) -> None:
+        if self._observers is None:
+            self._observers = [observer]
+        else:
+            self._observers.append(observer)
+
+    def finish(self) -> Any:
+        """Calls `build` for a unary call, and then tells the observers."""
+        try:
+            response = self.build()
+        except BaseException as error:
+            self._notify(error)
+            raise
+        self._notify(None)
+        return response
+
+    def _notify(self, error: BaseException | None) -> None:
+        if self._observers is not None:
+            for observer in self._observers:
+                observer.ended(error)
 
 
 MaybePending: TypeAlias = bytes | PendingResponse
@@ -146,6 +176,8 @@ OnSlow: TypeAlias = Callable[[Any, CallWaits, float, float], None]
 
 def is_awaitable(result: object) -> bool:
     """Whether the result of a servicer's method has to be awaited."""
+    if isinstance(result, bytes):
+        return False
     # Asking a message for an attribute that it lacks takes longer than serialising it.
     return not isinstance(result, Message) and hasattr(result, "__await__")
 
@@ -208,10 +240,17 @@ class Method(NamedTuple):
     request_streaming: bool = False
     response_streaming: bool = False
     is_pipelined: bool = False
+    needs_task: bool = True
+    """Whether the servicer's method is a coroutine, and so does its work after it has been called."""
+    read: Callable[[bytes], Any] | None = None
+    """Returns a request in a form that costs less than `parse`, or None. A server need not use it."""
 
 
 def methods_of(service: ServiceDescriptor, servicer: object) -> dict[str, Method]:
-    """Returns the servicer's methods by path ("/package.Service/Method"), except those set to None."""
+    """Returns the servicer's methods by path ("/package.Service/Method"), except those set to None.
+
+    A servicer's attribute `readers` may have a `Method.read` for some rpcs, by name.
+    """
     return {
         f"/{service.full_name}/{rpc.name}": Method(
             getattr(servicer, rpc.name),
@@ -220,6 +259,8 @@ def methods_of(service: ServiceDescriptor, servicer: object) -> dict[str, Method
             rpc.client_streaming,
             rpc.server_streaming,
             is_pipelined=rpc.client_streaming and rpc.server_streaming,
+            needs_task=iscoroutinefunction(getattr(servicer, rpc.name)),
+            read=getattr(servicer, "readers", {}).get(rpc.name),
         )
         for rpc in service.methods
         if getattr(servicer, rpc.name) is not None
@@ -268,7 +309,7 @@ class ServerOptions(NamedTuple):
     """The TLS certificates; None for plaintext. Each new connection uses the files' current contents."""
     client_certificates: ssl.VerifyMode = ssl.CERT_NONE
     check: CallCheck | None = None
-    """Runs at the start of each call, before a request is read."""
+    """Runs before a call's request is read. A server may remember what it has accepted until `end_calls`."""
     priority_services: tuple[str, ...] = ()
     """Full names of the services whose calls never wait behind other calls."""
     accounts: CallerAccounts | None = None

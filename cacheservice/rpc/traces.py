@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextvars import ContextVar
-from typing import Final
+from typing import Any, Final
 
 from opentelemetry.context import Context
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
@@ -20,3 +21,8 @@ TRACES: Final[ContextVar[tuple[str, ...]]] = ContextVar("traces", default=())
 def caller_context(traceparent: str) -> Context:
     """Parses a traceparent header into an OpenTelemetry context, which is empty if it is invalid."""
     return _W3C.extract({HEADER: traceparent}) if len(traceparent) <= _MAX_CHARACTERS else Context()
+
+
+def call_by_trace(traced: Callable[..., Any], untraced: Callable[..., Any], request: Any, call: Any) -> Any:
+    """Passes a unary call to one of two handlers, by whether it carries a trace context."""
+    return (traced if HEADER in call.headers else untraced)(request, call)

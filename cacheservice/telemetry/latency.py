@@ -69,7 +69,9 @@ class CallWaits:
             self._account(self._open)
             spent = self._waited.copy()
         spent[QUEUE] = queued
-        spent[EVENT_LOOP] = max(0.0, total - sum(spent))
+        for seconds in spent:
+            total -= seconds
+        spent[EVENT_LOOP] = max(0.0, total)
         return spent
 
     def _account(self, open_waits: list[int]) -> None:

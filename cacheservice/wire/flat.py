@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any, Final, TypeAlias
 
 from google.protobuf.message_factory import GetMessageClass
-from librt.strings import BytesWriter, read_i32_le, read_i64_le, write_i32_le, write_i64_le
+from librt.strings import BytesWriter, read_i32_le, read_i64_le, write_f64_le, write_i32_le, write_i64_le
 
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import collections_pb2
@@ -351,6 +351,52 @@ def _begin(tag: int, size: int) -> BytesWriter:
     out.append(tag)
     _write_length(out, size)
     return out
+
+
+def read_only_key(message: bytes) -> str:
+    """Returns the key of a GetRequest that has no other field; "" for any other message."""
+    if not message or message[0] != 0x0A:
+        return ""
+    start, end = _span_at(message, 1)
+    try:
+        return message[start:end].decode() if end == len(message) else ""
+    except UnicodeDecodeError:
+        return ""
+
+
+def write_get_response(
+    outcome: int,
+    value: bytes,
+    version: int,
+    ttl_ms: int,
+    age_ms: int,
+    served_by: str,
+    hops: int,
+    ring_epoch: int,
+) -> bytes:
+    """Returns a GetResponse that has no other fields. The value comes last, so that it is copied once."""
+    out = BytesWriter()
+    _write_varint(out, 0x08, outcome)
+    _write_varint(out, 0x18, version)
+    _write_seconds(out, 0x21, ttl_ms)
+    _write_seconds(out, 0x29, age_ms)
+    _write_delimited(out, 0x3A, served_by.encode())
+    _write_varint(out, 0x40, hops)
+    _write_unsigned(out, 0x79, ring_epoch)
+    _write_varint(out, 0x12, len(value))
+    return out.getvalue() + value
+
+
+def _write_varint(out: BytesWriter, tag: int, number: int) -> None:
+    if number:
+        out.append(tag)
+        _write_length(out, number)
+
+
+def _write_seconds(out: BytesWriter, tag: int, milliseconds: int) -> None:
+    if milliseconds:
+        out.append(tag)
+        write_f64_le(out, float(milliseconds) / 1_000)
 
 
 def _write_unsigned(out: BytesWriter, tag: int, number: int) -> None:

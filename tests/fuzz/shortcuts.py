@@ -68,7 +68,7 @@ def header_seeds() -> Iterator[bytes]:
     for table_size in (0, 100, 4_096):
         encoder = Encoder()
         encoder.header_table_size = table_size
-        blocks = [encoder.encode([*REQUEST, ("grpc-timeout", timeout)]) for timeout in ("1S", "5m")]
+        blocks = [encoder.encode([*REQUEST, ("grpc-timeout", timeout)]) for timeout in ("1S", "5m", "99u")]
         blocks.append(encoder.encode([NeverIndexedHeaderTuple("x-id", "i" * 130)], huffman=False))
         yield b"".join(bytes((len(encoded),)) + encoded for encoded in blocks)
 

@@ -8,7 +8,7 @@ from typing import Any, TypeAlias
 
 from cacheservice.errors import CacheServiceError
 from cacheservice.frontends.grpc.exchange import Exchange
-from cacheservice.frontends.grpc.unary import caller_of, execute_one
+from cacheservice.frontends.grpc.unary import KeyServicer, caller_of
 from cacheservice.rpc.server import Context, Pipeline, PipelineContext, time_left_ms
 from cacheservice.server.codecs import decode, encode
 from cacheservice.server.gateway import (
@@ -44,37 +44,16 @@ They would otherwise pile up with their results, unseen by the memory budget and
 BatchResponse: TypeAlias = pb.BatchGetResponse | pb.BatchSetResponse | pb.BatchDeleteResponse
 
 
-class CacheServicer:
+class CacheServicer(KeyServicer):
     """Serves the rpcs of cacheservice.v1.CacheService; cache.proto documents them."""
 
     def __init__(
         self, gateway: Gateway, exchange: Exchange, bounds: decode.Bounds, max_message_bytes: int
     ) -> None:
-        self._gateway = gateway
+        super().__init__(gateway, bounds)
         self._exchange = exchange
-        self._bounds = bounds
         self._max_message_bytes = max_message_bytes
         self._paused = 0
-
-    def Get(self, request: pb.GetRequest, context: Context) -> Any:
-        read = decode.get(request)
-        wait_ms = decode.lease_wait_ms(request) if read.lease else 0
-        return execute_one(self._gateway, context, read, encode.get_in_parts, wait_ms)
-
-    def Set(self, request: pb.SetRequest, context: Context) -> Any:
-        return execute_one(self._gateway, context, decode.set_(request, self._bounds), encode.set_)
-
-    def Delete(self, request: pb.DeleteRequest, context: Context) -> Any:
-        return execute_one(self._gateway, context, decode.delete(request), encode.delete)
-
-    def Touch(self, request: pb.TouchRequest, context: Context) -> Any:
-        return execute_one(self._gateway, context, decode.touch(request), encode.touch)
-
-    def Increment(self, request: pb.IncrementRequest, context: Context) -> Any:
-        return execute_one(self._gateway, context, decode.increment(request), encode.increment)
-
-    def RateLimit(self, request: pb.RateLimitRequest, context: Context) -> Any:
-        return execute_one(self._gateway, context, decode.rate_limit(request), encode.rate_limit)
 
     async def BatchGet(self, request: pb.BatchGetRequest, context: Context) -> Any:
         nearest = decode.is_nearest(request.read_preference)
@@ -110,9 +89,6 @@ class CacheServicer:
 
     def Exchange(self, context: PipelineContext) -> Pipeline:
         return self._exchange.open(context)
-
-    def ReleaseLease(self, request: pb.ReleaseLeaseRequest, context: Context) -> Any:
-        return execute_one(self._gateway, context, decode.release(request), encode.release)
 
     async def RenewLeases(self, request: pb.RenewLeasesRequest, context: Context) -> pb.RenewLeasesResponse:
         results = await self._execute_batch("leases", request.leases, decode.renew, context)

@@ -5,23 +5,16 @@ from __future__ import annotations
 from typing import Any
 
 from cacheservice.frontends.grpc.blocking import blocking_pop
-from cacheservice.frontends.grpc.unary import execute_one
+from cacheservice.frontends.grpc.unary import CollectionCalls
 from cacheservice.limits import MAX_POP_BYTES
 from cacheservice.rpc.server import Context
-from cacheservice.server.codecs import collections as codec
-from cacheservice.server.gateway import Gateway
 from cacheservice.v1 import collections_pb2 as pb
 
 
-class CollectionServicer:
+class CollectionServicer(CollectionCalls):
     """Serves every collection rpc in the same way: the request's type selects the operation."""
 
-    def __init__(self, gateway: Gateway) -> None:
-        self._gateway = gateway
-
-    def _execute(self, request: Any, context: Context) -> Any:
-        return execute_one(self._gateway, context, codec.decode(request), codec.response)
-
+    _execute = CollectionCalls.execute
     SortedSetAdd = SortedSetIncrement = SortedSetRemove = SortedSetScores = SortedSetRange = _execute
     HashSet = HashGet = HashRemove = HashIncrement = _execute
     ListPush = ListRange = _execute

@@ -1,24 +1,33 @@
-"""Connects unary gRPC calls to the gateway: the caller, the deadline, and the response."""
+"""Connects unary gRPC calls to the gateway: the caller, the deadline, and the response.
+
+The servicers inherit their methods on one key from here, because a module with coroutines is not compiled.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
+
+from mypy_extensions import mypyc_attr
 
 from cacheservice.errors import CacheServiceError
 from cacheservice.rpc.server import Context, Identity, PendingResponse, time_left_ms
+from cacheservice.server.codecs import collections, decode, encode
 from cacheservice.server.gateway import (
     Caller,
     Deferred,
     Gateway,
-    MaybeDeferred,
+    Get,
+    GetResult,
     Operation,
     Result,
 )
+from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.wire.flat import read_only_key
 
 Encode: TypeAlias = Callable[[Any, int], Any]
 """Builds a response from an operation's result and the ring epoch."""
+_ENCODE_GET: Final[Encode] = encode.get_in_parts
 
 
 def caller_of(gateway: Gateway, call: Identity) -> Caller:
@@ -30,17 +39,82 @@ def caller_of(gateway: Gateway, call: Identity) -> Caller:
 
 
 def execute_one(
-    gateway: Gateway, context: Context, operation: Operation, encode: Encode, wait_ms: int = 0
+    gateway: Gateway, context: Context, operation: Operation, to_response: Encode, wait_ms: int = 0
 ) -> Any:
     """Executes one operation; returns its response or a `PendingResponse`, or raises its error."""
-    results = gateway.execute(caller_of(gateway, context), (operation,), time_left_ms(context), wait_ms)
+    results = gateway.execute(caller_of(gateway, context), [operation], time_left_ms(context), wait_ms)
     if isinstance(results, Deferred):
-        return PendingResponse(results.future, partial(_response, gateway, results, encode))
-    return _response(gateway, results, encode)
+        return PendingResponse(results.future, _Later(gateway, results, to_response).response)
+    return _response(gateway, results, to_response)
 
 
-def _response(gateway: Gateway, results: MaybeDeferred[list[Result]], encode: Encode) -> Any:
-    [result] = results.result() if isinstance(results, Deferred) else results
-    if isinstance(result, CacheServiceError):
+class _Later:
+    """The arguments of `_response`. In compiled code, this costs less than a `partial`."""
+
+    def __init__(self, gateway: Gateway, results: Deferred[list[Result]], to_response: Encode) -> None:
+        self._gateway = gateway
+        self._results = results
+        self._to_response = to_response
+
+    def response(self) -> Any:
+        return _response(self._gateway, self._results.result(), self._to_response)
+
+
+def _response(gateway: Gateway, results: list[Result], to_response: Encode) -> Any:
+    [result] = results
+    # Compiled code tests for a compiled class many times faster.
+    if not isinstance(result, GetResult) and isinstance(result, CacheServiceError):
         raise result
-    return encode(result, gateway.ring_epoch())
+    return to_response(result, gateway.ring_epoch())
+
+
+def _plain_get(message: bytes) -> Get | None:
+    key = read_only_key(message)
+    return Get(key) if key else None
+
+
+@mypyc_attr(allow_interpreted_subclasses=True)
+class KeyServicer:
+    """Serves the rpcs of CacheService that have one key."""
+
+    def __init__(self, gateway: Gateway, bounds: decode.Bounds) -> None:
+        self._gateway = gateway
+        self._bounds = bounds
+        self.readers = {"Get": _plain_get}
+
+    def Get(self, request: Any, context: Context) -> Any:
+        if isinstance(request, Get):
+            decode.key_(request.key)
+            return execute_one(self._gateway, context, request, _ENCODE_GET)
+        read = decode.get(request)
+        wait_ms = decode.lease_wait_ms(request) if read.lease else 0
+        return execute_one(self._gateway, context, read, _ENCODE_GET, wait_ms)
+
+    def Set(self, request: pb.SetRequest, context: Context) -> Any:
+        return execute_one(self._gateway, context, decode.set_(request, self._bounds), encode.set_)
+
+    def Delete(self, request: pb.DeleteRequest, context: Context) -> Any:
+        return execute_one(self._gateway, context, decode.delete(request), encode.delete)
+
+    def Touch(self, request: pb.TouchRequest, context: Context) -> Any:
+        return execute_one(self._gateway, context, decode.touch(request), encode.touch)
+
+    def Increment(self, request: pb.IncrementRequest, context: Context) -> Any:
+        return execute_one(self._gateway, context, decode.increment(request), encode.increment)
+
+    def RateLimit(self, request: pb.RateLimitRequest, context: Context) -> Any:
+        return execute_one(self._gateway, context, decode.rate_limit(request), encode.rate_limit)
+
+    def ReleaseLease(self, request: pb.ReleaseLeaseRequest, context: Context) -> Any:
+        return execute_one(self._gateway, context, decode.release(request), encode.release)
+
+
+@mypyc_attr(allow_interpreted_subclasses=True)
+class CollectionCalls:
+    """Executes a request of CollectionService."""
+
+    def __init__(self, gateway: Gateway) -> None:
+        self._gateway = gateway
+
+    def execute(self, request: Any, context: Context) -> Any:
+        return execute_one(self._gateway, context, collections.decode(request), collections.response)

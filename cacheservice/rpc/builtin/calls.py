@@ -120,8 +120,8 @@ class ServedCall:
         self._progress: asyncio.Future[None] | None = None
         """The future that completes when a request arrives or the stream becomes writable."""
         self._task: asyncio.Task[None] | None = None
-        self._pending: asyncio.Future[Any] | None = None
-        """The future of the PendingResponse, if the servicer returned one."""
+        self._pending: PendingResponse | None = None
+        """The servicer's response, while it is pending."""
         self._metadata: Metadata = ()
         """The trailing metadata, which is sent with the status."""
         self._compresses = False
@@ -214,6 +214,11 @@ class ServedCall:
     def connection(self) -> object:
         return self._stream.budget
 
+    @property
+    def is_light(self) -> bool:
+        is_small = not self.requests or len(self.requests[0]) <= COPIED_BYTES
+        return is_small and self._stream.is_alone and not self.method.needs_task
+
     def begin(self) -> bool:
         """Starts the method with the call's only request. Returns False if the call has ended."""
         if not self._is_open:
@@ -305,8 +310,8 @@ class ServedCall:
         try:
             result = self.method.handler(self.next_request(), self)
             if isinstance(result, PendingResponse):
-                self._pending = result.future
-                result.future.add_done_callback(partial(self._completed, result.build))
+                self._pending = result
+                result.future.add_done_callback(self._completed)
             elif is_awaitable(result):
                 self._await(result)
             else:
@@ -321,18 +326,23 @@ class ServedCall:
         # If the task is cancelled before its first step, nobody awaits the method.
         self._start(tasks.finish(self, result)).add_done_callback(lambda _: result.close())
 
-    def _completed(self, build: Callable[[], Any], _: asyncio.Future[Any]) -> None:
+    def _completed(self, _: object) -> None:
+        pending = self._pending
+        assert pending is not None
+        self._pending = None
         try:
-            self.respond(build())
+            self.respond(pending.finish())
         except (Exception, asyncio.CancelledError) as error:
             self.fail(error)
 
     def respond(self, response: Any) -> None:
-        """Ends a unary call with its response, or with the parts of a serialised one."""
+        """Ends a unary call with its response, which may be serialised already."""
         if not self._is_open:
             return
-        parts: list[bytes | memoryview] = response if isinstance(response, list) else []
-        message = b"" if parts else self.method.serialize(response)
+        parts: list[bytes | memoryview] | None = response if isinstance(response, list) else None
+        message = (
+            response if isinstance(response, bytes) else b"" if parts else self.method.serialize(response)
+        )
         size = sum(map(len, parts)) if parts else len(message)
         if size > self._stream.max_message_bytes:
             raise response_too_large()
@@ -364,7 +374,11 @@ class ServedCall:
         """Removes and parses the oldest unread request. Raises InvalidArgument if it is malformed."""
         message, large = self.requests.pop(0), self._large
         self._large = None
-        return parse_request(self.method.parse, message) if large is None else large.parse()
+        if large is not None:
+            return large.parse()
+        read = self.method.read
+        request = None if read is None else read(message)
+        return parse_request(self.method.parse, message) if request is None else request
 
     def progress(self) -> asyncio.Future[None]:
         """Returns a future that completes when a request arrives or the stream becomes writable."""
@@ -401,7 +415,7 @@ class ServedCall:
         self.requests.clear()
         self._large = None
         if self._pending is not None:
-            self._pending.cancel()
+            self._pending.future.cancel()
         if self.deadline is not None:
             self.deadline += RESPONSE_GRACE_SECONDS
 

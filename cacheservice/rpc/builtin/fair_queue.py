@@ -17,6 +17,12 @@ from cacheservice.rpc.timing import MARGIN
 
 CALLS_PER_TURN: Final = 32
 """Maximum number of calls that begin before the event loop reads and writes again."""
+LIGHT_PER_TURN: Final = 64
+"""Maximum number of light calls that begin beyond a turn's allowance, while its TURN_SECONDS last.
+
+The allowance follows from the whole duration of turns, much of which is the same for any number of calls. By
+itself it settles at a few calls, which then share no messages to other nodes.
+"""
 CONNECTIONS_PER_TURN: Final = 4
 """Number of busy connections served in one turn. Responding to each costs a system call."""
 TURN_SECONDS: Final = 0.002
@@ -53,6 +59,10 @@ class QueuedCall(Protocol):
     @property
     def connection(self) -> object:
         """Identifies the call's connection. Calls of one connection start in order."""
+
+    @property
+    def is_light(self) -> bool:
+        """Whether the call is small, is its connection's only one, and does most of its work in `begin`."""
 
     def begin(self) -> bool:
         """Starts the call. Returns False if it has ended while it was queued."""
@@ -98,6 +108,8 @@ class FairQueue:
         self._seconds = INITIAL_COST * CALLS_PER_TURN
         """Decaying sum of the duration of event loop iterations; `_begun` sums the calls they started."""
         self._reply_bytes = 0
+        self._spent = 0.0
+        """Seconds that it took to begin the calls of this turn."""
         self._is_held = False
         self._reads_first = False
         """Whether the next event loop iteration only reads sockets, and starts no call; see PAUSE_SECONDS."""
@@ -125,27 +137,36 @@ class FairQueue:
             self._is_scheduled = True
             self._turn_started, self._left_at_start = now, self._left
             self._soon(self._turn)
-        if self._left > 0 and not (self._queues or self._reads_first):
+        if not (self._queues or self._reads_first) and self._has_room_for(call):
             self._left -= 1
             call.begin()
+            self._spent += self._now() - now
             return
-        queue = self._queues.get(call.connection)
+        connection = call.connection
+        queue = self._queues.get(connection)
         if queue is None:
-            queue = self._queues[call.connection] = deque()
+            queue = self._queues[connection] = deque()
         if queue and call.deadline is not None:
             wait = self._wait(queue)
             left, needed = call.deadline - now, MARGIN * wait
             if left < needed:
-                self._standing[call.connection] = MARGIN * left
+                self._standing[connection] = MARGIN * left
             if len(queue) >= LONG_QUEUE:
-                is_abandoned = self._abandoned.get(call.connection, 0) >= LONG_QUEUE
-                needed = inf if is_abandoned else max(needed, self._standing.get(call.connection, 0.0))
+                is_abandoned = self._abandoned.get(connection, 0) >= LONG_QUEUE
+                needed = inf if is_abandoned else max(needed, self._standing.get(connection, 0.0))
             if left < needed:
-                self._refusing[call.connection] = wait
+                self._refusing[connection] = wait
                 call.start_shedding(wait, needed)
                 call.refuse(wait)
                 return
         queue.append(call)
+
+    def _has_room_for(self, call: QueuedCall) -> bool:
+        """Whether the call may begin in this turn."""
+        if self._left > 0:
+            return True
+        is_over = self._is_held or self._spent >= TURN_SECONDS or self._reply_bytes >= BYTES_PER_TURN
+        return not is_over and self._left > -LIGHT_PER_TURN and call.is_light
 
     def count_reply(self, size: int) -> None:
         """Ends the turn after BYTES_PER_TURN of replies. The average cost would notice them too late."""
@@ -162,7 +183,7 @@ class FairQueue:
             self._seconds = _DECAY * self._seconds + now - self._turn_started
             self._cost = self._seconds / self._begun
             self._per_turn = min(CALLS_PER_TURN, max(1, int(TURN_SECONDS / self._cost)))
-        self._turn_started, self._reply_bytes = now, 0
+        self._turn_started, self._reply_bytes, self._spent = now, 0, 0.0
         if self._refusing and len(self._abandoned) < MAX_TRACKED:
             self._counted_since = now
         elif now - self._counted_since > QUIET_SECONDS:
@@ -176,10 +197,13 @@ class FairQueue:
         if self._reads_first:
             self._reads_first = False
             return
-        while self._left > 0 and self._queues:
+        while self._queues:
             connection = next(iter(self._queues))
             queue = self._queues[connection]
+            if not self._has_room_for(queue[0]):
+                break
             self._serve(connection, queue, now)
+            self._spent = self._now() - now
             del self._queues[connection]
             if queue:
                 self._queues[connection] = queue
@@ -188,7 +212,7 @@ class FairQueue:
 
     def _serve(self, connection: object, queue: deque[QueuedCall], now: float) -> None:
         """Begins the next calls of a connection."""
-        for _ in range(min(max(1, self._per_turn // CONNECTIONS_PER_TURN), min(len(queue), self._left))):
+        for _ in range(min(max(1, self._per_turn // CONNECTIONS_PER_TURN), len(queue))):
             call = queue.popleft()
             if call.deadline is not None and call.deadline <= now:
                 call.refuse(0.0)

@@ -31,7 +31,7 @@ from cacheservice.rpc.http2.frames import (
     reset,
     window_update,
 )
-from cacheservice.rpc.http2.header_reader import HeaderBlock, HeaderReader, Malformed
+from cacheservice.rpc.http2.header_reader import CommonHeaders, HeaderBlock, HeaderReader, Malformed
 from cacheservice.rpc.http2.headers import (
     DEADLINE_EXCEEDED,
     INTERNAL,
@@ -69,6 +69,7 @@ MAX_PARTS: Final = 1_024
 BY_RECEIVER: Final = 1
 _FOR_TURN: Final = 2
 _NOTHING: Final[deque[memoryview]] = deque(maxlen=0)
+_NO_HEADERS: Final[dict[str, str]] = {}
 COPIED_BYTES: Final = 16_384
 """Maximum size of a message that is copied into one buffer with its frame header."""
 
@@ -84,6 +85,8 @@ class Stream:
         self.id = stream_id
         self.max_message_bytes = max_message_bytes
         self.receiver: Receiver = NULL_RECEIVER
+        self.reusable_handler: Callable[[Stream], Receiver] | None = None
+        """Set by `Accept` if the connection's next calls with these headers can go straight to a handler."""
         self.window = connection.window_bytes
         self.paused = 0
         """Bit mask of the reasons why delivery of messages is paused; 0 if it is not."""
@@ -118,7 +121,7 @@ class Stream:
         self.send_window = INITIAL_WINDOW
         self.timeout: float | None = None
         """On a server, the call's grpc-timeout in seconds; None if it has none."""
-        self.headers: dict[str, str] = {}
+        self.headers = _NO_HEADERS
         """The caller's headers, for a server. Other calls may share them, so they must not be changed."""
         self.response = b""
         """On a server, the encoded response headers until they are sent."""
@@ -134,6 +137,11 @@ class Stream:
     def is_over_limit(self) -> bool:
         """Whether the stream's connection is beyond the server's connection limit."""
         return self._connection.is_over_limit
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether the connection has no other stream."""
+        return len(self._connection._streams) <= 1
 
     def start_shedding(self, timeout: float, last_headers: bytes, wait: float = 0.0) -> None:
         """Sheds new calls on this connection whose timeout is below `timeout` seconds; 0 sheds none."""
@@ -386,7 +394,8 @@ class Stream:
 
     def _reset_message(self) -> None:
         """Resets the state for a message that starts with the next frame."""
-        self._parts = []
+        if self._parts:
+            self._parts = []
         self._large = None
         self._buffered = 0
         self._needed = MESSAGE_HEADER_BYTES
@@ -446,17 +455,18 @@ class Stream:
     def send_response(self, message: bytes, trailers: bytes) -> None:
         """Ends a server's stream with its only message, in a single write if possible."""
         size = MESSAGE_HEADER_BYTES + len(message)
-        if self.has_ended or not self.response or size > COPIED_BYTES or self._must_wait(size):
+        is_due = self.is_half_closed and not self.has_ended
+        if not (is_due and self.response) or size > COPIED_BYTES or self._must_wait(size):
             self.send_headers()
             self.send(message)
             self.finish(trailers)
             return
         self._count_sent(size)
-        first = header(FrameKind.HEADERS, Flag.END_HEADERS, self.id, len(self.response)) + self.response
-        prefix = message_header(0, self.id, self.flag, len(message))
         connection = self._connection
-        write = connection.write_now if len(connection.streams) == 1 else connection.write_soon
-        write(b"".join([first, prefix, message, self._final_frames(trailers)]))
+        connection.is_exchanging_little = self.is_alone
+        write = connection.write_now if self.is_alone else connection.write_soon
+        self._close()
+        write(frames.whole_response(self.id, self.response, self.flag, message, trailers))
 
     def send_parts(self, parts: list[bytes | memoryview]) -> None:
         """Like `send`, for a large message in parts that are not copied."""
@@ -474,6 +484,7 @@ class Stream:
     def _count_sent(self, size: int) -> None:
         self.send_window -= size
         self._connection.send_window -= size
+        self._connection.is_exchanging_little = False
         self._connection.floods.data_sent()
 
     def _queue(self, parts: list[bytes | memoryview]) -> None:
@@ -519,18 +530,22 @@ class Stream:
         self._unsent_bytes -= size
         self.budget.dequeue(size)
         self.progress_bytes += size
+        self._connection.is_exchanging_little = False
         self._connection.floods.data_sent()
         return [header(FrameKind.DATA, 0 if self._unsent else self._last_flag, self.id, size), first]
 
     def _final_frames(self, trailers: bytes) -> bytes:
         """Ends a server's stream. Returns its trailers frame, plus a reset if the client may still send."""
-        self._trailers = b""
-        self._connection.forget(self)
-        self._end(ENDED_LOCALLY)
+        self._close()
         last = (
             header(FrameKind.HEADERS, Flag.END_HEADERS | Flag.END_STREAM, self.id, len(trailers)) + trailers
         )
         return last if self.is_half_closed else last + reset(self.id, ErrorCode.NO_ERROR)
+
+    def _close(self) -> None:
+        self._trailers = b""
+        self._connection.forget(self)
+        self._end(ENDED_LOCALLY)
 
     def _must_wait(self, size: int) -> bool:
         """Whether a message of `size` bytes, with its prefix, cannot be sent at once as a single frame."""
@@ -589,7 +604,8 @@ class SendQueue:
         self._send([stream])
 
     def forget(self, stream_id: int) -> None:
-        self._waiting.pop(stream_id, None)
+        if self._waiting:
+            self._waiting.pop(stream_id, None)
 
     def clear(self) -> None:
         self._waiting.clear()
@@ -600,6 +616,8 @@ class SendQueue:
         Then notifies the streams that are no longer blocked, among `blocked` or by default the queued
         streams.
         """
+        if not (self._waiting or blocked):
+            return
         waiting = list(self._waiting.values())
         if not self._is_due:
             self._send(waiting)
@@ -722,6 +740,12 @@ _CONNECTION_FRAMES: Final = frozenset((FrameKind.SETTINGS, FrameKind.PING, Frame
 
 _LEAVING = b"leaving?"
 """Payload of the PING that follows the first GOAWAY."""
+_BANDWIDTH_PROBE: Final = bytes((2, 4, 16, 16, 9, 14, 7, 7))
+"""Payload of the PING by which grpc-go sizes its windows. It has no timeout, unlike its keepalive.
+
+grpc-go sends one after each response unless one is unanswered, which doubles a lone call's system calls.
+After a small lone response, the answer therefore waits for the next WINDOW_UPDATE, PING or tick.
+"""
 
 Write = Callable[[bytes], object]
 WriteMany = Callable[[list[bytes | memoryview]], object]
@@ -769,6 +793,11 @@ class Connection(FrameReader):
         """Whether either side accepts no more streams."""
         self.is_over_limit = False
         """Whether the connection is beyond the server's limit, and may only call priority services."""
+        self.is_exchanging_little = False
+        """Whether the last data sent was the small response to a lone call; see _BANDWIDTH_PROBE."""
+        self._owes_probe = False
+        self.identify: Callable[[Stream], None] | None = None
+        """Gets a new stream before `accept` does."""
         self._is_leaving = False
         """Whether a client was asked to open no more streams."""
         self.on_goaway_complete: Callable[[], None] = lambda: None
@@ -849,6 +878,7 @@ class Connection(FrameReader):
         Returns the reason why the connection must be closed, or "" to keep it.
         """
         self.floods.tick()
+        self._answer_probe()
         if self._accept is None:
             return ""
         self._stalls.end_stalled(self, is_scarce=self.budget.shared_budget.is_scarce)
@@ -917,8 +947,10 @@ class Connection(FrameReader):
     def forget(self, stream: Stream, code: ErrorCode | None = None) -> None:
         """Removes a stream. With an error `code`, also sends RST_STREAM."""
         self.sending.forget(stream.id)
-        if self._streams.pop(stream.id, None) is not None and code is not None:
-            self.write(frames.reset(stream.id, code))
+        if stream.id in self._streams:
+            del self._streams[stream.id]
+            if code is not None:
+                self.write(frames.reset(stream.id, code))
 
     def refuse(self, stream: Stream, error: TooLarge | Unreadable | NoRoom) -> None:
         """Ends a stream whose message is invalid, too large or over budget. A server sends a status."""
@@ -961,7 +993,7 @@ class Connection(FrameReader):
             except (TooLarge, Unreadable, NoRoom) as error:
                 self.refuse(stream, error)
         if flags & Flag.END_STREAM:
-            self._remote_ended(stream, {})
+            self._remote_ended(stream, _NO_HEADERS)
 
     def _count_received(self, length: int) -> None:
         """Extends the connection's window once a quarter of it has been used."""
@@ -1033,9 +1065,8 @@ class Connection(FrameReader):
 
     def _skip_refused(self, data: bytes, position: int) -> int:
         if not (self.is_going_away or self._open_block):
-            known = self.headers.known
             position, self._last_remote_id, size = self.refusals.skip(
-                data, position, self._last_remote_id, known
+                data, position, self._last_remote_id, self.headers
             )
             self._count_received(size)
         return position
@@ -1052,7 +1083,6 @@ class Connection(FrameReader):
             self.refusals.add(stream_id, is_half_closed=is_half_closed)
             self.floods.call_refused(message_follows=not is_half_closed)
             return
-        assert self._accept is not None
         try:
             headers = block.common.request()
         except Malformed:
@@ -1067,12 +1097,23 @@ class Connection(FrameReader):
             self.refuse(stream, TooLarge(reason))
         elif size := self.budget.open_call(block.common.size):
             stream.call_bytes = size
-            self._accept(stream, headers)
+            stream.headers = headers
+            self._dispatch(stream, block.common)
         else:
             self.refuse(stream, NoRoom())
             self.floods.call_refused(message_follows=not is_half_closed)
         if is_half_closed:
             self._remote_ended(stream, headers)
+
+    def _dispatch(self, stream: Stream, common: CommonHeaders) -> None:
+        if common.handler is not None and not (self.is_over_limit or self.budget.has_many_calls):
+            stream.receiver = common.handler(stream)
+            return
+        if self.identify is not None:
+            self.identify(stream)
+        assert self._accept is not None
+        self._accept(stream, stream.headers)
+        common.handler = stream.reusable_handler
 
     def _remote_ended(self, stream: Stream, headers: dict[str, str]) -> None:
         """Handles the end of the peer's data. A client's stream ends with it; a server's remains open."""
@@ -1114,9 +1155,18 @@ class Connection(FrameReader):
             raise ProtocolError(ErrorCode.FRAME_SIZE_ERROR, "PING payload must be 8 bytes")
         if not flags & Flag.ACK:
             self.floods.pinged(is_paused=self.is_paused)
-            self.write(frames.frame(FrameKind.PING, Flag.ACK, 0, payload))
+            self._answer_probe()
+            if self.is_exchanging_little and payload == _BANDWIDTH_PROBE:
+                self._owes_probe = True
+            else:
+                self.write(frames.frame(FrameKind.PING, Flag.ACK, 0, payload))
         elif payload == _LEAVING and self._is_leaving and not self.is_going_away:
             self._accept_no_more()
+
+    def _answer_probe(self) -> None:
+        if self._owes_probe:
+            self._owes_probe = False
+            self.write(frames.frame(FrameKind.PING, Flag.ACK, 0, _BANDWIDTH_PROBE))
 
     def _window_update(self, stream_id: int, size: int) -> None:
         if not size:
@@ -1132,6 +1182,7 @@ class Connection(FrameReader):
             is_too_large = False
         if is_too_large:
             raise ProtocolError(ErrorCode.FLOW_CONTROL_ERROR, "flow-control window exceeds 2 GiB")
+        self._answer_probe()
         self._has_progress = True
 
     def _reset(self, stream_id: int, code: int) -> None:

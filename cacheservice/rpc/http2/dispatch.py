@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
+from cacheservice.rpc.deadlines import DEADLINE_HEADER
 from cacheservice.rpc.http2.connection import Stream
 from cacheservice.rpc.http2.headers import (
     ACCEPTED_ENCODINGS,
@@ -25,7 +26,11 @@ Handler = Callable[[Stream], Receiver]
 """Handles a new call: returns the receiver of its messages. Must not end the call itself."""
 
 CallCheck = Callable[[Stream, str], bytes]
-"""Gets a call's stream and path. Returns encoded trailers to refuse the call, or b"" to accept it."""
+"""Gets a call's stream and path. Returns encoded trailers to refuse the call, or b"" to accept it.
+
+Acceptance also holds for the connection's later calls with the same headers, until `Server.end_calls`. The
+exceptions are calls with DEADLINE_HEADER, and those of a connection that `has_many_calls`.
+"""
 
 
 class ConnectionLimit(NamedTuple):
@@ -77,12 +82,13 @@ class CallDispatcher:
         elif encoding not in ("identity", "gzip"):
             _refuse(stream, UNIMPLEMENTED, f"grpc-encoding {encoding[:20]}: only gzip is supported")
         else:
-            stream.headers = headers
             stream.is_gzip = encoding == "gzip"
             if self._refusal is not None and (refusal := self._refusal(stream, path)):
                 stream.refuse(refusal)
             else:
                 stream.receiver = handler(stream)
+                if encoding == "identity" and DEADLINE_HEADER not in headers:
+                    stream.reusable_handler = handler
 
 
 def _refuse(stream: Stream, code: int, reason: str) -> None:

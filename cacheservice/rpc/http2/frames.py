@@ -6,6 +6,8 @@ import struct
 from enum import IntEnum
 from typing import TYPE_CHECKING, Final
 
+from librt.strings import BytesWriter, write_i32_be
+
 if TYPE_CHECKING:
     from mypy_extensions import i64
 
@@ -138,9 +140,41 @@ def message_header(flags: int, stream: int, compressed_flag: bytes, size: int) -
     )
 
 
-def is_one_frame(data: bytes) -> bool:
-    """Whether the bytes are as long as the frame that they would begin."""
-    return len(data) > HEADER_BYTES and len(data) == HEADER_BYTES + (data[0] << 16 | data[1] << 8 | data[2])
+def whole_response(
+    stream: int, headers: bytes, compressed_flag: bytes, message: bytes, trailers: bytes
+) -> bytes:
+    """Returns the three frames of a response with one small message."""
+    out = BytesWriter()
+    _write_header(out, FrameKind.HEADERS, Flag.END_HEADERS, stream, len(headers))
+    out.write(headers)
+    _write_header(out, FrameKind.DATA, 0, stream, 5 + len(message))
+    out.write(compressed_flag)
+    write_i32_be(out, len(message))
+    out.write(message)
+    _write_header(out, FrameKind.HEADERS, Flag.END_HEADERS | Flag.END_STREAM, stream, len(trailers))
+    out.write(trailers)
+    return out.getvalue()
+
+
+def _write_header(out: BytesWriter, kind: int, flags: int, stream: int, length: int) -> None:
+    write_i32_be(out, length * 256 + kind)
+    out.append(flags)
+    write_i32_be(out, stream)
+
+
+def is_one_request(data: bytes) -> bool:
+    """Whether the bytes would be one frame, or a HEADERS frame and one more."""
+    end = _end_of_frame(data, 0)
+    if end < len(data) and data[3] == FrameKind.HEADERS:
+        end = _end_of_frame(data, end)
+    return end == len(data)
+
+
+def _end_of_frame(data: bytes, at: i64) -> i64:
+    if at + HEADER_BYTES > len(data):
+        return at + HEADER_BYTES
+    length: i64 = data[at]
+    return at + HEADER_BYTES + ((length << 8 | data[at + 1]) << 8 | data[at + 2])
 
 
 def parse_header(data: bytes, position: int) -> tuple[int, int, int, int, int]:
@@ -325,7 +359,7 @@ class FrameReader:
                 continue
             upper, lower, kind, flags, stream = parse_header(data, position)
             stream &= MAX_WINDOW
-            length = upper << 8 | lower
+            length = upper * 256 + lower
             is_data = kind == FrameKind.DATA and self.is_ready and not self._open_block
             if length > (MAX_FRAME_BYTES if is_data else MAX_BLOCK_BYTES):
                 raise ProtocolError(ErrorCode.FRAME_SIZE_ERROR, f"a frame of {length:,} bytes is too large")

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from hpack import Decoder
 from hpack.exceptions import HPACKError
+from hpack.huffman_constants import REQUEST_CODES, REQUEST_CODES_LENGTH
 
 from cacheservice.rpc.http2.frames import MAX_BLOCK_BYTES, ErrorCode, ProtocolError
-from cacheservice.rpc.http2.headers import TIMEOUT, parse_timeout
+from cacheservice.rpc.http2.headers import TIMEOUT, TIMEOUT_UNITS, parse_timeout
+from cacheservice.rpc.http2.receiver import Receiver
 
 if TYPE_CHECKING:
     from mypy_extensions import i64
@@ -24,6 +26,23 @@ _NO_TABLE: Final = b"\x20"
 """First byte of a block that sets the size of the table to 0."""
 _STATIC_FIELDS: Final = 61
 """Length of HPACK's static table (RFC 7541, appendix A). Higher indexes refer to the dynamic table."""
+_MAX_TEMPLATES: Final = 8
+_SECONDS: Final = [TIMEOUT_UNITS.get(chr(code), 0.0) for code in range(256)]
+"""The seconds of each unit of a timeout, by its character; 0 for other characters."""
+_CODE_BITS: Final = bytes(REQUEST_CODES_LENGTH)
+
+
+def _short_codes() -> bytes:
+    """Returns the character whose Huffman code begins each number of 7 bits; 0 if that code is longer."""
+    characters = [0] * 128
+    for character in range(128):
+        if (spare := 7 - _CODE_BITS[character]) >= 0:
+            for rest in range(1 << spare):
+                characters[REQUEST_CODES[character] << spare | rest] = character
+    return bytes(characters)
+
+
+_SHORT_CODES: Final = _short_codes()
 
 _PSEUDO = (":method", ":scheme", ":path", ":authority")
 _CONNECTION_HEADERS = ("connection", "proxy-connection", "keep-alive", "transfer-encoding", "upgrade")
@@ -55,9 +74,9 @@ def checked(fields: Iterable[tuple[str, str]]) -> dict[str, str]:
 
 
 class CommonHeaders:
-    """All headers of a call except its timeout. Calls share instances, so they are read-only."""
+    """All headers of a call except its timeout. A connection's calls share them, so they are read-only."""
 
-    __slots__ = ("_request", "by_name", "fields", "size")
+    __slots__ = ("_request", "by_name", "fields", "handler", "size")
 
     def __init__(self, fields: Sequence[tuple[str, str]]) -> None:
         self.fields = fields
@@ -65,6 +84,8 @@ class CommonHeaders:
         """The last value of each header, by name."""
         self.size = sum([32 + len(name) + len(value) for name, value in fields])
         """Size in bytes as RFC 9113 counts it (section 6.5.2)."""
+        self.handler: Callable[[Any], Receiver] | None = None
+        """The `Stream.reusable_handler` of the connection's last call with these headers."""
         self._request: dict[str, str] | None = None
 
     def request(self) -> dict[str, str]:
@@ -85,11 +106,23 @@ class HeaderBlock:
         """The grpc-timeout in seconds; infinite if absent. A malformed one stays in `common`."""
 
 
+class _Template:
+    """An encoded block that needs no table, as the bytes before and after the value of its timeout."""
+
+    __slots__ = ("after", "before", "common")
+
+    def __init__(self, before: bytes, after: bytes, common: CommonHeaders) -> None:
+        self.before = before
+        self.after = after
+        self.common = common
+
+
 class HeaderReader:
     """Reassembles and decodes the header blocks of one connection, with a cache.
 
     Callers repeat their headers, and decoding is the most expensive part of HTTP/2. Whole blocks are cached
-    until the dynamic table changes. Single fields are cached if the peer uses no dynamic table.
+    until the dynamic table changes. If the peer uses no dynamic table, single fields are cached too, and a
+    block is recognized whatever its timeout.
     """
 
     def __init__(self) -> None:
@@ -97,6 +130,7 @@ class HeaderReader:
         self._decoder = Decoder(max_header_list_size=MAX_BLOCK_BYTES)
         self.known: dict[bytes, HeaderBlock] = {}
         """Headers by their encoded form."""
+        self._templates: list[_Template] = []
         self.decoded = 0
         """Total bytes that missed the cache and had to be decoded."""
         self._fields: dict[bytes, tuple[str, str]] = {}
@@ -116,21 +150,44 @@ class HeaderReader:
             self._block = whole
             return None
         self._block = b""
-        return self.known.get(whole) or self._read(whole)
+        return self.cached(whole) or self._read(whole)
+
+    def cached(self, block: bytes) -> HeaderBlock | None:
+        """Returns the headers of a whole block; None if it would have to be decoded."""
+        for each in self._templates:
+            if block.startswith(each.before) and block.endswith(each.after):
+                seconds = _timeout_in(block, len(each.before), len(block) - len(each.after))
+                if seconds >= 0:
+                    return HeaderBlock(each.common, seconds)
+        return self.known.get(block)
+
+    def forget(self) -> None:
+        """Forgets all blocks, and so their handlers."""
+        self.known.clear()
+        self._templates.clear()
+        self._common.clear()
 
     def _read(self, block: bytes) -> HeaderBlock:
         before = self._table()
-        fields = None if before[0] else self._without_table(block)
+        timeouts: list[int] = []
+        fields = None if before[0] else self._without_table(block, timeouts)
         if fields is None:
-            fields = self._decoded(block)
+            fields, timeouts = self._decoded(block), []
         read = self._block_of(fields)
         size, length, newest = self._table()
         if (size, length) != before[:2] or newest is not before[2]:
             self.known.clear()
+            self._templates.clear()
         elif len(block) <= _KNOWN_BYTES and read.common.size <= _KNOWN_BYTES:
-            if len(self.known) >= _MAX_KNOWN:
-                self.known.clear()
-            self.known[block] = read
+            if len(timeouts) == 1 and read.timeout != math.inf:
+                # The static table lacks this name, so it is a string.
+                start = _end_of_string(block, timeouts[0] + 1)
+                template = _Template(block[:start], block[_end_of_string(block, start) :], read.common)
+                self._templates = [template, *self._templates[: _MAX_TEMPLATES - 1]]
+            else:
+                if len(self.known) >= _MAX_KNOWN:
+                    self.known.clear()
+                self.known[block] = read
         return read
 
     def _block_of(self, fields: list[tuple[str, str]]) -> HeaderBlock:
@@ -150,8 +207,11 @@ class HeaderReader:
                 self._common[key] = common
         return HeaderBlock(common, timeout)
 
-    def _without_table(self, block: bytes) -> list[tuple[str, str]] | None:
-        """Decodes a block field by field; returns None if it refers to a table or changes its size."""
+    def _without_table(self, block: bytes, timeouts: list[int]) -> list[tuple[str, str]] | None:
+        """Decodes a block field by field; returns None if it refers to a table or changes its size.
+
+        Adds the position of each grpc-timeout to `timeouts`.
+        """
         size: i64 = len(block)
         position: i64 = 1 if block[:1] == _NO_TABLE else 0
         fields: list[tuple[str, str]] = []
@@ -169,6 +229,8 @@ class HeaderReader:
                     self._fields_bytes = 0
                 else:
                     self._fields[part] = field
+            if field[0] == TIMEOUT:
+                timeouts.append(position)
             fields.append(field)
             position = end
         return fields
@@ -235,3 +297,32 @@ def _end_of_string(block: bytes, position: i64) -> i64:
             if more < 0x80:
                 break
     return position + length if position + length <= size else -1
+
+
+def _timeout_in(block: bytes, start: i64, end: i64) -> float:
+    """Returns the seconds in block[start:end]; -1 unless that is one HPACK string with a valid timeout."""
+    if not 2 < end - start <= 10 or block[start] & 0x7F != end - start - 1:
+        return -1.0
+    is_huffman = block[start] >= 0x80
+    position: i64 = start + 1
+    number: i64 = 0
+    digits: i64 = 0
+    bits: i64 = 0
+    unread: i64 = 0
+    while True:
+        if unread < 8 and position < end:
+            bits = (bits & 0xFF) << 8 | block[position]
+            position += 1
+            unread += 8
+        character: i64 = _SHORT_CODES[bits << 7 >> unread & 0x7F] if is_huffman else bits & 0xFF
+        unread -= _CODE_BITS[character] if is_huffman else 8
+        if unread < 0:
+            return -1.0
+        if not 0x30 <= character <= 0x39:
+            break
+        number = 10 * number + character - 0x30
+        digits += 1
+    padding: i64 = (1 << unread) - 1
+    is_whole = position == end and unread < 8 and bits & padding == padding
+    unit = _SECONDS[character]
+    return float(number) * unit if is_whole and 0 < digits <= 8 and unit > 0 else -1.0

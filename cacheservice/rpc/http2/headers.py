@@ -48,7 +48,7 @@ _RESERVED_HEADERS = ("te", "content-type")
 _MAX_TIMEOUT_VALUE: Final = 99_999_999
 """Largest number that a timeout may have; longer ones need a larger unit."""
 TIMEOUT: Final = "grpc-timeout"
-_UNITS = {"H": 3_600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
+TIMEOUT_UNITS: Final = {"H": 3_600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 
 
 Metadata = Sequence[tuple[str, str | bytes]]
@@ -97,8 +97,8 @@ def is_call(headers: dict[str, str]) -> bool:
 def parse_timeout(text: str) -> float | None:
     """Returns the seconds in a header grpc-timeout, or None if it is malformed."""
     digits, unit = text[:-1], text[-1:]
-    is_valid = digits.isascii() and digits.isdigit() and len(digits) <= 8 and unit in _UNITS
-    return int(digits) * _UNITS[unit] if is_valid else None
+    is_valid = digits.isascii() and digits.isdigit() and len(digits) <= 8 and unit in TIMEOUT_UNITS
+    return int(digits) * TIMEOUT_UNITS[unit] if is_valid else None
 
 
 def is_grpc_response(headers: dict[str, str]) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from cacheservice.rpc.http2.frames import HEADER_BYTES, ErrorCode, Flag, FrameKind, header, reset
-from cacheservice.rpc.http2.header_reader import HeaderBlock
+from cacheservice.rpc.http2.header_reader import HeaderReader
 from cacheservice.rpc.http2.headers import RESPONSE, TABLE_BYTES, with_table
 
 if TYPE_CHECKING:
@@ -78,9 +78,7 @@ class RefusedStreams:
             first, others = with_table(first)
         return b"".join([_trailer_frames(streams[:1], first), _trailer_frames(streams[1:], others), *resets])
 
-    def skip(
-        self, data: bytes, position: int, last: int, known: dict[bytes, HeaderBlock]
-    ) -> tuple[int, int, int]:
+    def skip(self, data: bytes, position: int, last: int, reader: HeaderReader) -> tuple[int, int, int]:
         """Fast path: sheds consecutive calls at `position` that have cached headers and one DATA frame.
 
         `last` is the highest stream id so far. Returns the position after the calls, the new highest stream
@@ -100,7 +98,7 @@ class RefusedStreams:
             headers = data[at + HEADER_BYTES : end]
             # Most calls have the headers of the one before, and comparing is faster than hashing.
             if not refused or headers != refused:
-                block = known.get(headers)
+                block = reader.cached(headers)
                 if block is None or block.timeout >= self.timeout:
                     break
                 refused = headers

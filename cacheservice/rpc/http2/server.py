@@ -7,6 +7,7 @@ import math
 import ssl
 from collections import defaultdict
 from collections.abc import Callable, Mapping
+from functools import partial
 
 from cacheservice.rpc.acceptor import Acceptor, pop_oldest
 from cacheservice.rpc.http2.connection import Stream
@@ -92,6 +93,7 @@ class Server(Acceptor):
         for protocol, stream in list(self._identified_by.items()):
             self._assign(protocol, stream)
         for protocol in list(self._open):
+            self._check_next_call(protocol)
             for stream in protocol.connection.streams:
                 if reason := refusal(stream, stream.headers.get(":path", "")):
                     stream.refuse(reason)
@@ -109,21 +111,14 @@ class Server(Acceptor):
         await asyncio.gather(*ending, return_exceptions=True)
 
     def _protocol(self) -> Http2Protocol:
-        def identify_and_accept(stream: Stream, headers: dict[str, str]) -> None:
-            stream.headers = headers
-            self._identify(protocol, stream)
-            self._accept(stream, headers)
-
-        accept = self._accept if self._account_of is None else identify_and_accept
-        protocol = Http2Protocol(
+        return Http2Protocol(
             self._max_message_bytes,
-            accept,
+            self._accept,
             self._shared_budget,
             on_open=self._opened,
             on_close=self._closed,
             is_full=self._is_full,
         )
-        return protocol
 
     def _is_full(self) -> bool:
         return self._limit is not None and len(self._admitted) >= self._limit.max_connections
@@ -140,6 +135,14 @@ class Server(Acceptor):
             if len(largest) > len(own) + 1:
                 self._reject(next(iter(largest)))
                 self._admit(protocol)
+        else:
+            protocol.connection.identify = None
+
+    def _check_next_call(self, protocol: Http2Protocol) -> None:
+        """Makes a connection forget what it knows about its caller."""
+        protocol.connection.headers.forget()
+        if self._account_of is not None:
+            protocol.connection.identify = partial(self._identify, protocol)
 
     def _assign(self, protocol: Http2Protocol, stream: Stream) -> None:
         """Moves a connection to the account that the credentials of one of its calls have now."""
@@ -176,6 +179,7 @@ class Server(Acceptor):
         limit = self._limit
         self._open.add(protocol)
         self._accounts[protocol] = UNKNOWN_CALLERS
+        self._check_next_call(protocol)
         if limit is None or not self._is_full():
             self._admit(protocol)
             return

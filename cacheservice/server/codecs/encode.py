@@ -47,7 +47,7 @@ from cacheservice.server.codecs import collections
 from cacheservice.store import Entry
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import peer_pb2
-from cacheservice.wire.flat import FlatRequest, hash_request
+from cacheservice.wire.flat import FlatRequest, hash_request, write_get_response
 from cacheservice.wire.format import tag, varint
 
 _VALUE = tag(pb.GetResponse.VALUE_FIELD_NUMBER)
@@ -69,11 +69,24 @@ def get(result: GetResult, ring_epoch: int = 0) -> pb.GetResponse:
     return response
 
 
-def get_in_parts(result: GetResult, ring_epoch: int = 0) -> pb.GetResponse | SerializedParts:
-    """Encodes a GetResponse; as serialised parts if the value is a memoryview, to avoid copying it."""
-    if isinstance(result.value, bytes):
+def get_in_parts(result: GetResult, ring_epoch: int = 0) -> pb.GetResponse | bytes | SerializedParts:
+    """Encodes a GetResponse: a usual one as bytes, and a memoryview in parts, to avoid copying it."""
+    value = result.value
+    if not isinstance(value, bytes):
+        return [_serialize_without_value(result, ring_epoch), value]
+    has_load = not (result.lease is None and result.load_failure is None and result.awaited_load is None)
+    if has_load or result.ticket or result.refresh_ms or result.from_replica or result.held_bytes:
         return get(result, ring_epoch)
-    return [_serialize_without_value(result, ring_epoch), result.value]
+    return write_get_response(
+        result.outcome,
+        value,
+        result.version,
+        result.ttl_ms,
+        result.age_ms,
+        result.served_by,
+        result.hops,
+        ring_epoch,
+    )
 
 
 def get_result_in_parts(result: GetResult) -> SerializedParts:

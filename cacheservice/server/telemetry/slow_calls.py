@@ -85,7 +85,10 @@ class SlowCalls:
             self.counts[QUEUE] += 1
             return  # Fast path for an overloaded node, where every call is slow.
         spent = waits.breakdown(queued, seconds)
-        reason = spent.index(max(spent))
+        reason = QUEUE
+        for other in range(len(spent)):
+            if spent[other] > spent[reason]:
+                reason = other
         self.counts[reason] += 1
         if _are_slower(minute[reason], seconds):
             return

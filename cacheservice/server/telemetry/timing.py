@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from functools import partial
 from random import Random
 from time import monotonic, perf_counter
 from typing import Any, Final, Protocol
 
 from cacheservice.node.shard.stats.sampler import Sampler
 from cacheservice.node.shard.stats.traffic import CALLER
-from cacheservice.rpc.server import LATE_SECONDS, MaybePending, PendingResponse, is_awaitable
+from cacheservice.rpc.server import LATE_SECONDS, CallObserver, MaybePending, PendingResponse, is_awaitable
 from cacheservice.server.telemetry.histograms import DurationHistograms
 from cacheservice.server.telemetry.outcome import UntilEnd, outcome, status_of
 from cacheservice.server.telemetry.slow_calls import CallDescription, SlowCalls, first_key
@@ -32,48 +31,53 @@ UnaryMethod = Callable[[Any, Any], Any]
 """A unary handler: (request, context) -> a response, a PendingResponse or an awaitable."""
 
 
-def until_end(build: Callable[[], Any], ended: Callable[[BaseException | None], None]) -> Any:
-    """Returns `build()`, and calls `ended` with the error, or None, once that response is complete."""
-    try:
-        response = build()
-    except Exception as error:
-        ended(error)
-        raise
-    return _after(response, ended)
-
-
-def _after(response: Any, ended: Callable[[BaseException | None], None]) -> Any:
-    """Arranges for `ended` to be called when a handler's response, which may be pending, is complete."""
+def _observed(response: Any, observer: CallObserver) -> Any:
+    """Arranges for the observer to be told when a pending or awaitable response is complete."""
     if isinstance(response, PendingResponse):
-        return PendingResponse(response.future, partial(until_end, response.build, ended))
-    if is_awaitable(response):
-        return UntilEnd(response, ended)
-    ended(None)
-    return response
+        response.observe(observer)
+        return response
+    return UntilEnd(response, observer.ended)
 
 
 def timed(durations: DurationHistograms, method: str, work: UnaryMethod) -> UnaryMethod:
     """Wraps a unary handler to record its latency in `durations`, by gRPC status."""
-    succeeded = durations.of(*outcome(method, "OK"))
+    return _Timed(durations, method, work).call
 
-    def ended(started: float, context: Any, error: BaseException | None) -> None:
-        histogram = succeeded if error is None else durations.of(*outcome(method, status_of(error, context)))
-        histogram.add(perf_counter() - started)
 
-    def measured(request: Any, context: Any) -> Any:
-        # Like `until_end`, but allocates nothing for a call that completes synchronously.
+class _Timed:
+    def __init__(self, durations: DurationHistograms, method: str, work: UnaryMethod) -> None:
+        self._durations = durations
+        self._method = method
+        self._work = work
+        self._succeeded = durations.of(*outcome(method, "OK"))
+
+    def call(self, request: Any, context: Any) -> Any:
         started = perf_counter()
         try:
-            response = work(request, context)
+            response = self._work(request, context)
         except Exception as error:
-            ended(started, context, error)
+            self.record(started, context, error)
             raise
         if isinstance(response, PendingResponse) or is_awaitable(response):
-            return _after(response, partial(ended, started, context))
-        succeeded.add(perf_counter() - started)
+            return _observed(response, _TimedCall(self, started, context))
+        self.record(started, context, None)
         return response
 
-    return measured
+    def record(self, started: float, context: Any, error: BaseException | None) -> None:
+        histogram = self._succeeded
+        if error is not None:
+            histogram = self._durations.of(*outcome(self._method, status_of(error, context)))
+        histogram.add(perf_counter() - started)
+
+
+class _TimedCall(CallObserver):
+    def __init__(self, method: _Timed, started: float, context: Any) -> None:
+        self._method = method
+        self._started = started
+        self._context = context
+
+    def ended(self, error: BaseException | None) -> None:
+        self._method.record(self._started, self._context, error)
 
 
 def with_slow_log(slow_calls: SlowCalls, method: str, work: UnaryMethod) -> UnaryMethod:
@@ -91,28 +95,43 @@ class _SlowLogged:
         self._slow_calls = slow_calls
         self._method = method
         self._work = work
+        self._may_block = method.endswith("/ListPop")  # A blocking pop is not slow.
 
     def call(self, request: Any, context: Any) -> Any:
         waits = waits_of_next_call(self._slow_calls.now)
-        queued = context.seconds_since_arrival()
+        queued: float = context.seconds_since_arrival()
         try:
             response = self._work(request, context)
         except Exception:
-            self._ended(request, context, waits, queued)
+            self.record(request, context, waits, queued)
             raise
         if isinstance(response, PendingResponse) or is_awaitable(response):
             waits.is_taken = True
-            return _after(response, partial(self._ended, request, context, waits, queued))
-        self._ended(request, context, waits, queued)
+            return _observed(response, _SlowLoggedCall(self, request, context, waits, queued))
+        self.record(request, context, waits, queued)
         return response
 
-    def _ended(self, request: Any, context: Any, waits: CallWaits, queued: float, _: object = None) -> None:
-        seconds = context.seconds_since_arrival()
-        if seconds >= LATE_SECONDS and not getattr(request, "wait_ms", 0):  # A blocking pop is not slow.
+    def record(self, request: Any, context: Any, waits: CallWaits, queued: float) -> None:
+        seconds: float = context.seconds_since_arrival()
+        if seconds >= LATE_SECONDS and not (self._may_block and request.wait_ms):
             self._slow_calls.add(self._describe, request, waits, queued, seconds)
 
     def _describe(self, request: Any) -> CallDescription:
         return self._method, first_key(request), CALLER.get()
+
+
+class _SlowLoggedCall(CallObserver):
+    def __init__(
+        self, method: _SlowLogged, request: Any, context: Any, waits: CallWaits, queued: float
+    ) -> None:
+        self._method = method
+        self._request = request
+        self._context = context
+        self._waits = waits
+        self._queued = queued
+
+    def ended(self, error: BaseException | None) -> None:  # noqa: ARG002
+        self._method.record(self._request, self._context, self._waits, self._queued)
 
 
 class BeginBatch(Protocol):

@@ -7,6 +7,7 @@ import logging
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from contextvars import Token
+from functools import partial
 from itertools import islice
 from time import monotonic
 from types import TracebackType
@@ -22,7 +23,7 @@ from opentelemetry.trace import SpanKind, StatusCode
 
 from cacheservice.limits import MAX_TRACES
 from cacheservice.rpc.server import Context, MaybePending, PendingResponse
-from cacheservice.rpc.traces import HEADER, TRACES, caller_context
+from cacheservice.rpc.traces import TRACES, call_by_trace, caller_context
 from cacheservice.server.telemetry.otlp import LAST_PUSH_SECONDS, YieldingList, in_daemon_thread
 from cacheservice.server.telemetry.outcome import outcome, status_of
 from cacheservice.telemetry.otel import SCOPE, traceparent
@@ -115,10 +116,7 @@ class Tracing:
                 spans.set_status(method, "OK")
                 return response
 
-        def traced(request: Any, context: Context) -> Any:
-            return (in_span if HEADER in context.headers else work)(request, context)
-
-        return traced
+        return partial(call_by_trace, in_span, work)
 
     def batches(self, method: str, kind: str, begin: Callable[..., MaybePending]) -> Any:
         """Wraps the batch handler `begin` in one server span per traced caller.
@@ -165,5 +163,5 @@ async def _resolve(response: Any) -> Any:
         # If the caller disconnects, the future is cancelled too. `build` raises any error.
         with suppress(Exception, asyncio.CancelledError):
             await response.future
-        return response.build()
+        return response.finish()
     return await response if hasattr(response, "__await__") else response

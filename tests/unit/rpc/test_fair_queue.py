@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Callable
 from itertools import groupby
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -13,9 +14,11 @@ from cacheservice.limits import BYTES_PER_TURN
 from cacheservice.rpc.builtin.fair_queue import (
     CALLS_PER_TURN,
     CONNECTIONS_PER_TURN,
+    LIGHT_PER_TURN,
     LONG_QUEUE,
     PAUSE_SECONDS,
     QUIET_SECONDS,
+    TURN_SECONDS,
     FairQueue,
 )
 
@@ -55,6 +58,7 @@ class Call:
         self.connection = connection
         self.deadline: float | None = deadline
         self.is_open = True
+        self.is_light = False
 
     def begin(self) -> bool:
         if self.is_open:
@@ -265,3 +269,32 @@ def test_large_replies_end_a_turn() -> None:
     for begun in (2, 4, 6):
         assert len(node.begun) == begun
         node.turn()
+
+
+@pytest.mark.parametrize(
+    ("seconds", "more"), [(0, LIGHT_PER_TURN), (TURN_SECONDS / (CALLS_PER_TURN + 2.5), 3)]
+)
+def test_light_calls_fill_the_time_of_a_turn(seconds: float, more: int) -> None:
+    node = Node()
+
+    class Light(Call):
+        def begin(self) -> bool:
+            node.now += seconds
+            return super().begin()
+
+    calls = [Light(node, str(number), 100.0) for number in range(300)]
+    for call in calls:
+        call.is_light = True
+        node.queue.add(call)
+    assert node.begun == calls[: CALLS_PER_TURN + more]
+    node.turn()
+    assert node.begun == calls[: 2 * (CALLS_PER_TURN + more)]
+
+
+def test_light_calls_are_held_too() -> None:
+    node = Node()
+    node.queue.hold()
+    call = Call(node, "a", 1.0)
+    call.is_light = True
+    node.queue.add(call)
+    assert not node.begun

@@ -7,6 +7,7 @@ import socket
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from typing import Any
+from unittest.mock import Mock
 
 import grpc
 import pytest
@@ -108,6 +109,28 @@ async def test_errors_become_statuses(channel: Any, message: bytes, error: str) 
 async def test_a_caller_is_refused_before_it_sends_a_request(channel: Any) -> None:
     call = channel.stream_stream("/t.T/Unary")(metadata=[("marked", "yes")])
     assert await call.code() == grpc.StatusCode.PERMISSION_DENIED
+
+
+@pytest.mark.parametrize("timeout", [None, 600])
+@pytest.mark.parametrize("kind", [BuiltinServer, GrpcioServer])
+async def test_a_new_verdict_applies_to_headers_that_were_accepted(
+    kind: Any, timeout: float | None, service: Service
+) -> None:
+    check = Mock(return_value=None)
+    server = kind(ServerOptions(MAX_BYTES, check=check))
+    port = server.bind("127.0.0.1", 0)
+    await server.start({"/t.T/Unary": Method(service.begin, bytes, bytes)})
+    try:
+        async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
+            call: Any = channel.unary_unary("/t.T/Unary")
+            for _ in range(4):
+                await call(b"", timeout=timeout)
+            check.side_effect = PermissionDenied("revoked")
+            server.end_calls(check)
+            for _ in range(2):
+                assert await call(b"", timeout=timeout).code() == grpc.StatusCode.PERMISSION_DENIED
+    finally:
+        await server.stop(0)
 
 
 async def test_a_pending_response_is_built_even_if_its_caller_has_gone(

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 
 from cacheservice.rpc.http2.frames import ProtocolError
 from cacheservice.rpc.http2.header_reader import HeaderReader
+from cacheservice.rpc.http2.headers import parse_timeout
 from tests.unit.rpc.http2.header_blocks import expect, read
 
 NAMES = st.sampled_from([":path", "te", "user-agent", "x-id", "grpc-timeout"])
@@ -73,8 +74,22 @@ def test_calls_without_a_table_share_all_but_their_timeouts(monkeypatch: pytest.
     found = [read(reader, block) for block in blocks]
     assert [block.timeout for block in found] == [1, 2, 3, 4]
     assert len({id(block.common) for block in found}) == 1
-    # The first block sets the size of the table; the second one is the first whose fields are kept.
-    assert [len(data) < 20 for data in decoded] == [False] + [True] * (len(REQUEST) + 3)
+    # The first block sets the size of the table; the second one is the pattern for the others.
+    assert [len(data) < 20 for data in decoded] == [False] + [True] * (len(REQUEST) + 1)
+
+
+@given(st.text("0123456789", max_size=9), st.sampled_from("HMSmunx1"), st.booleans(), st.binary(max_size=2))
+def test_any_timeout_among_known_headers(digits: str, unit: str, huffman: bool, ending: bytes) -> None:
+    encoder, reader = Encoder(), HeaderReader()
+    encoder.header_table_size = 0
+    for timeout in ("1S", "2S", digits + unit):
+        fields = [*REQUEST, ("grpc-timeout", timeout), (":method", "POST")]
+        block, decoded = encoder.encode(fields, huffman=huffman), reader.decoded
+        expect(read(reader, block), fields)
+    assert (reader.decoded == decoded) == (parse_timeout(timeout) is not None)
+    damaged = block[:-2] + ending + block[-1:]
+    if found := reader.cached(damaged):
+        expect(found, [(str(name), str(value)) for name, value in Decoder().decode(damaged)])
 
 
 def test_the_header_state_of_a_connection_is_bounded() -> None:
