@@ -166,9 +166,12 @@ class Router:
                 by_node[node_id] = [row]
         return by_node
 
-    def other_primary(self, key: str) -> str:
-        """Returns the key's primary if that is another node, which is not known to be unreachable; or ""."""
-        primary = self._ownership.holders(key).primary
+    def other_primary(self, keys: list[str]) -> str:
+        """Returns the primary of all keys if that is one other node, not known to be unreachable; or ""."""
+        primary = self._ownership.holders(keys[0]).primary if keys else ""
+        for row in range(1, len(keys)):
+            if self._ownership.holders(keys[row]).primary != primary:
+                return ""
         return "" if primary == self.node_id or primary in self._agreement.unreachable else primary
 
     def _first_reachable(self, node_ids: Sequence[str], unreachable: frozenset[str]) -> str | None:

@@ -34,37 +34,25 @@ class _FlatPeerKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_FlatPeer
     FLAT_PEER_KIND_UNSPECIFIED: _FlatPeerKind.ValueType  # 0
     """Not valid."""
     FLAT_PEER_KIND_GET: _FlatPeerKind.ValueType  # 1
-    """As `owned`, reads the value of `key` -> `outcome` is a GetOutcome, and `value`."""
-    FLAT_PEER_KIND_GET_ENTRY: _FlatPeerKind.ValueType  # 5
-    """As `forward` with one hop left, a Get of `key` whose known_version is `version` -> `outcome`, `value`, `version`,
-    the time to live in `first`, the age in `second`, and held_bytes in `third`. Any other result is a ForwardResponse.
-    """
-    FLAT_PEER_KIND_WRITE: _FlatPeerKind.ValueType  # 6
-    """As `forward` with one hop left, the first attempt of a write of `key`. `value` is a serialised ExchangeRequest with
-    only `flat`, which has the request id and the deadline -> as for that FlatKind. An error is in a ForwardResponse.
-    """
+    """As `owned`, reads the values of `key` and of the further keys in `value`."""
     FLAT_PEER_KIND_COPY: _FlatPeerKind.ValueType  # 7
-    """As `replicate`. `value` is the `block` of Copies, with one change -> `version`."""
+    """As `replicate`. `value` is the `block` of Copies."""
+    FLAT_PEER_KIND_FORWARD: _FlatPeerKind.ValueType  # 8
+    """As `forward` with one hop left. `value` has deadline_ms, and a row for each operation."""
 
 class FlatPeerKind(_FlatPeerKind, metaclass=_FlatPeerKindEnumTypeWrapper):
-    """What a FlatPeerRequest asks for. Any other outcome than the one described gets the response of `owned` or
-    `replicate`, or an `error`.
+    """What a FlatPeerRequest asks for. The `value` of its response has a row for each result, as
+    server/codecs/peer_rows.py writes them. If any result has no such row, the response is that of the other form.
     """
 
 FLAT_PEER_KIND_UNSPECIFIED: FlatPeerKind.ValueType  # 0
 """Not valid."""
 FLAT_PEER_KIND_GET: FlatPeerKind.ValueType  # 1
-"""As `owned`, reads the value of `key` -> `outcome` is a GetOutcome, and `value`."""
-FLAT_PEER_KIND_GET_ENTRY: FlatPeerKind.ValueType  # 5
-"""As `forward` with one hop left, a Get of `key` whose known_version is `version` -> `outcome`, `value`, `version`,
-the time to live in `first`, the age in `second`, and held_bytes in `third`. Any other result is a ForwardResponse.
-"""
-FLAT_PEER_KIND_WRITE: FlatPeerKind.ValueType  # 6
-"""As `forward` with one hop left, the first attempt of a write of `key`. `value` is a serialised ExchangeRequest with
-only `flat`, which has the request id and the deadline -> as for that FlatKind. An error is in a ForwardResponse.
-"""
+"""As `owned`, reads the values of `key` and of the further keys in `value`."""
 FLAT_PEER_KIND_COPY: FlatPeerKind.ValueType  # 7
-"""As `replicate`. `value` is the `block` of Copies, with one change -> `version`."""
+"""As `replicate`. `value` is the `block` of Copies."""
+FLAT_PEER_KIND_FORWARD: FlatPeerKind.ValueType  # 8
+"""As `forward` with one hop left. `value` has deadline_ms, and a row for each operation."""
 Global___FlatPeerKind: _TypeAlias = FlatPeerKind  # noqa: Y015
 
 @_typing.final
@@ -262,7 +250,7 @@ class PeerServiceExchangeRequest(_message.Message):
 
     @_builtins.property
     def flat(self) -> Global___FlatPeerRequest:
-        """Takes the place of `replicate` or `owned`, and of all other fields but `header`, for one small entry."""
+        """Takes the place of `forward`, `replicate` or `owned`, and of all other fields but `header`, for small entries."""
 
     def __init__(
         self,
@@ -520,7 +508,7 @@ Global___WaitersResponse: _TypeAlias = WaitersResponse  # noqa: Y015
 
 @_typing.final
 class FlatPeerRequest(_message.Message):
-    """A request for one key. As in FlatRequest, every field is set, even to 0, so that the numbers have fixed positions.
+    """A request below 2 MiB. As in FlatRequest, every field is set, even to 0, so that the numbers have fixed positions.
     The receiver reads it without a protobuf parser, and refuses any encoding but the shortest, in field order.
     """
 
@@ -530,7 +518,6 @@ class FlatPeerRequest(_message.Message):
     TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     TERM_FIELD_NUMBER: _builtins.int
     KIND_FIELD_NUMBER: _builtins.int
-    VERSION_FIELD_NUMBER: _builtins.int
     KEY_FIELD_NUMBER: _builtins.int
     VALUE_FIELD_NUMBER: _builtins.int
     request_id: _builtins.int
@@ -541,10 +528,8 @@ class FlatPeerRequest(_message.Message):
     """As in PeerServiceExchangeRequest."""
     kind: Global___FlatPeerKind.ValueType
     """The request."""
-    version: _builtins.int
-    """As known_version of GetRequest."""
     key: _builtins.str
-    """The key."""
+    """The first key; empty for copies."""
     value: _builtins.bytes
     """See FlatPeerKind."""
     def __init__(
@@ -554,13 +539,12 @@ class FlatPeerRequest(_message.Message):
         timeout_ms: _builtins.int | None = ...,
         term: _builtins.int | None = ...,
         kind: Global___FlatPeerKind.ValueType | None = ...,
-        version: _builtins.int | None = ...,
         key: _builtins.str | None = ...,
         value: _builtins.bytes | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "_kind", b"_kind", "_request_id", b"_request_id", "_term", b"_term", "_timeout_ms", b"_timeout_ms", "_value", b"_value", "_version", b"_version", "key", b"key", "kind", b"kind", "request_id", b"request_id", "term", b"term", "timeout_ms", b"timeout_ms", "value", b"value", "version", b"version"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "_kind", b"_kind", "_request_id", b"_request_id", "_term", b"_term", "_timeout_ms", b"_timeout_ms", "_value", b"_value", "key", b"key", "kind", b"kind", "request_id", b"request_id", "term", b"term", "timeout_ms", b"timeout_ms", "value", b"value"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "_kind", b"_kind", "_request_id", b"_request_id", "_term", b"_term", "_timeout_ms", b"_timeout_ms", "_value", b"_value", "_version", b"_version", "key", b"key", "kind", b"kind", "request_id", b"request_id", "term", b"term", "timeout_ms", b"timeout_ms", "value", b"value", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "_kind", b"_kind", "_request_id", b"_request_id", "_term", b"_term", "_timeout_ms", b"_timeout_ms", "_value", b"_value", "key", b"key", "kind", b"kind", "request_id", b"request_id", "term", b"term", "timeout_ms", b"timeout_ms", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__key: _TypeAlias = _typing.Literal["key"]  # noqa: Y015
     _WhichOneofArgType__key: _TypeAlias = _typing.Literal["_key", b"_key"]  # noqa: Y015
@@ -574,8 +558,6 @@ class FlatPeerRequest(_message.Message):
     _WhichOneofArgType__timeout_ms: _TypeAlias = _typing.Literal["_timeout_ms", b"_timeout_ms"]  # noqa: Y015
     _WhichOneofReturnType__value: _TypeAlias = _typing.Literal["value"]  # noqa: Y015
     _WhichOneofArgType__value: _TypeAlias = _typing.Literal["_value", b"_value"]  # noqa: Y015
-    _WhichOneofReturnType__version: _TypeAlias = _typing.Literal["version"]  # noqa: Y015
-    _WhichOneofArgType__version: _TypeAlias = _typing.Literal["_version", b"_version"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__key) -> _WhichOneofReturnType__key | None: ...
     @_typing.overload
@@ -588,8 +570,6 @@ class FlatPeerRequest(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__timeout_ms) -> _WhichOneofReturnType__timeout_ms | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__value) -> _WhichOneofReturnType__value | None: ...
-    @_typing.overload
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__version) -> _WhichOneofReturnType__version | None: ...
 
 Global___FlatPeerRequest: _TypeAlias = FlatPeerRequest  # noqa: Y015
 
@@ -1079,7 +1059,6 @@ class ForwardRequest(_message.Message):
     OPERATIONS_FIELD_NUMBER: _builtins.int
     REQUEST_IDS_FIELD_NUMBER: _builtins.int
     RETRY_WINDOWS_MS_FIELD_NUMBER: _builtins.int
-    SETS_FIELD_NUMBER: _builtins.int
     hops_left: _builtins.int
     """How many more times the operations may be passed on."""
     @_builtins.property
@@ -1094,10 +1073,6 @@ class ForwardRequest(_message.Message):
     def retry_windows_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Their retry_window_ms, up to the deadline of this request. Empty if none is a retry."""
 
-    @_builtins.property
-    def sets(self) -> _cache_pb2.SetColumns:
-        """Takes the place of `operations` if all are writes without other options than these."""
-
     def __init__(
         self,
         *,
@@ -1105,11 +1080,10 @@ class ForwardRequest(_message.Message):
         operations: _abc.Iterable[Global___Operation] | None = ...,
         request_ids: _abc.Iterable[_builtins.int] | None = ...,
         retry_windows_ms: _abc.Iterable[_builtins.int] | None = ...,
-        sets: _cache_pb2.SetColumns | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["sets", b"sets"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["hops_left", b"hops_left", "operations", b"operations", "request_ids", b"request_ids", "retry_windows_ms", b"retry_windows_ms", "sets", b"sets"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hops_left", b"hops_left", "operations", b"operations", "request_ids", b"request_ids", "retry_windows_ms", b"retry_windows_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1122,24 +1096,18 @@ class ForwardResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     RESULTS_FIELD_NUMBER: _builtins.int
-    STORED_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___OperationResult]:
         """In the order of the operations."""
-
-    @_builtins.property
-    def stored(self) -> _cache_pb2.SetResultColumns:
-        """Takes the place of `results` if all are writes that were stored."""
 
     def __init__(
         self,
         *,
         results: _abc.Iterable[Global___OperationResult] | None = ...,
-        stored: _cache_pb2.SetResultColumns | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["stored", b"stored"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["results", b"results", "stored", b"stored"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["results", b"results"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -18,6 +18,8 @@ from cacheservice.v1 import collections_pb2
 
 MAX_FLAT_BYTES: Final = 32 * 1024
 """Size of a value or result from which it travels as a batch, with the memory accounting of one."""
+MAX_ROWS_BYTES: Final = 1280 * 1024
+"""Limit of the values in a flat message between nodes. With all else, it stays below the reader's 2 MiB."""
 
 # The values of FlatKind, which the compiler can only fold as literals.
 GET: Final = 1
@@ -36,20 +38,21 @@ HASH_SET: Final = 13
 
 # The values of FlatPeerKind.
 PEER_GET: Final = 1
-PEER_GET_ENTRY: Final = 5
-PEER_WRITE: Final = 6
 PEER_COPY: Final = 7
+PEER_FORWARD: Final = 8
 
 _FLAT_TAG: Final = 0x7A
 """The tag of `flat` in ExchangeRequest and in ExchangeResponse. Other tags are literals below."""
 PEER_RESPONSE_TAG: Final = 0x72
 """The tag of `flat` in PeerServiceExchangeResponse."""
 _REQUEST_BYTES: Final = 71
-_PEER_REQUEST_BYTES: Final = 35
+_PEER_REQUEST_BYTES: Final = 26
 _RESPONSE_BYTES: Final = 69
 """The size of the numbers, with the tag that follows them."""
 _TWO_TO_THE_64: Final = 1 << 64
 _MAX_I64: Final = (1 << 63) - 1
+_SMALL: Final = 1 << 61
+"""Compiled code compares with this in a register, but with a larger number through objects."""
 
 Numbers: TypeAlias = tuple[int, int, int]
 """An operation's arguments or results, in the order that its FlatKind gives. Unpack them into their names."""
@@ -133,6 +136,11 @@ def request_from_proto(sent: pb.FlatRequest) -> FlatRequest:
     return request
 
 
+def fits_flat(rows: int, size: int) -> bool:
+    """Whether rows with `size` bytes of values may be one flat message between nodes, which copies them."""
+    return size < MAX_ROWS_BYTES and size < rows * MAX_FLAT_BYTES
+
+
 class FlatPeerRequest:
     """The fields of a FlatPeerRequest in peer.proto. Its reader checks only their encoding."""
 
@@ -145,7 +153,6 @@ class FlatPeerRequest:
         self.request_id = 0
         self.timeout_ms = 0
         self.term = 0
-        self.version = 0
 
     @property
     def is_copy(self) -> bool:
@@ -164,10 +171,8 @@ class FlatPeerRequest:
         _write_unsigned(out, 0x21, self.term)
         out.append(0x28)
         out.append(self.kind)
-        _write_unsigned(out, 0x31, self.version)
         _write_delimited(out, 0x52, key)
-        _write_delimited(out, 0x5A, self.value)
-        return out.getvalue()
+        return _end(out, 0x5A, self.value)
 
 
 def read_peer_request(message: bytes) -> FlatPeerRequest | None:
@@ -194,16 +199,13 @@ def read_peer_request(message: bytes) -> FlatPeerRequest | None:
     request.request_id = _unsigned_at(message, at + 1)
     request.timeout_ms = int(read_i32_le(message, at + 10)) & 0xFFFF_FFFF
     request.term = _unsigned_at(message, at + 15)
-    request.version = _unsigned_at(message, at + 26)
     return request
 
 
 def _has_peer_tags(message: bytes, at: int) -> bool:
     """Whether the numbers of a FlatPeerRequest begin at `at`."""
-    return (
-        (message[at] == 0x09 and message[at + 9] == 0x15 and message[at + 14] == 0x21)
-        and (message[at + 23] == 0x28 and message[at + 24] < 0x80 and message[at + 25] == 0x31)
-        and message[at + 34] == 0x52
+    return (message[at] == 0x09 and message[at + 9] == 0x15 and message[at + 14] == 0x21) and (
+        message[at + 23] == 0x28 and message[at + 24] < 0x80 and message[at + 25] == 0x52
     )
 
 
@@ -247,8 +249,7 @@ class FlatResponse:
         _write_signed(out, 0x31, self.numbers[0])
         _write_signed(out, 0x39, self.numbers[1])
         _write_signed(out, 0x41, self.numbers[2])
-        _write_delimited(out, 0x4A, self.value)
-        return out.getvalue()
+        return _end(out, 0x4A, self.value)
 
 
 def read_response(message: bytes, tag: int = _FLAT_TAG) -> FlatResponse | None:
@@ -399,9 +400,16 @@ def _write_seconds(out: BytesWriter, tag: int, milliseconds: int) -> None:
         write_f64_le(out, float(milliseconds) / 1_000)
 
 
+def _end(out: BytesWriter, tag: int, value: bytes) -> bytes:
+    """Returns the message with its last field, which is copied only once."""
+    out.append(tag)
+    _write_length(out, len(value))
+    return out.getvalue() + value
+
+
 def _write_unsigned(out: BytesWriter, tag: int, number: int) -> None:
     out.append(tag)
-    write_i64_le(out, number if number <= _MAX_I64 else number - _TWO_TO_THE_64)
+    write_i64_le(out, number if number < _SMALL or number <= _MAX_I64 else number - _TWO_TO_THE_64)
 
 
 def _write_unsigned32(out: BytesWriter, tag: int, number: int) -> None:

@@ -441,6 +441,9 @@ def _result(
 ) -> GetResult:
     if packed is None:
         return GetResult(outcome, served_by=shard.node_id)
+    if not known_version and len(packed) < VIEWED_BYTES and is_plain(packed):
+        ttl_ms, age_ms = ttl_of(packed, now), now - created_at(packed)
+        return GetResult(outcome, value_of(packed), version_of(packed), ttl_ms, age_ms, shard.node_id)
     value: Value = b""
     if len(packed) >= VIEWED_BYTES:
         packed, value = split_value(packed)

@@ -10,12 +10,8 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 from cacheservice.errors import CacheServiceError, InvalidArgument
 from cacheservice.keys import DATABASE_0_TAG
 from cacheservice.node.operations import (
-    Get,
-    GetResult,
     Operation,
     Result,
-    Set,
-    SetResult,
     Transaction,
     TransactionResult,
     Write,
@@ -28,12 +24,6 @@ from cacheservice.resp.transaction import build
 from cacheservice.server.codecs import collections, columns, decode, encode
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.v1 import cache_pb2, peer_pb2
-from cacheservice.wire.flat import (
-    MAX_FLAT_BYTES,
-    PEER_GET_ENTRY,
-    FlatPeerRequest,
-    FlatResponse,
-)
 from cacheservice.wire.status import from_status, to_status
 
 _MAX_UINT32: Final = 2**32 - 1
@@ -57,14 +47,10 @@ _RANGE_KINDS: Final = {(fields, kind in DATABASE_0_KINDS): kind for kind, fields
 
 
 def fill_forward(forward: peer_pb2.ForwardRequest, operations: list[Operation]) -> None:
-    """Encodes operations with their request ids. Several plain writes take columns, which cost less."""
-    sets = [each for each in operations if isinstance(each, Set) and each.is_plain()]
-    if 1 < len(sets) == len(operations):
-        _fill_set_columns(forward.sets, sets)
-    else:
-        add = forward.operations.add
-        for operation in operations:
-            encode.fill_operation(add(), operation)
+    """Encodes operations with their request ids."""
+    add = forward.operations.add
+    for operation in operations:
+        encode.fill_operation(add(), operation)
     ids = [each.request_id if isinstance(each, Write) else 0 for each in operations]
     if any(ids):
         forward.request_ids.extend(ids)
@@ -73,25 +59,11 @@ def fill_forward(forward: peer_pb2.ForwardRequest, operations: list[Operation]) 
         forward.retry_windows_ms.extend([min(window, _MAX_UINT32) for window in windows])
 
 
-def _fill_set_columns(message: cache_pb2.SetColumns, sets: list[Set]) -> None:
-    message.keys.extend([each.key for each in sets])
-    message.values.extend([encode.as_bytes(each.value) for each in sets])
-    ttl_ms, stale_ms = [each.ttl_ms for each in sets], [each.stale_ms for each in sets]
-    if any(ttl_ms):
-        message.ttl_ms.extend(ttl_ms)
-    if any(stale_ms):
-        message.stale_ms.extend(stale_ms)
-
-
 def forwarded_batch(forward: peer_pb2.ForwardRequest, bounds: Bounds) -> decode.Decoded:
     """Decodes forwarded operations with their request ids. Raises InvalidArgument if the batch is invalid."""
     items = columns.listed(forward.operations)
-    if items:
-        decode.batch_size("operations", items)
+    decode.batch_size("operations", items)
     batch = decode.Decoded(items, lambda item: operation_from_proto(item, bounds))
-    if not items:
-        sets, batch.refused = columns.sets(forward.sets)
-        batch.operations.extend(sets)
     ids: list[int] = columns.listed(forward.request_ids)
     if ids:
         windows: list[int] = columns.listed(forward.retry_windows_ms) or [0] * len(ids)
@@ -105,12 +77,7 @@ def forwarded_batch(forward: peer_pb2.ForwardRequest, bounds: Bounds) -> decode.
 
 
 def fill_results(response: peer_pb2.ForwardResponse, results: Sequence[Result]) -> None:
-    """Encodes the results of forwarded operations; as columns if several writes have all been stored."""
-    stored = [each for each in results if isinstance(each, SetResult) and each.stored and each.reason is None]
-    if 1 < len(stored) == len(results):
-        response.stored.versions.extend([each.version for each in stored])
-        response.stored.replicas.extend([each.replicas for each in stored])
-        return
+    """Encodes the results of forwarded operations."""
     add = response.results.add
     for result in results:
         if isinstance(result, CacheServiceError):
@@ -121,42 +88,7 @@ def fill_results(response: peer_pb2.ForwardResponse, results: Sequence[Result]) 
 
 def results_from_proto(response: peer_pb2.ForwardResponse) -> list[Result]:
     """The reverse of `fill_results`."""
-    results = columns.listed(response.results)
-    if results:
-        return [result_from_proto(result) for result in results]
-    versions: list[int] = columns.listed(response.stored.versions)
-    replicas: list[int] = columns.listed(response.stored.replicas)
-    return [SetResult(True, version, replicas[row]) for row, version in enumerate(versions)]
-
-
-def flat_get(operation: Operation) -> FlatPeerRequest | None:
-    """Returns a forwarded operation as a flat message; None unless it is a plain read of the primary."""
-    if not isinstance(operation, Get) or operation.nearest or not operation.is_plain():
-        return None
-    request = FlatPeerRequest(PEER_GET_ENTRY, operation.key)
-    request.version = operation.known_version
-    return request
-
-
-def flat_get_result(result: Result) -> FlatResponse | None:
-    """Returns the result of a `flat_get` as a flat message; None unless it is small, and this node's own."""
-    if not isinstance(result, GetResult) or not result.is_plain():
-        return None
-    value = result.value
-    if not isinstance(value, bytes) or len(value) >= MAX_FLAT_BYTES:
-        return None
-    return FlatResponse(
-        int(result.outcome), value, result.version, (result.ttl_ms, result.age_ms, result.held_bytes)
-    )
-
-
-def get_result_from_flat(response: FlatResponse, served_by: str) -> GetResult:
-    """The reverse of `flat_get_result`."""
-    result = GetResult(
-        decode.GET_OUTCOMES[response.outcome], response.value, response.version, served_by=served_by
-    )
-    result.ttl_ms, result.age_ms, result.held_bytes = response.numbers
-    return result
+    return [result_from_proto(result) for result in columns.listed(response.results)]
 
 
 def result_from_proto(result: peer_pb2.OperationResult) -> Result:

@@ -30,6 +30,7 @@ from cacheservice.node.outbox_records import REMOVAL
 from cacheservice.node.shard.rows import read_head, size_at, write_head
 from cacheservice.server.codecs import decode, outbox_records
 from cacheservice.server.codecs.columns import dictionaries_in, listed
+from cacheservice.server.codecs.peer_rows import write_sized
 from cacheservice.store import (
     CompressedEntry,
     Dictionary,
@@ -65,6 +66,11 @@ _REPLACES: Final = 32
 _ALL_FLAGS: Final = 63
 
 _NOTES_START: Final = 13
+_LONE_HEAD: Final = Struct("<BqqIII")
+"""What precedes the key in a block of one entry without a note."""
+_LONE_KEY_START: Final = 29
+_ONE_ROW: Final = 1 << 32
+"""No bytes of notes and one row, as one number."""
 _KIND_AND_VERSION: Final = Struct("<BQ")
 _PATCH: Final = Struct("<QI")
 """The base version, and the number of spans. Each has its start, its end, and its insert after its size."""
@@ -124,11 +130,28 @@ def block_of(batch: peer_pb2.Copies, request: Any) -> tuple[bytes, int]:
     return batch.block, 0
 
 
-def to_flat(change: Change, now: int) -> FlatPeerRequest | None:
-    """Encodes a change that travels alone. Returns None if it needs more than a block."""
-    if change.outbox_record is not None or change.compressed is not None:
+def to_flat(changes: list[Change], now: int) -> FlatPeerRequest | None:
+    """Encodes changes without protobuf. Returns None if any needs more than a block."""
+    for change in changes:
+        if change.outbox_record is not None or change.compressed is not None:
+            return None
+    block = _lone_block(changes[0], now) if len(changes) == 1 else None
+    return FlatPeerRequest(PEER_COPY, "", block or b"".join(_block(changes, now)))
+
+
+def _lone_block(change: Change, now: int) -> bytes | None:
+    """Returns what `_block` would for one change, without its lists; None if the change needs a note."""
+    packed = change.packed
+    if packed is None or change.group is not None or _flags(change):
         return None
-    return FlatPeerRequest(PEER_COPY, "", b"".join(_block([change], now)))
+    key = change.key.encode()
+    return _LONE_HEAD.pack(LAYOUT, now, _ONE_ROW, len(key), len(change.key), len(packed)) + key + packed
+
+
+def _flags(change: Change) -> int:
+    """Returns the flags of a change's note, except for those of its entry and its group."""
+    flags = (_HAS_COMPLETIONS if change.completions else 0) | (_REPLACES if change.replaces else 0)
+    return flags if change.patch is None else flags | _HAS_PATCH
 
 
 def _block(changes: Sequence[Change], now: int) -> list[bytes]:
@@ -139,8 +162,7 @@ def _block(changes: Sequence[Change], now: int) -> list[bytes]:
     group: GroupMark | None = None
     for change in changes:
         packed = change.packed
-        flags = (_NO_ENTRY if packed is None else 0) | (_HAS_COMPLETIONS if change.completions else 0)
-        flags |= (0 if change.patch is None else _HAS_PATCH) | (_REPLACES if change.replaces else 0)
+        flags = _flags(change) | (_NO_ENTRY if packed is None else 0)
         if change.group is not None:
             flags |= _CONTINUES_GROUP if change.group is group else _BEGINS_GROUP
         group = change.group
@@ -150,7 +172,7 @@ def _block(changes: Sequence[Change], now: int) -> list[bytes]:
         entries.append(b"" if packed is None else packed)
     head.append(LAYOUT)
     write_i64_le(head, now)
-    _write_sized(head, notes.getvalue())
+    write_sized(head, notes.getvalue())
     write_head(head, keys, entries)
     entries.insert(0, head.getvalue())
     return entries
@@ -162,20 +184,15 @@ def _write_note(out: BytesWriter, position: int, flags: int, change: Change) -> 
     if flags & _NO_ENTRY:
         out.write(_KIND_AND_VERSION.pack(change.kind, change.version))
     if flags & _HAS_COMPLETIONS:
-        _write_sized(out, change.completions)
+        write_sized(out, change.completions)
     if (patch := change.patch) is not None:
         out.write(_PATCH.pack(patch.base, len(patch.spans)))
         for index, (start, end) in enumerate(patch.spans):
             write_i32_le(out, start)
             write_i32_le(out, end)
-            _write_sized(out, patch.inserts[index])
+            write_sized(out, patch.inserts[index])
     if (group := change.group) is not None and flags & _BEGINS_GROUP:
         out.write(_GROUP.pack(group.version, group.confirmed_below))
-
-
-def _write_sized(out: BytesWriter, data: bytes) -> None:
-    write_i32_le(out, len(data))
-    out.write(data)
 
 
 def from_proto(
@@ -247,6 +264,12 @@ def _without_entries(block: bytes, start: int) -> tuple[list[Change], list[int]]
     try:
         if block[start] != LAYOUT:
             raise ValueError(f"layout {block[start]}")
+        if not start and len(block) > _LONE_KEY_START and read_i64_le(block, _NOTES_START - 4) == _ONE_ROW:
+            _, _, _, key_bytes, characters, size = _LONE_HEAD.unpack_from(block)
+            at: int = _LONE_KEY_START + key_bytes
+            key = block[_LONE_KEY_START:at].decode()
+            if len(key) == characters and FLAGS < size == len(block) - at:
+                return [Change(key, version_at(block, at), None)], [at, len(block)]
         notes_start = start + _NOTES_START
         rows_start = notes_start + size_at(block, notes_start - 4)
         if size_at(block, rows_start) > MAX_BATCH:

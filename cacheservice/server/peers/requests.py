@@ -32,10 +32,10 @@ from cacheservice.rpc.traces import TRACES
 from cacheservice.server.codecs.replication import ReplicaCompressor
 from cacheservice.v1 import cache_pb2, peer_pb2
 from cacheservice.wire.flat import (
-    MAX_FLAT_BYTES,
+    MAX_ROWS_BYTES,
     PEER_RESPONSE_TAG,
     FlatPeerRequest,
-    FlatResponse,
+    fits_flat,
     read_response,
 )
 from cacheservice.wire.status import from_status
@@ -85,6 +85,12 @@ class PeerRequest(PendingReply[Any]):
         """When the request times out, in seconds of the event loop's clock."""
         self.positions: list[int] | None = None
         """Where its rows are in the message, if any reads of that message share a row."""
+        self.is_prompt = False
+        """Whether the peer can usually respond at once, while others of its kind wait for replicas."""
+
+    def keys(self) -> list[str]:
+        """Returns the keys on which it must keep its order with others of its kind, if any `is_prompt`."""
+        return []
 
     def read_ids(self, _rows: list[Any], /) -> list[Any] | None:
         """Returns for each row of a message what equal plain reads have in common, or None for other rows.
@@ -121,11 +127,12 @@ class PeerRequest(PendingReply[Any]):
         """Returns the result, given the responses to this request's rows."""
         return rows
 
-    def to_flat(self, _peer_clock: ServerClock, /) -> FlatPeerRequest | None:
-        """Returns a request of one row as a flat message (wire/flat.py); None if it cannot be one."""
+    def to_flat(self, _rows: list[Any], _deadline_ms: int, /) -> FlatPeerRequest | None:
+        """Like `to_request`, but creates a flat message (wire/flat.py); None if the rows cannot be one."""
         return None
 
-    def flat_result_of(self, response: FlatResponse) -> Any:
+    def flat_rows_of(self, _response: bytes, /) -> list[Any]:
+        """Like `rows_of`, for the value of a flat response."""
         raise NotImplementedError
 
     def failed(self, error: Exception) -> None:
@@ -339,15 +346,22 @@ class RequestBatcher:
         if call is None:
             return
         while self._pending and not call.stream.is_blocked and (requests := self._take()):
-            if not self._send_message(requests, call, self._loop.time(), False):
-                break
+            parts = _prompt_apart(requests)
+            while parts:
+                if not self._send_message(parts.pop(0), call, self._loop.time(), False):
+                    self._fail_unsent(parts)
+                    return
+
+    def _fail_unsent(self, parts: list[list[PeerRequest]]) -> None:
+        for part in parts:
+            for request in part:
+                request.fail(StreamEnded("the stream was cancelled", was_sent=False))
 
     def _send_message(self, requests: list[PeerRequest], call: OpenCall, now: float, is_alone: bool) -> bool:
         """Sends the requests in one message. Returns False if the call has ended instead."""
         try:
             self._start(requests, now)
-            message = self._flat(requests[0], call) if len(requests) == 1 else None
-            message = message or self._serialize(requests, call)
+            message = self._serialize(requests, call)
             trailer = requests[0].take_trailer()
             if trailer is None:
                 call.stream.send(message, is_alone)
@@ -372,28 +386,25 @@ class RequestBatcher:
             self._silent_since = now
             self._expire_by(now + SILENT_SECONDS)
 
-    def _flat(self, request: PeerRequest, call: OpenCall) -> bytes | None:
-        """Returns the flat message of a request that travels alone, or None if it needs the other form."""
-        is_small = len(request.rows) == 1 and request.size < MAX_FLAT_BYTES
-        flat = request.to_flat(call.clock) if is_small and not request.traces else None
-        if flat is None:
-            return None
-        request.was_sent = True
-        flat.request_id, flat.timeout_ms = self._last_id, request.timeout_ms
-        return flat.serialize()
-
     def _serialize(self, requests: list[PeerRequest], call: OpenCall) -> bytes:
-        first = requests[0]
-        message = self._message(first, _message_rows(requests, self.on_shared))
-        timeout_ms, deadline = 0, inf
+        first, rows = requests[0], _message_rows(requests, self.on_shared)
+        timeout_ms, deadline, size = 0, first.deadline, 0
+        traces: list[str] = []
         for each in requests:
             each.was_sent = True
             timeout_ms, deadline = max(timeout_ms, each.timeout_ms), min(deadline, each.deadline)
-            if each.traces and len(message.traceparents) < MAX_TRACES:
-                message.traceparents.extend(each.traces)
-        message.request_id, message.timeout_ms = self._last_id, timeout_ms
-        if not first.has_changes:
-            message.deadline_ms = call.clock.deadline_ms(deadline)
+            size += each.size
+            if each.traces and len(traces) < MAX_TRACES:
+                traces.extend(each.traces)
+        deadline_ms = 0 if first.has_changes else call.clock.deadline_ms(deadline)
+        flat = first.to_flat(rows, deadline_ms) if fits_flat(len(rows), size) and not traces else None
+        if flat is not None and len(flat.value) < MAX_ROWS_BYTES:
+            flat.request_id, flat.timeout_ms = self._last_id, timeout_ms
+            return flat.serialize()
+        message = self._message(first, rows)
+        message.request_id, message.timeout_ms, message.deadline_ms = self._last_id, timeout_ms, deadline_ms
+        if traces:
+            message.traceparents.extend(traces)
         return message.SerializeToString()
 
     def _message(self, first: PeerRequest, rows: list[Any]) -> peer_pb2.PeerServiceExchangeRequest:
@@ -440,9 +451,10 @@ class RequestBatcher:
     def receive(self, message: bytes) -> None:
         flat = read_response(message, PEER_RESPONSE_TAG)
         if flat is not None:
-            for request in self._end(flat.batch_id, flat.clock_ms):
-                if not request.done():
-                    request.deliver(request.flat_result_of(flat))
+            # If the rows are malformed, the requests stay in flight, and fail with the stream.
+            sent = self._in_flight.get(flat.batch_id)
+            found = sent[0].flat_rows_of(flat.value) if sent else []
+            self._deliver(self._end(flat.batch_id, flat.clock_ms), found, len(message))
             return
         response = peer_pb2.PeerServiceExchangeResponse.FromString(message)
         requests = self._end(response.request_id, response.clock_ms)
@@ -457,21 +469,27 @@ class RequestBatcher:
             self._compressor = None
         elif self._compressor is None and response.takes_compressed:
             self._compressor = ReplicaCompressor()
-        if len(message) > MAX_COMBINED_BYTES // 2:
+        if error is None:
+            self._deliver(requests, rows, len(message))
+        else:
+            for request in requests:
+                request.fail(error)
+
+    def _deliver(self, requests: list[PeerRequest], rows: list[Any], size: int) -> None:
+        """Splits the rows of a response of `size` bytes among its requests."""
+        if size > MAX_COMBINED_BYTES // 2:
             self._large_response_at = self._loop.time()
-        if len(message) > TARGET_RESPONSE_BYTES // 2 and requests and requests[0].kind:
+        if size > TARGET_RESPONSE_BYTES // 2 and requests and requests[0].kind:
             count = sum([len(request.rows) for request in requests])
-            self._max_rows = min(self._max_rows, 1 + count * TARGET_RESPONSE_BYTES // len(message))
+            self._max_rows = min(self._max_rows, 1 + count * TARGET_RESPONSE_BYTES // size)
         if rows and requests[0].positions is not None:
             self._fan_out(requests, rows)
             return
         start = 0
         for request in requests:
             end = start + len(request.rows) if request.kind else len(rows)
-            if error is not None:
-                request.fail(error)
-            elif not request.done():
-                request.future.set_result(request.result_of(rows[start:end]))
+            if not request.done():
+                request.deliver(request.result_of(rows[start:end]))
             start = end
 
     def _fan_out(self, requests: list[PeerRequest], rows: list[Any]) -> None:
@@ -488,7 +506,7 @@ class RequestBatcher:
                 own = [request.own_copy(rows[position]) for position in request.positions]
                 for row in own:
                     size += request.value_bytes(row)
-                request.future.set_result(request.result_of(own))
+                request.deliver(request.result_of(own))
 
     def _end(self, request_id: int, clock_ms: int) -> list[PeerRequest]:
         """Records the response to a message, and returns its requests."""
@@ -534,9 +552,30 @@ class RequestBatcher:
             )
 
 
+def _prompt_apart(requests: list[PeerRequest]) -> list[list[PeerRequest]]:
+    """Divides requests into messages, so that reads do not wait for writes. Each key keeps its order."""
+    first = requests[0].is_prompt
+    if all(each.is_prompt == first for each in requests):
+        return [requests]
+    parts: list[list[PeerRequest]] = []  # The two sorts take turns.
+    latest: dict[str, int] = {}
+    for request in requests:
+        keys, index = request.keys(), 0
+        for key in keys:
+            index = max(index, latest.get(key, 0))
+        if (index % 2 == 0) != (request.is_prompt == first):
+            index += 1
+        if index == len(parts):
+            parts.append([])
+        parts[index].append(request)
+        for key in keys:
+            latest[key] = index
+    return parts
+
+
 def _message_rows(requests: list[PeerRequest], on_shared: Callable[[str, int], None] | None) -> list[Any]:
     """Returns the rows of the requests' message, in which equal reads are one row, and sets `positions`."""
-    rows = [row for request in requests for row in request.rows]
+    rows = requests[0].rows if len(requests) == 1 else [row for request in requests for row in request.rows]
     ids = requests[0].read_ids(rows) if len(rows) > 1 else None
     if ids is None:
         return rows

@@ -191,7 +191,7 @@ def describe_peer_request(request: peer_pb2.PeerServiceExchangeRequest | FlatPee
     if kind == "owned":
         key = describe_batch("", request.owned.batch)[1]
     elif kind == "forward":
-        key = _key_of(request.forward.operations) or first_key(request.forward.sets)
+        key = _key_of(request.forward.operations)
     return f"{PEER_EXCHANGE[1:]} {kind}", key, request.header.caller
 
 

@@ -85,6 +85,6 @@ def test_a_damaged_request_is_refused_or_read_as_protobuf_reads_it() -> None:
 
 
 def test_the_kinds_are_those_of_the_contract() -> None:
-    kinds = [flat.PEER_GET, flat.PEER_GET_ENTRY, flat.PEER_WRITE, flat.PEER_COPY]
-    names = ["GET", "GET_ENTRY", "WRITE", "COPY"]
+    kinds = [flat.PEER_GET, flat.PEER_FORWARD, flat.PEER_COPY]
+    names = ["GET", "FORWARD", "COPY"]
     assert kinds == [peer_pb2.FlatPeerKind.Value(f"FLAT_PEER_KIND_{name}") for name in names]

@@ -10,6 +10,7 @@ import pytest
 
 from cacheservice.errors import AnswerTooLarge, EntryTooLarge, InvalidArgument, NotReady, Overloaded
 from cacheservice.limits import MAX_BATCH
+from cacheservice.node.deferred import Deferred
 from cacheservice.rpc.builtin.pipelines import MAX_IN_FLIGHT
 from cacheservice.rpc.http2.memory_budget import MemoryBudget
 from cacheservice.rpc.timing import QueueDelayEstimator
@@ -192,7 +193,7 @@ async def test_a_node_that_has_not_joined_or_is_full_refuses_the_batch() -> None
         await call.write(reads(1, "a"))
         assert isinstance(from_status((await call.read()).refused), NotReady)
         admission.is_open = True
-        admission.hold_until(asyncio.Future())
+        admission.hold_until(Deferred(asyncio.Future()))
         await call.write(reads(2, "a"))
         assert isinstance(from_status((await call.read()).refused), Overloaded)
         await call.done_writing()

@@ -80,9 +80,9 @@ def between_nodes(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, int]]:
         def open_watched(receive: Callable[[bytes], None], wake: Callable[[], None]) -> Any:
             def note(message: bytes) -> None:
                 response = PeerServiceExchangeResponse.FromString(message)
-                forwarded = response.forward.results or response.forward.stored.versions
-                rows = {"forward": forwarded, "replicate": response.replicate.versions}
-                seen.extend((kind, len(some)) for kind, some in rows.items() if some)
+                if response.HasField("flat"):
+                    first = stream.requests.outstanding[0]
+                    seen.append((first.kind.split()[0], len(first.flat_rows_of(response.flat.value))))
                 receive(message)
 
             return open_stream(note, wake)

@@ -37,10 +37,10 @@ from cacheservice.server.codecs import (
     configuration,
     decode,
     encode,
-    flat,
     gossip,
     outbox_records,
     peer,
+    peer_rows,
     regions,
     replication,
     topics,
@@ -190,7 +190,7 @@ def test_the_client_sends_each_option_of_a_write_also_alone() -> None:
 
 def test_a_change_keeps_its_fields_in_a_batch_and_alone() -> None:
     def alone(change: ops.Change) -> ops.Change | None:
-        request = replication.to_flat(change, NOW)
+        request = replication.to_flat([change], NOW)
         return None if request is None else replication.from_block(request.value, NOW, BOUNDS)[0]
 
     deletion, write = partial(ops.Change, "k", 9, None), partial(ops.Change.of, "k", ENTRY())
@@ -250,10 +250,8 @@ def returned(copies: int, result: Any) -> Any:
 @each_operation
 def test_a_forwarded_operation_keeps_its_fields(operation: Make, result: Make) -> None:
     def as_flat(sent: Any) -> Any:
-        if (read := peer.flat_get(sent)) is not None:
-            return ops.Get(read.key, read.version)
-        request = flat.write_request(sent)
-        return None if request is None else flat.operation(request, BOUNDS)
+        rows = peer_rows.write_operations([sent, sent], 0)
+        return None if rows is None else peer_rows.read_operations(rows)[0][1]
 
     # The receiver derives the first two. The others mean nothing without a request id or a lease.
     unsent = {"timeout_ms", "first_sent_at", "retry_window_ms", "ticket"}
@@ -297,22 +295,17 @@ def test_the_result_of_a_write_keeps_its_fields_for_a_retry_and_in_a_flat_messag
         "stored",
         "reason",
     }
-    if (request := flat.write_request(operation())) is not None:
+    assert not lost(result, returned_flat)
 
-        def as_flat(sent: Any) -> Any:
-            response = flat.response(request, operation(), sent)
-            return None if response is None else flat.write_result(operation(), response)
 
-        assert lost(result, as_flat) <= {"reason"}  # A plain write is always stored.
+def returned_flat(sent: Any) -> Any:
+    rows = peer_rows.write_results([sent, sent])
+    return None if rows is None else peer_rows.read_results(rows, getattr(sent, "served_by", ""))[1]
 
 
 def test_the_result_of_a_read_keeps_its_fields_in_a_copy_and_in_a_flat_message() -> None:
-    def as_flat(sent: ops.GetResult) -> ops.GetResult | None:
-        response = peer.flat_get_result(sent)
-        return None if response is None else peer.get_result_from_flat(response, sent.served_by)
-
     assert not lost(HIT, ops.GetResult.copy)
-    assert not lost(HIT, as_flat)
+    assert not lost(HIT, returned_flat)
 
 
 def test_columns_of_reads_lack_only_what_callers_get_from_a_lookup() -> None:

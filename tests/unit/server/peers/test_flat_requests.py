@@ -1,8 +1,7 @@
-"""A request for one key has the same outcome as in a batch, also where it gets no flat response."""
+"""A flat request has the same outcome as one in protobuf, also where it gets no flat response."""
 
 from __future__ import annotations
 
-import asyncio
 from contextlib import AsyncExitStack
 from typing import Any
 
@@ -24,12 +23,13 @@ from cacheservice.node.operations import (
     Result,
     Set,
     SetResult,
+    Touch,
 )
 from cacheservice.node.shard.columns import Reads
-from cacheservice.rpc.deadlines import ServerClock, clock_ms
+from cacheservice.rpc.deadlines import clock_ms
 from cacheservice.server.app import NodeServer
 from cacheservice.server.codecs.decode import MAX_AGE_MS
-from cacheservice.server.codecs.flat import write_request
+from cacheservice.server.codecs.peer_rows import write_operations
 from cacheservice.server.peers.dispatcher import ForwardRequest, Route
 from cacheservice.store import Entry, Packed, unpack
 from cacheservice.v1.peer_pb2 import PeerServiceExchangeResponse
@@ -70,7 +70,7 @@ async def test_a_forwarded_entry_is_the_same_alone_and_in_a_batch(
         await transport.forward("n2", [Set(key, bytes(size), 600_000)], hops_left=1, **PATIENT)
     for read in (Get(key), Get(key, servers[0]._node.shard.version(key))):
         [alone] = await transport.forward("n2", [read], hops_left=1, **PATIENT)
-        batched, _ = await transport.forward("n2", [read, read], hops_left=1, **PATIENT)
+        batched, _ = await transport.forward("n2", [read, Touch("other")], hops_left=1, **PATIENT)
         for each in (alone, batched):
             assert isinstance(each, GetResult)
             each.ttl_ms, each.age_ms = each.ttl_ms + each.age_ms, 0
@@ -82,7 +82,7 @@ async def test_forwarded_writes_keep_their_value_and_times(servers: list[NodeSer
     transport, key, shard = servers[0]._transport, key_of(servers[primary]), servers[primary]._node.shard
 
     async def forward(write: Operation) -> Result:
-        assert write_request(write) is not None
+        assert write_operations([write], 0) is not None
         return (await transport.forward("n2", [write], hops_left=1, **PATIENT))[0]
 
     for size in (0, *range(MAX_FLAT_BYTES - 100, MAX_FLAT_BYTES + 1, 10)):
@@ -99,17 +99,13 @@ async def test_forwarded_writes_keep_their_value_and_times(servers: list[NodeSer
     for _ in range(2):
         assert await forward(once) == IncrementResult(5 - 2**63, shard.version(key))
     once.retry_window_ms = 1
-    assert write_request(once) is None
+    assert write_operations([once], 0) is None
 
 
 async def test_a_write_is_refused_after_its_deadline_or_term(servers: list[NodeServer]) -> None:
     exchange, transport, key = servers[1]._peer._exchange, servers[0]._transport, key_of(servers[1])
     request = ForwardRequest(Route(transport._headers, "n2", 0, ""), [Set(key, b"v")], 1, 60_000, False)
-    clock = ServerClock()
-    clock.observe(clock_ms())
-    await clock.is_known
-    request.deadline = asyncio.get_running_loop().time()
-    late = request.to_flat(clock)
+    late = request.to_flat(request.rows, clock_ms() - 1)
     assert late is not None
     response = exchange.begin(late, exchange.open_stream(None))
     assert isinstance(response, bytes)
@@ -119,7 +115,7 @@ async def test_a_write_is_refused_after_its_deadline_or_term(servers: list[NodeS
     assert not servers[1]._node.shard.holds(key)
 
 
-async def test_forwarded_columns_keep_times_request_ids_and_errors(servers: list[NodeServer]) -> None:
+async def test_forwarded_batches_keep_times_request_ids_and_errors(servers: list[NodeServer]) -> None:
     transport, shard, key = servers[0]._transport, servers[1]._node.shard, key_of(servers[1])
     first, retry = Set(key, b"old"), Set(key, b"old")
     first.request_id = retry.request_id = 7

@@ -16,7 +16,7 @@ from cacheservice.errors import ClusterIdMismatch, NodeIdMismatch, ProtocolMisma
 from cacheservice.membership import OLDEST_PROTOCOL, PROTOCOL
 from cacheservice.node.cluster.configuration import Message, Step
 from cacheservice.node.cluster.transport import OfferKind, PeerUnreachable
-from cacheservice.node.operations import Change, Get
+from cacheservice.node.operations import Get
 from cacheservice.node.regions.messages import Action, Request
 from cacheservice.server.app import NodeServer
 from cacheservice.server.codecs.decode import Bounds
@@ -114,7 +114,7 @@ async def test_the_header_of_each_flat_request_is_checked(
         return await call.read()
 
     for fields, error in WRONG_FIELDS:
-        assert (await ask()).flat.outcome == cache_pb2.GET_OUTCOME_MISS
+        assert (await ask()).flat.value[0] == cache_pb2.GET_OUTCOME_MISS
         for _ in range(2):
             assert type(from_status((await ask(**fields)).error)) is error
     for _ in range(2):
@@ -157,7 +157,7 @@ async def test_the_transport_sends_every_call_with_the_present_header(
         "owned": lambda: transport.read("n1", ["k"], values_only=False, **patient),
         "scan": lambda: transport.scan("n1", cache_pb2.ScanRequest(), **patient),
         "export": lambda: transport.export("n1", cache_pb2.ExportRequest(), **patient),
-        "replicate": lambda: transport.replicate("n1", [Change("k", 1, None)] * 2, term=1, **patient),
+        "replicate": lambda: transport.replicate("n1", [], term=1, **patient),
         "reading": lambda: transport.next_version("n1", **patient),
         "invalidate": lambda: transport.invalidate("n1", [], **patient),
         "held": lambda: transport.held("n1", [], term=1, are_used=False, **patient),

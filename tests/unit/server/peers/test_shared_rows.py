@@ -44,11 +44,13 @@ class Peer:
         self, *operations: Operation, caller: str = "", seconds: int = 600
     ) -> list[asyncio.Future[Any]]:
         """Makes a request for each operation."""
+        return [self.submit([each], caller, seconds) for each in operations]
+
+    def submit(self, batch: list[Operation], caller: str = "", seconds: int = 600) -> asyncio.Future[Any]:
         route = Route(PeerHeaders("cluster", "n1"), "n2", 0, caller)
-        requests = [ForwardRequest(route, [each], 0, seconds * 1_000, alone=False) for each in operations]
-        for request in requests:
-            self._batcher.submit(request)
-        return [request.future for request in requests]
+        request = ForwardRequest(route, batch, 0, seconds * 1_000, alone=False)
+        self._batcher.submit(request)
+        return request.future
 
     def answer(self, request: peer_pb2.PeerServiceExchangeRequest, value: bytes = b"") -> None:
         """Answers each row with a hit whose version is its position."""
@@ -64,7 +66,6 @@ class Peer:
     ("operations", "rows"),
     [
         ([Get("a"), Get("b"), Get("a"), Get("b")], [0, 1, 0, 1]),
-        ([Get("a"), Get("a"), Delete("b"), Get("a"), Get("a")], [0, 0, 1, 2, 2]),
         ([Get("a"), Get("a", known_version=1), Get("a", nearest=True)], [0, 1, 2]),
         ([Get("a", lease=1)] * 2, [0, 1]),
         ([Get("a", ticket=1)] * 2, [0, 1]),
@@ -78,6 +79,24 @@ async def test_which_reads_share_a_row(operations: list[Operation], rows: list[i
     results = [result for [result] in await asyncio.gather(*replies)]
     assert [result.version for result in results] == rows
     assert len(set(map(id, results))) == len(rows)
+
+
+async def test_a_write_separates_the_equal_reads_of_a_batch() -> None:
+    peer = Peer()
+    reply = peer.submit([Get("a"), Get("a"), Delete("b"), Get("a"), Get("a")])
+    peer.answer(await peer.sent.get())
+    assert [result.version for result in await reply] == [0, 0, 1, 2, 2]
+
+
+async def test_reads_do_not_wait_for_writes_but_keep_their_order_on_a_key() -> None:
+    peer = Peer()
+    replies = peer.forward(Get("a"), Delete("a"), Get("a"), Get("b"), Delete("c"))
+    before, writes, after = [await peer.sent.get() for _ in range(3)]
+    assert [each.get.key for each in before.forward.operations] == ["a", "b"]
+    assert [each.delete.key for each in writes.forward.operations] == ["a", "c"]
+    peer.answer(before)
+    peer.answer(after)
+    assert [reply.done() for reply in replies] == [True, False, True, True, False]
 
 
 async def test_a_read_joins_neither_a_sent_message_nor_that_of_another_application() -> None:
