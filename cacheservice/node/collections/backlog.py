@@ -29,7 +29,7 @@ class Backlog:
         """Keeps the deltas at the expense of the key's account."""
         for delta in deltas:
             if delta.revision not in self._deltas and self._table.can_hold(2 * _size(delta)):
-                own = Delta(delta.base, delta.revision, delta.splices)
+                own = Delta(delta.base, delta.revision, bytes(delta.splices))
                 own.undo = delta.undo
                 self._table.put(delta.revision, own, key, _size(own))
         self._table.trim()

@@ -62,7 +62,9 @@ def to_large(packed: bytes) -> Large:
     else:
         raise ValueError(f"unknown kind of collection: {kind}")
     ordered = b"".join([encode_row(key, b"") for key in order])
-    return Large(kind).edited([(0, 0, b"".join(rows))], [(0, 0, ordered)] if order else [])
+    joined = b"".join(rows)
+    rows.clear()  # They may be as large as a message.
+    return Large(kind).edited([(0, 0, joined)], [(0, 0, ordered)] if order else [])
 
 
 def to_packed(large: Large, start: int, stop: int) -> bytes:

@@ -45,6 +45,8 @@ ORDER: Final = 1
 MAX_UNDONE_ROWS: Final = 1_000
 """A delta that removes more rows from a tree, or has more splices, cannot be undone."""
 MAX_UNDONE_BYTES: Final = 256 * 1024
+VIEWED_BYTES: Final = 4_096
+"""Size from which a decoded delta refers to its encoding, and is no copy."""
 
 _SUMMARY: Final = Struct("=QIH")
 _DELTA: Final = Struct("=QQI")
@@ -66,10 +68,11 @@ class Delta:
 
     __slots__ = ("base", "previous", "revision", "splices", "undo")
 
-    def __init__(self, base: int, revision: int, splices: bytes) -> None:
+    def __init__(self, base: int, revision: int, splices: bytes | memoryview) -> None:
         self.base = base
         self.revision = revision
         self.splices = splices
+        """A view keeps a whole entry in memory, so copy it to keep it for long."""
         self.undo: bytes | None = None
         """The splices that lead back to `base`, if they are known."""
         self.previous: Delta | None = None
@@ -205,7 +208,7 @@ def encode_splices(splices: Splices) -> bytes:
     return b"".join(parts)
 
 
-def decode_splices(encoded: bytes) -> Splices:
+def decode_splices(encoded: bytes | memoryview) -> Splices:
     """Returns the splices of each tree. Raises ValueError if they are incomplete."""
     rows: list[Splice] = []
     order: list[Splice] = []
@@ -213,14 +216,17 @@ def decode_splices(encoded: bytes) -> Splices:
     while at + _SPLICE_BYTES <= len(encoded):
         number, start, stop, size = _SPLICE.unpack_from(encoded, at)
         at += _SPLICE_BYTES + size
-        (rows if number == ROWS else order).append((start, stop, encoded[at - size : at]))
+        run = encoded[at - size : at]
+        (rows if number == ROWS else order).append(
+            (start, stop, run if isinstance(run, bytes) else bytes(run))
+        )
     if at != len(encoded):
         raise ValueError("a splice is incomplete")
     return rows, order
 
 
-def encode_deltas(deltas: Sequence[Delta]) -> bytes:
-    parts: list[bytes] = []
+def encode_deltas(deltas: Sequence[Delta], prefix: bytes = b"") -> bytes:
+    parts: list[bytes | memoryview] = [prefix]
     for delta in deltas:
         parts.append(_DELTA.pack(delta.base, delta.revision, len(delta.splices)))
         parts.append(delta.splices)
@@ -233,7 +239,8 @@ def decode_deltas(encoded: bytes, at: int = 0) -> list[Delta]:
     while at + _DELTA_BYTES <= len(encoded):
         base, revision, size = _DELTA.unpack_from(encoded, at)
         at += _DELTA_BYTES + size
-        deltas.append(Delta(base, revision, encoded[at - size : at]))
+        splices = encoded[at - size : at] if size < VIEWED_BYTES else memoryview(encoded)[at - size : at]
+        deltas.append(Delta(base, revision, splices))
     if at != len(encoded):
         raise ValueError("a delta is incomplete")
     return deltas
@@ -288,7 +295,7 @@ def with_deltas(packed: bytes, start: int, deltas: Sequence[Delta], source: str 
     """Returns an entry whose summary begins at `start` as plain bytes, with these deltas."""
     name = source.encode()
     counts = _SUMMARY.pack(0, len(deltas), len(name))[8:]
-    return Packed(b"".join([without_deltas(packed, start), counts, name, encode_deltas(deltas)]))
+    return Packed(encode_deltas(deltas, without_deltas(packed, start) + counts + name))
 
 
 def without_deltas(packed: bytes, start: int) -> bytes:

@@ -27,6 +27,8 @@ NODE_BYTES: Final = 200
 
 NODES_PER_STEP: Final = 4_000
 
+_MAX_JOINED_BYTES: Final = 256 * 1024
+"""A longer run of new rows gets leaves of its own, which saves a copy of it."""
 _STRIDE: Final = 8
 """A search in a leaf first compares only one in so many keys, because skipping a row is much cheaper."""
 _LONG: Final = 255
@@ -106,6 +108,15 @@ def count_rows(rows: bytes) -> int:
     if at != end:
         raise ValueError("a row is incomplete")
     return count
+
+
+def largest_value(rows: bytes) -> int:
+    """Returns the size of the largest value, in bytes."""
+    at = largest = 0
+    while at < len(rows):
+        _, value, at = _bounds(rows, at)
+        largest = max(largest, at - value)
+    return largest
 
 
 def decode_rows(rows: bytes) -> tuple[list[bytes], list[bytes]]:
@@ -291,6 +302,8 @@ def _spliced_leaf(leaf: Node, splices: list[Splice], offset: int) -> list[Node]:
         at, row = _skip(data, kept, end - first), end
         count -= end - first
     runs.append(data[at:])
+    if len(runs) == 3 and len(runs[1]) > _MAX_JOINED_BYTES:
+        return [new for run in runs for new in _leaves(run, count_rows(run))]
     return _leaves(b"".join(runs), count)
 
 

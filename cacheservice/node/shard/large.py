@@ -13,6 +13,7 @@ from cacheservice.errors import InvalidArgument, NamespaceFull, format_key
 from cacheservice.node.collections import forms
 from cacheservice.node.collections.encoding import LIST
 from cacheservice.node.collections.large import (
+    VIEWED_BYTES,
     Large,
     Summary,
     decode_deltas,
@@ -23,7 +24,7 @@ from cacheservice.node.collections.large import (
     without_deltas,
 )
 from cacheservice.node.collections.stored import MAX_IDS_BYTES, start_of, summary_start
-from cacheservice.node.collections.tree import decode_rows
+from cacheservice.node.collections.tree import largest_value
 from cacheservice.node.operations import UNRESOLVED, Change
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import Packed, value_start, version_of
@@ -54,20 +55,14 @@ def check_write(shard: Shard, key: str, large: Large, before: Large | None) -> N
     limit = max(shard.max_value_bytes, forms.MAX_PACKED_BYTES)
     if large.last is not None and len(large.last.splices) > limit:
         for _, _, rows in decode_splices(large.last.splices)[0]:
-            for value in decode_rows(rows)[1]:
-                if len(value) > limit + _FIELD_BYTES:
-                    shard.observer.refused(key)
-                    bound = f"at most {limit} bytes (max_value_bytes of the nodes)"
-                    raise InvalidArgument.of(
-                        "element" if large.kind == LIST else "value", bound, str(len(value))
-                    )
+            if (size := largest_value(rows)) > limit + _FIELD_BYTES:
+                shard.observer.refused(key)
+                bound = f"at most {limit} bytes (max_value_bytes of the nodes)"
+                raise InvalidArgument.of("element" if large.kind == LIST else "value", bound, str(size))
 
 
-def put(shard: Shard, key: str, packed: Packed, large: Large, source: str = "", cold: bool = False) -> Change:
-    """Stores a large collection's entry like `Shard.put`, and returns the change for the replicas.
-
-    `source` is the key whose collection the pending deltas change, if that is another one.
-    """
+def install(shard: Shard, key: str, packed: Packed, large: Large, cold: bool = False) -> None:
+    """Stores a large collection's entry like `Shard.put`."""
     deltas, before, version = large.pending(), stored(shard, key), version_of(packed)
     shard.staging.release(key, large.base)
     committed = large.committed()
@@ -76,9 +71,21 @@ def put(shard: Shard, key: str, packed: Packed, large: Large, source: str = "", 
     shard.disk.edited(key, large.replaces if before is None else before.revision, deltas, large)
     if shard.makes_deltas:
         shard.backlog.add(deltas, key)
-    if large.pending_bytes > shard.max_response_bytes:
-        deltas = []
-    return Change(key, version, with_deltas(packed, start_of(packed, value_start(packed)), deltas, source))
+
+
+def put(shard: Shard, key: str, packed: Packed, large: Large, source: str = "") -> Change:
+    """Like `install`, but returns the change for the replicas.
+
+    `source` is the key whose collection the pending deltas change, if that is another one.
+    """
+    install(shard, key, packed, large)
+    deltas = large.pending() if large.pending_bytes <= shard.max_response_bytes else []
+    start = start_of(packed, value_start(packed))
+    sent = with_deltas(packed, start, deltas, source)
+    if len(sent) >= VIEWED_BYTES:  # The transaction and the journal still hold the deltas: free their copies.
+        for row, viewed in enumerate(Summary(sent, start).deltas):
+            deltas[row].splices = viewed.splices
+    return Change(key, version_of(packed), sent)
 
 
 def rebuilt(

@@ -194,7 +194,7 @@ def _store(shard: Shard, change: Change, packed: Packed, cold: bool, contents: L
         if contents is None:
             shard.put(key, version, packed, cold, change.compressed)
         else:
-            large.put(shard, key, packed, contents, "", cold)
+            large.install(shard, key, packed, contents, cold)
     except NamespaceFull:
         return shard.stored_version(key)
     except ResourceExhausted:

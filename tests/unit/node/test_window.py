@@ -22,6 +22,7 @@ from cacheservice.errors import (
     Overloaded,
     Postponed,
 )
+from cacheservice.node.collections import backlog, tree
 from cacheservice.node.deferred import Deferred
 from cacheservice.node.operations import (
     CollectionWritten,
@@ -37,10 +38,12 @@ from cacheservice.node.operations import (
     Transaction,
     TransactionResult,
 )
+from cacheservice.node.shard import large
 from cacheservice.node.shard.keyspace import Keyspace
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.shard.quotas import Quota, Quotas
 from cacheservice.node.tasks import resolve
+from cacheservice.resp import database
 from cacheservice.resp.transaction import build
 from cacheservice.ring import Ring, RingMember
 from cacheservice.server.codecs.collections import decode
@@ -296,3 +299,26 @@ async def test_a_script_is_stopped_when_it_has_written_more_than_the_quota() -> 
     assert isinstance(result, TransactionResult)
     assert result.response[0].startswith(b"-OOM")
     assert not cluster.holders(f"{OWN}0-1")
+
+
+@pytest.mark.parametrize(("lists", "max_copies"), [(10, 2), (1, 3)])
+async def test_a_write_of_large_collections_is_copied_few_times(
+    monkeypatch: pytest.MonkeyPatch, lists: int, max_copies: int
+) -> None:
+    monkeypatch.setattr(database, "CPU_SECONDS", 1_000.0)
+    monkeypatch.setattr(backlog, "MAX_BACKLOG_BYTES", SIZE)
+    cluster = await Cluster(RING, NO_NAMESPACES, 300 * SIZE).start()
+    keys = [f"{OWN}{number}".encode() for number in range(lists)]
+    old, new = [b"first", bytes(SIZE), b"last"], [os.urandom(SIZE) for _ in range(30 // lists)]
+    await cluster.one("n1", build([[b"RPUSH", key, *old] for key in keys], 2, 0))
+    write = build([[b"RPUSH", key, *new] for key in keys], 2, 0)
+    tracemalloc.start()
+    try:
+        await cluster.one("n1", write)
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert peak / (30 * SIZE) - 2 < max_copies  # Two nodes store it.
+    for name in ("n1", "n2"):
+        rows = (large.stored(cluster.nodes[name].shard, keys[0].decode()) or pytest.fail(name)).rows
+        assert tree.decode_rows(tree.rows_between(rows, 0, rows.count))[1] == old + new
