@@ -16,6 +16,7 @@ from collections.abc import Sequence
 
 from cacheservice.errors import CollectionTooLarge, InvalidArgument, ResourceExhausted
 from cacheservice.node.collections.checks import check_stored
+from cacheservice.node.collections.stored import own_expiry
 from cacheservice.node.operations import Change
 from cacheservice.node.outbox_records import REMOVAL, VALUE, OutboxRecord
 from cacheservice.node.regions.messages import TIMEOUT_MS
@@ -187,9 +188,10 @@ class Arrival:
         if entry.expires:
             entry.expires = max(1, entry.expires - transit_ms)
         max_ttl_ms = shard.namespaces.of(key).max_ttl_ms
-        if max_ttl_ms and not 0 < entry.expires <= self._now + max_ttl_ms:
-            entry.expires = self._now + max_ttl_ms
-            entry.outlives_fields_ms = 0
+        latest = self._now + max_ttl_ms
+        if max_ttl_ms and not 0 < own_expiry(entry) <= latest:
+            entry.expires = min(entry.expires or latest, latest)
+            entry.outlives_fields_ms = latest - entry.expires
         if entry.expires and entry.expires + entry.kept_ms <= self._now:
             return None
         if not cold:  # Warming would be in vain, because all keys of a new node are in a window.
