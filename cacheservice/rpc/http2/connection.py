@@ -827,6 +827,11 @@ class Connection(FrameReader):
         """The open streams."""
         return list(self._streams.values())
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether no stream is open."""
+        return not self._streams
+
     def begin(self) -> None:
         """Sends the settings of this side, after the preface if it is a client."""
         values = {

@@ -162,12 +162,14 @@ def _write_header(out: BytesWriter, kind: int, flags: int, stream: int, length: 
     write_i32_be(out, stream)
 
 
-def is_one_request(data: bytes) -> bool:
-    """Whether the bytes would be one frame, or a HEADERS frame and one more."""
-    end = _end_of_frame(data, 0)
-    if end < len(data) and data[3] == FrameKind.HEADERS:
-        end = _end_of_frame(data, end)
-    return end == len(data)
+def is_one_frame(data: bytes) -> bool:
+    """Whether the bytes are as long as the frame that they would begin."""
+    return _end_of_frame(data, 0) == len(data)
+
+
+def is_one_call(data: bytes) -> bool:
+    """Whether the bytes would be a HEADERS frame and one more."""
+    return _end_of_frame(data, _end_of_frame(data, 0)) == len(data) and data[3] == FrameKind.HEADERS
 
 
 def _end_of_frame(data: bytes, at: i64) -> i64:

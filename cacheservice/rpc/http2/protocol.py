@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Any, Final, cast
 
 from cacheservice.rpc.http2.connection import Accept, Connection, Write, WriteMany
-from cacheservice.rpc.http2.frames import ProtocolError, is_one_request
+from cacheservice.rpc.http2.frames import ProtocolError, is_one_call, is_one_frame
 from cacheservice.rpc.http2.memory_budget import MemoryBudget
 from cacheservice.rpc.sockets import descriptor_of, write_now
 from cacheservice.rpc.tls import TlsTransport, write_in_pieces
@@ -273,7 +273,9 @@ class Http2Protocol(asyncio.Protocol):
             self._read_later()
 
     def _receive(self, data: bytes) -> None:
-        if is_one_request(data) and len(data) <= SMALL_BYTES:
+        if len(data) <= SMALL_BYTES and (
+            is_one_frame(data) or (self.connection.is_idle and is_one_call(data))
+        ):
             self.connection.receive(data)
             return
         self._writer.cork()
