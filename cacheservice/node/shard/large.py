@@ -44,11 +44,20 @@ def stored(shard: Shard, key: str) -> Large | None:
 def check_write(shard: Shard, key: str, large: Large, before: Large | None) -> None:
     """Raises NamespaceFull or InvalidArgument unless a client may change the contents `before` to `large`."""
     room = shard.part(key).max_bytes - ENTRY_BYTES
+    owner, setting = "its namespace", "the namespace's share or max_memory"
+    # room.py checks new collections, and namespaces that never evict.
+    for quota in shard.quota_ledgers if before is not None and shard.part(key).evicts else []:
+        if (
+            quota.max_bytes < room
+            and key.startswith(quota.prefixes)
+            and not shard.namespaces.of(key).is_strict
+        ):
+            room, owner, setting = quota.max_bytes, quota.application, "its max_memory in the access file"
     if large.memory > room and (before is None or large.rows.size > before.rows.size):
         shard.observer.refused(key)
         raise NamespaceFull(
-            f"{format_key(key)} would take {large.memory:,} bytes, more than its namespace has on a node "
-            f"({room:,}): remove elements, or raise the namespace's share or max_memory",
+            f"{format_key(key)} would take {large.memory:,} bytes, more than {owner} has on a node "
+            f"({room:,}): remove elements, or raise {setting}",
             field="value",
             bound=f"at most {room} bytes in the collection",
         )

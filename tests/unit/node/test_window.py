@@ -301,6 +301,16 @@ async def test_a_script_is_stopped_when_it_has_written_more_than_the_quota() -> 
     assert not cluster.holders(f"{OWN}0-1")
 
 
+async def test_a_collection_cannot_grow_beyond_the_quota_but_can_shrink() -> None:
+    cluster, key = await start(), f"{OWN}growing".encode()
+    replies = []
+    for command in [*[[b"RPUSH", key, bytes(SIZE)]] * (QUOTA.max_bytes // SIZE + 1), [b"LPOP", key]]:
+        result = await cluster.one("n1", build([command], 2, 0))
+        assert isinstance(result, TransactionResult)
+        replies.append(result.response[0][:4])
+    assert (replies[0], replies[-2], replies[-1][:1]) == (b":1\r\n", b"-OOM", b"$")
+
+
 @pytest.mark.parametrize(("lists", "max_copies"), [(10, 2), (1, 3)])
 async def test_a_write_of_large_collections_is_copied_few_times(
     monkeypatch: pytest.MonkeyPatch, lists: int, max_copies: int
