@@ -10,9 +10,9 @@ from pathlib import Path
 BENCHMARKS = {
     "store": "all_figures churn compression compression_hits hit_ratio memory miss_causes plot policies"
     " speed",
-    "client": "adapters builds forwarding frameworks go near_cache operations peers reconnects"
+    "client": "adapters builds frameworks go near_cache operations peers reconnects"
     " redis_protocol scripts stubs typescript",
-    "cluster": "abuse failover fleet follow follow_backfill follow_migrations"
+    "cluster": "abuse capacity failover fleet follow follow_backfill follow_migrations"
     " follow_race full_pods job_queues leaderboard leaderboard_faults"
     " membership production proxies regions sql strict tail transports",
     "persistence": "imports snapshots",
