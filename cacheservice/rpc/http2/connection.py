@@ -463,7 +463,6 @@ class Stream:
             return
         self._count_sent(size)
         connection = self._connection
-        connection.is_exchanging_little = self.is_alone
         write = connection.write_now if self.is_alone else connection.write_soon
         self._close()
         write(frames.whole_response(self.id, self.response, self.flag, message, trailers))
@@ -484,7 +483,6 @@ class Stream:
     def _count_sent(self, size: int) -> None:
         self.send_window -= size
         self._connection.send_window -= size
-        self._connection.is_exchanging_little = False
         self._connection.floods.data_sent()
 
     def _queue(self, parts: list[bytes | memoryview]) -> None:
@@ -530,7 +528,6 @@ class Stream:
         self._unsent_bytes -= size
         self.budget.dequeue(size)
         self.progress_bytes += size
-        self._connection.is_exchanging_little = False
         self._connection.floods.data_sent()
         return [header(FrameKind.DATA, 0 if self._unsent else self._last_flag, self.id, size), first]
 
@@ -740,12 +737,6 @@ _CONNECTION_FRAMES: Final = frozenset((FrameKind.SETTINGS, FrameKind.PING, Frame
 
 _LEAVING = b"leaving?"
 """Payload of the PING that follows the first GOAWAY."""
-_BANDWIDTH_PROBE: Final = bytes((2, 4, 16, 16, 9, 14, 7, 7))
-"""Payload of the PING by which grpc-go sizes its windows. It has no timeout, unlike its keepalive.
-
-grpc-go sends one after each response unless one is unanswered, which doubles a lone call's system calls.
-After a small lone response, the answer therefore waits for the next WINDOW_UPDATE, PING or tick.
-"""
 
 Write = Callable[[bytes], object]
 WriteMany = Callable[[list[bytes | memoryview]], object]
@@ -793,9 +784,6 @@ class Connection(FrameReader):
         """Whether either side accepts no more streams."""
         self.is_over_limit = False
         """Whether the connection is beyond the server's limit, and may only call priority services."""
-        self.is_exchanging_little = False
-        """Whether the last data sent was the small response to a lone call; see _BANDWIDTH_PROBE."""
-        self._owes_probe = False
         self.identify: Callable[[Stream], None] | None = None
         """Gets a new stream before `accept` does."""
         self._is_leaving = False
@@ -883,7 +871,6 @@ class Connection(FrameReader):
         Returns the reason why the connection must be closed, or "" to keep it.
         """
         self.floods.tick()
-        self._answer_probe()
         if self._accept is None:
             return ""
         self._stalls.end_stalled(self, is_scarce=self.budget.shared_budget.is_scarce)
@@ -1160,18 +1147,9 @@ class Connection(FrameReader):
             raise ProtocolError(ErrorCode.FRAME_SIZE_ERROR, "PING payload must be 8 bytes")
         if not flags & Flag.ACK:
             self.floods.pinged(is_paused=self.is_paused)
-            self._answer_probe()
-            if self.is_exchanging_little and payload == _BANDWIDTH_PROBE:
-                self._owes_probe = True
-            else:
-                self.write(frames.frame(FrameKind.PING, Flag.ACK, 0, payload))
+            self.write(frames.frame(FrameKind.PING, Flag.ACK, 0, payload))
         elif payload == _LEAVING and self._is_leaving and not self.is_going_away:
             self._accept_no_more()
-
-    def _answer_probe(self) -> None:
-        if self._owes_probe:
-            self._owes_probe = False
-            self.write(frames.frame(FrameKind.PING, Flag.ACK, 0, _BANDWIDTH_PROBE))
 
     def _window_update(self, stream_id: int, size: int) -> None:
         if not size:
@@ -1187,7 +1165,6 @@ class Connection(FrameReader):
             is_too_large = False
         if is_too_large:
             raise ProtocolError(ErrorCode.FLOW_CONTROL_ERROR, "flow-control window exceeds 2 GiB")
-        self._answer_probe()
         self._has_progress = True
 
     def _reset(self, stream_id: int, code: int) -> None:
