@@ -13,7 +13,7 @@ from cacheservice.testing import ProcessCluster
 from tests.e2e.load import Load, drain
 from tests.e2e.processes import PATIENT, settled
 
-BASELINE = "24616fc83cb202fc15cbe5589d121028d786838d"
+BASELINE = "2e08f81cbbe0ccccde5feb806852ce6fd092e2c6"
 """The commit to upgrade from.
 
 Until 0.1.0 is tagged, a change of the peer protocol or of the files keeps no fallback: commit the change, and

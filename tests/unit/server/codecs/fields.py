@@ -61,8 +61,8 @@ def filled(kind: Any, numbers: Iterator[int], flag: bool) -> Any:
     if origin is not None:
         parts = [filled(each, numbers, flag) for each in get_args(kind) if each is not ...]
         return {parts[0]: parts[1]} if origin is Mapping else origin(parts)
-    if kind in (bool, int, str, bytes):
-        return {bool: flag, int: next(numbers), str: "host:1", bytes: b"x"}[kind]
+    if kind in (bool, int, str):
+        return {bool: flag, int: next(numbers), str: "host:1"}[kind]
     if issubclass(kind, Enum):
         return next(iter(kind))
     return kind(**{name: filled(each, numbers, flag) for name, each in get_type_hints(kind).items()})

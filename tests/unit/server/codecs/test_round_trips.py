@@ -23,7 +23,7 @@ from cacheservice.node import operations as ops
 from cacheservice.node.cluster.configuration import Status
 from cacheservice.node.collections.edit import Patch
 from cacheservice.node.outbox_records import TAG, VALUE, OutboxRecord
-from cacheservice.node.pubsub.backlog import Delivery, TopicPattern
+from cacheservice.node.pubsub.backlog import Delivery, MessagePosition, TopicPattern
 from cacheservice.node.pubsub.transport import Interest
 from cacheservice.node.regions.messages import Action, Cursor, Fingerprint, Request, Response
 from cacheservice.node.shard import reading, writing
@@ -348,9 +348,9 @@ def test_messages_between_regions_keep_their_fields() -> None:
 
 
 def test_deliveries_and_subscriptions_of_topics_keep_their_fields() -> None:
-    pattern = filled(TopicPattern, count(1), True)
-    delivery, interest = (
-        filled(kind, count(1), True)._replace(topic=pattern) for kind in (Delivery, Interest)
-    )
+    # Compiled tuples have no annotations for `filled`, but `_make` demands all fields.
+    pattern, position = TopicPattern._make(["n1", "a", b"a*"]), MessagePosition._make([1, 2])
+    delivery = Delivery._make([pattern, position, b"v", 3, "ab"])
+    interest = Interest._make([pattern, 3, True, position])
     assert topics.deliveries(topics.deliveries_to_proto(1, [delivery])) == [delivery]
     assert topics.interests(topics.session_to_proto(1, [interest], is_new=True)) == [interest]
