@@ -30,6 +30,11 @@ def redis_listener_of(server: NodeServer) -> RedisListener:
     return server._redis
 
 
+def timed_calls(server: NodeServer) -> dict[object, int]:
+    """Returns the counts of the latency metrics by their labels, at once. A scrape may be a second old."""
+    return {labels: sum(each.counts) for labels, each in server._telemetry._durations.calls.by_labels.items()}
+
+
 def redis_connections(server: NodeServer) -> list[Connection]:
     """Returns the node's ends, so that a test decides what arrives together. Named ones come first."""
     return sorted(server._redis._open, key=lambda each: "name" not in each.labels)

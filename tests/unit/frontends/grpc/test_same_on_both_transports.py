@@ -15,6 +15,7 @@ from cacheservice.server.app import NodeServer
 from cacheservice.server.services import CACHE
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire.status import CLUSTER_HEADER
+from tests.unit.server.internals import timed_calls
 from tests.unit.server.reports import key_on
 from tests.unit.server.serving import address_of, two_settled
 
@@ -57,8 +58,7 @@ def outcome(channel: grpc.Channel, request: Any, ending: bytes, timeout: Any, me
 
 
 def counted(server: NodeServer) -> dict[object, int]:
-    histograms = server._telemetry._durations.calls.by_labels
-    return {labels: sum(each.counts) for labels, each in histograms.items() if CACHE in str(labels)}
+    return {labels: count for labels, count in timed_calls(server).items() if CACHE in str(labels)}
 
 
 @pytest.mark.slow
