@@ -112,7 +112,7 @@ class Run:
             await _fill(cluster, [(key, encode(number)) for number, key in enumerate(keys)], ttl=15)
         if self.scenario.ballast:
             await _fill(
-                cluster, [(key, b"x" * 20) for key in numbered("ballast", self.scenario.ballast)], ttl=0
+                cluster, [(key, b"x" * 20) for key in numbered("ballast", self.scenario.ballast)], ttl=None
             )
 
     async def _connect(self, cluster: Cluster, stack: AsyncExitStack) -> list[Client[bytes]]:
@@ -156,7 +156,7 @@ class Run:
         await asyncio.sleep(SETTLING_SECONDS)
 
 
-async def _fill(cluster: Cluster, entries: list[tuple[str, bytes]], ttl: int) -> None:
+async def _fill(cluster: Cluster, entries: list[tuple[str, bytes]], ttl: int | None) -> None:
     async with Client(cluster.addresses, timeout=20) as client:
         for start in range(0, len(entries), 1_000):
             await client.set_many(dict(entries[start : start + 1_000]), ttl=ttl, return_errors=True)
