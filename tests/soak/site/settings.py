@@ -3,6 +3,8 @@
 import os
 from pathlib import Path
 
+from redis.backoff import NoBackoff
+from redis.retry import Retry
 from tasks import HOST, REDIS_TLS, SECRET
 
 from cacheservice import Tls
@@ -20,7 +22,13 @@ CACHES = {
     "sessions": {
         "BACKEND": "django.core.cache.backends.redis.RedisCache",
         "LOCATION": f"rediss://{HOST}:6379/2",
-        "OPTIONS": {**REDIS_TLS, "socket_timeout": 60, "socket_connect_timeout": 60},
+        # The retry is that of the guide: a stopping node may close the connection as a command is sent.
+        "OPTIONS": {
+            **REDIS_TLS,
+            "socket_timeout": 60,
+            "socket_connect_timeout": 60,
+            "retry": Retry(NoBackoff(), 1),
+        },
     },
 }
 SESSION_ENGINE = "django.contrib.sessions.backends.cache"
