@@ -55,12 +55,12 @@ async def test_only_writes_of_the_same_key_wait(cluster: Cluster) -> None:
     assert not sending.done()
 
 
-async def test_writes_on_one_lane_take_one_request_each(cluster: Cluster) -> None:
+async def test_writes_on_one_lane_are_sent_once_each(cluster: Cluster) -> None:
     cluster.response_ms = 5
     cluster.requests.clear()
     results = await asyncio.gather(*(cluster.one("n2", Set(KEY, b"v")) for _ in range(10)))
     assert all(isinstance(each, SetResult) for each in results)
-    assert cluster.calls == [("n2", "n3", 1)] * 10
+    assert cluster.calls == [("n2", "n3", 1), ("n2", "n3", 9)]  # The later ones share a commit.
 
 
 async def test_a_retry_is_not_acknowledged_over_the_value_that_it_replaced(cluster: Cluster) -> None:
