@@ -1,5 +1,5 @@
 # The default image is compiled. `--target interpreted` builds a slower one for trying, and needs no compiler.
-FROM python:3.13-slim AS base
+FROM python:3.14-slim AS base
 
 # Numeric, so that Kubernetes can check runAsNonRoot.
 RUN groupadd --gid 10001 cacheservice \
@@ -39,7 +39,7 @@ USER 10001:10001
 
 
 # Compiles what each key passes (docs/benchmarks/performance.md).
-FROM python:3.13 AS compiler
+FROM python:3.14 AS compiler
 
 WORKDIR /src
 COPY pyproject.toml .
