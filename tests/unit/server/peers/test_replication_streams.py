@@ -49,7 +49,7 @@ class Link:
         request = ReplicateRequest(
             Route(PeerHeaders("cluster", "n1"), "n2", 1, ""), changes, 600_000, self.clock
         )
-        request.size = MAX_FLAT_BYTES  # A flat message has no dictionaries.
+        request.size = MAX_FLAT_BYTES * len(changes)  # A flat message has no dictionaries.
         request.kind = ""  # So that it does not wait for those before it, as if they were slow.
         self.in_flight.append((changes, submit(self.batcher, request)))
         self.batcher._send()
