@@ -598,7 +598,7 @@ class Commands(ABC, Generic[Value]):
         return await router.read(key)
 
     async def _look_up(self, request: GetRequest, nearest: bool) -> Any:
-        return await self._execute(RpcOperation(LookupBatch, request.key, request, nearest=nearest))
+        return await self._execute(RpcOperation(request.key, request, nearest=nearest))
 
     async def _read_many(
         self, keys: list[str], nearest: bool, errors: ErrorsByKey | None
@@ -689,10 +689,10 @@ class Commands(ABC, Generic[Value]):
     async def _push_back(self, request: Any) -> Any:
         """Sends the push that undoes a pop."""
         with self._telemetry.span(name_of(request)):
-            return await self._change(RpcOperation(UpkeepBatch, request.key, request))
+            return await self._change(RpcOperation(request.key, request, upkeep=UpkeepBatch))
 
     async def _read_collection(self, key: str, request: Any) -> Any:
-        return await self._execute(RpcOperation(LookupBatch, key, request))
+        return await self._execute(RpcOperation(key, request))
 
     async def _call(
         self,
@@ -852,7 +852,7 @@ async def delete_unstored(
     deletions = []
     for key in valid_keys(failed, errors):
         cause = pb.DELETE_CAUSE_TOO_LARGE if is_too_large(failed[key]) else pb.DELETE_CAUSE_UNSTORED_WRITE
-        deletions.append(RpcOperation(OperationBatch, key, pb.DeleteRequest(key=key, cause=cause)))
+        deletions.append(RpcOperation(key, pb.DeleteRequest(key=key, cause=cause)))
     results = await cache._execute_many(deletions)
     for deletion, result in zip(deletions, results, strict=True):
         if isinstance(result, CacheServiceError):

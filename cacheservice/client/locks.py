@@ -18,7 +18,7 @@ from inspect import iscoroutinefunction
 from types import TracebackType
 from typing import Any, Self
 
-from cacheservice.client.batching.batch import LookupBatch, UpkeepBatch
+from cacheservice.client.batching.batch import UpkeepBatch
 from cacheservice.client.batching.operations import RpcOperation, SetRpc
 from cacheservice.client.host import Host, KeyHost
 from cacheservice.client.values.arguments import Duration, checked_milliseconds, checked_wait
@@ -227,7 +227,7 @@ class Claim:
 
     async def _own_version(self, cache: KeyHost) -> int:
         """Returns the version of the lock's entry if this caller holds it, and otherwise 0."""
-        found = await cache.execute(RpcOperation(LookupBatch, self._key, pb.GetRequest(key=self._key)))
+        found = await cache.execute(RpcOperation(self._key, pb.GetRequest(key=self._key)))
         return int(found.version) if found.value == self.holder else 0
 
 

@@ -485,6 +485,8 @@ class Rpc:
         """Its name in KeyOperation and KeyResult, or in CollectionOperation and CollectionResult."""
         self.method: str = method.name
         self.request_type: Any = GetMessageClass(method.input_type)
+        self.has_attempt = not {"attempt", "terms"}.isdisjoint(method.input_type.fields_by_name)
+        """Whether its request can carry a request id, as that of every write of an entry does."""
         self.parse_response: Callable[[bytes], Any] = GetMessageClass(method.output_type).FromString
 
 

@@ -56,11 +56,8 @@ class UnansweredWrite:
         self.revocation = result
         result.add_done_callback(lambda done: done.exception())  # Or asyncio would log a failure.
         attempt = Attempt(request_id=self.request_id, retry_window_ms=1)
-        return RpcOperation(
-            RevocationBatch,
-            self.key,
-            pb.DeleteRequest(key=self.key, if_version=_NO_SUCH_VERSION, attempt=attempt),
-        )
+        request = pb.DeleteRequest(key=self.key, if_version=_NO_SUCH_VERSION, attempt=attempt)
+        return RpcOperation(self.key, request, upkeep=RevocationBatch)
 
 
 @dataclass(frozen=True, slots=True)

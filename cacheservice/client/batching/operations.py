@@ -24,6 +24,7 @@ from cacheservice.client.batching.batch import (
     ReadBatch,
     ReleaseLease,
     RevocationBatch,
+    UpkeepBatch,
     WriteBatch,
     new_request_id,
     new_tuple,
@@ -360,19 +361,40 @@ class HashSet(HashOperation):
         return is_done, state.version, state.size, state.replicas, response.added
 
 
+def _batch_type(rpc: flat.Rpc, request: Any) -> type[OperationBatch]:
+    """Decides how a request is retried. A write that is not named here must not be executed twice."""
+    name = rpc.field
+    if not rpc.has_attempt:
+        return OperationBatch if name == "release" else LookupBatch
+    if name == "set":  # A lease works only once, so it is no obstacle.
+        is_repeatable = request.WhichOneof("condition") is None
+    elif name == "delete":  # With a cause it is the client's own, and nobody asks for the outcome.
+        is_repeatable = bool(request.cause) or not request.HasField("if_version")
+    else:
+        is_repeatable = name == "touch"
+    return OperationBatch if is_repeatable else NonIdempotentBatch
+
+
 class RpcOperation(RequestOperation):
     """The request of any unary rpc on a key. Its result is that rpc's response.
 
     `size` is that of the request's value, if it may be too large to be worth serialising here.
+    `upkeep` is the batch for a request that continues or undoes an earlier call.
     """
 
     def __init__(
-        self, batch_type: type[OperationBatch], key: str, request: Any, size: int = 0, nearest: bool = False
+        self,
+        key: str,
+        request: Any,
+        size: int = 0,
+        nearest: bool = False,
+        upkeep: type[UpkeepBatch] | type[RevocationBatch] | None = None,
     ) -> None:
         rpc = flat.RPC_BY_REQUEST[type(request)]
         # Serialising tells the size, but is otherwise wasted on a request that joins a batch.
         is_measured = size < MAX_FLAT_BYTES and rpc is not _LOOKUP
         serialized: bytes = request.SerializeToString() if is_measured else b""
+        batch_type = _batch_type(rpc, request) if upkeep is None else upkeep
         super().__init__(rpc, batch_type, rpc.kind, key, serialized)
         self.numbers, self.size, self.nearest = (rpc.number, 0, 0), max(size, self.size), nearest
         self._request = request
@@ -396,8 +418,7 @@ class SetRpc(RpcOperation):
     """A write with any options, whose value has `size` bytes. Its result is a SetResult."""
 
     def __init__(self, request: pb.SetRequest, size: int) -> None:
-        batch_type = OperationBatch if request.WhichOneof("condition") is None else NonIdempotentBatch
-        super().__init__(batch_type, request.key, request, size)
+        super().__init__(request.key, request, size)
 
     def result_of(self, response: Any) -> Any:
         return _set_result(response)
@@ -409,7 +430,7 @@ class DeleteIfVersion(RpcOperation):
     def __init__(self, key: object, version: Any) -> None:
         name = checked_key(key)
         request = pb.DeleteRequest(key=name, if_version=checked_uint64("if_version", version))
-        super().__init__(NonIdempotentBatch, name, request)
+        super().__init__(name, request)
 
     def result_of(self, response: Any) -> Any:
         return response.outcome == DELETED

@@ -8,7 +8,6 @@ from typing import Any, Final, Generic, TypedDict, cast
 
 from typing_extensions import TypeVar
 
-from cacheservice.client.batching.batch import LookupBatch, NonIdempotentBatch
 from cacheservice.client.batching.operations import RpcOperation
 from cacheservice.client.host import CollectionHost
 from cacheservice.client.loading.load import CachingOptions, in_loader
@@ -243,12 +242,12 @@ class Collection(Generic[Value]):
     def _read(self, request: Any) -> Awaitable[Any]:
         if in_loader():
             request.in_loader = True
-        return self._client.perform(RpcOperation(LookupBatch, self.key, request))
+        return self._client.perform(RpcOperation(self.key, request))
 
     def _write(self, request: Any, options: WriteOptions) -> Awaitable[Any]:
         if options:
             apply_write_options(request.terms, **options)
-        return self._client.perform(RpcOperation(NonIdempotentBatch, self.key, request))
+        return self._client.perform(RpcOperation(self.key, request))
 
     async def _read_or_load(
         self,
@@ -278,7 +277,7 @@ class Collection(Generic[Value]):
     def _find(self, request: Any) -> Awaitable[Any]:
         """Reads for `_read_or_load`. The result is None in an outage."""
         request.in_loader = in_loader()
-        return self._client.find_collection(RpcOperation(LookupBatch, self.key, request))
+        return self._client.find_collection(RpcOperation(self.key, request))
 
 
 def checked_count(count: int, limit: int = MAX_BATCH) -> int:

@@ -10,9 +10,7 @@ from typing import Any, NamedTuple, Protocol
 from cacheservice.client.batching.batch import (
     NO_VALUE,
     LeasedRead,
-    LookupBatch,
     Operation,
-    OperationBatch,
     is_too_large,
     new_query_id,
 )
@@ -129,7 +127,7 @@ class ValueBackend:
                 return [self._polled(error)]
             else:
                 return [self._polled(response)]
-        found = await self.host.execute_many([RpcOperation(LookupBatch, each.key, each) for each in requests])
+        found = await self.host.execute_many([RpcOperation(each.key, each) for each in requests])
         return list(map(self._polled, found))
 
     def _polled(self, response: pb.GetResponse | CacheServiceError) -> LeasedRead | CacheServiceError:
@@ -139,10 +137,7 @@ class ValueBackend:
         self, fills: Sequence[Fill], extra_seconds: float
     ) -> list[FillOutcome | CacheServiceError]:
         """Stores loaded values, and returns the outcome of each. Safe to retry: a lease works only once."""
-        operations = [
-            RpcOperation(OperationBatch, fill.key, self._request(fill), len(fill.data or b""))
-            for fill in fills
-        ]
+        operations = [RpcOperation(fill.key, self._request(fill), len(fill.data or b"")) for fill in fills]
         responses = await self.host.execute_many(operations, extra_seconds)
         return [each if isinstance(each, CacheServiceError) else self._outcome(each) for each in responses]
 
@@ -176,7 +171,7 @@ class ValueBackend:
         self, requests: Sequence[pb.ReleaseLeaseRequest], extra_seconds: float
     ) -> Awaitable[list[pb.ReleaseLeaseResponse | CacheServiceError]]:
         """Releases leases of distinct keys."""
-        operations = [RpcOperation(OperationBatch, each.key, each) for each in requests]
+        operations = [RpcOperation(each.key, each) for each in requests]
         return self.host.execute_many(operations, extra_seconds)
 
     async def renew(self, leases: Sequence[pb.HeldLease]) -> None:
@@ -192,13 +187,13 @@ class ValueBackend:
     async def remove(self, key: str, cause: pb.DeleteCause.ValueType, if_version: int | None = None) -> None:
         """Deletes an entry on the client's own initiative, for the given `cause`. Raises the node's error."""
         request = pb.DeleteRequest(key=key, if_version=if_version, cause=cause)
-        [result] = await self.host.execute_many([RpcOperation(OperationBatch, key, request)])
+        [result] = await self.host.execute_many([RpcOperation(key, request)])
         if isinstance(result, CacheServiceError):
             raise result
 
     async def remove_undecodable(self, keys: list[str], values: Values[Any]) -> None:
         """Deletes the keys whose entries `values` cannot decode. Errors of nodes are ignored."""
-        reads = [RpcOperation(LookupBatch, key, pb.GetRequest(key=key)) for key in keys]
+        reads = [RpcOperation(key, pb.GetRequest(key=key)) for key in keys]
         deletions = []
         for key, found in zip(keys, await self.host.execute_many(reads), strict=True):
             if isinstance(found, CacheServiceError) or found.outcome == pb.GET_OUTCOME_MISS:
@@ -207,5 +202,5 @@ class ValueBackend:
                 request = pb.DeleteRequest(
                     key=key, if_version=found.version, cause=pb.DELETE_CAUSE_UNDECODABLE
                 )
-                deletions.append(RpcOperation(OperationBatch, key, request))
+                deletions.append(RpcOperation(key, request))
         await self.host.execute_many(deletions)

@@ -16,7 +16,7 @@ from math import inf
 from time import monotonic
 from typing import Any, Generic, Literal, Protocol, Unpack, get_args, overload
 
-from cacheservice.client.batching.batch import LookupBatch, NonIdempotentBatch, Operation
+from cacheservice.client.batching.batch import Operation
 from cacheservice.client.batching.operations import (
     Delete,
     DeleteIfVersion,
@@ -415,12 +415,12 @@ class SyncCollection(Generic[Value]):
     def _read(self, request: Any) -> Any:
         if in_loader():
             request.in_loader = True
-        return self._client.perform(RpcOperation(LookupBatch, self.key, request))
+        return self._client.perform(RpcOperation(self.key, request))
 
     def _write(self, request: Any, options: WriteOptions) -> Any:
         if options:
             apply_write_options(request.terms, **options)
-        return self._client.perform(RpcOperation(NonIdempotentBatch, self.key, request))
+        return self._client.perform(RpcOperation(self.key, request))
 
     def _read_or_load(
         self,
@@ -450,7 +450,7 @@ class SyncCollection(Generic[Value]):
     def _find(self, request: Any) -> Any:
         """Reads for `_read_or_load`. The result is None in an outage."""
         request.in_loader = in_loader()
-        return self._client.find_collection(RpcOperation(LookupBatch, self.key, request))
+        return self._client.find_collection(RpcOperation(self.key, request))
 
 
 class SyncSortedSet(SyncCollection[Value], Generic[Member, Value]):

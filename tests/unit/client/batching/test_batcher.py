@@ -82,9 +82,9 @@ class NaiveNode:
 
 
 OPERATIONS: dict[str, Callable[[str], RpcOperation]] = {
-    "lookup": lambda key: RpcOperation(LookupBatch, key, pb.GetRequest(key=key)),
-    "touch": lambda key: RpcOperation(OperationBatch, key, pb.TouchRequest(key=key)),
-    "incr": lambda key: RpcOperation(NonIdempotentBatch, key, pb.IncrementRequest(key=key)),
+    "lookup": lambda key: RpcOperation(key, pb.GetRequest(key=key)),
+    "touch": lambda key: RpcOperation(key, pb.TouchRequest(key=key)),
+    "incr": lambda key: RpcOperation(key, pb.IncrementRequest(key=key)),
 }
 
 steps = st.lists(
