@@ -41,6 +41,11 @@ const (
 	batchKinds
 )
 
+// unknown is the error of a switch that lacks a kind. No input can cause it.
+func (k batchKind) unknown() error {
+	return fmt.Errorf("cacheservice: unknown batch kind %d", k)
+}
+
 // batch is one ExchangeRequest. Callers add rows under the queue's mutex, and read the results once done is closed.
 type batch struct {
 	node         *node
@@ -344,8 +349,10 @@ func (b *batch) request(expires time.Time, clock clock) *pb.ExchangeRequest {
 			columns.TtlMs = append(columns.TtlMs, milliseconds(operation.GetSet().TtlSeconds))
 		}
 		request.Batch = &pb.ExchangeRequest_Set{Set: columns}
-	default:
+	case operations:
 		request.Batch = &pb.ExchangeRequest_Operations{Operations: &pb.KeyOperations{Operations: b.operations}}
+	default:
+		panic(b.kind.unknown())
 	}
 	request.DeadlineMs, request.Attempt = clock.at(expires), &pb.Attempt{RequestId: b.requestID, TimeoutMs: timeout}
 	for _, r := range b.retries {
@@ -355,12 +362,16 @@ func (b *batch) request(expires time.Time, clock clock) *pb.ExchangeRequest {
 }
 
 func (b *batch) settle(response *pb.ExchangeResponse) {
-	rows := min(len(response.GetGet().GetOutcomes()), len(response.GetGet().GetValues()))
+	var rows int
 	switch b.kind {
+	case getColumns, leasedGetColumns:
+		rows = min(len(response.GetGet().GetOutcomes()), len(response.GetGet().GetValues()))
 	case setColumns:
 		rows = len(response.GetSet().GetVersions())
 	case operations:
 		rows = len(response.GetOperations().GetResults())
+	default:
+		panic(b.kind.unknown())
 	}
 	switch {
 	case response.Refused != nil:

@@ -36,10 +36,12 @@ func (b *batch) flatten(timeoutMs uint32, deadlineMs uint64) *pb.FlatRequest {
 	case setColumns:
 		set := b.operations[0].GetSet()
 		f.kind, f.value, f.ttlMs = pb.FlatKind_FLAT_KIND_SET, set.Value, milliseconds(set.TtlSeconds)
-	default:
+	case operations:
 		if !f.setOperation(b.operations[0]) {
 			return nil
 		}
+	default:
+		panic(b.kind.unknown())
 	}
 	if len(b.operations) > 0 {
 		f.deadlineMs, f.requestID = deadlineMs, b.requestID
@@ -72,6 +74,9 @@ func (f *flatRequest) setOperation(operation *pb.KeyOperation) bool {
 	case *pb.KeyOperation_Touch:
 		f.kind, f.ttlMs = pb.FlatKind_FLAT_KIND_TOUCH, milliseconds(o.Touch.TtlSeconds)
 	case *pb.KeyOperation_Increment:
+		if o.Increment.Initial != 0 || o.Increment.IfPresent {
+			return f.setRPC(operation)
+		}
 		f.kind, f.ttlMs, f.first = pb.FlatKind_FLAT_KIND_INCREMENT, milliseconds(o.Increment.TtlSeconds), o.Increment.Delta
 	case *pb.KeyOperation_RateLimit:
 		r := o.RateLimit
@@ -107,10 +112,12 @@ func (b *batch) unflatten(request *pb.FlatRequest, response *pb.ExchangeResponse
 		response.Batch = &pb.ExchangeResponse_Get{Get: columns}
 	case setColumns:
 		response.Batch = &pb.ExchangeResponse_Set{Set: &pb.SetResultColumns{Versions: []uint64{r.GetVersion()}}}
-	default:
+	case operations:
 		result, err := flatResult(request.GetKind(), b.operations[0], r)
 		response.Batch = &pb.ExchangeResponse_Operations{Operations: &pb.KeyResults{Results: []*pb.KeyResult{result}}}
 		return err
+	default:
+		panic(b.kind.unknown())
 	}
 	return nil
 }

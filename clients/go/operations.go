@@ -5,6 +5,8 @@ import (
 	"errors"
 	"strings"
 
+	"google.golang.org/protobuf/proto"
+
 	pb "cacheservice/v1"
 )
 
@@ -37,10 +39,19 @@ func setCall(request *pb.SetRequest) *call {
 		return c // Any later write voids the token, so a late attempt is harmless.
 	}
 	c.attempt = &request.Attempt
-	if !c.once && len(request.Tags) == 0 && request.StaleSeconds == 0 && request.StaleIfErrorSeconds == 0 {
+	if fitsColumns(request) {
 		c.kind = setColumns
 	}
 	return c
+}
+
+// fitsColumns reports whether a new write has only a key, a value and a time to live.
+func fitsColumns(r *pb.SetRequest) bool {
+	key, value, ttl := r.Key, r.Value, r.TtlSeconds
+	r.Key, r.Value, r.TtlSeconds = "", nil, 0 // In place, because a copy would cost each write an allocation.
+	others := proto.Size(r)
+	r.Key, r.Value, r.TtlSeconds = key, value, ttl
+	return others == 0
 }
 
 // storedVersion returns the result of a setCall that has been executed.

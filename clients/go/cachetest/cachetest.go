@@ -168,12 +168,14 @@ func (s *service) exchange(request *pb.ExchangeRequest) *pb.ExchangeResponse {
 			columns.Versions = append(columns.Versions, result.GetSet().GetVersion())
 		}
 		response.Batch = &pb.ExchangeResponse_Set{Set: columns}
-	default:
+	case *pb.ExchangeRequest_Operations:
 		results := &pb.KeyResults{}
-		for row, operation := range request.GetOperations().GetOperations() {
+		for row, operation := range batch.Operations.Operations {
 			results.Results = append(results.Results, execute(row, operation))
 		}
 		response.Batch = &pb.ExchangeResponse_Operations{Operations: results}
+	default:
+		response.Refused = status.Newf(codes.Unimplemented, "the fake does not know %T", batch).Proto()
 	}
 	return response
 }

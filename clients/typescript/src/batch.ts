@@ -136,10 +136,10 @@ export class Batch {
   #operation({ key, request, firstBatch, firstRow, maybeExecuted }: Call, timeoutMs: number): pb.KeyOperation {
     let operation: pb.KeyOperation = {};
     if (request.kind === "operation") operation = request.operation;
-    if (request.kind === "set") {
+    else if (request.kind === "set") {
       const { value, ttlMs, staleMs } = request;
       operation.set = pb.SetRequest.create({ key, value, ttlSeconds: ttlMs / 1000, staleSeconds: staleMs / 1000 });
-    }
+    } else throw new RangeError(`a call of kind ${request.kind} is no operation`);
     const write = operation.set ?? operation.delete ?? operation.touch ?? operation.increment ?? operation.rateLimit;
     if (write && firstBatch) {
       const retryWindowMs = maybeExecuted ? Math.ceil(this.expiresAt - firstBatch.sentAt) + 1 : 0;
@@ -157,7 +157,7 @@ export class Batch {
     if (kind === "set") results = set?.versions ?? operations?.results.map((result) => result.set?.version);
     else if (kind === "operation") results = operations?.results;
     else if (kind === "get") results = get && this.#values(get);
-    else if (get) {
+    else if (kind === "lease" && get) {
       const reads = (results = get.values.map((value, row) => leasedRead(get.outcomes[row], value)));
       for (const lease of get.leases) reads[lease.index].lease = lease;
       for (const { index, failure } of get.loadFailures) reads[index].failure = failure;

@@ -1,8 +1,9 @@
 import { randomUUID } from "node:crypto";
+import { isDeepStrictEqual } from "node:util";
 import { BasicTracerProvider } from "@opentelemetry/sdk-trace-base";
 import { expect, onTestFinished, test, vi } from "vitest";
 import { Batch } from "../src/batch.js";
-import { Call, Effect } from "../src/call.js";
+import { Call, Effect, type Request } from "../src/call.js";
 import * as pb from "../src/generated/cacheservice/v1/cache.js";
 import { Client, type ClientOptions } from "../src/index.js";
 import { TARGET, timeoutMs } from "./cluster.js";
@@ -79,4 +80,72 @@ test("a lock keeps its exact time to live", () => {
   const set = pb.SetRequest.create({ key: "k", ifAbsent: true, exactTtl: true });
   const flat = new Batch(lone({ set }), 0).flatRequest(1n, 1)!;
   expect(pb.SetRequest.decode(flat.value!).exactTtl).toBe(true);
+});
+
+const REQUESTS = {
+  get: pb.GetRequest.create(),
+  set: pb.SetRequest.create({ ifAbsent: true }),
+  delete: pb.DeleteRequest.create(),
+  touch: pb.TouchRequest.create(),
+  increment: pb.IncrementRequest.create(),
+  rateLimit: pb.RateLimitRequest.create(),
+  release: pb.ReleaseLeaseRequest.create(),
+} satisfies Required<Omit<pb.KeyOperation, "renew" | "collection">>;
+
+/** Values for the fields that have no default. */
+const GIVEN: Record<string, unknown> = {
+  ...{ ifPresent: true, ifVersion: 2n, knownVersion: 2n, burst: 2, cost: 2 },
+  ...{ lease: pb.LeaseOptions.create(), upload: pb.Upload.create(), verification: pb.Verification.create() },
+};
+
+function otherThan(name: string, value: unknown): unknown {
+  if (Buffer.isBuffer(value)) return Buffer.from("x");
+  if (Array.isArray(value)) return ["x"];
+  const byType: Record<string, unknown> = { boolean: !value, number: 2, bigint: 2n, string: "x" };
+  return byType[typeof value] ?? GIVEN[name] ?? expect.fail(`give the test a value for ${name}`);
+}
+
+/** Returns the fields whose change leaves the message of `rows` equal calls as it is. */
+function unsent(fields: object, requestOf: (fields: any) => Request, rows: number): string[] {
+  const sent = (fields: object) => {
+    const call = () => new Call("k", requestOf(fields), Effect.Once, 1000, undefined, vi.fn(), vi.fn());
+    const batch = new Batch(Array.from({ length: rows }, call), 0);
+    const flat = batch.flatRequest(1n, 1);
+    return { ...(flat ?? batch.request(1n, 1)), requestId: 0, attempt: 0, timeoutMs: 0 };
+  };
+  expect(sent(fields)).toEqual(sent(fields));
+  return Object.entries(fields)
+    .filter(([name]) => !["kind", "key", "attempt"].includes(name)) // These belong to the call.
+    .filter(([name, value]) => isDeepStrictEqual(sent({ ...fields, [name]: otherThan(name, value) }), sent(fields)))
+    .map(([name]) => name);
+}
+
+test.each(Object.entries(REQUESTS))("a lone %s sends each field of its request", (name, request) => {
+  expect(unsent(request, (fields) => ({ kind: "operation", operation: { [name]: fields } }), 1)).toEqual([]);
+});
+
+test("a plain write sends each field, alone and in columns", () => {
+  const set: Required<Request & { kind: "set" }> = { kind: "set", value: Buffer.alloc(0), ttlMs: 0, staleMs: 0 };
+  for (const rows of [1, 2]) expect(unsent(set, (fields) => fields, rows)).toEqual([]);
+});
+
+test("the retry of each write has its request id", () => {
+  for (const [name, request] of Object.entries(structuredClone(REQUESTS))) {
+    const calls = lone({ [name]: request });
+    const first = new Batch(calls, 0).request(1n, 1);
+    new Batch(calls, 1).request(2n, 1);
+    if ("attempt" in request) expect(request.attempt?.requestId, name).toBe(first.attempt!.requestId);
+  }
+});
+
+test("a flat response fills each field of a result that the client uses", () => {
+  const flat = { outcome: 1, version: 1n, first: 1n, second: 1n, third: 1n };
+  const empty = (["set", "delete", "touch", "increment", "rateLimit"] as const).flatMap((name) => {
+    const batch = new Batch(lone({ [name]: REQUESTS[name] }), 0);
+    batch.flatRequest(1n, 1);
+    const [result] = batch.results(pb.ExchangeResponse.create({ flat })) as pb.KeyResult[];
+    const fields = Object.entries(result[name]!).filter(([, value]) => !value || value.length === 0);
+    return fields.map(([field]) => field);
+  });
+  expect(new Set(empty)).toEqual(new Set(["notFound", "reason", "ringEpoch"]));
 });
