@@ -23,6 +23,7 @@ from cacheservice.client import Client
 from cacheservice.errors import CacheServiceError
 from cacheservice.tools.loadgen.loops import ClosedLoop, Loop, OpenLoop, PacingClock, SystemPacingClock
 from cacheservice.tools.loadgen.plan import (
+    DELETE,
     GET,
     MAX_VALUE_BYTES,
     SET,
@@ -281,10 +282,10 @@ class RequestRunner:
                     self.interval.misses += misses
             elif kind == SET:
                 await self._set(keys, size, ttl)
-            elif len(keys) == 1:
-                await self._client.delete(keys[0])
+            elif kind == DELETE:
+                await (self._client.delete(keys[0]) if len(keys) == 1 else self._client.delete_many(keys))
             else:
-                await self._client.delete_many(keys)
+                raise ValueError(f"unknown kind of operation: {kind}")
         except CacheServiceError as error:
             self.interval.record_latency(kind, self._clock.now() - since)
             self.interval.record_error(kind, error)
