@@ -123,17 +123,6 @@ class SortedSetView:
         """
         return self._read(self._ranks(start, stop, descending), scored)
 
-    def by_score(
-        self, scores: ScoreRange, offset: int = 0, limit: int | None = None, *, descending: bool = False
-    ) -> Scored:
-        """Returns up to `limit` members in the score range, skipping the first `offset`.
-
-        O(log n + members returned).
-        """
-        rows = self.ranks_between(scores)
-        stop = None if limit is None else offset + limit
-        return self._read((rows[::-1] if descending else rows)[offset:stop])
-
     def count(self, scores: ScoreRange) -> int:
         """Returns the number of members in the score range. O(log n)."""
         return len(self.ranks_between(scores))

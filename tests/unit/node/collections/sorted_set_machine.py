@@ -99,7 +99,9 @@ class SortedSetMachine(RuleBasedStateMachine):
         descending=st.booleans(),
     )
     def read_scores(self, scores: ScoreRange, offset: int, limit: int | None, descending: bool) -> None:
-        found = self.held.by_score(scores, offset, limit, descending=descending)
+        ranks, size = self.held.ranks_between(scores), self.held.size
+        ranks = (range(size - ranks.stop, size - ranks.start) if descending else ranks)[offset:][:limit]
+        found = self.held.by_rank(ranks.start, ranks.stop, descending=descending)
         assert found == self.other.by_score(scores, offset, limit, descending)
         assert self.held.count(scores) == self.other.count(scores)
 
