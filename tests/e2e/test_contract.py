@@ -26,14 +26,6 @@ def test_the_stubs_are_fresh(tmp_path: Path) -> None:
     assert stale == [], "run `make proto`"
 
 
-def test_every_response_carries_the_ring_epoch() -> None:
-    for file in (cache_pb2, collections_pb2, topics_pb2, cluster_pb2, admin_pb2, peer_pb2):
-        for service in file.DESCRIPTOR.services_by_name.values():
-            for method in service.methods:
-                field = method.output_type.fields_by_name["ring_epoch"]
-                assert field.type == field.TYPE_FIXED64, method.full_name
-
-
 def test_nodes_forward_operations_as_clients_send_them() -> None:
     """So the same functions decode and encode both."""
     for of_clients, of_nodes in (

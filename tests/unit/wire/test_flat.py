@@ -50,6 +50,8 @@ def check_response(fields: dict[str, Any]) -> None:
 
 @given(REQUESTS, RESPONSES)
 def test_the_bytes_are_those_of_protobuf(request: dict[str, Any], response: dict[str, Any]) -> None:
+    assert request.keys() == set(pb.FlatRequest.DESCRIPTOR.fields_by_name)
+    assert response.keys() == set(pb.FlatResponse.DESCRIPTOR.fields_by_name)
     check_request(request)
     check_response(response)
 

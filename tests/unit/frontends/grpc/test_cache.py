@@ -9,6 +9,7 @@ from typing import Any
 
 import grpc
 import pytest
+from google.protobuf.message_factory import GetMessageClass
 from google.rpc import error_details_pb2
 from google.rpc.status_pb2 import Status
 
@@ -35,6 +36,7 @@ from tests.grpcio import error_of
 from tests.unit.server.codecs.copies import copies_of
 from tests.unit.server.conftest import StartNode
 from tests.unit.server.internals import node_of
+from tests.unit.server.probes import CALLS, KEY, METHODS
 from tests.unit.server.serving import address_of, started
 
 pytestmark = pytest.mark.usefixtures("transport")
@@ -51,6 +53,20 @@ async def channel(start_node: StartNode) -> grpc.aio.Channel:
 @pytest.fixture
 def cache(channel: grpc.aio.Channel) -> Any:
     return CacheServiceStub(channel)
+
+
+async def test_every_response_has_the_ring_epoch(channel: Any, cache: Any) -> None:
+    for name, method in METHODS.items():
+        field = method.output_type.fields_by_name["ring_epoch"]
+        assert field.type == field.TYPE_FIXED64, name
+    for probe in CALLS:
+        epoch = (await cache.Delete(pb.DeleteRequest(key=KEY))).ring_epoch
+        method = METHODS[probe.rpc]
+        request = GetMessageClass(method.input_type)(**probe.fields).SerializeToString()
+        call = channel.unary_stream(f"/{method.containing_service.full_name}/{method.name}")(request)
+        response: Any = GetMessageClass(method.output_type).FromString(await call.read())
+        call.cancel()
+        assert (response.ring_epoch or getattr(response, "flat", response).ring_epoch) == epoch > 0, probe
 
 
 async def test_an_entry_is_set_read_touched_and_deleted(cache: Any) -> None:

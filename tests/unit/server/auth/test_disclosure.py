@@ -1,25 +1,21 @@
 """A caller that may not read learns nothing about a value, and one that may not write changes nothing.
 
-The rpcs and the operations of batches come from the descriptors, so a new one fails until it is listed here.
+The rpcs and the operations of batches come from the descriptors, so a new one fails until probes.py has it.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
-from importlib import import_module
 from pathlib import Path
-from pkgutil import iter_modules
-from typing import Any, NamedTuple
+from typing import Any
 
 import grpc
 import pytest
-from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.message_factory import GetMessageClass
 from google.rpc import status_pb2
 
-from cacheservice import v1
 from cacheservice.node import operations as ops
 from cacheservice.node.shard import writing
 from cacheservice.server.app import NodeServer
@@ -33,6 +29,19 @@ from tests.certificates import NAME
 from tests.grpcio import open_channel
 from tests.unit.client.compressing import Compressing
 from tests.unit.server.auth.access import Start, authority, hashed, identity, rules, start, write
+from tests.unit.server.probes import (
+    BOTH,
+    CALLS,
+    CLOSED,
+    EXCHANGE,
+    KEY,
+    METHODS,
+    READ,
+    WRITE,
+    K,
+    Probe,
+    flat_probe,
+)
 from tests.unit.server.serving import address_of
 
 __all__ = ["authority", "identity", "rules", "start"]
@@ -43,102 +52,6 @@ RIGHTS = {
     "both": 'read = ["a:"]\nwrite = ["a:"]\ninvalidate = ["a:"]',
     "all": 'read = [""]',
 }
-METHODS: dict[str, MethodDescriptor] = {
-    f"{service.name}/{method.name}": method
-    for module in iter_modules(v1.__path__)
-    if module.name.endswith("_pb2")
-    for service in import_module(f"{v1.__name__}.{module.name}").DESCRIPTOR.services_by_name.values()
-    for method in service.methods
-}
-CLOSED = ("AdminService/", "PeerService/", "RegionService/")
-"""Services that no application may call."""
-EXCHANGE = "CacheService/Exchange"
-
-KEY = "a:secret"
-K = {"key": KEY}
-LEASE = {**K, "lease_token": bytes(16)}
-GUESS = {**K, "members": ["yes"]}
-READ, WRITE, BOTH, NONE = {"read"}, {"write"}, {"read", "write"}, set[str]()
-
-
-class Probe(NamedTuple):
-    rpc: str
-    fields: dict[str, Any]
-    needs: set[str]
-    """The right to invalidate counts as one to write."""
-
-
-def flat_probe(kind: int, needs: set[str], **fields: Any) -> Probe:
-    """Sets every field, so that the node reads the request without protobuf."""
-    zeros = {field.name: field.default_value for field in pb.FlatRequest.DESCRIPTOR.fields}
-    return Probe(EXCHANGE, {"flat": {**zeros, "kind": kind, **K, **fields}}, needs)
-
-
-CALLS = [
-    Probe("CacheService/Get", K, READ),
-    Probe("CacheService/Get", {**K, "lease": {}}, BOTH),
-    Probe("CacheService/Set", K, WRITE),
-    Probe("CacheService/Set", {**K, "if_absent": True}, WRITE),
-    Probe("CacheService/Set", {**K, "if_present": True}, WRITE),
-    Probe("CacheService/Set", {**K, "if_version": 1}, WRITE),
-    Probe("CacheService/Set", LEASE, WRITE),
-    Probe("CacheService/Delete", K, WRITE),
-    Probe("CacheService/Delete", {**K, "if_version": 1}, WRITE),
-    Probe("CacheService/Touch", K, WRITE),
-    Probe("CacheService/Increment", K, BOTH),
-    Probe("CacheService/Increment", {**K, "delta": 2**63 - 1}, BOTH),
-    Probe("CacheService/RateLimit", {**K, "limit": 9, "period_seconds": 86_400}, BOTH),
-    Probe("CacheService/BatchGet", {"keys": [KEY]}, READ),
-    Probe("CacheService/BatchGet", {"keys": [KEY], "lease": {}}, BOTH),
-    Probe("CacheService/BatchSet", {"requests": [{**K, "if_absent": True}]}, WRITE),
-    Probe("CacheService/BatchDelete", {"keys": [KEY]}, WRITE),
-    Probe(EXCHANGE, {"get": {"keys": [KEY]}}, READ),
-    Probe(EXCHANGE, {"get": {"keys": [KEY], "lease": {}}}, BOTH),
-    Probe(EXCHANGE, {"set": {"keys": [KEY], "values": [b""]}}, WRITE),
-    Probe(EXCHANGE, {"track": {}}, NONE),
-    Probe(EXCHANGE, {"delete": {"keys": [KEY]}}, WRITE),
-    Probe(EXCHANGE, {"operations": {"operations": [{"renew": LEASE}]}}, BOTH),
-    flat_probe(flat.GET, READ),
-    flat_probe(flat.GET_NEAREST, READ),
-    flat_probe(flat.GET_OR_LEASE, BOTH),
-    flat_probe(flat.SET, WRITE),
-    flat_probe(flat.SET_IF_ABSENT, WRITE),
-    flat_probe(flat.DELETE, WRITE),
-    flat_probe(flat.TOUCH, WRITE),
-    flat_probe(flat.INCREMENT, BOTH),
-    flat_probe(flat.RATE_LIMIT, BOTH, first=9, second=9, third=1, ttl_ms=86_400_000),
-    flat_probe(flat.HASH_GET, READ, value=b"yes"),
-    flat_probe(flat.HASH_SET, BOTH, value=flat.write_fields([(b"yes", b"")]), second=1),
-    Probe("CacheService/ReleaseLease", LEASE, BOTH),
-    Probe("CacheService/RenewLeases", {"leases": [LEASE]}, BOTH),
-    Probe("CacheService/Watch", {}, READ),
-    Probe("CacheService/InvalidateTag", {"tag": "a:tag"}, WRITE),
-    Probe("CacheService/InvalidatePrefix", {"prefix": KEY}, WRITE),
-    Probe("CacheService/Scan", {"prefix": "a:", "include_values": True}, READ),
-    Probe("CacheService/Explain", K, READ),
-    Probe("CacheService/Export", {"prefix": "a:", "columns": ["key", "value"]}, READ),
-    Probe("CollectionService/SortedSetAdd", {**K, "members": [{"member": "yes"}], "rule": 1}, BOTH),
-    Probe("CollectionService/SortedSetIncrement", {**K, "member": "yes"}, BOTH),
-    Probe("CollectionService/SortedSetRemove", {**K, "scores": {"max": 1.5}}, BOTH),
-    Probe("CollectionService/SortedSetRange", K, READ),
-    Probe("CollectionService/SortedSetScores", GUESS, READ),
-    Probe("CollectionService/HashSet", {**K, "fields": [{"name": "yes"}], "if_absent": True}, BOTH),
-    Probe("CollectionService/HashGet", K, READ),
-    Probe("CollectionService/HashRemove", {**K, "names": ["yes"]}, BOTH),
-    Probe("CollectionService/HashIncrement", {**K, "name": "yes"}, BOTH),
-    Probe("CollectionService/ListPush", {**K, "elements": [b"yes"], "keep_newest": 1}, WRITE),
-    Probe("CollectionService/ListPop", K, BOTH),
-    Probe("CollectionService/ListRange", K, READ),
-    Probe("CollectionService/SetAdd", GUESS, BOTH),
-    Probe("CollectionService/SetRemove", GUESS, BOTH),
-    Probe("CollectionService/SetContains", GUESS, READ),
-    Probe("CollectionService/SetMembers", K, READ),
-    Probe("CollectionService/SetCombine", {"keys": [KEY], "combination": 1}, READ),
-    Probe("TopicService/Publish", {"topic": KEY}, WRITE),
-    Probe("TopicService/Subscribe", {"topic": KEY}, READ),
-    Probe("ClusterService/Describe", {}, NONE),
-    Probe("ClusterService/WatchTopology", {}, NONE),
-]
 
 
 def in_batches(probe: Probe) -> Iterator[Probe]:

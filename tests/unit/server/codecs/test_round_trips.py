@@ -5,23 +5,33 @@ The tests find the fields themselves. A new one fails here until it is carried, 
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
+from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
 from inspect import signature
 from itertools import count, cycle
 from random import Random
 from typing import Any, get_args
+from unittest.mock import Mock
 
 import pytest
 
-from cacheservice.client.batching.operations import set_operation
+from cacheservice.client.batching import operations as client
+from cacheservice.client.batching.batch import LeasedRead
+from cacheservice.client.commands import _lookup
+from cacheservice.client.export import SyncExport
 from cacheservice.clock import ManualClock
 from cacheservice.errors import FailedPrecondition, InvalidArgument
 from cacheservice.membership import OLDEST_PROTOCOL, Member
 from cacheservice.node import operations as ops
 from cacheservice.node.cluster.configuration import Status
 from cacheservice.node.collections.edit import Patch
+from cacheservice.node.export import exporter
+from cacheservice.node.export.columns import COLUMNS, PageWriter
+from cacheservice.node.export.index import bound_at
+from cacheservice.node.export.pieces import Within
 from cacheservice.node.outbox_records import TAG, VALUE, OutboxRecord
 from cacheservice.node.pubsub.backlog import Delivery, MessagePosition, TopicPattern
 from cacheservice.node.pubsub.transport import Interest
@@ -37,6 +47,8 @@ from cacheservice.server.codecs import (
     configuration,
     decode,
     encode,
+    export,
+    flat,
     gossip,
     outbox_records,
     peer,
@@ -50,8 +62,10 @@ from cacheservice.store.entry import LAYOUT
 from cacheservice.tools.listed_entries import write_of
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import peer_pb2
+from cacheservice.wire.flat import RPC_BY_REQUEST, read_request
 from tests.unit.server.codecs.copies import copies_of
 from tests.unit.server.codecs.fields import fields, filled, plain, variants
+from tests.unit.server.probes import CALLS, KEY, METHODS
 
 NOW = 1_000
 BOUNDS = decode.Bounds(100, 3)
@@ -176,16 +190,6 @@ def test_a_caller_that_waits_for_a_load_gets_its_fields_even_if_it_is_not_stored
             shared = reading.get(shard, GET(lease=ops.TO_LOAD, ticket=ticket))
             assert shared.awaited_load is ops.AwaitedLoad.VALUE
             assert getattr(shared, name) == getattr(write, name), name
-
-
-def test_the_client_sends_each_option_of_a_write_also_alone() -> None:
-    def sent(options: dict[str, Any]) -> bytes:
-        return set_operation("k", b"", **options).serialize()
-
-    usual: dict[str, Any] = dict.fromkeys(signature(set_operation).parameters.keys() - {"key", "value"}, 0)
-    usual |= {"ttl": None, "if_version": None, "tags": ()}
-    for name in usual:
-        assert sent(usual | {name: ["x"] if name == "tags" else 1}) != sent(usual), name
 
 
 def test_a_change_keeps_its_fields_in_a_batch_and_alone() -> None:
@@ -354,3 +358,130 @@ def test_deliveries_and_subscriptions_of_topics_keep_their_fields() -> None:
     interest = Interest._make([pattern, 3, True, position])
     assert topics.deliveries(topics.deliveries_to_proto(1, [delivery])) == [delivery]
     assert topics.interests(topics.session_to_proto(1, [interest], is_new=True)) == [interest]
+
+
+CURSOR: Make = partial(
+    exporter.Cursor, bytes(exporter.ID_BYTES), "", (1, 2), deque([(bound_at(1), bound_at(2))])
+)
+
+
+def test_an_export_has_a_column_for_each_field_of_an_entry_that_is_not_listed() -> None:
+    def row_of(entry: Entry) -> dict[str, Any]:
+        writer = PageWriter(new_shard(), list(COLUMNS), [], 1_000)
+        writer.add({b"k": pack(entry)}, bound_at(0), bound_at(1), NOW)
+        list(writer.write_contents(NOW))
+        page = export.page(writer, exporter.Cursor(b"", "", (0, 0), deque()), "").message()
+        batches = SyncExport(lambda *_: page, pb.ExportRequest())
+        return {name: batch.to_list(name)[0] for batch in batches for name in COLUMNS}
+
+    def exported(entry: Entry) -> Entry | None:
+        if entry.collection or not (row := row_of(entry)):  # test_export.py has the collections.
+            return None
+        same = {name: row[name] for name in row.keys() & fields(entry).keys()} | {"tags": tuple(row["tags"])}
+        return Entry(**same, created=NOW - row["age_ms"], expires=NOW + row["ttl_ms"])
+
+    of_loads = {"stale_ms", "stale_if_error_ms", "load_ms", "provisional", "source_version"}
+    assert lost(ENTRY, exported) == of_loads | {"outlives_fields_ms"}
+
+
+def test_a_page_token_keeps_the_fields_that_the_next_request_does_not_bring() -> None:
+    def trip(sent: exporter.Cursor) -> exporter.Cursor:
+        return export.cursor_of(pb.ExportRequest(page_token=export.token_of(sent)))
+
+    given = {"export_id": b"x" * exporter.ID_BYTES, "history": (3, 4), "within": Within._make(["k", 5, 6])}
+    unsent = {name for name, sent in variants(CURSOR, unread=deque(), **given) if trip(sent) != sent}
+    assert unsent == {"prefix", "allows_partial", "is_scan", "account"}
+
+
+CLIENT_WRITES: list[Make] = [
+    partial(client.set_operation, "k", b""),
+    partial(client.set_operation, "k", b"", if_absent=True),
+    partial(client.Delete, "k"),
+    partial(client.Touch, "k"),
+    partial(client.Increment, "k"),
+    partial(client.RateLimit, "k", limit=5, period=60, burst=9, cost=1),
+]
+
+
+def with_each_argument(make: Make) -> list[Any]:
+    """Returns a client's operation with the usual arguments, and then one for each changed argument."""
+    unset = {"ttl": None, "if_version": None, "tags": ()}
+    usual = {
+        name: unset.get(name, 0) if each.default is each.empty else each.default
+        for name, each in signature(make).parameters.items()
+    }
+    names = [name for name in usual if not (usual.get("if_absent") and name.startswith("if_"))]
+    return [make(**usual), *[make(**usual | {name: ["x"] if name == "tags" else 2}) for name in names]]
+
+
+def batch_of(operation: Any) -> Any:
+    return operation.batch(Future(), (0.0, 0.0), lambda *_: None)
+
+
+def sent_flat(operation: Any) -> ops.Operation:
+    request = read_request(operation.serialize())
+    assert request is not None
+    return flat.operation(request, BOUNDS)
+
+
+def sent_in_a_batch(operation: Any) -> tuple[ops.Operation, Make]:
+    """Returns what a node decodes, and the function with which it encodes the results."""
+    request = pb.ExchangeRequest()
+    batch_of(operation).fill(request, 1, 1)
+    if request.HasField("set"):
+        return columns.sets(request.set)[0][0], partial(columns.writes, refused={})
+    if request.HasField("delete"):
+        return ops.Delete(request.delete.keys[0]), partial(columns.deletions, refused={})
+    [(field, sent)] = request.operations.operations[0].ListFields()
+    return decode.key_operation(field.name, sent, BOUNDS), columns.results
+
+
+@pytest.mark.parametrize("make", CLIENT_WRITES, ids=lambda make: make.func.__name__)
+def test_the_client_keeps_each_argument_and_result_of_a_write_alone_and_in_a_batch(make: Make) -> None:
+    usual, *others = with_each_argument(make)
+    for operation in (usual, *others):
+        arrived = sent_flat(operation)
+        assert plain(arrived) == plain(sent_in_a_batch(operation)[0])
+        assert operation is usual or plain(arrived) != plain(sent_flat(usual))
+        assert operation.is_write
+        assert operation.batch_type.idempotent == ops.is_idempotent(arrived)
+    arrived, respond = sent_in_a_batch(usual)
+    [result] = [result for each, result in OPERATIONS if type(each()) is type(arrived)]
+    for name, sent in variants(result, **GIVEN):
+        if name != "stored" or not usual.batch_type.idempotent:  # A plain write is stored, or fails.
+            alone = usual.flat_result(flat.response(usual, arrived, sent))
+            assert [alone] == batch_of(usual).results(respond([sent])), name
+
+
+def test_the_client_retries_a_request_as_the_node_allows() -> None:
+    rpcs = {rpc.request_type.DESCRIPTOR: rpc for rpc in RPC_BY_REQUEST.values()}
+    for probe in CALLS:
+        if rpc := rpcs.get(METHODS[probe.rpc].input_type):
+            request = rpc.request_type(**probe.fields)
+            operation = client.RpcOperation(KEY, request)
+            arrived = sent_flat(operation)
+            assert operation.is_write == isinstance(arrived, ops.Write | ops.Release), probe
+            if operation.batch_type.idempotent:  # A lease works only once.
+                assert ops.is_idempotent(arrived) or "lease_token" in probe.fields, probe
+
+
+def test_a_lookup_has_each_field_of_a_read_that_is_not_for_loads() -> None:
+    values = Mock(decode=lambda _, data: data)
+    usual = _lookup("k", encode.get(HIT()), values)
+    unused = {
+        name for name, sent in variants(HIT, **GIVEN) if _lookup("k", encode.get(sent), values) == usual
+    }
+    assert unused == {"lease", "load_failure", "ticket", "awaited_load", "refresh_ms"}
+
+
+def test_a_load_gets_the_same_fields_from_columns_as_from_a_response_of_its_own() -> None:
+    batch, miss = batch_of(client.GetOrLease("k", nearest=False)), partial(ops.GetResult, ops.GetOutcome.MISS)
+    results = [*variants(HIT, **GIVEN), *variants(miss, **GIVEN)]
+    for field in ("lease", "load_failure"):
+        results += [(name, miss(**{field: each})) for name, each in variants(NESTED[field])]
+    different = {
+        name
+        for name, sent in results
+        if batch.results(columns.reads(Reads.of([sent]))) != [LeasedRead.of(encode.get(sent))]
+    }
+    assert different == {"awaited_load"}  # It needs a ticket, and columns send none.
