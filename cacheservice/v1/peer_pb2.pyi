@@ -1507,7 +1507,7 @@ class ReadingRequest(_message.Message):
     above: _builtins.int
     """A version that all later writes of the receiver must exceed."""
     within_ms: _builtins.int
-    """Milliseconds within which a range tombstone may follow. The receiver sets ReplicaEntry.source_version for that long,
+    """Milliseconds within which a range tombstone may follow. The receiver sets the entry's source_version for that long,
     but for at most ten minutes.
     """
     @_builtins.property
