@@ -463,7 +463,11 @@ def _packed(client: AnyRedis, key: bytes, kind: bytes, pages: Iterable[list[byte
     flat = chain.from_iterable(pages)
     if kind == b"zset":
         return packed_sorted_set((member, float(score)) for member, score in zip(flat, flat, strict=True))
-    return packed_list(flat) if kind == b"list" else packed_set(flat)
+    if kind == b"list":
+        return packed_list(flat)
+    if kind == b"set":
+        return packed_set(flat)
+    raise UnsupportedValue(kind.decode())
 
 
 def _fields(client: AnyRedis, key: bytes, flat: list[bytes]) -> list[Field]:
