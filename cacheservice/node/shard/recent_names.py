@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 from xxhash import xxh3_64_digest
@@ -17,7 +18,9 @@ class RecentNames:
     It never misses a name. Until it is full, it finds at most two in a million that were not added.
     """
 
-    def __init__(self, period_ms: int) -> None:
+    def __init__(self, period_ms: int, charge: Callable[[int], None]) -> None:
+        """`charge` gets the bytes of new fingerprints, and those of forgotten ones as a negative number."""
+        self._charge = charge
         self._period_ms = period_ms
         self._periods: dict[int, dict[int, bytes]] = {}
         """The concatenated fingerprints, by the number of their period and by bucket."""
@@ -32,6 +35,7 @@ class RecentNames:
         bucket = buckets.get(index, b"")
         if not _matches(bucket, fingerprint):
             buckets[index] = bucket + fingerprint
+            self._charge(len(fingerprint))
 
     def may_have(self, name: str) -> bool:
         index, fingerprint = _hashed(name)
@@ -40,7 +44,7 @@ class RecentNames:
     def expire(self, now: int) -> None:
         for period in list(self._periods):
             if period < now // self._period_ms - 1:
-                del self._periods[period]
+                self._charge(-sum([len(bucket) for bucket in self._periods.pop(period).values()]))
 
 
 def _hashed(name: str) -> tuple[int, bytes]:

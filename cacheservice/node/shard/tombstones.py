@@ -319,17 +319,17 @@ class RangeTombstones:
     ) -> None:
         """`sweeping` is a live view of the range tombstones whose entries the store may still hold."""
         self._namespaces = namespaces or Namespaces()
+        self._budgets = budgets or Budgets()
         self.forgotten = 0
         """Highest version of the invalidations that are no longer remembered; see `forgotten_for`."""
         self._forgotten: dict[tuple[RangeKind, str], int] = {}
         """Highest version of the dropped range tombstones, by kind and by their application's key prefix."""
         self._doubted_until: dict[tuple[RangeKind, str], int] = {}
         """With the same keys as `_forgotten`: until when an entry that those covered may still arrive."""
-        self._doubted_names = RecentNames(DOUBT_MS)
+        self._doubted_names = RecentNames(DOUBT_MS, self._budgets.memory.charge_held)
         """Their tags, and the `_key_class` of their prefixes. An entry is in doubt only if both say so."""
         self._highest = 0
         self._overflows_until = clock.now_ms()
-        self._budgets = budgets or Budgets()
         self.ramps: list[Ramp] = []
         self.ramped_until = 0
         """Gradual flushes cover the keys whose moment is at or before this time. `Flusher` advances it."""
