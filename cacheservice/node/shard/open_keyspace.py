@@ -18,7 +18,7 @@ from cacheservice.node.shard import room
 from cacheservice.node.shard.completions import pack_result, unpack_result
 from cacheservice.node.shard.keyspace import Keyspace
 from cacheservice.node.shard.shard import Shard, outcome_of
-from cacheservice.store import contents_bytes, is_collection, value_start
+from cacheservice.store import is_collection, value_start
 
 DropStale = Callable[[list[str]], None]
 """See `Ownership.drop_stale`."""
@@ -54,7 +54,10 @@ class OpenKeyspace(Keyspace):
         """Raises NamespaceFull if the writes so far exceed a quota. Checks at each 25 % of growth."""
         if self._shard.quota_ledgers and self._staged_bytes > self._checked_bytes * 5 // 4 + _UNCHECKED_BYTES:
             self._checked_bytes = self._staged_bytes
-            sizes = {key: len(item.data) + contents_bytes(item.data) for key, item in self.staged.items()}
+            sizes = {
+                key: room.memory_of(key, item.data if item.kind else None)
+                for key, item in self.staged.items()
+            }
             room.check_quotas(self._shard, sizes)
 
     def has_same_owners(self, key: str) -> bool:

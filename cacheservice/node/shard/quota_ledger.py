@@ -1,112 +1,122 @@
-"""Counts an application's large entries as they are stored.
+"""Counts an application's memory, and keeps fast writers near their quota.
 
-A quota limits the memory of the keys under an application's prefixes. `Quotas` (quotas.py) measures that in
-the background, which is soon enough for values that must cross the network first. But a few short commands,
-such as COPY of a large collection, could fill the store between two measurements, and evict others' entries.
+A quota limits the memory of the keys under an application's prefixes. `Quotas` (quotas.py) evicts the excess
+in the background, because finding the coldest entries takes a walk through the store. A fast writer could
+fill the store meanwhile, and evict others' entries.
 
-So the shard reports each large entry to `add`. Once these exceed the quota by a quarter, that evicts the
-application's coldest ones. Where nothing may be evicted, `kept_beyond_quota` tells when to refuse writes.
+So once the excess is a quarter of the quota, each write first evicts among the keys that were written last.
+That always suffices, because these include the writes that went beyond the quarter.
 """
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, OrderedDict
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.store import Store
+from cacheservice.store.meter import Meter
 
-LARGE_BYTES: Final = 1 << 10
-"""Minimum size of the entries that are counted."""
-MAX_ROWS: Final = 1_024
-"""Number of counted entries that fit into a quota, at most. A larger quota counts only larger entries."""
+RECENT_KEYS: Final = 1_024
+"""Number of keys among which a write chooses its victims. A transaction's own keys come on top."""
 
 
 class QuotaLedger:
-    """A lower bound of what an application holds, so that nothing is evicted or refused within its quota.
-
-    Most removals are not reported to it. It checks its rows against the store before it acts on them.
-    """
+    """What an application holds in the store. Like the store, it counts expired entries until they go."""
 
     def __init__(
         self,
         application: str,
         prefixes: tuple[str, ...],
         max_bytes: int,
+        parts: Iterable[Store],
         evicted: Counter[str],
         namespaces: Namespaces,
     ) -> None:
         self.application = application
-        self.prefixes = prefixes
         self.max_bytes = max_bytes
-        self.written = 0
-        """Bytes passed to `add` since `Quotas` last measured, of the entries that are too small for a row."""
-        self._min_bytes = max(LARGE_BYTES, max_bytes // MAX_ROWS)
+        self.is_in_transaction = False
+        """Whether `trim` must wait, because entries that are being moved may exist twice."""
+        self._prefixes = prefixes
         self._evicted = evicted
         self._namespaces = namespaces
-        self._rows: dict[str, tuple[Store, int]] = {}
-        """The partition and size of each entry, the least recently written first."""
-        self._total = self._kept = 0
-        self._trim_at = self._max_total = max_bytes + max_bytes // 4
-        """Up to here, `Quotas` chooses the victims, because it knows the small entries too."""
+        self._meters = {part: Meter(self.covers) for part in parts}
+        self._evictable = [meter for part, meter in self._meters.items() if part.evicts]
+        self._kept = [meter for part, meter in self._meters.items() if not part.evicts]
+        self._recent: OrderedDict[str, Store] = OrderedDict()
+        """The keys that were written last, with their partitions; the latest last."""
+        self._inherited = 0
+        """Evictable bytes from before the quota. New entries do not pay for a quota that was lowered."""
 
-    def add(self, part: Store, key: str, size: int) -> None:
-        """Counts an entry that is about to be stored. Evicts others if they are well beyond the quota.
+    def covers(self, key: str) -> bool:
+        """Whether the key's entry counts towards the quota."""
+        return key.startswith(self._prefixes) and not self._namespaces.of(key).is_strict
 
-        The new entry does not count for that, because it may only be moving from another key.
-        """
-        if size < self._min_bytes:
-            self.written += size
+    def open(self) -> Iterator[None]:
+        """Counts the existing entries in steps, and all changes until `close`."""
+        for part, meter in self._meters.items():
+            for size in part.attach(meter):
+                self._inherited += size if part.evicts else 0
+                yield
+
+    def close(self) -> None:
+        for part, meter in self._meters.items():
+            part.detach(meter)
+
+    @property
+    def evictable(self) -> int:
+        """Bytes in the partitions that evict."""
+        return _total(self._evictable)
+
+    @property
+    def kept(self) -> int:
+        """Bytes in the partitions that never evict."""
+        return _total(self._kept)
+
+    def before_write(self, part: Store, key: str) -> None:
+        """Calls `trim` for an entry that does not count yet, since it may only be moving from another key."""
+        if part.evicts:
+            self._recent.pop(key, None)
+            self.trim()
+            self._recent[key] = part
+
+    def trim(self) -> None:
+        """Evicts recently written entries if the quota is exceeded by a quarter."""
+        if self.is_in_transaction:
             return
-        self.remove(key)
-        if self._total > self._trim_at:
-            self._trim()
-        self._put(part, key, size)
-
-    def kept_beyond_quota(self) -> int:
-        """Returns the bytes in partitions that never evict, if they exhaust the quota; or else 0."""
-        if self._kept >= self.max_bytes:
-            self._recount()
-        return self._kept if self._kept >= self.max_bytes else 0
-
-    def _trim(self) -> None:
-        self._recount()
-        if self._total > (self.max_bytes + self._max_total) // 2:
-            for key in self._victims():
-                if self._total <= self.max_bytes:
+        held = self.evictable
+        self._inherited = min(self._inherited, held)
+        allowed = max(self._inherited, self.max_bytes - self.kept)
+        most = allowed + self.max_bytes // 4
+        if held > most:
+            victims = self._victims()
+            for row, key in enumerate(victims):
+                # Ranking is costly, so the colder half also makes room for the next writes.
+                if self.evictable <= (allowed if 2 * row < len(victims) else most):
                     break
-                self._rows[key][0].evict(key)
-                self.remove(key)
-                self._evicted[self.application] += 1
-        self._trim_at = max(self._max_total, self._kept + self.max_bytes // 4)
+                self.evict(self._recent.pop(key), key)
+        while len(self._recent) > RECENT_KEYS:
+            self._recent.popitem(last=False)
+
+    def evict(self, part: Store, key: str) -> None:
+        part.evict(key)
+        self._evicted[self.application] += 1
 
     def _victims(self) -> list[str]:
-        """Returns the keys that may be evicted, the coldest first, and journaled ones after all others."""
-        rows = [(key, part) for key, (part, _) in self._rows.items() if part.evicts]
+        """Returns the recent keys that have entries, the coldest first, and journaled ones last."""
+        rows = [(key, part) for key, part in self._recent.items() if part.peek(key, -1) is not None]
+        self._recent = OrderedDict(rows)
         ranks: dict[str, float] = {}
-        for each in {part for _, part in rows}:
+        for each in self._meters:
             ranks.update(each.ranks([key for key, part in rows if part is each]))
         return sorted(
             [key for key, _ in rows], key=lambda key: (self._namespaces.of(key).is_retained, -ranks[key])
         )
 
-    def _recount(self) -> None:
-        rows, self._rows = self._rows, {}
-        self._total = self._kept = 0
-        for key, (part, _) in rows.items():
-            packed = part.peek(key, -1)
-            size = 0 if packed is None else part.cost(key, packed)
-            if size >= self._min_bytes:
-                self._put(part, key, size)
 
-    def _put(self, part: Store, key: str, size: int) -> None:
-        self._rows[key] = part, size
-        self._total += size
-        self._kept += 0 if part.evicts else size
-
-    def remove(self, key: str) -> None:
-        """Stops counting an entry, which may still be in the store."""
-        if key in self._rows:
-            part, size = self._rows.pop(key)
-            self._total -= size
-            self._kept -= 0 if part.evicts else size
+def _total(meters: list[Meter]) -> int:
+    total = 0
+    for meter in meters:
+        total += meter.bytes
+    return total

@@ -11,7 +11,7 @@ from cacheservice.store import (
     Packed,
     contents_bytes,
 )
-from cacheservice.store.bounds import ROOM_BYTES
+from cacheservice.store.bounds import MIN_ENTRY_BYTES, ROOM_BYTES
 
 MAX_GROWING: Final = 1_000
 """Maximum length of `Shard.growing`. A key is needed there only while its write is in flight."""
@@ -38,7 +38,7 @@ def check_room(shard: Shard, entries: dict[str, Packed], written: Mapping[str, s
     lost.
     """
     if shard.quota_ledgers:
-        check_quotas(shard, {key: _memory(entries.get(key)) for key in written})
+        check_quotas(shard, {key: memory_of(key, entries.get(key)) for key in written})
     changes = [_growth(shard, key, entries.get(key)) for key in written] if shard.has_noeviction else []
     if min(changes, default=0) < 0 and sum(changes) <= ROOM_BYTES:
         for key in entries:
@@ -59,10 +59,10 @@ def check_quotas(shard: Shard, sizes: dict[str, int]) -> None:
             continue
         growth = 0
         for key in sizes:
-            if key.startswith(quota.prefixes) and not shard.namespaces.of(key).is_strict:
+            if quota.covers(key):
                 stored = shard.store.peek(key, now)
                 growth += sizes[key] - (
-                    0 if stored is None else _memory(shard.compression.decompress(stored))
+                    0 if stored is None else memory_of(key, shard.compression.decompress(stored))
                 )
         if growth > quota.max_bytes:
             raise NamespaceFull(
@@ -73,8 +73,9 @@ def check_quotas(shard: Shard, sizes: dict[str, int]) -> None:
             )
 
 
-def _memory(packed: bytes | None) -> int:
-    return 0 if packed is None else len(packed) + contents_bytes(packed)
+def memory_of(key: str, data: bytes | None) -> int:
+    """Returns about the bytes that an entry with this data takes; 0 for None."""
+    return 0 if data is None else MIN_ENTRY_BYTES + len(key) + len(data) + contents_bytes(data)
 
 
 def make_room(shard: Shard, entries: dict[str, Packed]) -> None:

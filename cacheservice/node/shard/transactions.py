@@ -90,9 +90,11 @@ def merge(shard: Shard, group: list[Change]) -> list[int]:
         return [NO_BASE if each.kind == UNRESOLVED else NOT_APPLIED for each in group]
     if shard.has_noeviction and not _fits(shard, group):
         return [min(shard.stored_version(each.key), each.version - 1) for each in group]
-    if shard.quota_ledgers:
-        _release_quotas(shard, [each.key for each in group if not shard.holds(each.key, each.version)])
-    versions = merging.merge_many(shard, group)
+    if shard.quota_ledgers and len(group) > 1:
+        with shard.quota_usage.transaction():
+            versions = merging.merge_many(shard, group)
+    else:
+        versions = merging.merge_many(shard, group)
     shard.disk.keep_together([each.key for each in group])
     return versions
 
@@ -112,13 +114,6 @@ def resolved(shard: Shard, group: list[Change]) -> list[Change]:
         else:
             changes.append(change)
     return changes
-
-
-def _release_quotas(shard: Shard, keys: list[str]) -> None:
-    """Stops counting what a transaction replaces or deletes, or its writes would evict others for it."""
-    for ledger in shard.quota_ledgers:
-        for key in keys:
-            ledger.remove(key)
 
 
 def _fits(shard: Shard, changes: list[Change]) -> bool:
@@ -183,7 +178,11 @@ def _commit(
     if staged and len(operation.writes) > 1 and shard.makes_deltas:
         # A write may have changed nothing only because of an earlier one, which a replica lacks.
         shard.unconfirmed.add(version, list(operation.writes))
-    changes = _store(shard, operation, keyspace, entries, version)
+    if shard.quota_ledgers and len(staged) > 1:
+        with shard.quota_usage.transaction():
+            changes = _store(shard, operation, keyspace, entries, version)
+    else:
+        changes = _store(shard, operation, keyspace, entries, version)
     for key in missed:
         if key not in staged:  # A watcher may still have a copy.
             shard.changes.key_changed(key, version)
@@ -230,8 +229,6 @@ def _store(
     staged, now = keyspace.staged, keyspace.now
     changes: list[Change] = []
     sources = _sources(shard, operation) if len(operation.keys) > 1 else {}
-    if shard.quota_ledgers:
-        _release_quotas(shard, list(staged))
     for key in [*staged, *[key for key in operation.keys if key not in staged]]:
         if key in entries and (contents := large_in(entries[key])) is not None:
             source = sources.get(contents.base, key)

@@ -13,7 +13,6 @@ from typing import get_args
 
 import pytest
 
-from cacheservice.clock import ManualClock
 from cacheservice.errors import (
     AnswerTooLarge,
     CacheServiceError,
@@ -239,18 +238,28 @@ async def test_a_transaction_cannot_store_more_than_the_quota() -> None:
     assert isinstance(await cluster.one("n3", copies), NamespaceFull)
 
 
-@pytest.mark.parametrize(("size", "measures"), [(15_000, False), (1_500, True)])
-async def test_many_small_entries_stay_near_the_quota(size: int, measures: bool) -> None:
-    cluster = await Cluster(RING, max_bytes=1 << 24).start("n1")
-    shard, clock, quota = cluster.nodes["n1"].shard, ManualClock(), Quota("blog", ("blog:",), 20 * SIZE)
-    quotas = Quotas(shard.store, clock, lambda: [quota], Counter(), shard.quota_usage)
-    await cluster.write("n1", VALUE, bytes(size))
-    for _ in quotas.enforce():
-        clock.advance(1)
-    await cluster.execute("n1", *[Set(f"{OWN}{number}", bytes(size)) for number in range(30 * SIZE // size)])
-    if measures:
-        list(quotas.enforce())
-    assert shard.part(VALUE).bytes < 1.3 * quota.max_bytes
+@pytest.mark.parametrize("at_once", [1, 50])
+async def test_many_small_entries_stay_near_the_quota(at_once: int) -> None:
+    cluster = await start()
+    pairs = [f"{OWN}{number} {'x' * 700}" for number in range(1_500)]
+    writes = [command(f"MSET {' '.join(pairs[at : at + at_once])}") for at in range(0, len(pairs), at_once)]
+    for at in range(0, len(writes), 10):
+        await cluster.execute("n1", *writes[at : at + 10])
+    for name in ("n1", "n2"):
+        assert 0.99 < cluster.nodes[name].shard.part(VALUE).bytes / QUOTA.max_bytes < 1.26
+
+
+async def test_a_move_into_a_collection_as_large_as_the_quota_loses_nothing() -> None:
+    cluster = await start()
+    await cluster.one("n1", Delete(VALUE))
+    text = f"RPUSH @a {'x' * 50_000}; RPOPLPUSH @a @b; LLEN @a; LLEN @b".replace("@", OWN)
+    for number in range(20):
+        result = await cluster.one("n1", command(text))
+        assert isinstance(result, TransactionResult)
+        if result.response[1].startswith(b"-OOM"):
+            assert list(result.response[2:]) == [b":1\r\n", b":%d\r\n" % number]
+            return
+    pytest.fail("the collection has outgrown the quota")
 
 
 async def test_entries_that_have_gone_do_not_count_towards_the_quota() -> None:

@@ -7,9 +7,10 @@ from collections import Counter
 import pytest
 
 from cacheservice.clock import ManualClock
-from cacheservice.node.shard.quotas import RECOUNT_PAUSE_FACTOR, Quota, Quotas
+from cacheservice.node.shard.quotas import PAUSE_FACTOR, URGENT_PAUSE_FACTOR, Quota, Quotas
 from cacheservice.store import Entry, PartitionedStore, Store, pack
 from cacheservice.store.entry import cost_in_bytes
+from cacheservice.store.meter import Meter
 from cacheservice.store.store import POLICIES
 
 PACKED = pack(Entry(bytes(100), 1, 0))
@@ -41,25 +42,35 @@ def test_entries_in_use_are_not_evicted() -> None:
     assert set(store) == {"a:0000", "a:0009"}
 
 
-def test_entries_are_counted_rarely_unless_much_is_written() -> None:
+def test_the_store_is_walked_rarely_unless_the_excess_is_large() -> None:
     store, clock = Store(800 * COST), ManualClock()
-    quotas = Quotas(store, clock, lambda: [Quota("shop", ("a",), 10 * COST)], Counter())
+    quotas = Quotas(store, clock, lambda: [Quota("shop", ("",), 10 * COST)], Counter())
 
-    def counts() -> bool:
-        began = clock.now_ms()
+    def left_after(prefix: str, count: int, pause_factor: int) -> int:
+        fill(store, prefix, count)
+        clock.advance(2 * pause_factor)
         for _ in quotas.enforce():
             clock.advance(1)
-        return clock.now_ms() > began
+        return len(store)
 
-    fill(store, "a1", 5)
-    assert counts()
-    clock.advance(2 * RECOUNT_PAUSE_FACTOR)
-    fill(store, "a2", 5)
-    assert not counts(), "the quota cannot have been exceeded"
-    fill(store, "a3", 1)
-    assert counts()
-    fill(store, "a4", 100)
-    assert not counts(), "it has just been done"
-    fill(store, "a5", 1)
-    assert counts()
-    assert len(store) == 10
+    assert left_after("a:", 11, 0) == 10
+    assert left_after("b:", 1, URGENT_PAUSE_FACTOR) == 11
+    assert left_after("c:", 1, 0) == 10
+    assert left_after("d:", 1, PAUSE_FACTOR) == 10
+
+
+def test_a_meter_is_exact_whatever_happens_while_it_is_attached() -> None:
+    store, meter = Store(3_000 * COST), Meter(lambda key: key.startswith("a"))
+    fill(store, "a:", 2_900)
+    for step, _ in enumerate(store.attach(meter)):
+        fill(store, f"b{step}", 100)
+        for number in range(1_000 + 50 * step, 1_050 + 50 * step):
+            store.set(f"a:{number}", pack(Entry(bytes(number % 300), 1, 0, number % 2)))
+            store.delete(f"a:{number + 500}")
+            store.rewrite(f"a:{number + 1_000}", lambda packed: packed + b"more")
+        while store.maintain(100_000 * step):
+            pass
+    assert store.stats.evictions
+    assert store.stats.expired_unseen
+    entries = [each for batch in store.batches(100) for each in batch]
+    assert meter.bytes == sum(store.cost(key, packed) for key, packed in entries if meter.covers(key))

@@ -106,6 +106,25 @@ def test_tiny_uploads_count_at_their_true_size(name: str) -> None:
     assert 0.5 < used / site.cache.bytes < 1.1
 
 
+def test_small_writes_are_refused_exactly_at_the_quota() -> None:
+    site = Site()
+    list(site.quotas.enforce())
+    with suppress(NamespaceFull):
+        for number in range(1_000):
+            writing.apply(site.shard, Set(f"jobs:blog:{number // 2}", bytes(700)))
+    assert QUOTA <= site.jobs.bytes < QUOTA + 1_000
+
+
+def test_new_entries_do_not_pay_for_a_lowered_quota() -> None:
+    site = Site()
+    site.fill("blog:old", 60)
+    for step, _ in enumerate(site.quotas.enforce()):
+        site.fill("blog:new", 0 if step else 3)
+    assert site.count("blog:new") == 3
+    site.fill("blog:later", 60)
+    assert site.cache.bytes < 1.35 * QUOTA
+
+
 def test_a_quota_refuses_writes_where_it_cannot_evict() -> None:
     site = Site()
     site.fill("blog:", 10)

@@ -1,0 +1,24 @@
+"""Counts the memory of some of a store's entries."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from cacheservice.store.segment import HASH_BITS
+
+_POSITIONS: Final = 1 << HASH_BITS
+
+
+class Meter:
+    """The bytes of the entries whose keys it `covers`: exact once `Store.attach` has ended, less before."""
+
+    def __init__(self, covers: Callable[[str], bool]) -> None:
+        self.covers = covers
+        self.bytes = 0
+        self.end = 0
+        """Position in the order of hashes up to which entries are counted."""
+
+    def add(self, key: str, growth: int) -> None:
+        if growth and self.covers(key) and (self.end == _POSITIONS or hash(key) % _POSITIONS < self.end):
+            self.bytes += growth
