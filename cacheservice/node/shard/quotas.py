@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import NamedTuple
 
@@ -17,7 +17,6 @@ from cacheservice.store.bounds import BYTES_PER_STEP, EVICTIONS_PER_STEP
 from cacheservice.util.scheduler import Scheduler
 
 PAUSE_SECONDS = 0.05
-KEYS_PER_STEP = 160
 PAUSE_FACTOR = 50
 """The pause after evicting an application's excess is this many times the time it took."""
 URGENT_PAUSE_FACTOR = 2
@@ -145,32 +144,28 @@ class Quotas:
         return max(0, ledger.max_bytes - self._usage.set_aside.get(ledger.application, 0) - ledger.kept)
 
     def _evict(self, ledger: QuotaLedger, prefixes: tuple[str, ...]) -> Iterator[None]:
-        """Evicts an equal fraction of the application's bytes from each segment, until the rest fits."""
+        """Evicts an equal fraction of the application's entries from each segment, until the rest fits.
+
+        A fraction of the bytes would take a large entry however hot it is. If the cold ones are small, the
+        next walk evicts more.
+        """
         held, allowed = ledger.evictable, self._allowed(ledger)
-        seen = freed = effort = 0
+        seen = gone = effort = 0
         for part in [each for each in self._parts if each.evicts]:
             for ranked in part.ranked_keys():
                 keys = [key for key in ranked if key.startswith(prefixes)]
                 yield
-                seen += yield from _total_size(part, keys)
-                while keys and seen - freed > seen * allowed // held:
+                seen += len(keys)
+                while keys and seen - gone > seen * allowed // held:
                     if ledger.evictable <= self._allowed(ledger):
                         return
                     if size := _size(part, key := keys.pop()):
                         ledger.evict(part, key)
-                        freed += size
+                    gone += 1
                     effort += max(size, BYTES_PER_STEP // EVICTIONS_PER_STEP)
                     if effort >= BYTES_PER_STEP:
                         effort = 0
                         yield
-
-
-def _total_size(part: Store, keys: list[str]) -> Generator[None, None, int]:
-    total = 0
-    for start in range(0, len(keys), KEYS_PER_STEP):
-        total += sum(_size(part, key) for key in keys[start : start + KEYS_PER_STEP])
-        yield
-    return total
 
 
 def _size(part: Store, key: str) -> int:

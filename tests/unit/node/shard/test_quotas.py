@@ -42,13 +42,25 @@ def test_entries_in_use_are_not_evicted() -> None:
     assert set(store) == {"a:0000", "a:0009"}
 
 
+def test_a_large_entry_in_use_outlasts_the_cold_ones_of_other_segments() -> None:
+    store = Store(1 << 24)
+    fill(store, "a:", 3_000)
+    key = next(store.ranked_keys())[0]
+    store.set(key, pack(Entry(bytes(2_500 * COST), 1, 0)))
+    quotas = Quotas(store, ManualClock(), lambda: [Quota("shop", ("a:",), 3_000 * COST)], Counter())
+    for _ in range(20):
+        list(quotas.enforce())
+    assert store.peek(key, 0)
+    assert store.bytes < 3_050 * COST
+
+
 def test_the_store_is_walked_rarely_unless_the_excess_is_large() -> None:
     store, clock = Store(800 * COST), ManualClock()
     quotas = Quotas(store, clock, lambda: [Quota("shop", ("",), 10 * COST)], Counter())
 
     def left_after(prefix: str, count: int, pause_factor: int) -> int:
         fill(store, prefix, count)
-        clock.advance(2 * pause_factor)
+        clock.advance(pause_factor)
         for _ in quotas.enforce():
             clock.advance(1)
         return len(store)
