@@ -27,7 +27,7 @@ DEFAULT_VIRTUAL_NODES = 256
 DEFAULT_REPLICATION_FACTOR = 2
 SLOTS = 1 << 14
 """Number of equal parts of the hash space. Most have the same owners throughout."""
-_SLOT_SHIFT: Final = 64 - 14
+SLOT_SHIFT: Final = 64 - 14
 _MAX_GROUPS = 1 << 16
 _digest: Final[Callable[[bytes], bytes]] = xxh3_64_digest
 _UNRESOLVED: Final = 0
@@ -188,10 +188,10 @@ class Ring:
         found = table.by_token[start]
         if found is None:
             found = table.by_token[start] = self._walk(start, count)
-        slot = position >> _SLOT_SHIFT
+        slot = position >> SLOT_SHIFT
         if table.slots[slot] == _UNRESOLVED:
-            is_within = bisect_left(self._tokens, slot << _SLOT_SHIFT) < bisect_left(
-                self._tokens, (slot + 1) << _SLOT_SHIFT
+            is_within = bisect_left(self._tokens, slot << SLOT_SHIFT) < bisect_left(
+                self._tokens, (slot + 1) << SLOT_SHIFT
             )
             table.slots[slot] = _MIXED if is_within else table.number(found)
         return found

@@ -17,7 +17,6 @@ from cacheservice.clock import Clock
 from cacheservice.membership import Member
 from cacheservice.node.cluster.configuration import FINAL, INCOMPLETE, Recovered
 from cacheservice.node.node import Node
-from cacheservice.node.rebalancing.transfer import prefetched
 from cacheservice.node.shard.shard import Shard
 from cacheservice.persistence.blocks import (
     CHANGED,
@@ -47,6 +46,7 @@ from cacheservice.persistence.format import InvalidFile, JournalReader, Snapshot
 from cacheservice.persistence.intent_log import IntentLog, OutdatedEntries
 from cacheservice.persistence.recovery import BackgroundRestore, Recovery, Stage, regrouped, restore
 from cacheservice.persistence.threads import in_thread, prefaulting_heap
+from cacheservice.util.prefetch import prefetched
 
 _log = logging.getLogger(__name__)
 

@@ -99,10 +99,19 @@ class PartitionedStore:
             for position, found in store.walk(max(start - base, 0), begin, end):
                 yield base + position, found
 
-    def counts(self, start: int = 0) -> Iterator[tuple[int, int]]:
+    def keys_from(self, start: int = 0) -> Iterator[tuple[int, list[str]]]:
         for base, store in self._from(start):
-            for position, count in store.counts(max(start - base, 0)):
-                yield base + position, count
+            for position, keys in store.keys_from(max(start - base, 0)):
+                yield base + position, keys
+
+    def mark_all(self, mark: int) -> Iterator[int]:
+        return chain.from_iterable(store.mark_all(mark) for store in self._stores)
+
+    def mark(self, key: str, mark: int) -> None:
+        self._part(key).mark(key, mark)
+
+    def take_marked(self, mark: int, share: float = 1.0) -> Iterator[list[str]]:
+        return chain.from_iterable(store.take_marked(mark, share) for store in self._stores)
 
     def batches(self, size: int) -> Iterator[list[tuple[str, bytes]]]:
         return chain.from_iterable(store.batches(size) for store in self._stores)

@@ -11,6 +11,7 @@ from mypy_extensions import i64, u8
 from cacheservice.store.bounds import SLOTS_PER_STEP
 from cacheservice.store.entry import FLAGS, tags_of
 from cacheservice.store.expiry import ExpiryIndex
+from cacheservice.store.marks import Marks
 from cacheservice.store.policy import EvictionPolicy
 from cacheservice.store.slots import FIRST_SLOT, Renumbering
 from cacheservice.store.table import Table
@@ -31,7 +32,18 @@ class Segment:
     `key_hash` is `hash(key)`, and `cost` is the result of the cost function for the entry.
     """
 
-    __slots__ = ("_cost", "_read", "_tag_filter", "bytes", "depth", "expiry", "policy", "table", "tags")
+    __slots__ = (
+        "_cost",
+        "_read",
+        "_tag_filter",
+        "bytes",
+        "depth",
+        "expiry",
+        "marks",
+        "policy",
+        "table",
+        "tags",
+    )
 
     def __init__(
         self, policy: EvictionPolicy, cost: Callable[[str, bytes], int], tag_filter: TagFilter, depth: int = 0
@@ -42,6 +54,7 @@ class Segment:
         self.policy = policy
         self.expiry = ExpiryIndex()
         self.tags = TagIndex()
+        self.marks = Marks()
         self.depth = depth
         """Number of leading bits that the hashes of all keys in the segment have in common."""
         self.bytes = 0
@@ -164,6 +177,7 @@ class Segment:
             merged.expiry.record(renumbering[slot], packed)
             merged.tags.add(renumbering[slot], tags_of(packed))
         merged.policy.absorb(other.policy, renumbering)
+        merged.marks.absorb(other.marks, renumbering)
         merged.bytes = self.bytes + other.bytes
         return merged
 
@@ -184,6 +198,9 @@ class Segment:
         self.policy = source.policy.copy(renumbering)
         self.expiry = source.expiry.copy(slots)
         self.tags = source.tags.copy(renumbering)
+        marks = Marks()
+        marks.absorb(source.marks, renumbering)
+        self.marks = marks
         self.forget_reads()
 
     def _release(self, slot: int, key: str, packed: bytes) -> int:

@@ -50,7 +50,7 @@ async def send_late(cluster: Cluster, carrier: str) -> asyncio.Task[Any]:
     if carrier == "hand_over":
         _, change = writing.apply(primary.shard, write)
         assert change is not None
-        sending = primary.handoff._transfer.send("n3", [change], primary.ownership.term, if_room=False)
+        sending = primary.handoff._transfer.send("n3", [change.key], primary.ownership.term, if_room=False)
     else:
         sending = cluster.one("n2", write)
     cluster.delays_ms = {carrier: 200}

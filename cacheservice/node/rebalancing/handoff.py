@@ -3,6 +3,11 @@
 Only a key's primary sends its entry. A node that may have missed writes drops every entry that differs from
 the primary's. When all nodes are done, a new term makes the target ring the present one, and each node drops
 the entries that it no longer owns.
+
+Writes go to the new owners from the first term of a handoff on, so only the entries of that moment have to be
+sent. They get a mark in the store, which they lose when they are visited. So each is visited once, although
+reads reorder them between the passes that send the hottest first, and an interrupted handoff goes on with
+the marks that are left. An entry that needs a second visit gets another mark.
 """
 
 from __future__ import annotations
@@ -10,27 +15,38 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import AsyncGenerator, Callable, Sequence
-from contextlib import aclosing, suppress
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
+from typing import TypeVar
 
 from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Change
-from cacheservice.node.rebalancing.plan import MAX_BATCH_KEYS, ByNode, add_entries, add_removals, drop_unowned
+from cacheservice.node.rebalancing.plan import (
+    MAX_BATCH_KEYS,
+    Round,
+    drop_unowned,
+    evictable_and_durable,
+    mark,
+    not_in_sync,
+)
 from cacheservice.node.rebalancing.refusals import Refusals
-from cacheservice.node.rebalancing.transfer import TIMEOUT_MS, Transfer, prefetched
+from cacheservice.node.rebalancing.transfer import TIMEOUT_MS, Transfer
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tasks import resolve
-from cacheservice.util.steps import Steps, chunks, keys_in
+from cacheservice.util.steps import Steps, chunks
 
 _log = logging.getLogger(__name__)
 
+T = TypeVar("T")
+
 KEYS_PER_ROUND = 8_192
 """Maximum number of entries in a round of the handoff, after which it records its progress."""
-BYTES_PER_ROUND = 2 << 20
+BYTES_PER_ROUND = 16 << 20
+DROPS_PER_STEP = 48
 QUARTERS = 4
 """Number of parts in which the entries are sent, so that those most likely to be read arrive first."""
 HOT_QUARTERS = 2
@@ -42,33 +58,32 @@ PAUSE_SECONDS = 0.4
 """Pause before entries are sent, so that nodes that join or leave together cause one handoff."""
 
 
+_UNSENT = 1
+_TO_CHECK = 2
+"""The mark of a hot or durable entry. A new owner gets no reads yet, and may evict what it was sent first."""
+_REFUSED = 3
+"""The mark of an entry that is offered again after all others, when the new owner may have made room."""
+
+
 @dataclass(frozen=True, slots=True)
 class _Pass:
-    """One pass through the entries of a node."""
+    """Sends the entries that have the `mark`, and are in the hottest `share` of the store."""
 
-    begin: float
-    end: float
-    """`begin` and `end` select the entries to send by hotness: 0.0 to 0.25 is the hottest quarter."""
+    mark: int
+    share: float
     if_room: bool
     """Whether the entries must not evict others."""
 
 
-_HOT_PASS = _Pass(0.0, 1 / QUARTERS, if_room=False)
-"""Compares the hottest quarter again: a new owner gets no reads yet, and may have evicted these first."""
-_LAST_PASS = _Pass(0.0, 1.0, if_room=True)
-"""Compares all entries, because some move from one quarter to another while the quarters are sent."""
 _PASSES = (
-    *(
-        _Pass(part / QUARTERS, (part + 1) / QUARTERS, if_room=part >= HOT_QUARTERS)
-        for part in range(QUARTERS)
-    ),
-    _HOT_PASS,
-    _LAST_PASS,
+    *(_Pass(_UNSENT, (part + 1) / QUARTERS, if_room=part >= HOT_QUARTERS) for part in range(QUARTERS)),
+    _Pass(_TO_CHECK, 1.0, if_room=False),
+    _Pass(_REFUSED, 1.0, if_room=True),
 )
 
 
 class _Interrupted(Exception):
-    """The term has ended. The work resumes at its last position, unless another handoff has begun."""
+    """The term has ended. The work resumes where it was, unless another handoff has begun."""
 
 
 class _NoRoom(Exception):
@@ -107,10 +122,10 @@ class Handoff:
         self._is_paused = is_paused
         self._on_progress = on_progress
         self._passes_done = 0
+        self._left: int | None = None
+        """Number of entries that are _UNSENT or _REFUSED, at most; None until they are marked."""
         self._position = 0
-        """The position in the store at which the current pass resumes."""
-        self._compares_first = False
-        """Whether to compare versions first: after an interrupted handoff, owners have many entries."""
+        """The position in the store at which `_purge` resumes."""
         self._wake = asyncio.Event()
         self.wake = self._wake.set
 
@@ -127,23 +142,18 @@ class Handoff:
             self.has_unowned |= before.is_moving and before.target != current.target
             if before.is_stable and self._ownership.joined and not self._ownership.stale_below:
                 self.verified = current.handoff  # This node has missed no write.
-            is_interrupted = before.is_moving and self._passes_done + self._position > 0
-            self._compares_first = is_interrupted or before.records.keys() == current.records.keys()
             self._passes_done = self._position = self.refused = 0
-        else:  # Otherwise terms that are shorter than a round would resend the same entries for ever.
-            self._compares_first = True
+            self._left = None
         if not current.is_moving and (before.is_moving or current.handoff != before.handoff):
             self.has_unowned, self.verified, self._position = True, current.handoff, 0
         self.wake()
 
     def left_behind(self) -> int:
-        """Returns the number of entries that the current handoff has yet to compare with their new owners."""
+        """Returns the number of entries that the current handoff has yet to visit, at most."""
         current = self._ownership.configuration
         if not current.is_moving or not self._ownership.joined or self.completed == current.handoff:
             return 0
-        if self._passes_done != len(_PASSES) - 1:
-            return len(self._shard.store)
-        return sum(count for _, count in self._shard.store.counts(self._position))
+        return len(self._shard.store) if self._left is None else max(0, self._left)
 
     async def run(self) -> None:
         while True:
@@ -182,11 +192,15 @@ class Handoff:
             await self._purge(current.term, verifies=True)
             self.verified = current.handoff
             self._on_progress()
-        if len(self._shard.store) and not self._passes_done + self._position:
-            await asyncio.sleep(PAUSE_SECONDS)
+        if self._left is None:
+            if len(self._shard.store):
+                await asyncio.sleep(PAUSE_SECONDS)
+            self._left = await self._mark_all(current.term, _UNSENT)
         while self._passes_done < len(_PASSES):
-            await self._send_all(current.term, _PASSES[self._passes_done])
-            self._passes_done, self._position = self._passes_done + 1, 0
+            await self._send_marked(current.term, _PASSES[self._passes_done])
+            self._passes_done += 1
+        await self._mark_all(current.term, 0)
+        await self._send_tombstones(current.term)
         await self._send_completions(current.term)
         await self._sync_disk()
         self._check(current.term)
@@ -204,15 +218,20 @@ class Handoff:
         if term != self._ownership.term:
             raise _Interrupted
 
+    def _steps(self, items: Iterable[T]) -> Steps[T]:
+        return Steps(self._shard.scheduler, "handoff", items)
+
     async def _purge(self, term: int, *, verifies: bool) -> None:
         """Drops the entries of keys that this node does not hold; with `verifies`, outdated entries too."""
-        async for position, found in Steps(
-            self._shard.scheduler, "handoff", self._shard.store.walk(self._position)
-        ):
-            unverified: ByNode = {}
-            async for keys in Steps(self._shard.scheduler, "handoff", keys_in(found)):
+        shard, ownership = self._shard, self._ownership
+        async for position, keys in self._steps(shard.store.keys_from(self._position)):
+            doubtful: list[str] = []
+            async for part in self._steps(chunks(keys, MAX_BATCH_KEYS)):
+                doubtful += not_in_sync(self._node_id, ownership, part)
+            unverified: dict[str, list[Change]] = {}
+            async for part in self._steps(chunks(doubtful, DROPS_PER_STEP)):
                 self._check(term)
-                self.dropped_unowned += drop_unowned(self._shard, self._ownership, keys, unverified)
+                self.dropped_unowned += drop_unowned(shard, ownership, part, unverified)
             for primary, changes in unverified.items() if verifies else ():
                 await self._discard(await self._transfer.differing(primary, changes, term), term)
             self._check(term)
@@ -222,27 +241,85 @@ class Handoff:
 
     async def _discard(self, differing: Sequence[Change], term: int) -> None:
         """Discards the entries, except those that a write has replaced since they were compared."""
-        async for changes in Steps(self._shard.scheduler, "handoff", chunks(differing)):
+        async for changes in self._steps(chunks(differing)):
             self._check(term)
             for change in changes:
                 if self._shard.version(change.key) == change.version:
                     self._shard.discard(change.key)
 
-    async def _send_all(self, term: int, pass_: _Pass) -> None:
+    async def _mark_all(self, term: int, number: int) -> int:
+        """Marks every entry, or none for 0. Returns the number of entries."""
+        handoff = self._ownership.configuration.handoff
         self._check(term)
-        async with aclosing(prefetched(self._rounds(pass_))) as rounds:
-            async for by_node, position in rounds:
-                self._check(term)
-                await self._send(term, by_node, pass_)
-                self._check(term)
-                self._position = position
+        count = sum([each async for each in self._steps(self._shard.store.mark_all(number))])
+        if handoff != self._ownership.configuration.handoff:
+            raise _Interrupted
+        return count
+
+    async def _mark(self, keys: list[str], number: int) -> None:
+        async for part in self._steps(chunks(keys, MAX_BATCH_KEYS)):
+            mark(self._shard, part, number)
+
+    async def _send_marked(self, term: int, pass_: _Pass) -> None:
+        """Does one pass, in rounds. If it fails, the next call continues it."""
+        store = self._shard.store
+        average = sum(part.bytes for part in store.parts.values()) // (len(store) or 1)
+        round_size = min(KEYS_PER_ROUND, 1 + BYTES_PER_ROUND // (average or 1))
+        marked = store.take_marked(pass_.mark, pass_.share)
+        keys: list[str] | None = []
+        while keys is not None:
+            round_ = Round(self._node_id, self._ownership)
+            try:
+                while len(round_.keys) < round_size:
+                    await self._shard.scheduler.pause("handoff")
+                    self._check(term)
+                    if (keys := next(marked, None)) is None:
+                        break
+                    round_.add(keys)
+                left = await self._send_round(term, round_, pass_)
+            except (_Interrupted, _NoRoom, PeerUnreachable):
+                await self._mark(round_.keys, pass_.mark)
+                raise
+            assert self._left is not None
+            self._left += left - (0 if pass_.mark == _TO_CHECK else round_.visited)
+
+    async def _send_round(self, term: int, round_: Round, pass_: _Pass) -> int:
+        """Sends a round, and marks the entries that need another visit. Returns how many are _REFUSED."""
+        refusals = await self._send(term, round_, if_room=pass_.if_room)
+        if pass_.mark == _REFUSED:
+            await self._give_up(term, refusals)
+            return 0
+        if pass_.mark == _UNSENT:
+            async for keys in self._steps(chunks(round_.keys, MAX_BATCH_KEYS)):
+                checked = keys if pass_ is _PASSES[0] else evictable_and_durable(self._shard, keys)
+                mark(self._shard, checked, _TO_CHECK)
+        needed: dict[str, None] = {}
+        async for part in self._steps(chunks(refusals)):
+            needed.update((key, None) for node_id, key in part if self._is_needed(node_id, key))
+        await self._mark(list(needed), _REFUSED)
         self._check(term)
+        return len(needed)
+
+    def _is_needed(self, node_id: str, key: str) -> bool:
+        """False for a second copy of an ordinary entry, which anti-entropy sends when there is room."""
+        policy = self._shard.namespaces.of(key)
+        return policy.is_retained or policy.is_strict or self._ownership.holders(key).targets[:1] == [node_id]
+
+    async def _send_tombstones(self, term: int) -> None:
+        """Sends the tombstones of those keys whose remaining copies are being merged."""
+        ownership = self._ownership
+        if len(ownership.configuration.placements) > 1:
+            round_ = Round(self._node_id, ownership)
+            async for keys in self._steps(chunks(self._shard.tombstones.keys())):
+                self._check(term)
+                round_.add([key for key in keys if ownership.holders(key).is_merging])
+            await self._give_up(term, await self._send(term, round_, if_room=True))
 
     async def _send_completions(self, term: int) -> None:
         """Sends completion records to the new owners, also for keys that have no entry."""
         for keys in chunks(list(self._shard.completions.histories), MAX_BATCH_KEYS):
             by_node: dict[str, list[str]] = {}
-            async for part in Steps(self._shard.scheduler, "handoff", chunks(keys)):
+            async for part in self._steps(chunks(keys)):
                 self._check(term)
                 for key in part:
                     holders = self._ownership.holders(key)
@@ -255,45 +332,34 @@ class Handoff:
                 await self._transfer.send_states(node_id, wanted, term)
         self._check(term)
 
-    async def _rounds(self, pass_: _Pass) -> AsyncGenerator[tuple[ByNode, int]]:
-        """Yields each round's changes by receiving node, and the store position that the round reaches."""
-        shard, store, position = self._shard, self._shard.store, self._position
-        average = sum(part.bytes for part in store.parts.values()) // (len(store) or 1)
-        round_size = min(KEYS_PER_ROUND, 1 + BYTES_PER_ROUND // (average or 1))
-        by_node: ByNode = {}
-        segments = store.walk(position, pass_.begin, pass_.end)
-        if pass_ is _LAST_PASS and len(self._ownership.configuration.placements) > 1:
-            async for keys in Steps(self._shard.scheduler, "handoff", chunks(shard.tombstones.keys())):
-                add_removals(shard, self._ownership, keys, by_node)
-        async for position, found in Steps(self._shard.scheduler, "handoff", segments):
-            async for keys in Steps(self._shard.scheduler, "handoff", keys_in(found)):
-                add_entries(shard, self._ownership, keys, by_node)
-            if sum(map(len, by_node.values())) >= round_size:
-                yield by_node, position
-                by_node = {}
-        yield by_node, position
-
-    async def _send(self, term: int, by_node: ByNode, pass_: _Pass) -> None:
-        """Sends each node its changes. Raises PeerUnreachable if one is silent, _NoRoom if one is full."""
-        has_entries = self._ownership.configuration.volatile.disks
-        sends = []
-        for node_id, changes in by_node.items():
-            compares = self._passes_done >= QUARTERS or self._compares_first or node_id in has_entries
-            send = self._transfer.send_missing if compares else self._transfer.send
-            sends.append(send(node_id, changes, term, if_room=pass_.if_room))
-        refusals: Counter[str] = Counter()
-        for node_id, outcome in zip(
-            by_node, await asyncio.gather(*sends, return_exceptions=True), strict=True
-        ):
+    async def _send(self, term: int, round_: Round, *, if_room: bool) -> list[tuple[str, str]]:
+        """Sends each node what it lacks. Returns the node and key of each refusal. Raises PeerUnreachable."""
+        self._check(term)
+        sends = [
+            self._transfer.send_missing(node_id, keys, term, if_room=if_room)
+            for (node_id, _), keys in round_.by_receiver.items()
+        ]
+        outcomes = await asyncio.gather(*sends, return_exceptions=True)
+        self._check(term)
+        refusals: list[tuple[str, str]] = []
+        for (node_id, _), outcome in zip(round_.by_receiver, outcomes, strict=True):
             if isinstance(outcome, BaseException):
                 raise outcome
-            for key in outcome if pass_ is _LAST_PASS else ():  # Until then, the other entries go first.
+            refusals += [(node_id, key) for key in outcome]
+        return refusals
+
+    async def _give_up(self, term: int, refusals: list[tuple[str, str]]) -> None:
+        """Goes on without these copies, and counts the entries that no owner has. Raises _NoRoom."""
+        counts: Counter[str] = Counter()
+        lost = 0
+        async for part in self._steps(chunks(refusals)):
+            self._check(term)
+            for node_id, key in part:
                 self._refused(node_id, key)
-            refusals.update(outcome)
-        if pass_ is _LAST_PASS:
-            self.refused += sum(
-                count == len(self._ownership.holders(key).targets) for key, count in refusals.items()
-            )
+                counts[key] += 1
+                lost += counts[key] == len(self._ownership.holders(key).targets)
+        self._check(term)
+        self.refused += lost
 
     def _refused(self, node_id: str, key: str) -> None:
         """Raises _NoRoom unless the handoff may end although the node lacks the key's entry."""

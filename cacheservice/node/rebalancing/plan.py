@@ -6,49 +6,62 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from cacheservice.node.cluster.ownership import Holders, Ownership
+from cacheservice.node.collections.large import large_in, with_deltas
+from cacheservice.node.collections.parts import parts_of
+from cacheservice.node.collections.stored import summary_start
 from cacheservice.node.operations import NO_BASE, Change
 from cacheservice.node.shard import merging
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
-from cacheservice.store.entry import FLAGS
-
-ByNode = dict[str, list[Change]]
-"""Entries and tombstones by the node that may lack them."""
+from cacheservice.store.entry import FLAGS, Packed, contents_bytes, version_of
 
 
-def add_entries(shard: Shard, ownership: Ownership, keys: Sequence[str], by_node: ByNode) -> None:
-    """Adds each of the keys' entries that this node must send to the lists of the owners that may lack it."""
-    receivers: dict[str, list[str]] = {}
-    known: dict[Holders, list[str]] = {}
+class Round:
+    """Keys of a handoff that are sent together, by the nodes that may lack them. Valid for one term."""
+
+    def __init__(self, node_id: str, ownership: Ownership) -> None:
+        self.visited = 0
+        """Number of keys that were added, whether they have a receiver or not."""
+        self.keys: list[str] = []
+        """The keys that have a receiver."""
+        self.by_receiver: dict[tuple[str, bool], list[str]] = {}
+        """The keys by node, and by whether it is in sync for them, and so is likely to have their entries."""
+        self._node_id = node_id
+        self._ownership = ownership
+        self._lists: dict[Holders, list[list[str]]] = {}
+
+    def add(self, keys: list[str]) -> None:
+        self.visited += len(keys)
+        for key in keys:
+            holders = self._ownership.holders(key)
+            if holders.primary != self._node_id and not holders.is_merging:
+                continue
+            lists = self._lists.get(holders)
+            if lists is None:
+                lists = self._lists[holders] = self._lists_for(holders)
+            for each in lists:
+                each.append(key)
+
+    def _lists_for(self, holders: Holders) -> list[list[str]]:
+        # The next primary counts even if it is in sync, because a full replica evicts entries that are read.
+        lists = [
+            self.by_receiver.setdefault((each, each in holders.in_sync), [])
+            for each in holders.targets
+            if each != self._node_id and (each not in holders.in_sync or each == holders.targets[0])
+        ]
+        return [self.keys, *lists] if lists else lists
+
+
+def mark(shard: Shard, keys: list[str], number: int) -> None:
     for key in keys:
-        holders = ownership.holders(key)
-        if holders not in known:
-            known[holders] = _receivers(shard.node_id, holders)
-        if known[holders]:
-            receivers[key] = known[holders]
-    for change in merging.entries_of(shard, list(receivers)):
-        for target in receivers[change.key]:
-            by_node.setdefault(target, []).append(change)
+        shard.store.mark(key, number)
 
 
-def add_removals(shard: Shard, ownership: Ownership, keys: Sequence[str], by_node: ByNode) -> None:
-    """Like `add_entries`, for the tombstones of those keys whose remaining copies are being merged."""
-    for change in merging.removals(shard, [key for key in keys if ownership.holders(key).is_merging]):
-        for target in _receivers(shard.node_id, ownership.holders(change.key)):
-            by_node.setdefault(target, []).append(change)
-
-
-def _receivers(node_id: str, holders: Holders) -> list[str]:
-    """Returns the owners to which the node must send a key's entry.
-
-    The next primary is among them even if it is in sync, because a full replica evicts entries that are read.
-    """
-    if holders.primary != node_id and not holders.is_merging:
+def evictable_and_durable(shard: Shard, keys: list[str]) -> list[str]:
+    """Returns the keys whose writes wait for the journal, although their entries may be evicted."""
+    if not shard.disk.has_journal:
         return []
-    targets = holders.targets
-    return [
-        each for each in targets if each != node_id and (each not in holders.in_sync or each == targets[0])
-    ]
+    return [key for key in keys if shard.namespaces.awaits_disk(key) and shard.part(key).evicts]
 
 
 def is_spare(shard: Shard, ownership: Ownership, key: str) -> bool:
@@ -72,21 +85,33 @@ def add_by_replica(
                 by_replica.setdefault(replica, []).append(key)
 
 
-def drop_unowned(shard: Shard, ownership: Ownership, keys: Sequence[str], unverified: ByNode) -> int:
-    """Drops the entries of the keys that other nodes own, and returns their number.
+def not_in_sync(node_id: str, ownership: Ownership, keys: list[str]) -> list[str]:
+    """Returns the keys for which the node may have missed writes, or will.
 
-    Adds to `unverified`, by primary, the entries that this node owns without being in sync. Entries without a
-    primary are left alone, because they may turn out to be the last copies.
+    Keys without a primary are left out, because their entries may turn out to be the last copies.
+    """
+    found: list[str] = []
+    for key in keys:
+        holders = ownership.holders(key)
+        if holders.primary and node_id not in holders.in_sync:
+            found.append(key)
+    return found
+
+
+def drop_unowned(
+    shard: Shard, ownership: Ownership, keys: list[str], unverified: dict[str, list[Change]]
+) -> int:
+    """Drops the entries of those keys from `not_in_sync` that other nodes own, and returns their number.
+
+    Adds the other entries to `unverified`, by primary.
     """
     node_id, dropped = shard.node_id, 0
     owned: list[str] = []
     for key in keys:
-        holders = ownership.holders(key)
-        if holders.primary and node_id not in holders.in_sync:
-            if node_id in holders.owners:
-                owned.append(key)
-            elif version := shard.stored_version(key):
-                dropped += shard.drop_unowned(key, version)
+        if node_id in ownership.holders(key).owners:
+            owned.append(key)
+        else:
+            dropped += shard.drop_unowned(key)
     ownership.drop_stale(owned)
     for change in merging.entries_of(shard, owned):
         primary = ownership.holders(change.key).primary
@@ -95,7 +120,7 @@ def drop_unowned(shard: Shard, ownership: Ownership, keys: Sequence[str], unveri
     return dropped
 
 
-def refused_keys(changes: Sequence[Change], held: Sequence[int]) -> list[str]:
+def refused_keys(changes: list[Change], held: list[int]) -> list[str]:
     """Returns the keys of the changes that a node has not stored. `held` is its response."""
     return [each.key for row, each in enumerate(changes) if each.version > held[row] != NO_BASE]
 
@@ -108,6 +133,8 @@ MAX_BATCH_BYTES: Final = 128 * 1024
 """Size from which a batch is complete, in bytes."""
 ENTRY_BYTES: Final = 10
 """Approximate size of an entry in a message, beside its key and its packed form."""
+MAX_INLINE_BYTES = 128 * 1024
+"""Memory of the largest collection that travels in a batch. Larger ones go ahead in parts."""
 
 
 def batches(changes: Iterable[Change]) -> Iterator[tuple[list[Change], int]]:
@@ -124,3 +151,42 @@ def batches(changes: Iterable[Change]) -> Iterator[tuple[list[Change], int]]:
             batch, size, weight = [], 0, 0
     if batch:
         yield batch, size
+
+
+def batches_of(shard: Shard, keys: Iterable[str], large: list[Change]) -> Iterator[tuple[list[Change], int]]:
+    """Like `batches`, for the entries or tombstones that the keys have when their batch is taken.
+
+    Adds the collections that are too large for a batch to `large`.
+    """
+    remaining = iter(keys)
+    while (batch := next(batches(_read(shard, remaining, large)), None)) is not None:
+        yield batch
+
+
+def _read(shard: Shard, keys: Iterator[str], large: list[Change]) -> Iterator[Change]:
+    now, completions = shard.clock.now_ms(), shard.completions
+    for key in keys:
+        if shard.running_sweeps:  # The receiver may have evicted the range tombstone already.
+            shard.sweep_key(key, now)
+        packed = shard.store.peek(key, now)
+        if packed is None:
+            yield from merging.with_completions(shard, merging.removals(shard, [key]))
+            continue
+        change = Change(key, version_of(packed), shard.compression.attach_dictionary(packed))
+        if key in completions.histories:
+            change.attach(completions.unchanged(key, now))
+        if not packed[FLAGS]:
+            yield change
+        elif contents_bytes(packed) > MAX_INLINE_BYTES:
+            large.append(change)
+        else:
+            yield _with_contents(change, packed)
+
+
+def _with_contents(change: Change, packed: bytes) -> Change:
+    """Returns the change of a large collection with a delta that builds it; any other as it is."""
+    large = large_in(packed)
+    if large is None:
+        return change
+    deltas = next(parts_of(large, large.memory))
+    return change.with_entry(with_deltas(Packed(packed), summary_start(packed), deltas))

@@ -61,6 +61,9 @@ class SpareReplicas:
         """Whether the key's partition refuses replicas, to keep room for this node's primary entries."""
         return self._shard.store.part_of(key) in self._running_out
 
+    def are_any_refused(self) -> bool:
+        return len(self._running_out) > 0
+
     def make_room(self, key: str, size: int) -> None:
         """Drops spare replicas, if there are enough of them, until an entry of about `size` bytes fits."""
         store = self._shard.store
@@ -87,17 +90,17 @@ class SpareReplicas:
     def _drop_some(self, namespace: str) -> int:
         """Drops spare replicas from the partition's next segment; returns the number of entries examined."""
         part = self._shard.store.parts[namespace]
-        position, found = next(part.walk(self._positions.get(namespace, 0)), (0, []))
+        position, found = next(part.ranked_keys_around(self._positions.get(namespace, 0)))
         self._positions[namespace] = position
-        spare = [key for key, _ in found if self._is_spare(key)]
+        spare = [key for key in found if self._is_spare(key)]
         count = max(-(-len(spare) // DROP_DIVISOR), len(found) // SCANNED_PER_ENTRY)
         if self._is_moving and len(spare) - count < len(found) // RARE:
             self._running_out.add(namespace)
         if namespace in self._running_out:
             count = len(spare)
-        hot = {key for key, _ in found[: len(found) // HOT_DIVISOR]}
+        hot = set(found[: len(found) // HOT_DIVISOR])
         coldest = [key for key in spare if key not in hot] or spare
-        dropped = sum([self._shard.drop(key, self._shard.version(key)) for key in coldest[::-1][:count]])
+        dropped = sum([self._shard.drop(key) for key in coldest[::-1][:count]])
         self.dropped += dropped
         self._shard.copies_dropped += dropped
         return len(found)

@@ -3,21 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from typing import TypeVar
+from itertools import compress
+from operator import ne
 
 from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.in_flight import Delivery, InFlight
 from cacheservice.node.cluster.peers import timeout_for_size_ms
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
-from cacheservice.node.collections.large import large_in, with_deltas
-from cacheservice.node.collections.parts import parts_of
-from cacheservice.node.collections.stored import summary_start
-from cacheservice.node.operations import NO_BASE, Change, contents_in
+from cacheservice.node.operations import NO_BASE, Change
 from cacheservice.node.rebalancing.large_copies import LargeCopies
 from cacheservice.node.rebalancing.pacer import Pacer
-from cacheservice.node.rebalancing.plan import batches, refused_keys
+from cacheservice.node.rebalancing.plan import MAX_BATCH_KEYS, batches, batches_of, refused_keys
 from cacheservice.node.shard import merging
 from cacheservice.node.shard.disk.disk import NOT_DURABLE
 from cacheservice.node.shard.shard import Shard
@@ -28,8 +26,8 @@ BATCHES_IN_FLIGHT = 2
 """Number of batches in flight to one node: while it stores one, the next is prepared."""
 COMPARISON_BYTES = 50
 TIMEOUT_MS = 2_000
-MAX_INLINE_BYTES = 128 * 1024
-"""Memory of the largest collection that travels in a batch. Larger ones go ahead in parts."""
+SAMPLED_KEYS = 64
+"""Number of keys by which `send_missing` finds out whether comparing them all may save anything."""
 
 
 class Transfer:
@@ -55,25 +53,20 @@ class Transfer:
         self._pace = pacer.sent
         self._copies = copies
 
-    async def send(self, node_id: str, changes: Sequence[Change], term: int, *, if_room: bool) -> list[str]:
-        """Sends the node entries that were read in `term`, and returns the keys that it did not accept.
+    async def send(self, node_id: str, keys: Iterable[str], term: int, *, if_room: bool) -> list[str]:
+        """Sends the node the keys' entries or tombstones, and returns the keys that it did not accept.
 
         With `if_room`, it accepts only entries that evict nothing.
         """
         large: list[Change] = []
-        refused = await self._send_unchanged(node_id, _inline(changes, large), term, if_room=if_room)
+        refused = await self._send_all(node_id, batches_of(self._shard, keys, large), term, if_room=if_room)
         for change in large:
             if prepared := await self._copies.prepare(node_id, change, if_room=if_room):
-                refused += await self._send_unchanged(node_id, [prepared], term, if_room=if_room)
+                outgoing = batches(filter(self._is_current, [prepared]))
+                refused += await self._send_all(node_id, outgoing, term, if_room=if_room)
             else:
                 refused.append(change.key)
         return refused
-
-    async def _send_unchanged(
-        self, node_id: str, changes: Iterable[Change], term: int, *, if_room: bool
-    ) -> list[str]:
-        outgoing = ((self._unchanged(batch), size) for batch, size in batches(changes))
-        return await self._send_all(node_id, outgoing, term, if_room=if_room)
 
     async def send_states(self, node_id: str, keys: Iterable[str], term: int) -> None:
         """Sends `merging.full_state_of` the keys, each read when its batch is sent. They evict nothing."""
@@ -93,21 +86,27 @@ class Transfer:
         await asyncio.gather(*senders)
         return refused
 
-    async def send_missing(
-        self, node_id: str, changes: Sequence[Change], term: int, *, if_room: bool
-    ) -> list[str]:
-        """Like `send`, but compares versions first."""
-        refused: list[str] = []
-        starts = iter(range(0, len(changes), KEYS_PER_COMPARISON))
+    async def send_missing(self, node_id: str, keys: list[str], term: int, *, if_room: bool) -> list[str]:
+        """Like `send`, but compares the versions first, unless the node has none of a sample of the keys."""
+        sample = keys[:: 1 + len(keys) // SAMPLED_KEYS]
+        if len(sample) == len(keys) or await self._missing(node_id, sample, term) != sample:
+            keys = await self._missing(node_id, keys, term)
+        return await self.send(node_id, keys, term, if_room=if_room)
+
+    async def _missing(self, node_id: str, keys: list[str], term: int) -> list[str]:
+        """Returns the keys of which the node has another version, or none."""
+        missing: list[str] = []
+        groups = Steps(self._shard.scheduler, "handoff", chunks(keys, MAX_BATCH_KEYS))
 
         async def compare() -> None:
-            async for start in Steps(self._shard.scheduler, "handoff", starts):
-                group = changes[start : start + KEYS_PER_COMPARISON]
-                if missing := await self.differing(node_id, group, term):
-                    refused.extend(await self.send(node_id, missing, term, if_room=if_room))
+            async for group in groups:
+                versions = self._shard.versions(group)
+                held = await self._held(node_id, group, term, are_used=False)
+                if held != versions:
+                    missing.extend(compress(group, map(ne, held, versions)))
 
         await asyncio.gather(*(compare() for _ in range(BATCHES_IN_FLIGHT)))
-        return refused
+        return missing
 
     async def differing(self, node_id: str, changes: Sequence[Change], term: int) -> list[Change]:
         """Returns the entries of which the node has another version, or none."""
@@ -188,15 +187,10 @@ class Transfer:
         self._in_flight.release(delivery)
         return held
 
-    def _unchanged(self, changes: list[Change]) -> list[Change]:
-        """Leaves out the entries that were replaced after they were read. Those writes went to all owners."""
-        if self._shard.running_sweeps:  # The receiver may have evicted the range tombstone already.
-            for change in changes:
-                self._shard.sweep_key(change.key, self._shard.clock.now_ms())
-        versions = self._shard.versions([change.key for change in changes])
-        return [
-            change for change, version in zip(changes, versions, strict=True) if change.version == version
-        ]
+    def _is_current(self, change: Change) -> bool:
+        """False if the entry was replaced after it was read. That write went to all owners."""
+        self._shard.sweep_key(change.key, self._shard.clock.now_ms())
+        return self._shard.version(change.key) == change.version
 
     def _without_groups(self, changes: list[Change]) -> list[Change]:
         """Leaves out the keys of unconfirmed transactions, and adds hints, which send their whole groups."""
@@ -209,47 +203,6 @@ class Transfer:
         return [change for change in changes if change.key not in unconfirmed]
 
 
-def _inline(changes: Sequence[Change], large: list[Change]) -> Iterator[Change]:
-    """Yields the changes that travel in batches, and adds the others to `large`."""
-    for part in chunks(changes):
-        if not contents_in(part):
-            yield from part
-            continue
-        for change in part:
-            if contents_in((change,)) > MAX_INLINE_BYTES:
-                large.append(change)
-            else:
-                yield _with_contents(change)
-
-
-def _with_contents(change: Change) -> Change:
-    """Returns the change of a large collection with a delta that builds it; any other as it is."""
-    packed = change.packed if contents_in((change,)) else None
-    large = None if packed is None else large_in(packed)
-    if packed is None or large is None:
-        return change
-    return change.with_entry(with_deltas(packed, summary_start(packed), next(parts_of(large, large.memory))))
-
-
 def _check_durable(node_id: str, versions: list[int]) -> None:
     if NOT_DURABLE in versions:
         raise PeerUnreachable(node_id, "cannot write its journal", maybe_executed=False)
-
-
-Item = TypeVar("Item")
-
-
-async def prefetched(items: AsyncGenerator[Item]) -> AsyncGenerator[Item]:
-    """Yields the items, producing the next one in the background while the caller handles the current one.
-
-    Must be closed, as with contextlib.aclosing, unless it is exhausted.
-    """
-    next_item = asyncio.ensure_future(anext(items, None))
-    try:
-        while (item := await next_item) is not None:
-            next_item = asyncio.ensure_future(anext(items, None))
-            yield item
-    finally:
-        next_item.cancel()
-        await asyncio.wait((next_item,))
-        await items.aclose()

@@ -198,7 +198,8 @@ class AntiEntropy:
 
         async for batch, _ in Steps(self._shard.scheduler, "repair", batches(fitting())):
             self._check(term)
-            missing.update(await self._transfer.send(node_id, batch, term, if_room=if_room))
+            sent = [each.key for each in batch]
+            missing.update(await self._transfer.send(node_id, sent, term, if_room=if_room))
             self._check(term)
             refused_size = min([refused_size, *(_size(each) for each in batch if each.key in missing)])
         return missing

@@ -211,7 +211,7 @@ class Replica:
         for key in keys[-KEYS_PER_STEP:]:
             holders, version = self._ownership.holders(key), shard.version(key)
             if holders.primary and self._node_id not in holders.owners and version < self._former_below:
-                shard.drop_unowned(key, version)
+                shard.drop_unowned(key)
         del keys[-KEYS_PER_STEP:]
         if keys:
             shard.scheduler.call_soon("repair", self._drop_former_fallbacks)
@@ -330,7 +330,7 @@ class Replica:
         See `accept_handoff` for `if_room`. `is_drain` means that the sender is leaving.
         """
         has_large = if_room and any(map(self._is_large, changes))
-        if has_large or not self._has_room(changes) or self._spare_replicas.are_refused(""):
+        if has_large or not self._has_room(changes) or self._spare_replicas.are_any_refused():
             return [self._accept_one(change, if_room=if_room, is_drain=is_drain) for change in changes]
         return merging.merge_many(self._shard, changes, cold=if_room)
 
@@ -348,7 +348,11 @@ class Replica:
         """Whether all the changes certainly fit into the store without evictions."""
         store = self._shard.store
         size = bytes_in(changes) + LARGEST_OVERHEAD * len(changes) + contents_in(changes)
-        return len(store.parts) == 1 and store.has_room("", size)
+        return all(store.parts[name].has_room("", size) for name in self._parts_of(changes))
+
+    def _parts_of(self, changes: Sequence[Change]) -> set[str]:
+        store = self._shard.store
+        return {""} if len(store.parts) == 1 else {store.part_of(change.key) for change in changes}
 
     def _may_evict_for_durable(self, key: str, *, is_drain: bool) -> bool:
         """Whether a journaled entry that arrives in a handoff may evict other entries.

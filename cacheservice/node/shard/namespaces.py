@@ -197,5 +197,5 @@ class Namespaces:
     def of(self, key: str) -> NamespacePolicy:
         """Returns the policy for `key`; its namespace is the part before the first ":"."""
         # `namespace_of`, inlined for speed.
-        namespace, colon, _ = key.partition(":")
-        return self.by_name.get(namespace, self.default) if colon else self.default
+        colon = key.find(":") if self.by_name else -1
+        return self.default if colon < 0 else self.by_name.get(key[:colon], self.default)

@@ -75,7 +75,7 @@ def test_entries_are_found_after_their_segments_were_split_and_compacted(steps: 
     store.reserve(10_000)
     store.set_many([(f"other:{number}", ENTRY) for number in range(2_000)])
     list(store.compact())
-    assert len(list(store.counts())) > 4
+    assert len(list(store.keys_from())) > 4
     assert read(built(index)) == in_order(keys[1::2])
 
 
@@ -90,7 +90,7 @@ def test_entries_are_found_after_their_segments_were_merged(
     for _ in range(steps):
         index.build_step()
     stores[0].pop_many(keys[30:500])
-    while len(list(stores[0].counts())) > 1:
+    while len(list(stores[0].keys_from())) > 1:
         stores[0].maintain(0)
     stores[0].set_many([(f"other:{number}", ENTRY) for number in range(steps * 20)])
     assert read(built(index)) == in_order(keys[:30] + keys[500:])

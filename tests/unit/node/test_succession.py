@@ -20,7 +20,7 @@ from cacheservice.node.cluster.joining import foreign_nodes
 from cacheservice.node.cluster.ownership import Layout
 from cacheservice.node.cluster.succession import Survey, changes_nothing, choose_participants, successor
 from cacheservice.node.shard.namespaces import Guarantee
-from cacheservice.ring import RingMember
+from cacheservice.ring import Ring, RingMember
 from cacheservice.server.codecs import configuration as codec
 
 VOLATILE, DURABLE, STRICT = Guarantee.VOLATILE, Guarantee.DURABLE, Guarantee.STRICT
@@ -119,6 +119,16 @@ def test_a_refusal_names_its_cause_and_the_remedy() -> None:
     outvoted = Layout(replace(first, term=first.term + 1), STRICT).holders("k").refusal
     assert "no majority of the nodes (a, b, c)" in outvoted
     assert "cacheservice forget" in outvoted
+
+
+@pytest.mark.parametrize("colocated", [(), ("a",)])
+def test_holders_that_are_looked_up_by_range_are_the_owners_in_both_rings(colocated: tuple[str, ...]) -> None:
+    first = Nodes("abc").first
+    target = tuple(replace(each, virtual_nodes=1_000, colocated=colocated) for each in first.target)
+    layout, before, after = Layout(replace(first, target=target), VOLATILE), Ring(first.target), Ring(target)
+    for key in [f"{prefix}:{number}" for prefix in ("a", "b", "{c}") for number in range(1_000)]:
+        holders = layout.holders(key)
+        assert (*holders.in_sync, *holders.targets) == before.owners(key, 2) + after.owners(key, 2)
 
 
 def test_forgetting_part_of_a_majority_does_not_outvote_the_rest_of_it() -> None:

@@ -126,7 +126,8 @@ def test_a_walk_gives_all_keys_once_and_can_go_on_from_each_step(
     assert ends == sorted(set(ends))
     for number, end in enumerate(ends):
         assert list(store.walk(end)) == steps[number + 1 :]
-        assert list(store.counts(end)) == [(after, len(found)) for after, found in steps[number + 1 :]]
+        rest = [(after, set(dict(found))) for after, found in steps[number + 1 :]]
+        assert [(after, set(keys)) for after, keys in store.keys_from(end)] == rest
     halves = zip(store.walk(0, 0.0, 0.5), store.walk(0, 0.5, 1.0), strict=True)
     assert [(end, hot + cold) for (end, hot), (_, cold) in halves] == steps
 

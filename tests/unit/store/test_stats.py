@@ -44,7 +44,7 @@ def test_batches_find_what_stays_while_segments_split_or_merge(
     )
     for key in [*([] if grows else others), *sorted(staying)]:
         store.set(key, SMALL)
-    segments, found = len(list(store.counts())), set[str]()
+    segments, found = len(list(store.keys_from())), set[str]()
     for step, entries in enumerate(store.batches(4)):
         assert len(entries) <= 4
         found.update(key for key, _ in entries)
@@ -54,5 +54,5 @@ def test_batches_find_what_stays_while_segments_split_or_merge(
             else:
                 store.delete(key)
         store.maintain(1_000 * step)
-    assert len(list(store.counts())) != segments
+    assert len(list(store.keys_from())) != segments
     assert staying <= found

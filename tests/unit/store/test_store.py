@@ -562,7 +562,7 @@ def test_a_store_that_has_reserved_for_its_entries_is_split_by_the_first_of_them
     keys = [f"p:{number}" for number in range(MAX_ENTRIES)]
     for key in keys:
         store.set(key, PLAIN)
-    assert len(list(store.counts())) == 16
+    assert len(list(store.keys_from())) == 16
     assert sorted(store) == sorted(keys)
     assert store.get_many(list(keys), 0) == [PLAIN] * len(keys)
     check_books(store)
@@ -571,17 +571,17 @@ def test_a_store_that_has_reserved_for_its_entries_is_split_by_the_first_of_them
 def test_a_batch_does_not_split_all_large_segments_of_a_store_that_has_reserved_for_more() -> None:
     store = Store(1 << 30)
     store.set_many([(f"old:{number}", PLAIN) for number in range(6 * MAX_ENTRIES)])
-    before = len(list(store.counts()))
+    before = len(list(store.keys_from()))
     store.reserve(100 * MAX_ENTRIES)
     store.set_many([(f"new:{number}", PLAIN) for number in range(100)])
-    assert len(list(store.counts())) <= before + 1
+    assert len(list(store.keys_from())) <= before + 1
 
 
 def test_a_store_does_not_reserve_for_more_entries_than_fit() -> None:
     store = Store(1_000)
     store.reserve(1_000_000)
     store.set("a", PLAIN)
-    assert len(list(store.counts())) == 1
+    assert len(list(store.keys_from())) == 1
 
 
 @pytest.mark.usefixtures("most_in_a_segment")
@@ -621,7 +621,7 @@ def nearly_full(policy: str = "lru") -> tuple[Store, list[str]]:
 def test_a_nearly_full_segment_is_split_in_steps_and_keeps_the_reads_between_them() -> None:
     store, keys = nearly_full()
     read: list[str] = []
-    while len(list(store.counts())) == 1:
+    while len(list(store.keys_from())) == 1:
         read.append(keys[len(read)])
         store.get(read[-1], 0)
         assert store.maintain(0)
@@ -640,7 +640,7 @@ def test_a_change_between_the_steps_of_a_split_is_kept(change: str, steps: int) 
     store.delete(keys[0])  # So that a compaction gives the entries other slots.
     for _ in range(steps):
         store.maintain(0)
-    assert len(list(store.counts())) == 1
+    assert len(list(store.keys_from())) == 1
     if change == "delete":
         store.delete(keys[1])
     elif change == "compact":
@@ -650,7 +650,7 @@ def test_a_change_between_the_steps_of_a_split_is_kept(change: str, steps: int) 
         store.set_many([(key, PLAIN) for key in written[change]])
     held = {key: store.peek(key, 0) for key in store}
     maintain(store, 0)
-    assert len(list(store.counts())) == 2
+    assert len(list(store.keys_from())) == 2
     assert {key: store.peek(key, 0) for key in store} == held
     check_books(store)
 

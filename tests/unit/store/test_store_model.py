@@ -59,6 +59,7 @@ class StoreAgainstDict(RuleBasedStateMachine):
         self.version = 0
         self.written: dict[str, bytes] = {}
         self.scan: Iterator[tuple[int, list[FoundEntry]]] | None = None
+        self.marks: dict[str, int] = {}
 
     def teardown(self) -> None:
         self.patch.undo()
@@ -158,13 +159,36 @@ class StoreAgainstDict(RuleBasedStateMachine):
             assert found == [(key, packed) for key, packed in ranked if position_of(key) >= start]
         steps = list(self.store.walk(start))
         assert [end for end, _ in steps] == [first + span_of(segment) for first, segment in places_there]
-        counts = [(first + span_of(segment), segment.count) for first, segment in places_there]
-        assert list(self.store.counts(start)) == counts
+        keys = [(end, sorted(dict(found))) for end, found in steps]
+        assert [(end, sorted(some)) for end, some in self.store.keys_from(start)] == keys
         thirds = [self.store.walk(start, third / 3, (third + 1) / 3) for third in range(3)]
         for (_, whole), *parts in zip(steps, *thirds, strict=True):
             assert [entry for _, part in parts for entry in part] == whole
         if start == 0:
             assert dict(entry for _, found in steps for entry in found) == self.held()
+
+    @rule(mark=st.integers(0, 2))
+    def mark_all(self, mark: int) -> None:
+        assert sum(self.store.mark_all(mark)) == len(self.store)
+        self.marks = dict.fromkeys(self.held(), mark)
+
+    @rule(key=KEYS, mark=st.integers(1, 2))
+    def mark(self, key: str, mark: int) -> None:
+        self.store.mark(key, mark)
+        self.marks[key] = mark
+
+    @rule(mark=st.integers(1, 2), share=st.sampled_from([0.25, 1.0]))
+    def take_marked(self, mark: int, share: float) -> None:
+        hottest = [key for _, found in self.store.walk(end=share) for key, _ in found]
+        taken = [key for keys in self.store.take_marked(mark, share) for key in keys]
+        assert [key for key in taken if key in self.marks] == [
+            key for key in hottest if self.marks.get(key) == mark
+        ]
+        self.marks.update(dict.fromkeys(taken, 0))
+
+    @invariant()
+    def removed_entries_have_no_known_mark(self) -> None:
+        self.marks = {key: self.marks[key] for key in self.marks.keys() & self.held()}
 
     @precondition(lambda self: self.scan is None)
     @rule(prefix=PREFIXES)
@@ -233,6 +257,8 @@ class StoreAgainstDict(RuleBasedStateMachine):
         evicted = self.store.stats.evictions - evictions
         assert len(held) - len(now_held) <= evicted <= len(held) - len(now_held) + 1
         assert not (has_room and evicted)
+        for gone in self.marks.keys() - now_held if evicted else ():  # A write may evict its own key first.
+            self.marks.pop(gone, None)
 
     def _get(self, keys: list[str], *, many: bool) -> None:
         hits, misses = self.store.stats.hits, self.store.stats.misses

@@ -43,7 +43,7 @@ def test_each_key_comes_once_after_segments_were_merged(calls: int, monkeypatch:
         cursor, found = next_stripes([store], "k:", cursor)
         listed += [key for key, _ in found]
     store.pop_many(keys[40:])
-    while len(list(store.counts())) > 1:
+    while len(list(store.keys_from())) > 1:
         store.maintain(0)
     listed += [key for step in steps_from([store], cursor) for key in step]
     assert sorted(key for key in listed if key in keys[:40]) == sorted(keys[:40])
@@ -58,7 +58,7 @@ def test_no_key_is_skipped_after_segments_were_split(
     store = store_of(keys)
     cursor, found = next_stripes([store], "k:", 0)
     store.set_many([(f"other:{number}", ENTRY) for number in range(added)])
-    assert len(list(store.counts())) > 1
+    assert len(list(store.keys_from())) > 1
     listed = [key for key, _ in found] + [key for step in steps_from([store], cursor) for key in step]
     assert set(listed) == set(keys)
     assert (len(listed) > len(keys)) is repeats

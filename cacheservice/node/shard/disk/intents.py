@@ -10,7 +10,9 @@ from collections.abc import Callable, Iterator
 from struct import Struct
 from typing import Final
 
-from xxhash import xxh3_64_intdigest
+from librt.strings import read_i64_be
+from mypy_extensions import i64
+from xxhash import xxh3_64_digest
 
 from cacheservice.node.shard.namespaces import JournalMode, Namespaces
 from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone
@@ -19,7 +21,6 @@ _EMPTY: Final = 0
 _SOME: Final = 1
 _ALL: Final = 2
 _HEADER_BYTES: Final = 8
-_HASHES: Final = 3
 _RANGE_TOMBSTONE: Final = Struct("<BQI")
 _ZEROS: Final = bytes(64 * 1024)
 
@@ -33,7 +34,7 @@ class ChangeSet:
         """_EMPTY, _SOME or _ALL, and the size of the range tombstones in bytes."""
         self._range_tombstones = buffer[_HEADER_BYTES : len(buffer) // 4]
         self._filter = buffer[len(buffer) // 4 :]
-        self._bits = 8 * len(self._filter)
+        self._bits: i64 = 8 * len(self._filter)
         self.is_empty: bool = self._header[0] == _EMPTY
 
     @property
@@ -102,9 +103,9 @@ class ChangeSet:
 
     def _bits_of(self, key: str) -> list[int]:
         """Returns the key's bits in the Bloom filter, by double hashing (Kirsch and Mitzenmacher, 2006)."""
-        hashed = xxh3_64_intdigest(key.encode()) >> 2
-        first, step = hashed >> 31, hashed & 0x7FFF_FFFF
-        return [(first + number * step) % self._bits for number in range(_HASHES)]
+        hashed = read_i64_be(xxh3_64_digest(key.encode()), 0)  # Compiled, 64 bits need a machine integer.
+        first, step = hashed >> 33 & 0x7FFF_FFFF, hashed >> 2 & 0x7FFF_FFFF
+        return [first % self._bits, (first + step) % self._bits, (first + 2 * step) % self._bits]
 
 
 class UnsavedChanges:

@@ -12,7 +12,7 @@ SIZES = {
     "cacheservice.node.collections.forms.MAX_PACKED_BYTES": 64,
     "cacheservice.node.rebalancing.large_copies.PART_BYTES": 200,
     "cacheservice.persistence.assembly.PART_BYTES": 200,
-    "cacheservice.node.rebalancing.transfer.MAX_INLINE_BYTES": 2_000,
+    "cacheservice.node.rebalancing.plan.MAX_INLINE_BYTES": 2_000,
 }
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from random import Random
 
 import pytest
 
@@ -10,7 +11,6 @@ from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Delete, Set
 from cacheservice.node.rebalancing.handoff import HOT_QUARTERS, QUARTERS
 from cacheservice.node.rebalancing.plan import MAX_BATCH_BYTES
-from cacheservice.node.shard import merging
 from cacheservice.ring import Ring, RingMember
 from tests.unit.node.cluster import NAMES, Cluster
 
@@ -86,6 +86,33 @@ async def test_writes_during_the_handoff_reach_the_new_owner() -> None:
     assert await cluster.values("n2", keys) == [b"new", None] * 2
 
 
+@pytest.mark.usefixtures("_small_segments")
+async def test_entries_that_reads_reorder_between_the_passes_are_sent_once() -> None:
+    cluster, random = await filled("n1", rate=2_000), Random(1)
+    taker = cluster.add("n2")
+    while not taker.is_balanced:
+        await cluster.values("n1", random.sample(KEYS, 20))
+        await asyncio.sleep(0.05)
+    assert sorted(sent(cluster, "n2")) == sorted(owned(cluster, "n2"))
+
+
+async def test_only_samples_and_the_hottest_quarter_are_compared(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("cacheservice.node.rebalancing.transfer.SAMPLED_KEYS", 2)
+    cluster = await filled("n1")
+    cluster.add("n2")
+    await check_placement(cluster)
+    compared = [key for each in cluster.requests if each.name == "held" for key in each.items]
+    assert len(compared) < len(owned(cluster, "n2")) / 2
+
+
+async def test_a_hot_entry_that_the_new_owner_has_evicted_is_sent_again() -> None:
+    cluster = await filled("n1", rate=2_000)
+    store = cluster.add("n2").shard.store
+    await cluster.until(lambda: len(store))
+    assert store.drop(sent(cluster, "n2")[0])
+    await check_placement(cluster)
+
+
 async def test_the_hottest_go_first() -> None:
     cluster, used = await filled("n1", size=MAX_BATCH_BYTES // 10), KEYS[::5]
     await cluster.values("n1", used)
@@ -146,7 +173,9 @@ async def test_entries_that_no_node_has_room_for_are_counted(room: int, is_enoug
     cluster.gossip(leaving=["n1"])
     await cluster.until(lambda: leaving.is_drained)
     lost = set(KEYS).difference(*(node.shard.store for node in heirs))
-    assert (leaving.handoff.refused, not lost) == (len(lost), is_enough)
+    evicted = sum(node.shard.store.parts[""].stats.evictions for node in heirs)
+    assert len(lost) - evicted <= leaving.handoff.refused <= len(lost)
+    assert (not leaving.handoff.refused) == (not lost) == is_enough
 
 
 @pytest.mark.usefixtures("_small_segments")
@@ -187,5 +216,5 @@ async def test_refused_batches_count_towards_the_rate() -> None:
     node, began = cluster.nodes["n1"], cluster.clock.now_ms()
     for _ in range(5):
         with pytest.raises(PeerUnreachable):
-            await node.handoff._transfer.send("n2", [merging.state_of(node.shard, KEYS[0])], 0, if_room=True)
+            await node.handoff._transfer.send("n2", KEYS[:1], 0, if_room=True)
     assert cluster.clock.now_ms() - began >= 4_000

@@ -316,13 +316,10 @@ def test_no_request_drops_expired_tombstones(at: Fixture) -> None:
         assert (table.expire(), len(table)) == (False, 1)
 
 
-def test_an_entry_of_other_owners_is_dropped_unless_it_was_written_meanwhile(at: Fixture) -> None:
-    before = at.set("a").version
-    after = at.set("a").version
-    assert not at.shard.drop("a", before)
-    assert at.value("a") == b"v"
-    assert at.shard.drop("a", after)
-    assert not at.shard.drop("a", after)
+def test_an_entry_of_other_owners_is_dropped_without_a_tombstone(at: Fixture) -> None:
+    at.set("a")
+    assert at.shard.drop("a")
+    assert not at.shard.drop("a")
     assert (at.shard.version("a"), at.shard.tombstones.keys()) == (0, [])
 
 

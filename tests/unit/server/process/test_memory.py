@@ -103,7 +103,7 @@ def test_growing_tables_have_the_store_compacted_before_it_is_shrunk(filled: Fil
 @pytest.mark.parametrize("level", [MAX_GROWTH - 0.001, MAX_GROWTH + 0.001])
 def test_compaction_takes_long_steps_only_near_the_limit(filled: Filled, level: float) -> None:
     filled.write(MAX_BYTES, 1_000)  # Enough entries for several segments.
-    segments = len(list(filled.store.counts()))
+    segments = len(list(filled.store.keys_from()))
     filled.check(level - WITHHOLD_ABOVE)
     steps = sum(iter(filled.keeper.compact, False))
     assert segments > 1

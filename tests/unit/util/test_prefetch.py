@@ -8,7 +8,7 @@ from contextlib import aclosing
 
 import pytest
 
-from cacheservice.node.rebalancing.transfer import prefetched
+from cacheservice.util.prefetch import prefetched
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
