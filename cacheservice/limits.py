@@ -18,6 +18,8 @@ MAX_BATCH: Final = 10_000
 """Maximum number of keys in a request."""
 MAX_MEMBER_BYTES: Final = MAX_KEY_BYTES
 """Maximum size of a member of a set, and of a field of a hash. Either may name a key."""
+BULK_BYTES: Final = 4 * 1024 * 1024
+"""Size from which a write takes ways that are slower, but keep fewer copies of it in memory."""
 MAX_PAGE_BYTES: Final = 2 * 1024 * 1024
 """Maximum size of a page of a collection, unless it has a single element."""
 MAX_POP_BYTES: Final = 1024 * 1024

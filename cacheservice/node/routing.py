@@ -25,7 +25,16 @@ from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers, RequestBudget, attempt_ms
 from cacheservice.node.cluster.transport import PeerUnreachable
-from cacheservice.node.operations import Get, GetResult, Operation, Result, Transaction, Write
+from cacheservice.node.operations import (
+    Get,
+    GetResult,
+    Operation,
+    Result,
+    Set,
+    Transaction,
+    Write,
+    WriteCollection,
+)
 from cacheservice.node.shard import reading, writing
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.window import MAX_WINDOW_BYTES
@@ -33,6 +42,19 @@ from cacheservice.ring import Ring
 
 MAX_HOPS: Final = 2
 """Maximum number of times a request is forwarded: to the owner, and once more after a change of the term."""
+
+
+def timed_bytes(operations: Sequence[Operation]) -> int:
+    """Returns the bytes for which an attempt gets more time. Without it, large writes would be sent twice."""
+    values = edits = 0
+    for each in operations:
+        if isinstance(each, Set):
+            values += len(each.value)
+        elif isinstance(each, WriteCollection):
+            edits += each.bulk_bytes
+        elif isinstance(each, Transaction) and each.request is not None:
+            edits += each.request.size()
+    return max(values, min(values + edits, MAX_WINDOW_BYTES))  # See `attempt_timeout_ms` for this limit.
 
 
 @dataclass(slots=True)

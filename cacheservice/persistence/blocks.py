@@ -16,13 +16,13 @@ from mypy_extensions import i64
 
 from cacheservice.clock import Clock
 from cacheservice.keys import namespace_of
-from cacheservice.node.collections.large import large_in, with_deltas
+from cacheservice.node.collections.large import large_in, unjoined_with_deltas
 from cacheservice.node.collections.stored import summary_start
 from cacheservice.node.operations import Change
 from cacheservice.node.shard.compression import Compression
 from cacheservice.node.shard.disk.journal import PendingRecords
 from cacheservice.node.shard.namespaces import Namespaces
-from cacheservice.node.shard.rows import SnapshotRow
+from cacheservice.node.shard.rows import SnapshotRow, UnjoinedRows
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone
 from cacheservice.persistence.assembly import part_rows
@@ -222,13 +222,14 @@ def split_by_age(rows: list[HeldRow], since: int) -> tuple[list[HeldRow], list[H
 
 def blocks_of(records: PendingRecords) -> Iterator[SnapshotBlock]:
     """Converts pending journal records into blocks, in restore order."""
-    entries, dropped = dict(records.entries), records.dropped
+    entries, dropped = records.entries, records.dropped
+    edited: dict[str, list[bytes | memoryview]] = {}
     for row in records.parts:
         yield SnapshotBlock(PARTS, JOURNALED, [row])
     for key, packed in records.entries.items():
         large, edits = large_in(packed), records.edits.get(key)
         if large is not None and edits is not None and edits.revision == large.revision:
-            entries[key] = with_deltas(packed, summary_start(packed), edits.deltas)
+            edited[key] = unjoined_with_deltas(packed, summary_start(packed), edits.deltas)
         elif large is not None:
             for row in part_rows(key, large):
                 yield SnapshotBlock(PARTS, JOURNALED, [row])
@@ -245,7 +246,14 @@ def blocks_of(records: PendingRecords) -> Iterator[SnapshotBlock]:
     )
     for kind, rows in of_kinds:
         while batch := list(islice(rows, JOURNAL_BLOCK_ROWS)):
-            yield SnapshotBlock(kind, JOURNALED, batch)
+            if edited and kind in (REPLACED, ENTRIES):
+                yield SnapshotBlock(kind, JOURNALED, _with_edits(batch, edited))
+            else:
+                yield SnapshotBlock(kind, JOURNALED, batch)
+
+
+def _with_edits(rows: list[SnapshotRow], edited: dict[str, list[bytes | memoryview]]) -> UnjoinedRows:
+    return UnjoinedRows([key for key, _ in rows], [edited.get(key, [packed]) for key, packed in rows])
 
 
 def changes_from(kind: str, rows: list[SnapshotRow], shift: int) -> list[Change]:

@@ -21,7 +21,8 @@ from pydantic import BaseModel, ConfigDict, NonNegativeInt, ValidationError
 from xxhash import xxh3_64, xxh3_64_intdigest
 from zstandard import COMPRESSOBJ_FLUSH_BLOCK, FRAME_HEADER, ZstdCompressor, ZstdDecompressor
 
-from cacheservice.node.shard.rows import SnapshotRow, pack_rows, unpack_rows
+from cacheservice.limits import BULK_BYTES
+from cacheservice.node.shard.rows import SnapshotRow, UnjoinedRows, pack_rows, unpack_rows
 from cacheservice.node.shard.stats.hourly_reads import HourOfReads
 from cacheservice.persistence.blocks import (
     ENTRIES,
@@ -46,6 +47,8 @@ FIRST_LINE: Final = MAGIC + b"%d\n" % FORMAT
 COMPRESSION_LEVEL: Final = 1
 STEP_BYTES: Final = 64 * 1024
 """Bytes to compress before yielding the CPU: one zstandard block, about 0.3 ms of work."""
+JOURNAL_STEP_BYTES: Final = 512 * 1024
+"""Bytes that the journal compresses or writes at a time. After each step, its thread waits for the GIL."""
 
 _TRAILER: Final = Struct("<QQ8s")
 _TRAILER_MARK: Final = b"complete"
@@ -387,7 +390,7 @@ class JournalWriter:
         self._file = create_private(path)
         self._compressor = ZstdCompressor(level=COMPRESSION_LEVEL)
         try:
-            self._append(JOURNAL_FIRST_LINE + _record(_HEADER_KIND, header.model_dump_json().encode()))
+            self._append([JOURNAL_FIRST_LINE, _record(_HEADER_KIND, header.model_dump_json().encode())])
         except BaseException:
             self.close()
             path.unlink()
@@ -399,13 +402,38 @@ class JournalWriter:
 
         With `is_atomic`, a reader finds all blocks or none after a crash.
         """
+        self._append(self._records(blocks, now_ms, is_atomic=is_atomic))
+
+    def _records(self, blocks: Iterable[SnapshotBlock], now_ms: int, *, is_atomic: bool) -> Iterator[bytes]:
         compress = self._compressor.compress
-        records = [_record(_RECORD_KINDS.index(each.kind), compress(pack_rows(each.rows))) for each in blocks]
-        if is_atomic and len(records) > 1:
-            records.insert(0, _record(_GROUP_KIND, compress(b"%d" % len(records))))
         if now_ms:
-            records.insert(0, _record(_CLOCK_KIND, compress(b"%d" % now_ms)))
-        self._append(b"".join(records))
+            yield _record(_CLOCK_KIND, compress(b"%d" % now_ms))
+        if is_atomic:
+            blocks = list(blocks)
+            if len(blocks) > 1:
+                yield _record(_GROUP_KIND, compress(b"%d" % len(blocks)))
+        for block in blocks:
+            kind, rows = _RECORD_KINDS.index(block.kind), block.rows
+            if not isinstance(rows, UnjoinedRows):
+                yield _record(kind, compress(pack_rows(rows)))
+            elif sum(map(len, strings := rows.packed())) < BULK_BYTES:
+                yield _record(kind, compress(b"".join(strings)))
+            else:
+                yield from self._bulk_record(kind, strings)
+
+    def _bulk_record(self, kind: int, strings: list[bytes | memoryview]) -> Iterator[bytes]:
+        """Yields a record in steps. It is compressed twice, because its size and checksum come first."""
+        size, checksum = 0, xxh3_64(seed=kind)
+        for data in self._frame(strings):
+            size += len(data)
+            checksum.update(data)
+        yield _RECORD_PREFIX.pack(size, kind, checksum.intdigest())
+        yield from self._frame(strings)
+
+    def _frame(self, strings: list[bytes | memoryview]) -> Iterator[bytes]:
+        frame = self._compressor.compressobj(size=sum(map(len, strings)))
+        yield from map(frame.compress, _in_steps(strings))
+        yield frame.flush()
 
     def close(self) -> None:
         self._file.close()
@@ -419,16 +447,33 @@ class JournalWriter:
             if self.size == self._empty_size == self.path.lstat().st_size:
                 self.path.unlink()
 
-    def _append(self, data: bytes) -> None:
+    def _append(self, strings: Iterable[bytes]) -> None:
+        size = 0
         try:
-            write_all(self._file, data)
+            for data in _in_steps(strings):
+                write_all(self._file, data)
+                size += len(data)
             os.fsync(self._file.fileno())
         except OSError:
             # The write is reported as failed, so reclaim its space.
             with suppress(OSError):
                 os.ftruncate(self._file.fileno(), self.size)
             raise
-        self.size += len(data)
+        self.size += size
+
+
+def _in_steps(strings: Iterable[bytes | memoryview]) -> Iterator[bytes]:
+    """Yields the concatenation of the strings, about JOURNAL_STEP_BYTES at a time."""
+    step: list[memoryview] = []
+    size = 0
+    for string in strings:
+        for start in range(0, len(string), JOURNAL_STEP_BYTES):
+            step.append(memoryview(string)[start : start + JOURNAL_STEP_BYTES])
+            size += len(step[-1])
+            if size >= JOURNAL_STEP_BYTES:
+                yield b"".join(step)
+                step, size = [], 0
+    yield b"".join(step)
 
 
 def _record(kind: int, data: bytes) -> bytes:

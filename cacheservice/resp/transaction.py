@@ -54,10 +54,14 @@ class Request:
         self.database = database
         self.watched = watched
         self.is_pipeline = is_pipeline
+        self._size = 0
 
     def size(self) -> int:
         """Returns the approximate size in a message, in bytes."""
-        return sum([len(arg) + 8 for args in self.commands for arg in args]) + sum(map(len, self.watched))
+        if not self._size:
+            self._size = sum([len(arg) + 8 for args in self.commands for arg in args])
+            self._size += sum(map(len, self.watched))
+        return self._size
 
     def run(self, keyspace: Keyspace) -> list[bytes]:
         if not self.commands:

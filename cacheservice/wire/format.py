@@ -3,12 +3,14 @@
 - Counts the fields of a large request before it is parsed: small fields take many times their encoded size.
 - Parses a request with one large value without copying it. Each copy of 8 MB blocks the event loop for 2 ms.
 - Appends a column of values to a serialised message, and copies each value only once.
+- Serialises a large message field by field, where protobuf would hold three more copies of it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import cache
+from io import SEEK_END, BytesIO
 from typing import TYPE_CHECKING, Any, Final
 
 from google.protobuf.descriptor import FieldDescriptor
@@ -35,6 +37,7 @@ GROUP: Final = 3
 _MAX_BITS: Final = 64
 """Maximum bits of a valid varint. Reading longer ones would take quadratic time."""
 _EXACT_BITS: Final = 49
+_LENGTH_BYTES: Final = 5
 _VARINT: Final = 0
 _FIXED64: Final = 1
 _FIXED32: Final = 5
@@ -153,12 +156,12 @@ class ViewedMessage:
 
     def __init__(self, others: Any, field: str, view: memoryview) -> None:
         """`others` is the parsed message without `field`, whose value is `view`."""
-        self._others = others
+        self.others = others
         self._field = field
         self.view = view
 
     def __getattr__(self, field: str) -> Any:
-        return self.view if field == self._field else getattr(self._others, field)
+        return self.view if field == self._field else getattr(self.others, field)
 
 
 def parse_large(kind: Any, message: bytes, large_bytes: int = VIEW_BYTES) -> Any:
@@ -303,6 +306,48 @@ def with_column(message: bytes, outer: bytes, before: bytes, inner: bytes, cells
         parts.append(cell)
     parts[2] = varint(size)
     return b"".join(parts)
+
+
+class MessageWriter:
+    """Serialises nested messages into one buffer."""
+
+    def __init__(self) -> None:
+        self._out = BytesIO()
+        self._starts: list[int] = []
+
+    def begin(self, field: int) -> None:
+        """Begins the message in the field with this number."""
+        self._out.write(tag(field) + bytes(_LENGTH_BYTES))
+        self._starts.append(self._out.tell())
+
+    def end(self) -> None:
+        """Ends the innermost message."""
+        start = self._starts.pop()
+        size = self._out.tell() - start
+        # A varint may be padded with zeros.
+        padded = [size >> 7 * place & 0x7F | 0x80 for place in range(_LENGTH_BYTES)]
+        padded[-1] &= 0x7F
+        self._out.seek(start - _LENGTH_BYTES)
+        self._out.write(bytes(padded))
+        self._out.seek(0, SEEK_END)
+
+    def add(self, field: int, value: bytes) -> None:
+        self._out.write(tag(field) + varint(len(value)))
+        self._out.write(value)
+
+    def merge(self, message: Any) -> None:
+        """Adds the known fields of a message, whose bulk must be in repeated bytes or messages."""
+        others: dict[str, Any] = {}
+        for field, value in message.ListFields():
+            if field.is_repeated and field.type in (FieldDescriptor.TYPE_BYTES, FieldDescriptor.TYPE_MESSAGE):
+                for each in value:
+                    self.add(field.number, each if isinstance(each, bytes) else each.SerializeToString())
+            else:
+                others[field.name] = value
+        self._out.write(type(message)(**others).SerializeToString())
+
+    def serialized(self) -> bytes:
+        return self._out.getvalue()
 
 
 _BYTES: Final = [bytes((number,)) for number in range(0x100)]

@@ -29,10 +29,8 @@ class Backlog:
         """Keeps the deltas at the expense of the key's account."""
         for delta in deltas:
             if delta.revision not in self._deltas and self._table.can_hold(2 * _size(delta)):
-                own = Delta(delta.base, delta.revision, bytes(delta.splices))
-                own.undo = delta.undo
-                self._table.put(delta.revision, own, key, _size(own))
-        self._table.trim()
+                self._table.put(delta.revision, delta.copy(), key, _size(delta))
+                self._table.trim()  # At once, because one script's deltas can fill it several times.
 
     def since(self, bases: Collection[int], revision: int, limit: int = 0) -> list[Delta] | None:
         """Returns the deltas to `revision` from its latest ancestor in `bases`.

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final, TypeAlias, TypeVar
 
 from cacheservice.node.collections.large import Large
-from cacheservice.node.collections.tree import Splice
+from cacheservice.node.collections.tree import Splice, encode_row, replacement
 
 Span: TypeAlias = tuple[int, int]
 """Start and end offset of a byte range."""
@@ -16,6 +16,8 @@ Part: TypeAlias = bytes | Span
 
 SPAN_BYTES: Final = 12
 """Upper estimate of the wire overhead of one span and its insert, in bytes."""
+_MAX_JOINED_BYTES: Final = 2048
+"""Size up to which new strings become one splice."""
 _MAX_COMPOSED: Final = 2048
 _VIEWED_BYTES: Final = 4096
 """Size of a span from which a memoryview of it is cheaper than a copy."""
@@ -162,15 +164,34 @@ def spliced(column: Span, width: int, cuts: list[Cut], new: bytes) -> list[Part]
     return parts
 
 
-def as_splices(cuts: list[Cut], rows: list[bytes]) -> list[Splice]:
-    """Returns cuts as the splices of a tree, with the encoded `rows` that they insert."""
+def as_splices(cuts: list[Cut], new: list[bytes], are_keys: bool) -> list[Splice]:
+    """Returns cuts as the splices of a tree, whose new rows have only a key or only a value.
+
+    It may empty the strings in `new`, so that their memory can be reused for the rows.
+    """
     splices: list[Splice] = []
     used = 0
     for start, stop, added in cuts:
-        if start < stop or added:
-            splices.append((start, stop, b"".join(rows[used : used + added])))
+        if added == 1:
+            splices.append((start, stop, _row(new[used], are_keys)))
+        elif added and sum(map(len, new[used : used + added])) > _MAX_JOINED_BYTES:
+            splices += replacement(start, stop, _take_rows(new, used, used + added, are_keys))
+        elif start < stop or added:
+            splices.append(
+                (start, stop, b"".join([_row(each, are_keys) for each in new[used : used + added]]))
+            )
         used += added
     return splices
+
+
+def _take_rows(new: list[bytes], start: int, stop: int, are_keys: bool) -> Iterator[bytes]:
+    for index in range(start, stop):
+        yield _row(new[index], are_keys)
+        new[index] = b""
+
+
+def _row(string: bytes, is_key: bool) -> bytes:
+    return encode_row(string, b"") if is_key else encode_row(b"", string)
 
 
 def merged(cuts: list[Cut]) -> list[Cut]:

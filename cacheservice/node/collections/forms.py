@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Final
 
-from cacheservice.node.collections.edit import Edit, edit_to
-from cacheservice.node.collections.encoding import HASH, LIST, SET, SORTED_SET
+from cacheservice.node.collections.edit import Edit
+from cacheservice.node.collections.encoding import HASH, LIST, SET, SORTED_SET, count_in
 from cacheservice.node.collections.hashes import (
     NEVER,
     TIME_BYTES,
@@ -19,11 +20,13 @@ from cacheservice.node.collections.large import Large, large_in
 from cacheservice.node.collections.lists import PackedList
 from cacheservice.node.collections.sets import PackedSet
 from cacheservice.node.collections.sorted_sets import PackedSortedSet, decode_score, encode_score
-from cacheservice.node.collections.tree import decode_rows, encode_row, rows_between
+from cacheservice.node.collections.tree import decode_rows, encode_row, replacement, rows_between
 
 MAX_PACKED_BYTES = 32 * 1024
 """Size above which a collection becomes large. It is packed again when its rows take a quarter of that."""
 UNLIMITED: Final = 1 << 60
+_UNPACKED_BYTES: Final = 32 * 1024
+"""About how much of a packed collection is unpacked at a time."""
 
 
 def open_hash(packed: bytes, start: int, now: int, max_bytes: int = UNLIMITED) -> HashView:
@@ -33,10 +36,16 @@ def open_hash(packed: bytes, start: int, now: int, max_bytes: int = UNLIMITED) -
 
 
 def fitted(edit: Edit) -> Edit:
-    """Returns the edit of a collection in the form that suits its new size."""
+    """Returns the edit of a collection in the form that suits its new size. It may convert `edit` itself."""
     large = edit.large
     if large is None:
-        return edit if edit.size <= MAX_PACKED_BYTES else edit_to(to_large(edit.value()))
+        if edit.size <= MAX_PACKED_BYTES:
+            return edit
+        packed = edit.value()
+        edit.parts = [packed]  # Frees the former ones, which may be as large as a message.
+        converted = to_large(packed)
+        edit.parts, edit.large = [converted.summary()], converted
+        return edit
     return (
         edit if 4 * large.rows.size > MAX_PACKED_BYTES else Edit(b"", [to_packed(large, 0, large.rows.count)])
     )
@@ -44,27 +53,43 @@ def fitted(edit: Edit) -> Edit:
 
 def to_large(packed: bytes) -> Large:
     """Returns a packed collection as a large one, whose only pending delta builds it. O(n log n)."""
-    kind = packed[0]
     order: list[bytes] = []
+    rows = replacement(0, 0, _rows(packed, order))
+    order.sort()
+    for index, key in enumerate(order):
+        order[index] = encode_row(key, b"")
+    return Large(packed[0]).edited(rows, replacement(0, 0, order))
+
+
+def _rows(packed: bytes, order: list[bytes]) -> Iterator[bytes]:
+    """Yields the rows of the tree ROWS, and adds the keys of the tree ORDER to `order`."""
+    kind, count = packed[0], count_in(packed, 0)
+    step = 1 + count * _UNPACKED_BYTES // len(packed)
     if kind == LIST:
-        rows = [encode_row(b"", element) for element in PackedList(packed).elements()]
+        for start in range(0, count, step):
+            for element in PackedList(packed).elements(start, start + step):
+                yield encode_row(b"", element)
     elif kind == SET:
-        rows = [encode_row(member, b"") for member in PackedSet(packed).page()]
+        members = PackedSet(packed)
+        for row in range(count):
+            yield encode_row(members.member_at(row), b"")
     elif kind == HASH:
-        items = PackedHash(packed, now=-1).items()
-        rows = [encode_row(field, encode_field(content)) for field, content in items]
-        order = sorted([each[1].to_bytes(TIME_BYTES) + field for field, each in items if each[1] != NEVER])
+        for start in range(0, count, step):
+            for field, content in PackedHash(packed, now=-1).items(start, min(count, start + step)):
+                yield encode_row(field, encode_field(content))
+                if content[1] != NEVER:
+                    order.append(content[1].to_bytes(TIME_BYTES) + field)
     elif kind == SORTED_SET:
-        members, scores = PackedSortedSet(packed).by_rank()
-        encoded = {member: encode_score(scores[rank]) for rank, member in enumerate(members)}
-        rows = [encode_row(member, encoded[member]) for member in sorted(members)]
-        order = [score + member for member, score in encoded.items()]
+        ranked, scores = PackedSortedSet(packed).by_rank()
+        encoded = {member: encode_score(scores[rank]) for rank, member in enumerate(ranked)}
+        ranked.sort(reverse=True)
+        while ranked:
+            member = ranked.pop()
+            score = encoded.pop(member)
+            yield encode_row(member, score)
+            order.append(score + member)
     else:
         raise ValueError(f"unknown kind of collection: {kind}")
-    ordered = b"".join([encode_row(key, b"") for key in order])
-    joined = b"".join(rows)
-    rows.clear()  # They may be as large as a message.
-    return Large(kind).edited([(0, 0, joined)], [(0, 0, ordered)] if order else [])
 
 
 def to_packed(large: Large, start: int, stop: int) -> bytes:

@@ -342,15 +342,16 @@ class LargeHash(HashView):
     def set(
         self, fields: Mapping[bytes, ExpiringValue], *, if_absent: bool = False
     ) -> tuple[Edit | None, int]:
-        written = {field: encode_field(new) if new[1] > self._now else None for field, new in fields.items()}
-        edit, existing = self._edit(written, if_absent)
+        edit, existing = self._edit(fields, if_absent)
         return edit, len(fields) - existing
 
     def remove(self, fields: Collection[bytes]) -> tuple[Edit | None, int]:
         return self._edit(dict.fromkeys(fields), False)
 
-    def _edit(self, written: dict[bytes, bytes | None], if_absent: bool) -> tuple[Edit | None, int]:
-        """Gives fields new encoded values, or removes them. Returns the edit, and how many existed."""
+    def _edit(
+        self, written: Mapping[bytes, ExpiringValue | None], if_absent: bool
+    ) -> tuple[Edit | None, int]:
+        """Gives fields new values, or removes them. Returns the edit, and how many existed."""
         check_edited(len(written))
         large = self._large
         expired = decode_rows(rows_between(large.order, 0, min(self._expired, 2 * len(written))))[0]
@@ -359,7 +360,8 @@ class LargeHash(HashView):
         order: dict[bytes, bytes | None] = {}
         existing, is_changed = 0, False
         for field in sorted([*written, *others]):
-            new = written.get(field)
+            content = written.get(field)
+            new = encode_field(content) if content is not None and content[1] > self._now else None
             row, old = find(large.rows, field)
             exists = old is not None and _expiry_in(old) > self._now
             existing += exists

@@ -20,7 +20,7 @@ from struct import Struct
 from struct import error as struct_error
 from typing import Final, TypeAlias
 
-from xxhash import xxh3_64_intdigest
+from xxhash import xxh3_64, xxh3_64_intdigest
 
 from cacheservice.errors import CollectionTooLarge
 from cacheservice.limits import MAX_EDITED_ELEMENTS, MAX_ELEMENTS_AT_ONCE
@@ -43,11 +43,14 @@ ROWS: Final = 0
 ORDER: Final = 1
 """The tree of a sorted set's members by score, or of a hash's expiring fields by time."""
 MAX_UNDONE_ROWS: Final = 1_000
-"""A delta that removes more rows from a tree, or has more splices, cannot be undone."""
+"""A delta that removes more rows from a tree, or changes more places, cannot be undone."""
 MAX_UNDONE_BYTES: Final = 256 * 1024
 VIEWED_BYTES: Final = 4_096
 """Size from which a decoded delta refers to its encoding, and is no copy."""
+MIN_SHARED_BYTES: Final = 2_048
+"""Size from which a new delta shares its rows with the leaves, unless its runs are too short to be leaves."""
 
+_SHORT_RUN_BYTES: Final = 512
 _SUMMARY: Final = Struct("=QIH")
 _DELTA: Final = Struct("=QQI")
 _SPLICE: Final = Struct("=BIII")
@@ -63,16 +66,29 @@ Splices: TypeAlias = tuple[list[Splice], list[Splice]]
 """The splices of each tree."""
 
 
+class SharedSplices:
+    """Stands for encoded splices, without a copy of their rows: see `tree.replacement`."""
+
+    __slots__ = ("_size", "splices")
+
+    def __init__(self, splices: Splices, size: int) -> None:
+        self.splices = splices
+        self._size = size
+
+    def __len__(self) -> int:
+        return self._size
+
+
 class Delta:
     """Encoded splices that turn the revision `base` into `revision`. Revision 0 is the empty collection."""
 
     __slots__ = ("base", "previous", "revision", "splices", "undo")
 
-    def __init__(self, base: int, revision: int, splices: bytes | memoryview) -> None:
+    def __init__(self, base: int, revision: int, splices: bytes | memoryview | SharedSplices) -> None:
         self.base = base
         self.revision = revision
         self.splices = splices
-        """A view keeps a whole entry in memory, so copy it to keep it for long."""
+        """A view keeps a whole entry in memory, so keep only a `copy` for long."""
         self.undo: bytes | None = None
         """The splices that lead back to `base`, if they are known."""
         self.previous: Delta | None = None
@@ -82,6 +98,14 @@ class Delta:
     def size(self) -> int:
         """Size in a message, in bytes."""
         return _DELTA_BYTES + len(self.splices)
+
+    def copy(self) -> Delta:
+        """Returns the same delta with memory of its own, and without the previous ones."""
+        splices = self.splices
+        encoded = encode_splices(splices.splices) if isinstance(splices, SharedSplices) else bytes(splices)
+        own = Delta(self.base, self.revision, encoded)
+        own.undo = self.undo
+        return own
 
 
 class Large:
@@ -176,8 +200,12 @@ def _inverse(tree: Node, splices: list[Splice]) -> list[Splice] | None:
     undo: list[Splice] = []
     shift = removed = size = 0
     for start, stop, rows in splices:
+        if undo and start == stop and undo[-1][1] == start + shift:  # It continues the last one.
+            shift += count_rows(rows)
+            undo[-1] = (undo[-1][0], start + shift, undo[-1][2])
+            continue
         removed += stop - start
-        if max(removed, len(splices)) > MAX_UNDONE_ROWS:
+        if max(removed, len(undo) + 1) > MAX_UNDONE_ROWS:
             return None
         if stop - start > 1 and offset_of(tree, stop) - offset_of(tree, start) > MAX_UNDONE_BYTES:
             return None
@@ -195,21 +223,35 @@ def _inverse(tree: Node, splices: list[Splice]) -> list[Splice] | None:
 
 def new_delta(base: int, splices: Splices) -> Delta:
     """Returns the delta of these splices. Its revision has 62 bits, which compiled code need not allocate."""
-    encoded = encode_splices(splices)
-    return Delta(base, xxh3_64_intdigest(encoded, base) >> 2 or 1, encoded)
+    parts, size = _splice_parts(splices), 0
+    for part in parts:
+        size += len(part)
+    if size < MIN_SHARED_BYTES or size < len(parts) // 2 * _SHORT_RUN_BYTES:
+        encoded = b"".join(parts)
+        return Delta(base, xxh3_64_intdigest(encoded, base) >> 2 or 1, encoded)
+    digest = xxh3_64(seed=base)
+    for part in parts:
+        digest.update(part)
+    return Delta(base, digest.intdigest() >> 2 or 1, SharedSplices(splices, size))
 
 
 def encode_splices(splices: Splices) -> bytes:
+    return b"".join(_splice_parts(splices))
+
+
+def _splice_parts(splices: Splices) -> list[bytes]:
     parts: list[bytes] = []
     for number, own in enumerate([splices[0], splices[1]]):
         for start, stop, rows in own:
             parts.append(_SPLICE.pack(number, start, stop, len(rows)))
             parts.append(rows)
-    return b"".join(parts)
+    return parts
 
 
-def decode_splices(encoded: bytes | memoryview) -> Splices:
+def decode_splices(encoded: bytes | memoryview | SharedSplices) -> Splices:
     """Returns the splices of each tree. Raises ValueError if they are incomplete."""
+    if isinstance(encoded, SharedSplices):
+        return encoded.splices
     rows: list[Splice] = []
     order: list[Splice] = []
     at = 0
@@ -225,12 +267,20 @@ def decode_splices(encoded: bytes | memoryview) -> Splices:
     return rows, order
 
 
-def encode_deltas(deltas: Sequence[Delta], prefix: bytes = b"") -> bytes:
+def encode_deltas(deltas: Sequence[Delta]) -> bytes:
+    return b"".join(_delta_parts(deltas, b""))
+
+
+def _delta_parts(deltas: Sequence[Delta], prefix: bytes) -> list[bytes | memoryview]:
     parts: list[bytes | memoryview] = [prefix]
     for delta in deltas:
-        parts.append(_DELTA.pack(delta.base, delta.revision, len(delta.splices)))
-        parts.append(delta.splices)
-    return b"".join(parts)
+        splices = delta.splices
+        parts.append(_DELTA.pack(delta.base, delta.revision, len(splices)))
+        if isinstance(splices, SharedSplices):
+            parts.extend(_splice_parts(splices.splices))
+        else:
+            parts.append(splices)
+    return parts
 
 
 def decode_deltas(encoded: bytes, at: int = 0) -> list[Delta]:
@@ -293,9 +343,16 @@ def follow(large: Large, deltas: Sequence[Delta]) -> Large:
 
 def with_deltas(packed: bytes, start: int, deltas: Sequence[Delta], source: str = "") -> Packed:
     """Returns an entry whose summary begins at `start` as plain bytes, with these deltas."""
+    return Packed(b"".join(unjoined_with_deltas(packed, start, deltas, source)))
+
+
+def unjoined_with_deltas(
+    packed: bytes, start: int, deltas: Sequence[Delta], source: str = ""
+) -> list[bytes | memoryview]:
+    """Returns the strings that `with_deltas` joins."""
     name = source.encode()
     counts = _SUMMARY.pack(0, len(deltas), len(name))[8:]
-    return Packed(encode_deltas(deltas, without_deltas(packed, start) + counts + name))
+    return _delta_parts(deltas, without_deltas(packed, start) + counts + name)
 
 
 def without_deltas(packed: bytes, start: int) -> bytes:

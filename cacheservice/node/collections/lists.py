@@ -77,7 +77,7 @@ class ListView:
 
     def splice(self, cuts: list[Cut], new: list[bytes]) -> Edit | None:
         """Replaces ranges of elements, which must not overlap, by the `new` ones."""
-        return self._edit(merged(cuts), new, 0)
+        return self._edit(merged(cuts), list(new), 0)
 
     def _edit(self, cuts: list[Cut], new: list[bytes], keep: int) -> Edit | None:
         cuts, new = trim_to(cuts, new, self.size, keep)
@@ -139,4 +139,4 @@ class LargeList(ListView):
 
     def _spliced(self, cuts: list[Cut], new: list[bytes]) -> Edit:
         check_edited(len(cuts))
-        return edit_to(self._large.edited(as_splices(cuts, [encode_row(b"", each) for each in new]), []))
+        return edit_to(self._large.edited(as_splices(cuts, new, False), []))

@@ -14,7 +14,7 @@ from cacheservice.node.collections.edit import Cut, Edit, as_splices, edit_to, g
 from cacheservice.node.collections.encoding import ENCODING_VERSION, HEADER, SET, check_kind, parse_header
 from cacheservice.node.collections.large import Large, check_edited, read_rows
 from cacheservice.node.collections.strings import PackedStrings
-from cacheservice.node.collections.tree import encode_row, find
+from cacheservice.node.collections.tree import find
 
 
 class SetView:
@@ -133,7 +133,7 @@ class LargeSet(SetView):
         check_edited(count)
 
     def _edit(self, cuts: list[Cut], new: list[bytes]) -> Edit:
-        return edit_to(self._large.edited(as_splices(cuts, [encode_row(each, b"") for each in new]), []))
+        return edit_to(self._large.edited(as_splices(cuts, list(new), True), []))
 
 
 def union(sets: Iterable[SetView]) -> list[bytes]:

@@ -26,6 +26,8 @@ from cacheservice.node.collections.numbers import IS_LITTLE_ENDIAN, uint32_at
 _pack_uint32: Final = Struct("=I").pack
 _ZERO: Final = bytes(4)
 _WIDTH_BYTES: Final = 4
+_MAX_JOINED_BYTES: Final = 256 * 1024
+"""More new strings than this stay parts of their own in an edit, which saves a copy of them."""
 _OFFSET_BYTES: Final = 4
 _LANES: Final = 4096
 _LANES_BYTES: Final = _OFFSET_BYTES * _LANES
@@ -113,7 +115,8 @@ class PackedStrings:
         If the lengths differ, it has to move the offset of each string behind the first cut.
         """
         width = self._width if self._count else len(new[0])
-        if width and not [string for string in new if len(string) != width]:
+        is_short = width * len(new) <= _MAX_JOINED_BYTES
+        if width and is_short and not [string for string in new if len(string) != width]:
             return [_pack_uint32(width), *spliced((self._data, self.end), width, cuts, b"".join(new))]
         old, data = self._all_offsets(), self._data
         parts: list[Part] = []

@@ -13,7 +13,7 @@ Runs of rows have the same form in deltas, so they go from leaves to messages an
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from struct import Struct
 from typing import Final, TypeAlias
 
@@ -27,8 +27,6 @@ NODE_BYTES: Final = 200
 
 NODES_PER_STEP: Final = 4_000
 
-_MAX_JOINED_BYTES: Final = 256 * 1024
-"""A longer run of new rows gets leaves of its own, which saves a copy of it."""
 _STRIDE: Final = 8
 """A search in a leaf first compares only one in so many keys, because skipping a row is much cheaper."""
 _LONG: Final = 255
@@ -108,6 +106,23 @@ def count_rows(rows: bytes) -> int:
     if at != end:
         raise ValueError("a row is incomplete")
     return count
+
+
+def in_leaves(runs: Iterable[bytes]) -> list[bytes]:
+    """Joins neighbouring runs of rows as far as they fit into a leaf. The others are not copied."""
+    joined: list[bytes] = []
+    waiting: list[bytes] = []
+    size, limit = 0, LEAF_BYTES
+    for run in runs:
+        if size and size + len(run) > limit:
+            joined.append(b"".join(waiting))
+            waiting, size = [], 0
+        if run:
+            waiting.append(run)
+            size += len(run)
+    if size:
+        joined.append(b"".join(waiting))
+    return joined
 
 
 def largest_value(rows: bytes) -> int:
@@ -236,6 +251,15 @@ def updates(root: Node, values: dict[bytes, bytes | None]) -> list[Splice]:
     return splices
 
 
+def replacement(start: int, stop: int, rows: Iterable[bytes]) -> list[Splice]:
+    """Returns splices that replace a range by these rows, and whose runs can become leaves as they are."""
+    splices: list[Splice] = []
+    for run in in_leaves(rows):
+        splices.append((start, stop, run))
+        start = stop
+    return [(start, stop, b"")] if start < stop else splices
+
+
 def spliced(root: Node, splices: list[Splice]) -> Node:
     """Returns the tree after the splices, which must ascend, not overlap, and lie within the tree.
 
@@ -289,28 +313,29 @@ def _spliced(node: Node, splices: list[Splice], offset: int) -> list[Node]:
 
 
 def _spliced_leaf(leaf: Node, splices: list[Splice], offset: int) -> list[Node]:
-    data, count = leaf.data, leaf.count
+    data, count, limit = leaf.data, leaf.count, LEAF_BYTES
     runs: list[bytes] = []
-    at = row = 0
+    at = row = added = 0
     for start, stop, rows in splices:
         first, end = max(0, start - offset), min(leaf.count, stop - offset)
         kept = len(data) if first == leaf.count else _skip(data, at, first - row)
-        runs.append(data[at:kept])
+        runs.append(data if kept - at == len(data) else data[at:kept])  # Compiled, every slice is a copy.
         if rows and start >= offset:
             runs.append(rows)
             count += count_rows(rows)
+            added += len(rows)
         at, row = _skip(data, kept, end - first), end
         count -= end - first
-    runs.append(data[at:])
-    if len(runs) == 3 and len(runs[1]) > _MAX_JOINED_BYTES:
-        return [new for run in runs for new in _leaves(run, count_rows(run))]
+    runs.append(data[at:] if at else data)
+    if added > limit or leaf.size > limit:
+        return [new for run in in_leaves(runs) for new in _leaves(run, count_rows(run))]
     return _leaves(b"".join(runs), count)
 
 
 def _leaves(rows: bytes, count: int) -> list[Node]:
     """Divides rows into leaves of about equal size. A large row gets a leaf of its own."""
     limit = LEAF_BYTES
-    if len(rows) <= limit:
+    if len(rows) <= limit or count == 1:
         return [_leaf(rows, count)] if count else []
     wanted = len(rows) // (len(rows) // limit + 1)
     leaves: list[Node] = []

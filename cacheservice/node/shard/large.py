@@ -13,7 +13,7 @@ from cacheservice.errors import InvalidArgument, NamespaceFull, format_key
 from cacheservice.node.collections import forms
 from cacheservice.node.collections.encoding import LIST
 from cacheservice.node.collections.large import (
-    VIEWED_BYTES,
+    Delta,
     Large,
     Summary,
     decode_deltas,
@@ -67,8 +67,8 @@ def check_write(shard: Shard, key: str, large: Large, before: Large | None) -> N
                 raise InvalidArgument.of("element" if large.kind == LIST else "value", bound, str(size))
 
 
-def install(shard: Shard, key: str, packed: Packed, large: Large, cold: bool = False) -> None:
-    """Stores a large collection's entry like `Shard.put`."""
+def install(shard: Shard, key: str, packed: Packed, large: Large, cold: bool = False) -> list[Delta]:
+    """Stores a large collection's entry like `Shard.put`. Returns the deltas that were pending."""
     deltas, before, version = large.pending(), stored(shard, key), version_of(packed)
     shard.staging.release(key, large.base)
     committed = large.committed()
@@ -77,6 +77,7 @@ def install(shard: Shard, key: str, packed: Packed, large: Large, cold: bool = F
     shard.disk.edited(key, large.replaces if before is None else before.revision, deltas, large)
     if shard.makes_deltas:
         shard.backlog.add(deltas, key)
+    return deltas
 
 
 def put(shard: Shard, key: str, packed: Packed, large: Large, source: str = "") -> Change:
@@ -84,13 +85,11 @@ def put(shard: Shard, key: str, packed: Packed, large: Large, source: str = "") 
 
     `source` is the key whose collection the pending deltas change, if that is another one.
     """
-    install(shard, key, packed, large)
-    deltas = large.pending() if large.pending_bytes <= shard.max_response_bytes else []
+    deltas = install(shard, key, packed, large)
     start = start_of(packed, value_start(packed))
-    sent = with_deltas(packed, start, deltas, source)
-    if len(sent) >= VIEWED_BYTES:  # The transaction and the journal still hold the deltas: free their copies.
-        for row, viewed in enumerate(Summary(sent, start).deltas):
-            deltas[row].splices = viewed.splices
+    sent = with_deltas(
+        packed, start, deltas if large.pending_bytes <= shard.max_response_bytes else [], source
+    )
     return Change(key, version_of(packed), sent)
 
 

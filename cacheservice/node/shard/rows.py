@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 from librt.strings import BytesWriter, read_i32_le, write_i32_le
 
@@ -26,16 +26,50 @@ def pack_rows(rows: Iterable[SnapshotRow]) -> bytes:
     return b"".join([head.getvalue(), *values])
 
 
+class UnjoinedRows:
+    """Rows whose values are lists of strings. Iterating joins these, and `packed` does not."""
+
+    def __init__(self, keys: list[str], values: list[list[bytes | memoryview]]) -> None:
+        self._keys = keys
+        self._values = values
+
+    def __len__(self) -> int:
+        return len(self._keys)
+
+    def __iter__(self) -> Iterator[SnapshotRow]:
+        return iter([(key, b"".join(self._values[row])) for row, key in enumerate(self._keys)])
+
+    def __contains__(self, row: object) -> bool:
+        return row in list(self)
+
+    def packed(self) -> list[bytes | memoryview]:
+        """Returns strings whose concatenation is what `pack_rows` returns."""
+        head = BytesWriter()
+        encoded = _write_key_lengths(head, self._keys)
+        for value in self._values:
+            write_i32_le(head, sum([len(string) for string in value]))
+        strings: list[bytes | memoryview] = [head.getvalue(), encoded]
+        for value in self._values:
+            strings.extend(value)
+        return strings
+
+
 def write_head(out: BytesWriter, keys: list[str], values: list[bytes]) -> None:
     """Writes all of a block that precedes its values."""
+    encoded = _write_key_lengths(out, keys)
+    for value in values:
+        write_i32_le(out, len(value))
+    out.write(encoded)
+
+
+def _write_key_lengths(out: BytesWriter, keys: list[str]) -> bytes:
+    """Writes all that precedes the lengths of the values, and returns the encoded keys."""
     encoded = "".join(keys).encode()
     write_i32_le(out, len(keys))
     write_i32_le(out, len(encoded))
     for key in keys:
         write_i32_le(out, len(key))
-    for value in values:
-        write_i32_le(out, len(value))
-    out.write(encoded)
+    return encoded
 
 
 def read_head(block: bytes, start: int) -> tuple[list[str], list[int]]:

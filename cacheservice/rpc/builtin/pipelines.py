@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any, Final
 
 from cacheservice.errors import CacheServiceError, InvalidArgument
+from cacheservice.limits import BULK_BYTES
 from cacheservice.rpc.builtin.in_flight import InFlight
 from cacheservice.rpc.deadlines import CLOCK_HEADER, clock_ms
 from cacheservice.rpc.http2.connection import Stream
@@ -127,6 +128,8 @@ class PipelinedCall:
         if arrived - self._turn_began > TIMER_SECONDS and self._left_in_turn >= 0:
             # Renews the allowance, so that a quiet stream never queues behind busy ones.
             self._turn_began, self._left_in_turn = arrived, REQUESTS_PER_TURN
+        if len(message) >= BULK_BYTES:  # Until this call returns, the message cannot be freed.
+            self._left_in_turn = min(self._left_in_turn, 0)
         read = self._pipeline.read
         try:
             only = None if read is None else read(message)

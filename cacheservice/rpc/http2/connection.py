@@ -589,7 +589,7 @@ class SendQueue:
 
     def __init__(self, connection: Connection, *, in_slices: bool) -> None:
         self._connection = connection
-        self._slice_bytes = SLICE_BYTES if in_slices else MAX_WINDOW
+        self._in_slices = in_slices
         self._waiting: dict[int, Stream] = {}
         self._is_due = False
         """Whether the next slice is scheduled."""
@@ -624,10 +624,20 @@ class SendQueue:
 
     def _send(self, streams: list[Stream]) -> None:
         connection = self._connection
-        if connection.is_paused:
-            return
+        # A client also stops at a full socket, whose buffer would hold an encrypted copy of the rest.
+        while streams and not connection.is_paused:
+            streams = self._send_slice(streams)
+            if streams and self._in_slices:
+                if not self._is_due:
+                    self._is_due = True
+                    connection.budget.shared_budget.soon(self._next_slice)
+                return
+
+    def _send_slice(self, streams: list[Stream]) -> list[Stream]:
+        """Writes about SLICE_BYTES, and returns the streams that may have more to send."""
+        connection = self._connection
         parts: list[bytes | memoryview] = []
-        stop_window = connection.send_window - self._slice_bytes
+        stop_window = connection.send_window - SLICE_BYTES
         while streams and connection.send_window > stop_window:
             streams = [
                 each
@@ -636,9 +646,7 @@ class SendQueue:
             ]
         if parts:
             connection.write_many(parts)
-        if streams and not self._is_due:
-            self._is_due = True
-            connection.budget.shared_budget.soon(self._next_slice)
+        return streams
 
     def _next_slice(self) -> None:
         self._is_due = False

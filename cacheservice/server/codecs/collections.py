@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, Final, TypeAlias
 
 from cacheservice.errors import CacheServiceError, InvalidArgument
-from cacheservice.limits import DEFAULT_POP_BYTES, MAX_BATCH, MAX_MEMBER_BYTES, MAX_POP_BYTES
+from cacheservice.limits import BULK_BYTES, DEFAULT_POP_BYTES, MAX_BATCH, MAX_MEMBER_BYTES, MAX_POP_BYTES
 from cacheservice.node.collections.edit import Edit
 from cacheservice.node.collections.hashes import NEVER, ExpiringValue
 from cacheservice.node.collections.sorted_sets import AddRule, ScoreRange, SortedSetView
@@ -29,6 +30,7 @@ from cacheservice.server.codecs import pages
 from cacheservice.server.codecs.decode import batch_size, key_, milliseconds, tags, token_, with_attempt
 from cacheservice.server.codecs.pages import ROW_BYTES, size_of
 from cacheservice.store import tags_of
+from cacheservice.util.lazy_mapping import LazyMapping
 from cacheservice.v1 import collections_pb2 as pb
 from cacheservice.v1.cache_pb2 import KeyOperation
 from cacheservice.wire.status import to_status
@@ -89,6 +91,11 @@ def decode(request: Any) -> ReadCollection | WriteCollection:
 def fill_operation(operation: pb.CollectionOperation, request: Any) -> None:
     """Copies any CollectionService request into the matching field of an empty batch operation."""
     getattr(operation, _FIELDS[type(request)]).CopyFrom(request)
+
+
+def field_of(request: Any) -> int:
+    """Returns the number of the field that `fill_operation` sets."""
+    return int(pb.CollectionOperation.DESCRIPTOR.fields_by_name[_FIELDS[type(request)]].number)
 
 
 def fill_result(message: pb.CollectionResult, result: CollectionRead | CollectionWritten) -> None:
@@ -271,10 +278,15 @@ def _sorted_set_scores(request: pb.SortedSetScoresRequest) -> ReadCollection:
 
 
 def _hash_set(request: pb.HashSetRequest) -> WriteCollection:
-    fields = {
-        _name("fields", field.name): (field.value, milliseconds("fields.ttl_seconds", field.ttl_seconds))
-        for field in _elements("fields", request.fields)
-    }
+    fields: dict[bytes, tuple[bytes, int]] = {}
+    size = 0
+    for field in _elements("fields", request.fields):
+        name = _name("fields", field.name)
+        value: bytes = field.value
+        size += len(value)
+        if size >= BULK_BYTES:
+            return _bulk_hash_set(request)
+        fields[name] = (value, milliseconds("fields.ttl_seconds", field.ttl_seconds))
     if_absent = request.if_absent
 
     def write(stored: StoredCollection) -> tuple[Edit | None, Any]:
@@ -282,6 +294,28 @@ def _hash_set(request: pb.HashSetRequest) -> WriteCollection:
         return edit, pb.HashSetResponse(added=added)
 
     return _write(request, write, idempotent=True)
+
+
+def _bulk_hash_set(request: pb.HashSetRequest) -> WriteCollection:
+    """Like `_hash_set`, but leaves each value in the request until it is needed."""
+    fields = {
+        _name("fields", field.name): (field, milliseconds("fields.ttl_seconds", field.ttl_seconds))
+        for field in request.fields
+    }
+
+    def write(stored: StoredCollection) -> tuple[Edit | None, Any]:
+        values = LazyMapping(fields, partial(_expiring_value, stored.now))
+        edit, added = stored.as_hash().set(values, if_absent=request.if_absent)
+        return edit, pb.HashSetResponse(added=added)
+
+    decoded = _write(request, write, idempotent=True)
+    decoded.bulk_bytes = sum([len(field.value) for field in request.fields])
+    return decoded
+
+
+def _expiring_value(now: int, sent: tuple[Any, int]) -> ExpiringValue:
+    field, ttl_ms = sent
+    return field.value, now + ttl_ms if ttl_ms else NEVER
 
 
 def set_hash_fields(
@@ -358,7 +392,9 @@ def _hash_increment(request: pb.HashIncrementRequest) -> WriteCollection:
 
 
 def _list_push(request: pb.ListPushRequest) -> WriteCollection:
-    elements = _elements("elements", request.elements)
+    copied: list[bytes] = _elements("elements", request.elements)
+    size = size_of(copied)
+    elements: Sequence[bytes] = copied if size < BULK_BYTES else request.elements
     keep, at_front = request.keep_newest, request.at_front
 
     def write(stored: StoredCollection) -> tuple[Edit | None, Any]:
@@ -366,7 +402,10 @@ def _list_push(request: pb.ListPushRequest) -> WriteCollection:
         edit = found.push_front(elements, keep=keep) if at_front else found.push_back(elements, keep=keep)
         return edit, pb.ListPushResponse()
 
-    return _write(request, write, idempotent=False)
+    push = _write(request, write, idempotent=False)
+    if size >= BULK_BYTES:
+        push.bulk_bytes = size
+    return push
 
 
 def _list_pop(request: pb.ListPopRequest) -> WriteCollection:

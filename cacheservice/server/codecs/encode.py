@@ -48,7 +48,7 @@ from cacheservice.store import Entry
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import peer_pb2
 from cacheservice.wire.flat import FlatRequest, hash_request, write_get_response
-from cacheservice.wire.format import tag, varint
+from cacheservice.wire.format import MessageWriter, tag, varint
 
 _VALUE = tag(pb.GetResponse.VALUE_FIELD_NUMBER)
 _RESPONSE = tag(pb.GetResult.RESPONSE_FIELD_NUMBER)
@@ -338,7 +338,10 @@ def fill_operation(message: peer_pb2.Operation, operation: Operation) -> None:
             message.collection, hash_request(asked) if isinstance(asked, FlatRequest) else asked
         )
     elif isinstance(operation, Transaction):
-        _fill_transaction_request(message.transaction, operation)
+        transaction = message.transaction
+        _fill_without_commands(transaction, operation)
+        for args in operation.request.commands:
+            transaction.commands.add(arguments=args)
     elif isinstance(operation, Touch):
         message.touch.key, message.touch.ttl_seconds = operation.key, operation.ttl_ms / 1_000
     elif isinstance(operation, Increment):
@@ -351,6 +354,30 @@ def fill_operation(message: peer_pb2.Operation, operation: Operation) -> None:
         message.renew.key, message.renew.lease_token = operation.key, operation.lease_token
     else:
         assert_never(operation)
+
+
+def write_operation(out: MessageWriter, operation: Operation) -> None:
+    """Like `fill_operation`, but copies the bulk of a transaction or a collection's write only once."""
+    message = peer_pb2.Operation()
+    if isinstance(operation, Transaction):
+        _fill_without_commands(message.transaction, operation)
+        out.begin(peer_pb2.Operation.TRANSACTION_FIELD_NUMBER)
+        out.merge(message.transaction)
+        for args in operation.request.commands:
+            out.begin(peer_pb2.Transaction.COMMANDS_FIELD_NUMBER)
+            for arg in args:
+                out.add(peer_pb2.Transaction.Command.ARGUMENTS_FIELD_NUMBER, arg)
+            out.end()
+        out.end()
+    elif isinstance(operation, WriteCollection) and operation.bulk_bytes:
+        out.begin(peer_pb2.Operation.COLLECTION_FIELD_NUMBER)
+        out.begin(collections.field_of(operation.request))
+        out.merge(operation.request)
+        out.end()
+        out.end()
+    else:
+        fill_operation(message, operation)
+        out.merge(message)
 
 
 def _fill_get_request(request: pb.GetRequest, operation: Get) -> None:
@@ -436,12 +463,10 @@ def _fill_release_request(request: pb.ReleaseLeaseRequest, operation: Release) -
         request.verification.differs, request.verification.digest = verification.differs, verification.digest
 
 
-def _fill_transaction_request(request: peer_pb2.Transaction, operation: Transaction) -> None:
+def _fill_without_commands(request: peer_pb2.Transaction, operation: Transaction) -> None:
     sent = operation.request
     request.protocol_version, request.database = sent.version, sent.database
     request.is_pipeline = sent.is_pipeline
-    for args in sent.commands:
-        request.commands.add(arguments=args)
     for watched, version in sent.watched.items():
         request.watched.add(key=watched, state=version)
     if operation.undeclared_keys is not None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Final
 
+from google.protobuf.message import DecodeError
 from google.protobuf.unknown_fields import UnknownFieldSet
 
 from cacheservice.errors import CacheServiceError, InvalidArgument
@@ -24,6 +25,7 @@ from cacheservice.resp.transaction import build
 from cacheservice.server.codecs import collections, columns, decode, encode
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.v1 import cache_pb2, peer_pb2
+from cacheservice.wire.format import MessageWriter, ViewedMessage
 from cacheservice.wire.status import from_status, to_status
 
 _MAX_UINT32: Final = 2**32 - 1
@@ -51,6 +53,37 @@ def fill_forward(forward: peer_pb2.ForwardRequest, operations: list[Operation]) 
     add = forward.operations.add
     for operation in operations:
         encode.fill_operation(add(), operation)
+    _fill_attempts(forward, operations)
+
+
+def forward_trailer(operations: list[Operation], hops_left: int) -> bytes:
+    """Returns a serialised envelope with only these operations, for a write of BULK_BYTES or more."""
+    forward, out = peer_pb2.ForwardRequest(hops_left=hops_left), MessageWriter()
+    _fill_attempts(forward, operations)
+    out.begin(peer_pb2.PeerServiceExchangeRequest.FORWARD_FIELD_NUMBER)
+    out.merge(forward)
+    for operation in operations:
+        out.begin(peer_pb2.ForwardRequest.OPERATIONS_FIELD_NUMBER)
+        encode.write_operation(out, operation)
+        out.end()
+    out.end()
+    return out.serialized()
+
+
+def take_forward(request: Any) -> Any:
+    """Returns an envelope's ForwardRequest. One from a trailer is parsed apart, so that it can be freed."""
+    if not isinstance(request, ViewedMessage):
+        return request.forward
+    view: Any = request.view
+    try:
+        return peer_pb2.ForwardRequest.FromString(view)
+    except DecodeError as error:
+        raise InvalidArgument.of("forward", "a message of its type", str(error)) from None
+    finally:
+        view.release()
+
+
+def _fill_attempts(forward: peer_pb2.ForwardRequest, operations: list[Operation]) -> None:
     ids = [each.request_id if isinstance(each, Write) else 0 for each in operations]
     if any(ids):
         forward.request_ids.extend(ids)

@@ -48,6 +48,7 @@ from cacheservice.wire.flat import PEER_COPY, FlatPeerRequest, read_peer_request
 from cacheservice.wire.format import (
     MAX_MESSAGE_FIELDS,
     VIEW_BYTES,
+    FieldCounter,
     ViewedMessage,
     parse_request,
     tag,
@@ -75,6 +76,7 @@ _KIND_AND_VERSION: Final = Struct("<BQ")
 _PATCH: Final = Struct("<QI")
 """The base version, and the number of spans. Each has its start, its end, and its insert after its size."""
 _GROUP: Final = Struct("<QQ")
+_FORWARD_PATH: Final[list[int]] = [peer_pb2.PeerServiceExchangeRequest.FORWARD_FIELD_NUMBER]
 _BLOCK_PATH: Final[list[int]] = [
     peer_pb2.PeerServiceExchangeRequest.REPLICATE_FIELD_NUMBER,
     peer_pb2.ReplicateRequest.COPIES_FIELD_NUMBER,
@@ -110,16 +112,25 @@ def in_parts(block: list[bytes]) -> list[bytes | memoryview]:
 
 
 def read_request(message: bytes) -> Any:
-    """Reads a flat request, or one that ends with a large block from `in_parts`. Returns None for others.
+    """Reads a flat request, or a large one that ends with a block or forwarded operations; otherwise None.
 
-    The block stays in the message for `block_of`, because protobuf would copy it twice.
+    That end stays in the message for `block_of` or `take_forward`, because protobuf would keep a copy.
     """
-    found = trailing_field(message, _BLOCK_PATH) if len(message) >= VIEW_BYTES else None
-    if found is None:
-        return read_peer_request(message)
-    request = parse_request(peer_pb2.PeerServiceExchangeRequest.FromString, message[: found[0]])
-    request.replicate.SetInParent()
-    return ViewedMessage(request, "block", memoryview(message)[found[1] :])
+    if len(message) >= VIEW_BYTES:
+        if (found := trailing_field(message, _BLOCK_PATH)) is not None:
+            return _with_trailer(message, "replicate", found[0], found[1])
+        if (found := trailing_field(message, _FORWARD_PATH)) is not None:
+            fields = FieldCounter(peer_pb2.PeerServiceExchangeRequest.DESCRIPTOR, message)
+            while not fields.step():
+                pass
+            return _with_trailer(message, "forward", found[0], found[1])
+    return read_peer_request(message)
+
+
+def _with_trailer(message: bytes, call: str, end: int, start: int) -> ViewedMessage:
+    request = parse_request(peer_pb2.PeerServiceExchangeRequest.FromString, message[:end])
+    getattr(request, call).SetInParent()
+    return ViewedMessage(request, "trailer", memoryview(message)[start:])
 
 
 def block_of(batch: peer_pb2.Copies, request: Any) -> tuple[bytes, int]:
@@ -128,6 +139,12 @@ def block_of(batch: peer_pb2.Copies, request: Any) -> tuple[bytes, int]:
         view: Any = request.view
         return view.obj, len(view.obj) - len(view)
     return batch.block, 0
+
+
+def release_block(request: Any) -> None:
+    """Frees the message of a large block, after which `block_of` fails."""
+    if isinstance(request, ViewedMessage):
+        request.view.release()
 
 
 def to_flat(changes: list[Change], now: int) -> FlatPeerRequest | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import resource
 import struct
+import tracemalloc
 from pathlib import Path
 from random import Random
 
@@ -11,8 +12,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from cacheservice.limits import BULK_BYTES
 from cacheservice.node.collections.large import large_in
 from cacheservice.node.collections.sorted_sets import LargeSortedSet
+from cacheservice.node.shard.rows import UnjoinedRows
 from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone
 from cacheservice.persistence.assembly import Assembly
 from cacheservice.persistence.blocks import (
@@ -85,6 +88,19 @@ def test_appended_records_are_read_back(
     path = tmp_path_factory.getbasetemp() / "some.journal"
     written(path, appended)
     assert read(path) == range_tombstones_first(appended)
+
+
+def test_a_bulk_record_is_written_without_a_copy(tmp_path: Path) -> None:
+    path, bulk = tmp_path / "some.journal", Random(0).randbytes(2 * BULK_BYTES)
+    unjoined = UnjoinedRows(["a", "é"], [[b"head", memoryview(bulk)], [b"small"]])
+    after = SnapshotBlock(ENTRIES, JOURNALED, [("b", b"later")])
+    tracemalloc.start()
+    try:
+        written(path, [[SnapshotBlock(ENTRIES, JOURNALED, unjoined), after]])
+        assert tracemalloc.get_traced_memory()[1] < len(bulk)
+    finally:
+        tracemalloc.stop()
+    assert [block.rows for block in read(path)] == [[("a", b"head" + bulk), ("é", b"small")], after.rows]
 
 
 SMALL = [
