@@ -59,6 +59,7 @@ class ClusterStatus:
     warnings: tuple[Finding, ...]
     under_replicated_entries: int = 0
     """About how many entries lack a copy. In a full cache, the coldest do."""
+    handoff: pb.HandoffStatus | None = None
 
     @property
     def is_served(self) -> bool:
@@ -75,7 +76,17 @@ class ClusterStatus:
             for kind in verdict.kinds
         }
         warnings = [each.as_json() for each in self.warnings]
-        return {"keys": keys, "warnings": warnings, "under_replicated_entries": self.under_replicated_entries}
+        return {
+            "keys": keys,
+            "warnings": warnings,
+            "under_replicated_entries": self.under_replicated_entries,
+            "handoff": None if self.handoff is None else _handoff_as_json(self.handoff),
+        }
+
+
+def _handoff_as_json(handoff: pb.HandoffStatus) -> dict[str, Any]:
+    seconds = handoff.remaining_seconds if handoff.HasField("remaining_seconds") else None
+    return {"done": handoff.done, "remaining_seconds": seconds, "summary": handoff.summary}
 
 
 def headline(kinds: Sequence[str], served: pb.Served.ValueType) -> str:
@@ -106,10 +117,12 @@ def merge_statuses(statuses: Collection[pb.StatusResponse]) -> ClusterStatus:
     if running:
         warnings += [(status.node_id, status.keys[0].problem) for status in ordered if status.is_starting]
     warnings.sort(key=lambda each: each[1].action == NO_REMEDY)
+    handoffs = [status.handoff for status in ordered if status.HasField("handoff")]
     return ClusterStatus(
         tuple(sorted(verdicts, key=lambda each: each.served)),
         _merged(warnings, names),
         sum(status.under_replicated_entries for status in running),
+        max(handoffs, key=lambda each: (each.id, each.done), default=None),  # The most recent news.
     )
 
 

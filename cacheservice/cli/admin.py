@@ -30,7 +30,7 @@ from cacheservice.cli.output import (
     run,
     split_targets,
 )
-from cacheservice.cli.status import print_problems, status_of_targets
+from cacheservice.cli.status import print_handoff, print_problems, status_of_targets
 from cacheservice.cli.tables import print_table
 from cacheservice.client.cluster.placement import is_in_ring, ring_of
 from cacheservice.rpc.channel import CallFailed
@@ -277,12 +277,15 @@ def drain(
 
     async def work() -> DrainResponse:
         async with open_client(addresses) as client:
+            printing = asyncio.create_task(print_handoff(client, addresses[0]))
             try:
                 return await client.nodes.at(addresses[0]).admin.Drain(
                     DrainRequest(deadline_seconds=deadline)
                 )
             except CallFailed as error:
                 raise from_call(*error.status) from None
+            finally:
+                printing.cancel()
 
     done = run(work())
     if json:

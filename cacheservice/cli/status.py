@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Awaitable, Iterator, Sequence
 
 import typer
@@ -29,6 +30,7 @@ _ROUNDS = 2
 """After the targets, the nodes that they know are asked, and then those that these know."""
 _MAX_FINDINGS = 5
 """Maximum number of reasons for each kind of key, and of warnings, on the screen."""
+_HANDOFF_POLL_SECONDS = 2
 _SMALL = ("entries-have-too-few-copies", "fewer-than-three-nodes")
 
 
@@ -73,6 +75,17 @@ def print_problems(merged: ClusterStatus, *, with_size: bool = True) -> None:
         print("`cacheservice status` says what to do", flush=True)
 
 
+async def print_handoff(client: Client, address: str) -> None:
+    """Prints the progress of a node's handoff to stderr whenever it has changed, until it is cancelled."""
+    shown = ""
+    while True:
+        await asyncio.sleep(_HANDOFF_POLL_SECONDS)
+        reply = await _ask(client, address)
+        if isinstance(reply, StatusResponse) and reply.handoff.summary not in ("", shown):
+            shown = reply.handoff.summary
+            print(f"handoff: {printable(shown)}", file=sys.stderr, flush=True)
+
+
 def _screen(merged: ClusterStatus) -> Iterator[str]:
     actions: set[str] = set()
 
@@ -93,6 +106,8 @@ def _screen(merged: ClusterStatus) -> Iterator[str]:
         yield from ("", verdict.headline, *lines("  why:   ", verdict.findings))
     if count := merged.under_replicated_entries:
         yield f"about {pluralize(count, 'entry has', 'entries have')} too few copies, for lack of memory"
+    if merged.handoff is not None:
+        yield f"handoff: {merged.handoff.summary}"
     if merged.warnings:
         yield from ("", *lines("warning: ", merged.warnings))
 

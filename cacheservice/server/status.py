@@ -23,7 +23,9 @@ from cacheservice.node.cluster.availability import (
     Served,
     assess,
 )
+from cacheservice.node.cluster.configuration import Estimate
 from cacheservice.node.node import Node
+from cacheservice.node.rebalancing.estimate import describe
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.server.config import Settings
 from cacheservice.server.peers.gossip import Gossip
@@ -133,6 +135,7 @@ class NodeStatus:
             addresses={each.node_id: each.address for each in members},
             other_seeds=sorted(seeds),
             under_replicated_entries=sum(node.anti_entropy.under_replicated.values()),
+            handoff=_handoff_to_proto(node.estimator.cluster),
             ring_epoch=node.ring_epoch(),
         )
 
@@ -180,6 +183,17 @@ def _to_proto(problem: Problem) -> pb.Problem:
         reason=problem.reason,
         action=problem.action,
         unreachable=sorted(problem.unreachable),
+    )
+
+
+def _handoff_to_proto(estimate: Estimate | None) -> pb.HandoffStatus | None:
+    if estimate is None:
+        return None
+    return pb.HandoffStatus(
+        id=estimate.handoff,
+        done=estimate.done,
+        remaining_seconds=None if estimate.left_ms is None else estimate.left_ms / 1_000,
+        summary=describe(estimate),
     )
 
 

@@ -224,6 +224,7 @@ class StatusResponse(_message.Message):
     ADDRESSES_FIELD_NUMBER: _builtins.int
     OTHER_SEEDS_FIELD_NUMBER: _builtins.int
     UNDER_REPLICATED_ENTRIES_FIELD_NUMBER: _builtins.int
+    HANDOFF_FIELD_NUMBER: _builtins.int
     RING_EPOCH_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """The node."""
@@ -251,6 +252,10 @@ class StatusResponse(_message.Message):
     def other_seeds(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """host:port of its seeds that are not among these."""
 
+    @_builtins.property
+    def handoff(self) -> Global___HandoffStatus:
+        """The handoff in which it takes part; absent if there is none."""
+
     def __init__(
         self,
         *,
@@ -262,15 +267,52 @@ class StatusResponse(_message.Message):
         addresses: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         other_seeds: _abc.Iterable[_builtins.str] | None = ...,
         under_replicated_entries: _builtins.int = ...,
+        handoff: Global___HandoffStatus | None = ...,
         ring_epoch: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["handoff", b"handoff"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "cluster_id", b"cluster_id", "is_starting", b"is_starting", "keys", b"keys", "node_id", b"node_id", "other_seeds", b"other_seeds", "ring_epoch", b"ring_epoch", "under_replicated_entries", b"under_replicated_entries", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "cluster_id", b"cluster_id", "handoff", b"handoff", "is_starting", b"is_starting", "keys", b"keys", "node_id", b"node_id", "other_seeds", b"other_seeds", "ring_epoch", b"ring_epoch", "under_replicated_entries", b"under_replicated_entries", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___StatusResponse: _TypeAlias = StatusResponse  # noqa: Y015
+
+@_typing.final
+class HandoffStatus(_message.Message):
+    """How far the cluster is with moving entries to their new owners, going by its slowest node."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    DONE_FIELD_NUMBER: _builtins.int
+    REMAINING_SECONDS_FIELD_NUMBER: _builtins.int
+    SUMMARY_FIELD_NUMBER: _builtins.int
+    id: _builtins.int
+    """Higher for a later handoff. A change of the ring begins a new one."""
+    done: _builtins.float
+    """The share that is done, from 0 to 0.99. It never falls within a handoff."""
+    remaining_seconds: _builtins.float
+    """An estimate of the time that is left; absent at first, and while the handoff waits."""
+    summary: _builtins.str
+    """The same for people, such as "42 % done, about 12 s left", or with the reason for a wait."""
+    def __init__(
+        self,
+        *,
+        id: _builtins.int = ...,
+        done: _builtins.float = ...,
+        remaining_seconds: _builtins.float | None = ...,
+        summary: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_remaining_seconds", b"_remaining_seconds", "remaining_seconds", b"remaining_seconds"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_remaining_seconds", b"_remaining_seconds", "done", b"done", "id", b"id", "remaining_seconds", b"remaining_seconds", "summary", b"summary"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__remaining_seconds: _TypeAlias = _typing.Literal["remaining_seconds"]  # noqa: Y015
+    _WhichOneofArgType__remaining_seconds: _TypeAlias = _typing.Literal["_remaining_seconds", b"_remaining_seconds"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__remaining_seconds) -> _WhichOneofReturnType__remaining_seconds | None: ...
+
+Global___HandoffStatus: _TypeAlias = HandoffStatus  # noqa: Y015
 
 @_typing.final
 class StatsRequest(_message.Message):

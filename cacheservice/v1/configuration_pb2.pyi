@@ -588,6 +588,7 @@ class NodeStatus(_message.Message):
     LACKS_ROOM_FIELD_NUMBER: _builtins.int
     DROPPED_FOR_ROOM_FIELD_NUMBER: _builtins.int
     FULL_NAMESPACES_FIELD_NUMBER: _builtins.int
+    ESTIMATE_FIELD_NUMBER: _builtins.int
     process: _builtins.int
     """Its MemberRecord.process."""
     disk: _builtins.int
@@ -662,6 +663,10 @@ class NodeStatus(_message.Message):
     def full_namespaces(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The namespaces that never evict, and of which it holds more than clients may write."""
 
+    @_builtins.property
+    def estimate(self) -> Global___HandoffEstimate:
+        """Its part of the latest handoff. Only operators are told."""
+
     def __init__(
         self,
         *,
@@ -693,11 +698,48 @@ class NodeStatus(_message.Message):
         lacks_room: _builtins.bool = ...,
         dropped_for_room: _builtins.int = ...,
         full_namespaces: _abc.Iterable[_builtins.str] | None = ...,
+        estimate: Global___HandoffEstimate | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["ring_member", b"ring_member", "vote", b"vote"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["estimate", b"estimate", "ring_member", b"ring_member", "vote", b"vote"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accused", b"accused", "completions_lost_ms", b"completions_lost_ms", "disk", b"disk", "dropped_for_room", b"dropped_for_room", "dropped_forked_keys", b"dropped_forked_keys", "dropped_hints", b"dropped_hints", "entries", b"entries", "flushes", b"flushes", "full_namespaces", b"full_namespaces", "guarantees", b"guarantees", "guarantees_digest", b"guarantees_digest", "handed_off", b"handed_off", "has_failing_disk", b"has_failing_disk", "has_journal_gap", b"has_journal_gap", "is_caught_up", b"is_caught_up", "is_leaving", b"is_leaving", "is_new", b"is_new", "is_vote_saved", b"is_vote_saved", "lacks_room", b"lacks_room", "lifelines", b"lifelines", "process", b"process", "restored", b"restored", "ring_member", b"ring_member", "uncertain_ms", b"uncertain_ms", "unreachable", b"unreachable", "unsent_to", b"unsent_to", "version", b"version", "vote", b"vote"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accused", b"accused", "completions_lost_ms", b"completions_lost_ms", "disk", b"disk", "dropped_for_room", b"dropped_for_room", "dropped_forked_keys", b"dropped_forked_keys", "dropped_hints", b"dropped_hints", "entries", b"entries", "estimate", b"estimate", "flushes", b"flushes", "full_namespaces", b"full_namespaces", "guarantees", b"guarantees", "guarantees_digest", b"guarantees_digest", "handed_off", b"handed_off", "has_failing_disk", b"has_failing_disk", "has_journal_gap", b"has_journal_gap", "is_caught_up", b"is_caught_up", "is_leaving", b"is_leaving", "is_new", b"is_new", "is_vote_saved", b"is_vote_saved", "lacks_room", b"lacks_room", "lifelines", b"lifelines", "process", b"process", "restored", b"restored", "ring_member", b"ring_member", "uncertain_ms", b"uncertain_ms", "unreachable", b"unreachable", "unsent_to", b"unsent_to", "version", b"version", "vote", b"vote"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NodeStatus: _TypeAlias = NodeStatus  # noqa: Y015
+
+@_typing.final
+class HandoffEstimate(_message.Message):
+    """How far a node is with its part of a handoff."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HANDOFF_FIELD_NUMBER: _builtins.int
+    DONE_FIELD_NUMBER: _builtins.int
+    LEFT_MS_FIELD_NUMBER: _builtins.int
+    OBSTACLE_FIELD_NUMBER: _builtins.int
+    handoff: _builtins.int
+    """The Configuration.handoff."""
+    done: _builtins.float
+    """The share that is done, from 0 to 1."""
+    left_ms: _builtins.int
+    """The time that is left; absent if it is not known."""
+    obstacle: _builtins.str
+    """Why it does not advance; empty if it does."""
+    def __init__(
+        self,
+        *,
+        handoff: _builtins.int = ...,
+        done: _builtins.float = ...,
+        left_ms: _builtins.int | None = ...,
+        obstacle: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_left_ms", b"_left_ms", "left_ms", b"left_ms"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_left_ms", b"_left_ms", "done", b"done", "handoff", b"handoff", "left_ms", b"left_ms", "obstacle", b"obstacle"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__left_ms: _TypeAlias = _typing.Literal["left_ms"]  # noqa: Y015
+    _WhichOneofArgType__left_ms: _TypeAlias = _typing.Literal["_left_ms", b"_left_ms"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__left_ms) -> _WhichOneofReturnType__left_ms | None: ...
+
+Global___HandoffEstimate: _TypeAlias = HandoffEstimate  # noqa: Y015

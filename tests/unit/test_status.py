@@ -73,3 +73,12 @@ def test_a_pod_is_not_listed_again_by_its_address() -> None:
     }
     merged = merge_statuses([node(name, warnings=[each]) for name, each in problems.items()])
     assert [each.reason for each in merged.warnings] == ["n3"]
+
+
+def test_the_handoff_is_the_latest_that_any_node_has_heard_of() -> None:
+    heard = [
+        pb.HandoffStatus(id=id_, done=done, summary="words") for id_, done in [(1, 0.9), (2, 0.4), (2, 0.3)]
+    ]
+    merged = merge_statuses([node("n", handoff=each) for each in [None, *heard]])
+    assert merged.as_json()["handoff"] == {"done": 0.4, "remaining_seconds": None, "summary": "words"}
+    assert merge_statuses([node("n1")]).as_json()["handoff"] is None

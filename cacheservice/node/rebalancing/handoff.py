@@ -24,6 +24,7 @@ from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Change
+from cacheservice.node.rebalancing.estimate import Meter
 from cacheservice.node.rebalancing.plan import (
     MAX_BATCH_KEYS,
     Round,
@@ -114,6 +115,7 @@ class Handoff:
         """The last `Configuration.handoff` in which this node has sent all its entries."""
         self.has_unowned = False
         """Whether this node may have entries of keys whose writes it no longer receives."""
+        self.meter = Meter(node_id, 0, lambda: transfer.accepted)
         self._node_id = node_id
         self._shard = shard
         self._ownership = ownership
@@ -144,6 +146,7 @@ class Handoff:
                 self.verified = current.handoff  # This node has missed no write.
             self._passes_done = self._position = self.refused = 0
             self._left = None
+            self.meter = Meter(self._node_id, current.handoff, lambda: self.handed_off)
         if not current.is_moving and (before.is_moving or current.handoff != before.handoff):
             self.has_unowned, self.verified, self._position = True, current.handoff, 0
         self.wake()
@@ -164,6 +167,7 @@ class Handoff:
             except _Interrupted:
                 continue
             except _NoRoom as full:
+                self.meter.obstacle = f"{full} has no room"
                 _log.warning(
                     "the handoff waits, because %s has no room for entries that would be lost: "
                     "add nodes, delete entries, or raise max_memory",
@@ -173,7 +177,8 @@ class Handoff:
                     async with asyncio.timeout(FULL_RETRY_SECONDS):
                         await self._wake.wait()
                 self.wake()
-            except PeerUnreachable:
+            except PeerUnreachable as failure:
+                self.meter.obstacle = f"{failure.node_id} does not take entries"
                 await asyncio.sleep(RETRY_SECONDS)
                 self.wake()
 
@@ -195,6 +200,7 @@ class Handoff:
         if self._left is None:
             if len(self._shard.store):
                 await asyncio.sleep(PAUSE_SECONDS)
+            await self.meter.sending_begins(self._shard, self._ownership)
             self._left = await self._mark_all(current.term, _UNSENT)
         while self._passes_done < len(_PASSES):
             await self._send_marked(current.term, _PASSES[self._passes_done])
@@ -236,6 +242,7 @@ class Handoff:
                 await self._discard(await self._transfer.differing(primary, changes, term), term)
             self._check(term)
             self._position = position
+            self.meter.verified(len(keys), len(doubtful), len(shard.store))
         self._check(term)
         self._position, self.has_unowned = 0, False
 
@@ -282,9 +289,11 @@ class Handoff:
                 raise
             assert self._left is not None
             self._left += left - (0 if pass_.mark == _TO_CHECK else round_.visited)
+            self.meter.round_ended()
 
     async def _send_round(self, term: int, round_: Round, pass_: _Pass) -> int:
         """Sends a round, and marks the entries that need another visit. Returns how many are _REFUSED."""
+        self.meter.round_began(round_, is_repeat=pass_.mark != _UNSENT)
         refusals = await self._send(term, round_, if_room=pass_.if_room)
         if pass_.mark == _REFUSED:
             await self._give_up(term, refusals)

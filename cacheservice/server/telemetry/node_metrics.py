@@ -12,6 +12,7 @@ from opentelemetry.sdk.metrics.export import Metric
 
 from cacheservice.node.budgets import UNRESTRICTED
 from cacheservice.node.cluster.availability import Availability, Cause, Served
+from cacheservice.node.cluster.configuration import Estimate
 from cacheservice.node.misses.removals import MissCause
 from cacheservice.node.node import Node
 from cacheservice.node.operations import GetOutcome
@@ -441,6 +442,20 @@ class NodeMetrics:
             "1 while a handoff is in progress, or a node is excluded or catching up, otherwise 0.",
             int(not node.is_balanced),
         )
+        estimate = node.estimator.cluster or Estimate(done=1.0, left_ms=0)
+        series.gauge(
+            "cacheservice.handoff.progress",
+            "",
+            "Share of the cluster's handoff that is done; 1 if there is none.",
+            estimate.done,
+        )
+        if estimate.left_ms is not None:
+            series.gauge(
+                "cacheservice.handoff.remaining",
+                "s",
+                "Estimated time until the cluster's handoff ends; absent at first, and while it waits.",
+                estimate.left_ms / 1_000,
+            )
         series.counter(
             "cacheservice.handoff.sent",
             "{entry}",

@@ -1,0 +1,231 @@
+"""Tells operators how much of a handoff is done, and how long the rest will take. Nothing else depends on it.
+
+Each node measures its own part, and reports that in its responses to heartbeats. A handoff ends with its
+slowest part, so every node gives the least share and the longest time that it has heard of.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable, Collection
+from itertools import islice
+
+from cacheservice.errors import format_names
+from cacheservice.node.cluster.configuration import Estimate, Status
+from cacheservice.node.cluster.ownership import Ownership
+from cacheservice.node.rebalancing.plan import MAX_BATCH_KEYS, Round
+from cacheservice.node.shard.shard import Shard
+from cacheservice.util.steps import Steps, chunks
+
+_log = logging.getLogger(__name__)
+
+LOG_MS = 5_000
+STALL_MS = 10_000
+"""Time without any progress after which a handoff counts as stalled."""
+MIN_WINDOW_MS = 1_000
+MAX_WINDOW_MS = 20_000
+"""The speed is that of the recent past, because it changes with the clients' load."""
+ALMOST_DONE = 0.99
+SAMPLED_SEGMENTS = 3
+VISIT_COST = 0.03
+"""Roughly the time to look at an entry, as a share of the time to send one."""
+
+
+def describe(estimate: Estimate) -> str:
+    """Returns words such as "42 % done, about 12 s left"."""
+    done = f"{int(100 * estimate.done)} % done"
+    if estimate.obstacle:
+        return f"{done}, waiting: {estimate.obstacle}"
+    if estimate.left_ms is None:
+        return f"{done}, time left not known yet"
+    if not estimate.left_ms:
+        return f"{done}, finishing"
+    seconds = max(1, round(estimate.left_ms / 1_000))
+    return (
+        f"{done}, about {seconds} s left"
+        if seconds < 120
+        else f"{done}, about {round(seconds / 60)} min left"
+    )
+
+
+class Meter:
+    """Measures a node's part of one handoff, in two phases: it verifies its entries, and then sends them.
+
+    Verifying is slow for the entries that may be outdated, and sending only for the others. So the share of
+    the former is the weight of the first phase.
+    """
+
+    def __init__(self, node_id: str, handoff: int, accepted: Callable[[], int]) -> None:
+        """`accepted` returns a running count of the entries that other nodes have taken."""
+        self.obstacle = ""
+        """Why the last attempt has failed, until another makes progress."""
+        self._node_id = node_id
+        self._handoff = handoff
+        self._accepted = accepted
+        self._accepted_before = self._accepted_before_round = self._accepted_at_reading = accepted()
+        self._to_verify = self._walked = self._doubtful = 0
+        self._to_visit = self._skipped = self._moved = self._round_keys = self._round_copies = 0
+        self._to_move = 0.0
+        self._is_finishing = self._had_obstacle = False
+        self._done = 0.0
+        self._advanced_at: int | None = None
+        """None if there was progress since the last reading."""
+        self._samples: deque[tuple[int, float]] = deque()
+        """Times, and the share of the current phase that was done at each."""
+
+    @property
+    def sent(self) -> int:
+        return self._accepted() - self._accepted_before
+
+    def verified(self, walked: int, doubtful: int, stored: int) -> None:
+        """Counts `walked` more of the `stored` entries, of which `doubtful` may have been outdated."""
+        self._walked += walked
+        self._doubtful += doubtful
+        self._to_verify = max(self._to_verify or stored, self._walked)
+        self._advanced()
+
+    async def sending_begins(self, shard: Shard, ownership: Ownership) -> None:
+        """Finds out from a sample how many entries have a receiver.
+
+        The share of entries visited would mislead: a primary's entries are hotter, and so come first.
+        """
+        moving = 0.0
+        for part in [each for each in shard.store.parts.values() if len(each)]:
+            sample = Round(self._node_id, ownership)
+            for _, keys in islice(part.keys_from(), SAMPLED_SEGMENTS):
+                async for some in Steps(shard.scheduler, "handoff", chunks(keys, MAX_BATCH_KEYS)):
+                    sample.add(some)
+            moving += len(part) * len(sample.keys) / max(1, sample.visited)
+        self._to_visit, self._to_move = max(1, len(shard.store)), moving
+        self._samples.clear()
+
+    def round_began(self, round_: Round, *, is_repeat: bool) -> None:
+        """`is_repeat` says that all entries have had their first visit."""
+        self._skipped += round_.visited - len(round_.keys)
+        self._round_keys = len(round_.keys)
+        self._round_copies = sum(
+            len(keys) for (_, in_sync), keys in round_.by_receiver.items() if not in_sync
+        )
+        self._accepted_before_round, self._is_finishing = self._accepted(), is_repeat
+
+    def round_ended(self) -> None:
+        self._moved += self._round_keys
+        self._round_keys = 0
+        self._advanced()
+
+    def _advanced(self) -> None:
+        self.obstacle, self._advanced_at = "", None
+
+    def read(self, now: int, pause: str, *, is_complete: bool) -> Estimate:
+        """Call it at every heartbeat. `pause` says why the node may not work, if so."""
+        if is_complete:
+            return Estimate(self._handoff, 1.0, 0)
+        has_sent, self._accepted_at_reading = self._accepted() > self._accepted_at_reading, self._accepted()
+        if has_sent and self._had_obstacle:  # Otherwise the entries may be from before the failure.
+            self.obstacle = ""
+        self._had_obstacle = bool(self.obstacle)
+        if self._advanced_at is None or has_sent or pause:
+            self._advanced_at = now
+        weight, sent = self._doubtful / max(1, self._to_verify), self._share_sent()
+        self._done = min(ALMOST_DONE, max(self._done, weight + (1 - weight) * sent))
+        if obstacle := pause or self.obstacle:
+            self._samples.clear()
+            return Estimate(self._handoff, self._done, None, obstacle)
+        if now - self._advanced_at >= STALL_MS:
+            return Estimate(self._handoff, self._done, None, f"{self._node_id} makes no progress")
+        return Estimate(self._handoff, self._done, self._left_ms(now))
+
+    def _share_sent(self) -> float:
+        if self._is_finishing or not self._to_visit:
+            return float(self._is_finishing)
+        # At a low rate, a round takes many seconds.
+        of_round = min(1.0, (self._accepted() - self._accepted_before_round) / max(1, self._round_copies))
+        moved = self._moved + of_round * self._round_keys
+        unvisited = max(1.0, self._to_visit - self._skipped - moved)
+        done = moved + VISIT_COST * (self._skipped + moved)
+        left = min(unvisited, max(0.0, self._to_move - moved)) + VISIT_COST * unvisited
+        return done / (done + left)
+
+    def _left_ms(self, now: int) -> int | None:
+        if self._is_finishing:
+            return 0
+        if not self._to_visit and 2 * self._doubtful <= self._walked:
+            return None  # Most of the work is in the second phase.
+        share = self._share_sent() if self._to_visit else self._walked / self._to_verify
+        samples = self._samples
+        if not samples or share > samples[-1][1]:
+            samples.append((now, share))
+        while len(samples) > 2 and samples[0][0] < now - MAX_WINDOW_MS:
+            samples.popleft()
+        (began, first), (ended, last) = samples[0], samples[-1]
+        return round((1 - last) * (now - began) / (last - first)) if ended - began >= MIN_WINDOW_MS else None
+
+
+class Estimator:
+    """Combines the parts of all members, and logs the result."""
+
+    def __init__(self, node_id: str, ownership: Ownership, unreachable: Collection[str]) -> None:
+        self.own = Estimate()
+        """This node's part of the latest handoff."""
+        self.cluster: Estimate | None = None
+        """None unless this node takes part in a handoff."""
+        self._node_id = node_id
+        self._ownership = ownership
+        self._unreachable = unreachable
+        self._parts: dict[str, Estimate] = {}
+        self._has_entries = False
+        self._done = 0.0
+        self._began_at = self._working_at = 0
+        self._logged_at: int | None = None
+
+    def learn(self, node_id: str, status: Status) -> None:
+        if self.cluster is not None and status.progress.estimate.handoff == self.cluster.handoff:
+            self._parts[node_id] = status.progress.estimate
+            self._has_entries |= status.entries > 0
+
+    def update(self, now: int, meter: Meter, entries: int, pause: str, completed: int) -> None:
+        """Call it at every heartbeat and term. `completed` is `Handoff.completed`."""
+        current = self._ownership.configuration
+        if not (current.is_moving and self._ownership.joined):
+            self.cluster = None
+            if self._logged_at is not None and not current.is_moving:
+                self._logged_at = None
+                moved = f"sent {meter.sent}" if meter.sent else f"has {entries}"
+                _log.info(
+                    "handoff ended after %.1f s: this node %s entries", (now - self._began_at) / 1_000, moved
+                )
+            return
+        if current.handoff != self.own.handoff:
+            self._parts.clear()
+            self._began_at = self._working_at = now
+            self._done, self._has_entries, self._logged_at = 0.0, False, None
+        if current.is_lagging:
+            pause = "a node has yet to get the writes that it missed"
+        self.own = self._parts[self._node_id] = meter.read(
+            now, pause, is_complete=completed == current.handoff
+        )
+        self.cluster = self._combined(now)
+        self._has_entries |= entries > 0
+        if self._has_entries and (self._logged_at is None or now - self._logged_at >= LOG_MS):
+            _log.info("handoff%s: %s", " began" if self._logged_at is None else "", describe(self.cluster))
+            self._logged_at = now
+
+    def _combined(self, now: int) -> Estimate:
+        current = self._ownership.configuration
+        parts = [self._parts.get(each, Estimate()) for each in sorted(current.members)]
+        least = min(each.done for each in parts)
+        self._done = min(ALMOST_DONE, max(self._done, least))
+        obstacles = [each.obstacle for each in parts if each.obstacle]
+        if away := [
+            name for name, each in current.records.items() if not each.joined or name in self._unreachable
+        ]:
+            obstacles.insert(0, f"{format_names(away)} {'is' if len(away) == 1 else 'are'} away")
+        if least < 1:
+            self._working_at = now
+        elif now - self._working_at >= STALL_MS:
+            obstacles.append("all entries are sent, but the nodes have not agreed on the new ring")
+        if obstacles:
+            return Estimate(current.handoff, self._done, None, obstacles[0])
+        times = [each.left_ms for each in parts if each.left_ms is not None]
+        return Estimate(current.handoff, self._done, max(times) if len(times) == len(parts) else None)
