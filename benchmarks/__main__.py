@@ -14,7 +14,7 @@ BENCHMARKS = {
     " redis_protocol scripts stubs typescript",
     "cluster": "abuse capacity failover fleet follow follow_backfill follow_migrations"
     " follow_race full_pods job_queues leaderboard leaderboard_faults"
-    " membership production proxies regions sql strict tail transports",
+    " membership moving production proxies regions sql strict tail transports",
     "persistence": "imports snapshots",
     "demos": "django_stampede feed feed_cluster flush fresh fresh_race loading restart staleness storms",
 }

@@ -52,6 +52,7 @@ CALLERS = {
     "valkey-wait": {"Protocol": "resp", "Routing": "slots", "Password": "example", "Wait": True},
 }
 SETTING = Setting(value_bytes=2_048, nodes=3, tls=True, rules=True, metrics=True)
+KEYS = 20_000
 P99_MS = 5
 RECONNECT_SECONDS = 45
 """Nodes close the connections of stubs after a minute."""
@@ -78,7 +79,7 @@ class Load(ExitStack):
             "Addresses": [f"{HOST}:{port + n}" for n in range(SETTING.nodes)],
             "Folder": str(system.folder),
         }
-        setup |= {"Workers": 200, "Keys": 20_000, "ValueBytes": SETTING.value_bytes, "Copies": 2}
+        setup |= {"Workers": 200, "Keys": KEYS, "ValueBytes": system.setting.value_bytes, "Copies": 2}
         print(json.dumps(setup | CALLERS[caller] | {"Libraries": libraries}), file=self._process.stdin)
         self.run(Seconds=0.3, Writes=0.3)
 

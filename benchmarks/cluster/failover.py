@@ -6,7 +6,6 @@ kills        five nodes, of which one after the other is killed and started agai
 redis        the same with a Redis Cluster: three masters, one after the other killed, with a replica each
 collections  the same as kills, but with lists, sorted sets and hashes; `--writes 0.9` makes most of it writes
 rolling      a rolling restart of five nodes; three nodes that become six, and three again
-handoff      one node with a million entries, and a second one that joins
 
 Without a name: kills and redis, side by side. The load is open loop at a fixed rate, and its reads know what
 they have to find: a write is lost when it was acknowledged and a later read finds less. Seconds without
@@ -33,22 +32,11 @@ import uvloop
 from benchmarks.cluster.failover_collections import OurCollections
 from benchmarks.harness.nodes import Nodes, OurCache, newly_owned
 from benchmarks.harness.redis_cluster import RedisCache, RedisCluster
-from benchmarks.harness.steady_load import (
-    Cache,
-    Load,
-    Outcome,
-    encoded,
-    figure_rows,
-    print_table,
-    say,
-)
+from benchmarks.harness.steady_load import Cache, Load, Outcome, print_table, say
 from benchmarks.harness.unavailable import BenchmarkImpossible
 from cacheservice import Client
 
 NODES = 5
-FILL_AT_A_TIME = 1_000
-FILL_TIMEOUT_SECONDS = 10.0
-HANDOFF_MEMORY = "1GiB"
 
 
 @dataclass(frozen=True)
@@ -68,7 +56,6 @@ class Options:
     node_timeout: int
     wait: bool
     settle: float
-    entries: int
     seed: int
 
 
@@ -164,50 +151,6 @@ async def scale(options: Options, folder: Path) -> Columns:
     return {"3 to 6 nodes": grown.rows(), "6 to 3 nodes": shrunk.rows()}
 
 
-async def handoff(options: Options, folder: Path) -> Columns:
-    async with Nodes(folder, "--max-memory", HANDOFF_MEMORY) as nodes:
-        await nodes.start("n1")
-        async with Client(nodes.addresses, timeout=FILL_TIMEOUT_SECONDS) as client:
-            await fill_many(client, options.entries)
-        async with Client(nodes.addresses) as client:
-            load = Load(
-                OurCache(client, 0),
-                [key_of(number) for number in range(options.keys)],
-                rate=options.rate,
-                writes=0,
-                in_flight=options.in_flight,
-                seed=options.seed,
-                counter=1,
-            )
-            say(f"undisturbed for {options.calm:g} s")
-            before = await load.during(asyncio.sleep(options.calm))
-            during = await load.during(hand_over(nodes, options))
-    return {"before": figure_rows(before), "during the handoff": figure_rows(during)}
-
-
-async def hand_over(nodes: Nodes, options: Options) -> None:
-    """Starts a second node, and prints how long it took until that was ready: until it had everything."""
-    giver = nodes["n1"].process
-    used = giver.cpu_seconds
-    began = time.perf_counter()
-    await nodes.start("n2")
-    seconds = time.perf_counter() - began
-    receiver = nodes["n2"].process
-    used = giver.cpu_seconds - used + receiver.cpu_seconds
-    stats = await nodes["n2"].stats()
-    there = stats.entries if stats else 0
-    say(f"{there:,} of {options.entries:,} entries after {seconds:.1f} s, {there / seconds:,.0f}/s")
-    say(f"{1e6 * used / max(1, there):.1f} µs of both processors for each, the start of the second included")
-
-
-async def fill_many(client: Client, entries: int) -> None:
-    began = time.perf_counter()
-    for start in range(0, entries, FILL_AT_A_TIME):
-        numbers = range(start, min(entries, start + FILL_AT_A_TIME))
-        await client.set_many({key_of(number): encoded(1) for number in numbers})
-    say(f"filled with {entries:,} entries in {time.perf_counter() - began:.1f} s")
-
-
 async def disturbed(load: Load, options: Options, disturb: Disturbance) -> Outcome:
     """Fills the cache, and loads it: for a while without, and then with the disturbance."""
     await load.fill()
@@ -263,7 +206,6 @@ PARTS: dict[str, Callable[[Options, Path], Coroutine[Any, Any, Columns]]] = {
     "redis": redis,
     "collections": collections,
     "rolling": rolling,
-    "handoff": handoff,
 }
 SIDE_BY_SIDE = ("kills", "redis")
 PLAIN_LOOP = ("redis",)
@@ -309,7 +251,6 @@ def parse() -> Options:
     )
     parser.add_argument("--wait", action="store_true", help="WAIT 1 after each write to Redis")
     parser.add_argument("--settle", type=float, default=10, help="seconds of load after rolling and scaling")
-    parser.add_argument("--entries", type=int, default=1_000_000, help="to hand over")
     parser.add_argument("--seed", type=int, default=1)
     options = Options(**vars(parser.parse_args()))
     unknown = sorted(set(options.parts) - set(PARTS))

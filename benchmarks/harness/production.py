@@ -156,12 +156,13 @@ class System(ExitStack):
             files = {"ssl_ca_certs": self.ca, "ssl_certfile": self.cert, "ssl_keyfile": self.key}
             self.redis_options |= {"ssl": True} | {name: str(path) for name, path in files.items()}
 
-    def spawn(self, command: list[str]) -> None:
+    def spawn(self, command: list[str]) -> subprocess.Popen:
         with open(self.folder / f"{self.port + len(self.pids)}.log", "wb") as log:
             process = subprocess.Popen(command, cwd=self.folder, stdout=log, stderr=log, env=_ENVIRONMENT)
         self.callback(process.wait)
         self.callback(process.kill)
         self.pids.append(process.pid)
+        return process
 
     def cpu_seconds(self) -> list[float]:
         """Of each server, from the clock that clock_getcpuclockid(3) returns on Linux."""
@@ -192,19 +193,25 @@ def parts(keys: list[str]) -> Iterator[list[str]]:
 class Ours(System):
     program = (sys.executable, "-m", "cacheservice")
 
-    def start(self, *more_flags: str) -> None:
-        setting = self.setting
+    def __init__(self, setting: Setting, folder: Path, port: int) -> None:
+        super().__init__(setting, folder, port)
         self.targets = [f"{HOST}:{self.port + n}" for n in range(setting.nodes)]
         tls = Tls(ca=self.ca, cert=self.cert, key=self.key) if setting.tls else None
         self.options = {"tls": tls, "timeout": TIMEOUT}
-        for n, target in enumerate(self.targets):
-            flags = f"serve --node-id n{n} --listen {target} --seeds {','.join(self.targets[:3])}"
-            flags += f" --redis-listen {HOST}:{self.port + 50 + n} --redis-placement spread"
-            flags += f" --max-memory {FULL_MIB if setting.full else 1024}MiB"
-            flags += setting.tls * " --tls-ca ca.crt --tls-cert node.crt --tls-key node.key"
-            flags += setting.rules * " --access-file access.toml"
-            flags += setting.metrics * f" --http-listen {HOST}:{self.port + 100 + n}"
-            self.spawn([*self.program, *flags.split(), *more_flags])
+
+    def start(self, *more_flags: str) -> None:
+        for n in range(self.setting.nodes):
+            self.spawn([*self.command(n), *more_flags])
+
+    def command(self, n: int) -> list[str]:
+        setting, target = self.setting, f"{HOST}:{self.port + n}"
+        flags = f"serve --node-id n{n} --listen {target} --seeds {','.join(self.targets[:3])}"
+        flags += f" --redis-listen {HOST}:{self.port + 50 + n} --redis-placement spread"
+        flags += f" --max-memory {FULL_MIB if setting.full else 1024}MiB"
+        flags += setting.tls * " --tls-ca ca.crt --tls-cert node.crt --tls-key node.key"
+        flags += setting.rules * " --access-file access.toml"
+        flags += setting.metrics * f" --http-listen {HOST}:{self.port + 100 + n}"
+        return [*self.program, *flags.split()]
 
     def wait(self) -> None:
         wait_until(lambda: all(map(self.is_ready, range(self.setting.nodes))), "our nodes are not ready")
@@ -287,18 +294,22 @@ class Valkey(System):
         self.is_cluster = setting.nodes > 1
         self.ports = range(self.port, self.port + (2 * setting.nodes if self.is_cluster else 1))
         for port in self.ports:
-            flags = f"--bind {HOST} --dir {Path(tempfile.mkdtemp(dir=self.folder)).name}"
-            flags += " --repl-backlog-size 1mb"
-            flags += " --repl-diskless-sync-delay 0 --maxmemory-policy allkeys-lru"
-            flags += f" --maxmemory {FULL_MIB // 2 + 4 if setting.full else 1024}mb"
-            flags += self.is_cluster * f" --cluster-enabled yes --cluster-port {port + 75}"
-            flags += f" --port {0 if setting.tls else port}"
-            if setting.tls:
-                flags += f" --tls-port {port} --tls-cluster yes --tls-replication yes"
-                flags += " --tls-ca-cert-file ../ca.crt"
-                flags += " --tls-cert-file ../node.crt --tls-key-file ../node.key"
-            flags += setting.rules * " --user shop on >example ~cart:* ~product:* ~user:* +@all"
-            self.spawn([program("valkey-server"), "--save", "", *flags.split()])
+            self.spawn(self.command(port, Path(tempfile.mkdtemp(dir=self.folder)).name))
+
+    def command(self, port: int, subfolder: str) -> list[str]:
+        setting = self.setting
+        flags = f"--bind {HOST} --dir {subfolder}"
+        flags += " --repl-backlog-size 1mb"
+        flags += " --repl-diskless-sync-delay 0 --maxmemory-policy allkeys-lru"
+        flags += f" --maxmemory {FULL_MIB // 2 + 4 if setting.full else 1024}mb"
+        flags += self.is_cluster * f" --cluster-enabled yes --cluster-port {port + 75}"
+        flags += f" --port {0 if setting.tls else port}"
+        if setting.tls:
+            flags += f" --tls-port {port} --tls-cluster yes --tls-replication yes"
+            flags += " --tls-ca-cert-file ../ca.crt"
+            flags += " --tls-cert-file ../node.crt --tls-key-file ../node.key"
+        flags += setting.rules * " --user shop on >example ~cart:* ~product:* ~user:* +@all"
+        return [program("valkey-server"), "--save", "", *flags.split()]
 
     def wait(self) -> None:
         self.servers = [
