@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from librt.vecs import extend, vec
 from mypy_extensions import u8
 
 from cacheservice.store.slots import Renumbering
 
+NO_MARK: Final = 0
+TAKEN: Final = 255
+"""The mark that `Marks.take` leaves."""
+
 
 class Marks:
-    """A number from 1 to 255 for some slots of a segment. Takes no memory until one is set.
-
-    Writes and removals do not look here, so a new entry may inherit the mark of a removed one.
-    """
+    """A number from 1 to 255 for some slots of a segment. Takes no memory until one is set."""
 
     __slots__ = ("_marks",)
 
@@ -24,6 +27,10 @@ class Marks:
             self._marks = extend(self._marks, vec[u8]([0] * (slot + 1 - len(self._marks))))
         self._marks[slot] = mark
 
+    def remove(self, slot: int) -> None:
+        if slot < len(self._marks):
+            self._marks[slot] = NO_MARK
+
     def has(self, mark: int) -> bool:
         for each in self._marks:  # noqa: SIM110  (compiled, this loop makes no objects)
             if int(each) == mark:
@@ -31,12 +38,16 @@ class Marks:
         return False
 
     def take(self, slots: list[int], mark: int) -> list[int]:
-        """Returns those of the slots that have this mark, and removes it."""
+        """Returns those of the slots that have this mark, and replaces it by TAKEN."""
         marks = self._marks
         taken = [slot for slot in slots if slot < len(marks) and int(marks[slot]) == mark]
         for slot in taken:
-            marks[slot] = 0
+            marks[slot] = TAKEN
         return taken
+
+    def not_taken(self, slots: list[int]) -> list[int]:
+        marks = self._marks
+        return [slot for slot in slots if slot >= len(marks) or marks[slot] != TAKEN]
 
     def absorb(self, other: Marks, renumbering: Renumbering) -> None:
         """Adds the marks of the slots that `renumbering` keeps, under their new numbers."""

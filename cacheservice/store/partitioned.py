@@ -99,9 +99,9 @@ class PartitionedStore:
             for position, found in store.walk(max(start - base, 0), begin, end):
                 yield base + position, found
 
-    def keys_from(self, start: int = 0) -> Iterator[tuple[int, list[str]]]:
+    def keys_from(self, start: int = 0, *, skips_taken: bool = False) -> Iterator[tuple[int, list[str]]]:
         for base, store in self._from(start):
-            for position, keys in store.keys_from(max(start - base, 0)):
+            for position, keys in store.keys_from(max(start - base, 0), skips_taken=skips_taken):
                 yield base + position, keys
 
     def mark_all(self, mark: int) -> Iterator[int]:

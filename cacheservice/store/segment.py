@@ -158,8 +158,7 @@ class Segment:
 
     def keys(self, slots: list[int] | None = None) -> list[str]:
         """Returns the keys of the slots; by default all, in no particular order."""
-        table = self.table
-        return [table.key(slot) for slot in (table.slots() if slots is None else slots)]
+        return self.table.keys(self.table.slots() if slots is None else slots)
 
     def items(self, slots: list[int] | None = None) -> list[tuple[str, bytes]]:
         """Returns the keys and packed entries of the slots; by default all, in no particular order."""
@@ -207,6 +206,7 @@ class Segment:
         """Removes an entry from the table and the indexes, after the policy has dropped it. Returns its
         cost."""
         self.expiry.remove(slot)
+        self.marks.remove(slot)
         self._unindex(slot, packed)
         self.table.remove(slot)
         cost = self._cost(key, packed)

@@ -113,6 +113,13 @@ class Table:
     def key(self, slot: int) -> str:
         return self._encoded_key(slot).decode()
 
+    def keys(self, slots: list[int]) -> list[str]:
+        """Returns the slots' keys. A short loop loads them first, so that their cache misses overlap."""
+        rows = self._rows
+        for slot in slots:
+            _prefetch(self._pages[slot >> PAGE_SHIFT], i64(rows[slot * _FIELDS + _START]), 1)
+        return [self._encoded_key(slot).decode() for slot in slots]
+
     def keys_and_fingerprints(self) -> tuple[list[bytes], vec[i64]]:
         """Returns all keys in UTF-8, and the lowest FINGERPRINT_BITS of their hashes."""
         rows = self._rows

@@ -5,9 +5,10 @@ the primary's. When all nodes are done, a new term makes the target ring the pre
 the entries that it no longer owns.
 
 Writes go to the new owners from the first term of a handoff on, so only the entries of that moment have to be
-sent. They get a mark in the store, which they lose when they are visited. So each is visited once, although
-reads reorder them between the passes that send the hottest first, and an interrupted handoff goes on with
-the marks that are left. An entry that needs a second visit gets another mark.
+sent. They get a mark in the store, which turns into TAKEN when they are visited. So each is visited once,
+although reads reorder them between the passes that send the hottest first, and an interrupted handoff goes on
+with the marks that are left. An entry that needs a second visit gets another mark. One that this node will no
+longer own loses its mark, and so the purge at the end can skip those that are still TAKEN.
 """
 
 from __future__ import annotations
@@ -38,6 +39,7 @@ from cacheservice.node.rebalancing.transfer import TIMEOUT_MS, Transfer
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tasks import resolve
+from cacheservice.store.marks import NO_MARK
 from cacheservice.util.steps import Steps, chunks
 
 _log = logging.getLogger(__name__)
@@ -205,7 +207,6 @@ class Handoff:
         while self._passes_done < len(_PASSES):
             await self._send_marked(current.term, _PASSES[self._passes_done])
             self._passes_done += 1
-        await self._mark_all(current.term, 0)
         await self._send_tombstones(current.term)
         await self._send_completions(current.term)
         await self._sync_disk()
@@ -230,7 +231,10 @@ class Handoff:
     async def _purge(self, term: int, *, verifies: bool) -> None:
         """Drops the entries of keys that this node does not hold; with `verifies`, outdated entries too."""
         shard, ownership = self._shard, self._ownership
-        async for position, keys in self._steps(shard.store.keys_from(self._position)):
+        has_visited = self.completed == ownership.configuration.handoff
+        async for position, keys in self._steps(
+            shard.store.keys_from(self._position, skips_taken=has_visited)
+        ):
             doubtful: list[str] = []
             async for part in self._steps(chunks(keys, MAX_BATCH_KEYS)):
                 doubtful += not_in_sync(self._node_id, ownership, part)
@@ -243,6 +247,7 @@ class Handoff:
             self._check(term)
             self._position = position
             self.meter.verified(len(keys), len(doubtful), len(shard.store))
+        await self._mark_all(term, NO_MARK)
         self._check(term)
         self._position, self.has_unowned = 0, False
 
@@ -255,7 +260,7 @@ class Handoff:
                     self._shard.discard(change.key)
 
     async def _mark_all(self, term: int, number: int) -> int:
-        """Marks every entry, or none for 0. Returns the number of entries."""
+        """Gives every entry the mark, and returns their number. A new handoff interrupts that."""
         handoff = self._ownership.configuration.handoff
         self._check(term)
         count = sum([each async for each in self._steps(self._shard.store.mark_all(number))])
@@ -282,7 +287,7 @@ class Handoff:
                     self._check(term)
                     if (keys := next(marked, None)) is None:
                         break
-                    round_.add(keys)
+                    mark(self._shard, round_.add(keys), NO_MARK)
                 left = await self._send_round(term, round_, pass_)
             except (_Interrupted, _NoRoom, PeerUnreachable):
                 await self._mark(round_.keys, pass_.mark)

@@ -28,28 +28,33 @@ class Round:
         """The keys by node, and by whether it is in sync for them, and so is likely to have their entries."""
         self._node_id = node_id
         self._ownership = ownership
+        self._leaving: list[str] = []
         self._lists: dict[Holders, list[list[str]]] = {}
 
-    def add(self, keys: list[str]) -> None:
+    def add(self, keys: list[str]) -> list[str]:
+        """Adds keys, and returns those that this node does not own in the target ring."""
         self.visited += len(keys)
+        self._leaving.clear()
         for key in keys:
             holders = self._ownership.holders(key)
-            if holders.primary != self._node_id and not holders.is_merging:
-                continue
             lists = self._lists.get(holders)
             if lists is None:
                 lists = self._lists[holders] = self._lists_for(holders)
             for each in lists:
                 each.append(key)
+        return self._leaving.copy()
 
     def _lists_for(self, holders: Holders) -> list[list[str]]:
+        leaving = [] if self._node_id in holders.targets else [self._leaving]
+        if holders.primary != self._node_id and not holders.is_merging:
+            return leaving
         # The next primary counts even if it is in sync, because a full replica evicts entries that are read.
         lists = [
             self.by_receiver.setdefault((each, each in holders.in_sync), [])
             for each in holders.targets
             if each != self._node_id and (each not in holders.in_sync or each == holders.targets[0])
         ]
-        return [self.keys, *lists] if lists else lists
+        return [self.keys, *lists, *leaving] if lists else leaving
 
 
 def mark(shard: Shard, keys: list[str], number: int) -> None:

@@ -23,6 +23,7 @@ from cacheservice.store import POLICIES, Entry, Packed, Store, pack, unpack
 from cacheservice.store import store as store_module
 from cacheservice.store.entry import MAX_TIME, dead_at
 from cacheservice.store.expiry import TICK_MS
+from cacheservice.store.marks import TAKEN
 from cacheservice.store.segment import HASH_BITS, Segment
 from cacheservice.store.store import FoundEntry, RemovedEntry
 from tests.effort import examples
@@ -181,13 +182,13 @@ class StoreAgainstDict(RuleBasedStateMachine):
     def take_marked(self, mark: int, share: float) -> None:
         hottest = [key for _, found in self.store.walk(end=share) for key, _ in found]
         taken = [key for keys in self.store.take_marked(mark, share) for key in keys]
-        assert [key for key in taken if key in self.marks] == [
-            key for key in hottest if self.marks.get(key) == mark
-        ]
-        self.marks.update(dict.fromkeys(taken, 0))
+        assert taken == [key for key in hottest if self.marks.get(key) == mark]
+        self.marks.update(dict.fromkeys(taken, TAKEN))
+        others = {key for _, keys in self.store.keys_from(skips_taken=True) for key in keys}
+        assert others == {key for key in self.held() if self.marks.get(key) != TAKEN}
 
     @invariant()
-    def removed_entries_have_no_known_mark(self) -> None:
+    def removed_entries_have_no_mark(self) -> None:
         self.marks = {key: self.marks[key] for key in self.marks.keys() & self.held()}
 
     @precondition(lambda self: self.scan is None)
@@ -257,8 +258,9 @@ class StoreAgainstDict(RuleBasedStateMachine):
         evicted = self.store.stats.evictions - evictions
         assert len(held) - len(now_held) <= evicted <= len(held) - len(now_held) + 1
         assert not (has_room and evicted)
-        for gone in self.marks.keys() - now_held if evicted else ():  # A write may evict its own key first.
-            self.marks.pop(gone, None)
+        if evicted > len(held) - len(now_held):  # The write has evicted its own key first.
+            self.marks.pop(key, None)
+        self.removed_entries_have_no_mark()
 
     def _get(self, keys: list[str], *, many: bool) -> None:
         hits, misses = self.store.stats.hits, self.store.stats.misses

@@ -36,19 +36,17 @@ class ChangeSet:
         self._filter = buffer[len(buffer) // 4 :]
         self._bits: i64 = 8 * len(self._filter)
         self.is_empty: bool = self._header[0] == _EMPTY
-
-    @property
-    def has_all(self) -> bool:
+        self.has_all: bool = self._header[0] >= _ALL
         """Whether every key counts as changed."""
-        return self._header[0] >= _ALL
 
     def add(self, key: str) -> None:
-        self._use()
-        for bit in self._bits_of(key):
-            self._filter[bit >> 3] |= 1 << (bit & 7)
+        if not self.has_all:
+            self._use()
+            for bit in self._bits_of(key):
+                self._filter[bit >> 3] |= 1 << (bit & 7)
 
     def add_all(self) -> None:
-        self._header[0], self.is_empty = _ALL, False
+        self._header[0], self.is_empty, self.has_all = _ALL, False, True
 
     def add_range_tombstone(self, tombstone: RangeTombstone) -> None:
         """Appends a range tombstone. If there is no room for it, every key counts as changed."""
@@ -95,7 +93,7 @@ class ChangeSet:
                 stop = min(start + len(_ZEROS), len(self._buffer))
                 self._buffer[start:stop] = _ZEROS[: stop - start]
             self._header[1] = 0
-            self._header[0], self.is_empty = _EMPTY, True
+            self._header[0], self.is_empty, self.has_all = _EMPTY, True, False
 
     def _use(self) -> None:
         if self.is_empty:
