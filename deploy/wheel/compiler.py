@@ -33,12 +33,13 @@ C_FLAGS = (
 COLD_FUNCTIONS = (
     *("CPy_AddTraceback", "CPy_AttributeError", "CPy_Raise", "CPy_TypeError", "CPy_TypeErrorTraceback"),
     *("CPyError_OutOfMemory", "CPyTagged_Add_", "CPyTagged_IsEq_", "CPyTagged_IsLt_", "CPyTagged_Multiply_"),
-    *("CPyTagged_Subtract_", "CPyTagged_DecRef", "CPyTagged_IncRef"),
+    "CPyTagged_Subtract_",
 )
 """mypyc's functions for errors and for integers beyond 62 bits.
 
 The C compiler moves the branches that call them out of each function. A node wakes with cold processor
-caches, and then has fewer cache lines and pages to load.
+caches, and then has fewer cache lines and pages to load. With CPyTagged_IncRef and CPyTagged_DecRef in the
+list, gcc 12 also moves the usual path of many functions there.
 """
 CORES = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
 
