@@ -8,7 +8,10 @@ from __future__ import annotations
 
 from asyncio import Future
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Generic, TypeAlias, TypeVar
+
+from cacheservice.node.budgets import Budget
 
 T = TypeVar("T")
 U = TypeVar("U")
@@ -30,6 +33,14 @@ class Deferred(Generic[T_co]):
         for step in self.steps:
             result = step(result)
         return result
+
+    def release_at_end(self, quota: Budget, account: str) -> None:
+        """Gives one unit back to the account when the work has ended or is cancelled."""
+        self.future.add_done_callback(partial(_release, quota, account))
+
+
+def _release(quota: Budget, account: str, _: object) -> None:
+    quota.charge(account, -1)
 
 
 MaybeDeferred: TypeAlias = T | Deferred[T]

@@ -63,7 +63,7 @@ class Call(Deferred[Any]):
             self._waits.begin(reason)
 
     def release_at_end(self, quota: Budget, account: str) -> None:
-        """Gives one unit back when the work has ended. That is cheaper than a callback of `future`."""
+        """Leaves it to `_end`, which is cheaper than a callback of `future`."""
         self._quota, self._account = quota, account
 
     def is_wanted(self) -> bool:

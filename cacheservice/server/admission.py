@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Any, Final
 from urllib.parse import quote
 
 from cacheservice.errors import NotReady, Overloaded
 from cacheservice.node.budgets import UNRESTRICTED, Budget
 from cacheservice.node.deferred import Deferred
-from cacheservice.node.gatherer import Call
 from cacheservice.rpc.server import OVERLOAD_RETRY_MS, CallCheck, Identity
 from cacheservice.wire.status import CLUSTER_HEADER
 
@@ -74,10 +72,4 @@ class Admission:
     def hold_until(self, done: Deferred[Any], account: str = UNRESTRICTED) -> None:
         """Counts a request that has passed `check` as in flight, until its work is done or cancelled."""
         self._in_flight.charge(account, 1)
-        if isinstance(done, Call):
-            done.release_at_end(self._in_flight, account)
-        else:
-            done.future.add_done_callback(partial(self._release, account))
-
-    def _release(self, account: str, _: object) -> None:
-        self._in_flight.charge(account, -1)
+        done.release_at_end(self._in_flight, account)
