@@ -87,6 +87,8 @@ class PeerRequest(PendingReply[Any]):
         """Where its rows are in the message, if any reads of that message share a row."""
         self.is_prompt = False
         """Whether the peer can usually respond at once, while others of its kind wait for replicas."""
+        self.has_unknown_keys = False
+        """Whether it may use more than its `keys`, as a script does, so that nothing may overtake it."""
 
     def keys(self) -> list[str]:
         """Returns the keys on which it must keep its order with others of its kind, if any `is_prompt`."""
@@ -213,6 +215,39 @@ class OpenCall(Protocol):
     def cancel(self) -> None: ...
 
 
+class _Barrier:
+    """Tells which queued requests wait for the messages in flight, of which it gets the first requests.
+
+    A request waits for those of its kind. But a prompt one passes writes, unless it would overtake a queued
+    request on one of its keys.
+    """
+
+    def __init__(self, in_flight: list[PeerRequest]) -> None:
+        self._is_closed: dict[str, bool] = {}
+        """For each kind in flight: whether prompt requests wait too."""
+        for each in in_flight:
+            if each.is_prompt or each.kind not in self._is_closed:
+                self._is_closed[each.kind] = each.is_prompt
+        self._keys: set[str] = set()
+        self._unlisted: list[PeerRequest] = []
+        """Waiting requests whose keys are added to `_keys` only if a prompt request follows."""
+
+    def holds(self, request: PeerRequest) -> bool:
+        """Must be called for each queued request, in order."""
+        if request.kind not in self._is_closed:
+            return False
+        if self._is_closed[request.kind]:
+            return True
+        if request.is_prompt:
+            while self._unlisted:
+                self._keys.update(self._unlisted.pop().keys())
+            if not self._keys or self._keys.isdisjoint(request.keys()):
+                return False
+        self._is_closed[request.kind] = request.has_unknown_keys
+        self._unlisted.append(request)
+        return True
+
+
 class RequestBatcher:
     """Queues, combines and times out the requests to one peer. Must be created within an event loop.
 
@@ -228,7 +263,7 @@ class RequestBatcher:
         """Since when messages have been in flight without any response."""
         self.is_running = False
         self.call_id = object()
-        """Identifies the call that will carry new requests. On it, requests of one kind keep their order."""
+        """Identifies the call that will carry new requests. On it, writes of one kind keep their order."""
         self._connect = connect
         self._refuses_until = 0.0
         """Until this time, requests fail immediately because the last attempt to connect failed."""
@@ -239,8 +274,8 @@ class RequestBatcher:
         self._call: OpenCall | None = None
         self._pending: list[PeerRequest] = []
         self._in_flight: dict[int, list[PeerRequest]] = {}
-        self._blocking: dict[int, tuple[str, float]] = {}
-        """Kind and send time, by id, of messages that hold back others of their kind; the oldest first."""
+        self._blocking: dict[int, tuple[PeerRequest, float]] = {}
+        """First request and send time, by id, of messages that hold back their kind; the oldest first."""
         self._timer: asyncio.TimerHandle | None = None
         """Fires when the oldest blocking message has been in flight for SLOW_SECONDS."""
         self._expiry: asyncio.TimerHandle | None = None
@@ -379,7 +414,7 @@ class RequestBatcher:
         self._last_id += 1
         self._in_flight[self._last_id] = requests
         if first.kind:
-            self._blocking[self._last_id] = first.kind, now
+            self._blocking[self._last_id] = first, now
             if self._timer is None:
                 self._timer = self._loop.call_later(SLOW_SECONDS, self._unblock_slow)
         if self._silent_since == inf:
@@ -421,26 +456,25 @@ class RequestBatcher:
 
         Drops requests that have already timed out or been cancelled.
         """
-        busy = {kind for kind, _ in self._blocking.values()}
+        barrier = _Barrier([first for first, _ in self._blocking.values()])
         requests: list[PeerRequest] = []
         left: list[PeerRequest] = []
         rows = size = 0
         for request in self._pending:
             if request.done():
                 continue
+            if barrier.holds(request):
+                left.append(request)
+                continue
             kind = requests[0].kind if requests else request.kind
             rows += len(request.rows) if request.kind == kind else 0
-            if requests:
-                joins = (
-                    bool(kind)
-                    and request.kind == kind
-                    and rows <= self._max_rows
-                    and size < MAX_COMBINED_BYTES
-                    and _may_share_deadline(requests[0], request)
-                )
-            else:
-                joins = kind not in busy
-            if joins:
+            if not requests or (
+                kind
+                and request.kind == kind
+                and rows <= self._max_rows
+                and size < MAX_COMBINED_BYTES
+                and _may_share_deadline(requests[0], request)
+            ):
                 requests.append(request)
                 size += request.size
             else:
@@ -559,8 +593,9 @@ def _prompt_apart(requests: list[PeerRequest]) -> list[list[PeerRequest]]:
         return [requests]
     parts: list[list[PeerRequest]] = []  # The two sorts take turns.
     latest: dict[str, int] = {}
+    earliest = 0
     for request in requests:
-        keys, index = request.keys(), 0
+        keys, index = request.keys(), max(0, len(parts) - 1) if request.has_unknown_keys else earliest
         for key in keys:
             index = max(index, latest.get(key, 0))
         if (index % 2 == 0) != (request.is_prompt == first):
@@ -568,6 +603,8 @@ def _prompt_apart(requests: list[PeerRequest]) -> list[list[PeerRequest]]:
         if index == len(parts):
             parts.append([])
         parts[index].append(request)
+        if request.has_unknown_keys:
+            earliest = index
         for key in keys:
             latest[key] = index
     return parts

@@ -11,6 +11,7 @@ from cacheservice.errors import Postponed
 from cacheservice.limits import BYTES_PER_TURN
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Delete, Get, Operation
+from cacheservice.resp.transaction import build
 from cacheservice.rpc.deadlines import ServerClock
 from cacheservice.server.peers.dispatcher import ForwardRequest, Route
 from cacheservice.server.peers.requests import TARGET_RESPONSE_BYTES, PeerHeaders, RequestBatcher
@@ -97,6 +98,30 @@ async def test_reads_do_not_wait_for_writes_but_keep_their_order_on_a_key() -> N
     peer.answer(before)
     peer.answer(after)
     assert [reply.done() for reply in replies] == [True, False, True, True, False]
+
+
+async def test_reads_pass_writes_unless_one_of_their_keys_is_queued(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("cacheservice.server.peers.requests.SLOW_SECONDS", 10)
+    peer = Peer()
+    peer.forward(Delete("a"))
+    write = await peer.sent.get()
+    peer.forward(Delete("b"))
+    peer.submit([Get("b"), Get("c")])
+    peer.forward(Get("c"), Get("d"))
+    passed = await peer.sent.get()
+    assert [each.get.key for each in passed.forward.operations] == ["d"]
+    peer.answer(passed)
+    peer.answer(write)
+    writes, reads = [await peer.sent.get() for _ in range(2)]
+    assert [each.delete.key for each in writes.forward.operations] == ["b"]
+    assert [each.get.key for each in reads.forward.operations] == ["b", "c"]
+
+
+async def test_no_read_overtakes_a_script() -> None:
+    peer = Peer()
+    peer.forward(Get("a"), build([[b"EVAL", b"return 1", b"0"]], 2, 0), Get("b"))
+    assert [each.get.key for each in (await peer.sent.get()).forward.operations] == ["a"]
+    assert (await peer.sent.get()).forward.operations[0].HasField("transaction")
 
 
 async def test_a_read_joins_neither_a_sent_message_nor_that_of_another_application() -> None:
