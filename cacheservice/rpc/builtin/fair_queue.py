@@ -16,13 +16,7 @@ from cacheservice.limits import BYTES_PER_TURN
 from cacheservice.rpc.timing import MARGIN
 
 CALLS_PER_TURN: Final = 32
-"""Maximum number of calls that begin before the event loop reads and writes again."""
-LIGHT_PER_TURN: Final = 64
-"""Maximum number of light calls that begin beyond a turn's allowance, while its TURN_SECONDS last.
-
-The allowance follows from the whole duration of turns, much of which is the same for any number of calls. By
-itself it settles at a few calls, which then share no messages to other nodes.
-"""
+"""Maximum number of calls of unknown cost that begin before the event loop reads and writes again."""
 CONNECTIONS_PER_TURN: Final = 4
 """Number of busy connections served in one turn. Responding to each costs a system call."""
 TURN_SECONDS: Final = 0.002
@@ -86,10 +80,12 @@ class FairQueue:
     def __init__(self, now: Callable[[], float], soon: Callable[[Callable[[], None]], object]) -> None:
         self._now = now
         self._soon = soon
-        self._left = self._per_turn = CALLS_PER_TURN
-        """`_left` calls may still start before the next `_turn`, out of `_per_turn`."""
-        self._left_at_start = self._left
-        """The value of `_left` at `_turn_started`."""
+        self._per_turn = CALLS_PER_TURN
+        """Number of calls of average cost that fit into TURN_SECONDS."""
+        self._left = float(CALLS_PER_TURN)
+        """What remains of `_per_turn` until the next `_turn`."""
+        self._begun_in_turn = 0
+        """Number of calls that have begun or expired since `_turn_started`."""
         self._is_scheduled = False
         self._queues: dict[object, deque[QueuedCall]] = {}
         """Waiting calls by connection. The connection whose turn is next comes first."""
@@ -108,8 +104,6 @@ class FairQueue:
         self._seconds = INITIAL_COST * CALLS_PER_TURN
         """Decaying sum of the duration of event loop iterations; `_begun` sums the calls they started."""
         self._reply_bytes = 0
-        self._spent = 0.0
-        """Seconds that it took to begin the calls of this turn."""
         self._is_held = False
         self._reads_first = False
         """Whether the next event loop iteration only reads sockets, and starts no call; see PAUSE_SECONDS."""
@@ -117,14 +111,13 @@ class FairQueue:
     def hold(self) -> None:
         """Lets all calls wait until `release`."""
         self._is_held = self._is_scheduled = True
-        self._left = 0
+        self._left = 0.0
 
     def release(self) -> None:
         """Begins the calls that have waited since `hold`. Does nothing without a `hold`."""
         if self._is_held:
             self._is_held = False
-            self._left = self._left_at_start = self._per_turn
-            self._turn_started = self._now()
+            self._begun_in_turn = 0
             self._turn()
 
     def add(self, call: QueuedCall) -> None:
@@ -135,12 +128,10 @@ class FairQueue:
         # Until the allowance of calls or of time is used up, a turn would have nothing to do.
         if not self._is_scheduled and (self._left <= 1 or now - self._turn_started > TURN_SECONDS):
             self._is_scheduled = True
-            self._turn_started, self._left_at_start = now, self._left
+            self._turn_started, self._begun_in_turn = now, 0
             self._soon(self._turn)
-        if not (self._queues or self._reads_first) and self._has_room_for(call):
-            self._left -= 1
-            call.begin()
-            self._spent += self._now() - now
+        if not (self._queues or self._reads_first) and self._left > 0:
+            self._begin(call, now)
             return
         connection = call.connection
         queue = self._queues.get(connection)
@@ -161,35 +152,43 @@ class FairQueue:
                 return
         queue.append(call)
 
-    def _has_room_for(self, call: QueuedCall) -> bool:
-        """Whether the call may begin in this turn."""
-        if self._left > 0:
-            return True
-        is_over = self._is_held or self._spent >= TURN_SECONDS or self._reply_bytes >= BYTES_PER_TURN
-        return not is_over and self._left > -LIGHT_PER_TURN and call.is_light
+    def _begin(self, call: QueuedCall, now: float) -> bool:
+        """Begins the call, and charges its cost to the turn. Returns False if the call has ended.
+
+        A light call costs the time that it takes. The average would overrate it, because much of an iteration
+        is the same for any number of calls. Few would then begin together, and share messages to other nodes.
+        """
+        is_light = call.is_light
+        if not call.begin():
+            return False
+        self._charge((self._now() - now) / TURN_SECONDS * self._per_turn if is_light else 1.0)
+        return True
+
+    def _charge(self, average_calls: float) -> None:
+        self._begun_in_turn += 1
+        self._left -= average_calls
 
     def count_reply(self, size: int) -> None:
         """Ends the turn after BYTES_PER_TURN of replies. The average cost would notice them too late."""
         self._reply_bytes += size
         if self._reply_bytes >= BYTES_PER_TURN:
-            self._left_at_start -= self._left
-            self._left = 0
+            self._left = 0.0
 
     def _turn(self) -> None:
         """Updates the estimated cost of a call, and starts the calls for one turn of the event loop."""
         now = self._now()
-        if begun := self._left_at_start - self._left:
+        if begun := self._begun_in_turn:
             self._begun = _DECAY * self._begun + begun
             self._seconds = _DECAY * self._seconds + now - self._turn_started
             self._cost = self._seconds / self._begun
             self._per_turn = min(CALLS_PER_TURN, max(1, int(TURN_SECONDS / self._cost)))
-        self._turn_started, self._reply_bytes, self._spent = now, 0, 0.0
+        self._turn_started, self._reply_bytes, self._begun_in_turn = now, 0, 0
         if self._refusing and len(self._abandoned) < MAX_TRACKED:
             self._counted_since = now
         elif now - self._counted_since > QUIET_SECONDS:
             self._counted_since = now
             self._abandoned.clear()
-        self._left = self._left_at_start = self._per_turn
+        self._left = float(self._per_turn)
         if not self._queues and begun <= 1:
             self._is_scheduled = False
             return
@@ -197,13 +196,10 @@ class FairQueue:
         if self._reads_first:
             self._reads_first = False
             return
-        while self._queues:
+        while self._queues and self._left > 0:
             connection = next(iter(self._queues))
             queue = self._queues[connection]
-            if not self._has_room_for(queue[0]):
-                break
             self._serve(connection, queue, now)
-            self._spent = self._now() - now
             del self._queues[connection]
             if queue:
                 self._queues[connection] = queue
@@ -216,10 +212,8 @@ class FairQueue:
             call = queue.popleft()
             if call.deadline is not None and call.deadline <= now:
                 call.refuse(0.0)
-                self._left -= 1
-            elif call.begin():
-                self._left -= 1
-            else:
+                self._charge(1.0)
+            elif not self._begin(call, self._now()):
                 self._abandoned[connection] = self._abandoned.get(connection, 0) + 1
             if self._left <= 0:
                 break

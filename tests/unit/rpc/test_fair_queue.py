@@ -14,7 +14,6 @@ from cacheservice.limits import BYTES_PER_TURN
 from cacheservice.rpc.builtin.fair_queue import (
     CALLS_PER_TURN,
     CONNECTIONS_PER_TURN,
-    LIGHT_PER_TURN,
     LONG_QUEUE,
     PAUSE_SECONDS,
     QUIET_SECONDS,
@@ -226,8 +225,8 @@ def test_callers_that_give_up_before_their_timeouts_get_a_short_queue() -> None:
     node = Node()
     for _ in range(500):
         call = Call(node, "impatient", 100.0)
-        call.is_open = False
         node.queue.add(call)
+        call.is_open = False
     node.turn()
     for _ in range(500):
         node.call("patient", timeout=100)
@@ -271,24 +270,23 @@ def test_large_replies_end_a_turn() -> None:
         node.turn()
 
 
-@pytest.mark.parametrize(
-    ("seconds", "more"), [(0, LIGHT_PER_TURN), (TURN_SECONDS / (CALLS_PER_TURN + 2.5), 3)]
-)
-def test_light_calls_fill_the_time_of_a_turn(seconds: float, more: int) -> None:
+@pytest.mark.parametrize("fitting", [3, 120])
+def test_light_calls_fill_the_time_of_a_turn(fitting: int) -> None:
     node = Node()
 
     class Light(Call):
         def begin(self) -> bool:
-            node.now += seconds
+            node.now += TURN_SECONDS / (fitting - 0.5)
             return super().begin()
 
     calls = [Light(node, str(number), 100.0) for number in range(300)]
     for call in calls:
         call.is_light = True
         node.queue.add(call)
-    assert node.begun == calls[: CALLS_PER_TURN + more]
+    assert node.begun == calls[:fitting]
+    node.now += 10 * TURN_SECONDS  # Other work.
     node.turn()
-    assert node.begun == calls[: 2 * (CALLS_PER_TURN + more)]
+    assert node.begun == calls[: 2 * fitting]
 
 
 def test_light_calls_are_held_too() -> None:
