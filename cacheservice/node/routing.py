@@ -289,7 +289,8 @@ def result_from_peer(
     """Returns a peer's result with its hop counted, or None if the operation must be routed again."""
     if isinstance(result, GetResult):
         result.hops += 1
-    elif isinstance(result, OutcomeUnknown) and RETRY_KEY in result.metadata:
+        return result
+    if isinstance(result, OutcomeUnknown) and RETRY_KEY in result.metadata:
         return None if mark_as_retry(budget, operation, sent_at) else result
     # The peer's deadline was that of one attempt. The caller may have time for another.
     return None if isinstance(result, (NotReady, NoOwnerReachable, DeadlineExceeded)) else result

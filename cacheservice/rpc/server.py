@@ -67,7 +67,10 @@ class Identity(Protocol):
 
 
 class Context(Identity, Protocol):
-    """A call as its servicer sees it. The first four methods are those of grpc.aio.ServicerContext."""
+    """A call as its servicer sees it. The first four methods are those of grpc.aio.ServicerContext.
+
+    It must not be used after the method has returned a finished response: it may then describe another call.
+    """
 
     def time_remaining(self) -> float | None:
         """Returns the seconds until the caller's deadline; None if the caller set none."""

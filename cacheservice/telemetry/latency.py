@@ -86,6 +86,7 @@ class CallWaits:
 
 CALL_WAITS: Final[ContextVar[CallWaits | None]] = ContextVar("call_waits", default=None)
 """The CallWaits of the call that the current code runs for; None if its latency is not tracked."""
+_current: Final[Callable[[], CallWaits | None]] = CALL_WAITS.get
 
 
 def waits_of_next_call(now: Callable[[], float]) -> CallWaits:
@@ -93,7 +94,7 @@ def waits_of_next_call(now: Callable[[], float]) -> CallWaits:
 
     Calls that complete at once share one object. A call that has to wait must set `is_taken`.
     """
-    waits = CALL_WAITS.get()
+    waits = _current()
     if waits is None or waits.is_taken:
         waits = CallWaits(now)
         CALL_WAITS.set(waits)
@@ -107,7 +108,7 @@ class WaitingFor:
 
     def __init__(self, reason: int) -> None:
         self._reason = reason
-        self._waits = CALL_WAITS.get()
+        self._waits = _current()
 
     def __enter__(self) -> None:
         if self._waits is not None:

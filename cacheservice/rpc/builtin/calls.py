@@ -19,8 +19,9 @@ from cacheservice.errors import CacheServiceError
 from cacheservice.rpc.builtin import tasks
 from cacheservice.rpc.builtin.fair_queue import FairQueue
 from cacheservice.rpc.builtin.in_flight import InFlight
-from cacheservice.rpc.http2.connection import COPIED_BYTES, Stream
+from cacheservice.rpc.http2.connection import COPIED_BYTES, Connection, Stream, UnaryHandler
 from cacheservice.rpc.http2.dispatch import Handler
+from cacheservice.rpc.http2.header_reader import CommonHeaders, HeaderBlock
 from cacheservice.rpc.http2.headers import (
     CANCELLED,
     DEADLINE_EXCEEDED,
@@ -35,7 +36,7 @@ from cacheservice.rpc.http2.headers import (
     trailers,
 )
 from cacheservice.rpc.http2.messages import compressed
-from cacheservice.rpc.http2.receiver import End
+from cacheservice.rpc.http2.receiver import End, Receiver
 from cacheservice.rpc.server import (
     OVERLOAD_RETRY_MS,
     Aborted,
@@ -59,6 +60,8 @@ MAX_REQUESTS: Final = 16
 """Maximum number of unprocessed requests of a streaming call. Then the caller must pause (backpressure)."""
 
 _CANCELLED: Final = CallStatus(CANCELLED, "the call was cancelled")
+_NO_CONNECTION: Final = Connection(len, len, 0)
+_NO_BLOCK: Final = HeaderBlock(CommonHeaders(()), math.inf)
 
 
 def overloaded(wait: float) -> bytes:
@@ -86,27 +89,25 @@ def admit(options: ServerOptions, stream: Stream, path: str) -> bytes:
 
 
 class ServedCall:
-    """One call on an HTTP/2 stream: receives its requests, and implements rpc.server.Context."""
+    """One call: receives its requests, and implements rpc.server.Context. Begins in `accept` or `serve`."""
 
-    def __init__(
-        self,
-        method: Method,
-        stream: Stream,
-        in_flight: InFlight[ServedCall],
-        arrivals: QueueDelayEstimator,
-        queue: FairQueue | None = None,
-    ) -> None:
-        """The call removes itself from `in_flight` when it ends. Without a `queue`, it starts immediately."""
+    def __init__(self, method: Method, owner: Methods, queue: FairQueue | None) -> None:
+        """Without a `queue`, the call starts immediately."""
         self.method = method
-        self._stream = stream
-        self.headers = stream.headers
+        self._owner = owner
+        self._connection = _NO_CONNECTION
+        self._stream: Stream | None = None
+        self._stream_id = 0
+        self._block = _NO_BLOCK
+        self._request_bytes = 0
+        self.headers = _NO_BLOCK.common.by_name
         self._is_response_reserved = False
-        self._in_flight = in_flight
-        self._arrivals = arrivals
+        self._in_flight: InFlight[ServedCall] = owner._open
+        self._arrivals: QueueDelayEstimator = owner._arrivals
         self._arrived = 0.0
         """Monotonic time at which the request of a unary call was complete."""
         self._queue = queue
-        self.deadline = None if stream.timeout is None else arrivals.arrival_time() + stream.timeout
+        self.deadline: float | None = None
         """When the call is cancelled, in seconds of the monotonic clock; None without a deadline."""
         self.requests: list[bytes] = []
         """Received requests that the servicer has not read yet."""
@@ -128,21 +129,61 @@ class ServedCall:
         self._compresses_next = True
         self.written = 0
         """Number of responses sent so far."""
-        if method.request_streaming:
+
+    def accept(self, stream: Stream) -> None:
+        """Begins a call whose requests will arrive on the stream."""
+        self._stream, self._connection, self.headers = stream, stream.connection, stream.headers
+        self._arrive(stream.timeout)
+        self._owner.track(self)
+        if self.method.request_streaming:
             self._start(tasks.stream(self, tasks.each_request(self)))
         else:
             stream.has_one_request = True
 
+    def serve(self, connection: Connection, stream_id: int, block: HeaderBlock, request: bytes) -> bool:
+        """Begins a whole unary call. Returns whether it has ended, and this object can serve the next."""
+        self._connection, self._stream_id, self._block = connection, stream_id, block
+        self.headers, self._request_bytes = block.common.request(), len(request)
+        self.requests.append(request)
+        self._arrive(block.finite_timeout)
+        self._enqueue()
+        if self._stream is not None:
+            return False
+        if self._is_open:
+            self._open_stream()
+            return False
+        self._connection, self.headers = _NO_CONNECTION, _NO_BLOCK.common.by_name
+        self._metadata = ()
+        self._is_open = self._compresses_next = True
+        return True
+
+    def _arrive(self, timeout: float | None) -> None:
+        self._arrived = self._arrivals.arrival_time()
+        self.deadline = None if timeout is None else self._arrived + timeout
+
+    def _enqueue(self) -> None:
+        if self._queue is not None:
+            self._queue.add(self)
+        else:
+            self.begin()
+
     @property
     def stream(self) -> Stream:
-        return self._stream
+        """The call's stream, which is opened when it is first needed."""
+        return self._open_stream() if self._stream is None else self._stream
+
+    def _open_stream(self) -> Stream:
+        stream = self._connection.stream_for(self._stream_id, self._block, self._request_bytes)
+        self._stream, stream.receiver = stream, self
+        self._owner.track(self)
+        return stream
 
     @property
     def peer_names(self) -> tuple[str, ...]:
-        return self._stream.peer_names
+        return self._connection.peer_names
 
     def reserve_response(self, size: int) -> None:
-        if not self._stream.has_room_for(size):
+        if not self.stream.has_room_for(size):
             raise no_room()
         self._is_response_reserved = True
 
@@ -163,13 +204,13 @@ class ServedCall:
 
     def invocation_metadata(self) -> Metadata:
         """Returns the metadata that the caller sent."""
-        return to_metadata(self._stream.headers)
+        return to_metadata(self.headers)
 
     def send_initial_metadata(self, metadata: Metadata) -> Coroutine[Any, Any, None]:
         """Sends metadata before the first response. Has no effect after that."""
-        if self._stream.response:
-            self._stream.response += encode_headers(from_metadata(metadata))
-            self._stream.send_headers()
+        if self.stream.response:
+            self.stream.response += encode_headers(from_metadata(metadata))
+            self.stream.send_headers()
         return tasks.nothing()
 
     def set_trailing_metadata(self, metadata: Metadata) -> None:
@@ -179,9 +220,9 @@ class ServedCall:
     def set_compression(self, compression: grpc.Compression) -> None:
         """Compresses responses with gzip, if the caller accepts that. Must be called before the first one,
         and before `send_initial_metadata`."""
-        accepted = self._stream.headers.get("grpc-accept-encoding", "").replace(" ", "").split(",")
-        if compression == grpc.Compression.Gzip and "gzip" in accepted and self._stream.response:
-            self._stream.response += GZIP
+        accepted = self.headers.get("grpc-accept-encoding", "").replace(" ", "").split(",")
+        if compression == grpc.Compression.Gzip and "gzip" in accepted and self.stream.response:
+            self.stream.response += GZIP
             self._compresses = True
 
     def disable_next_message_compression(self) -> None:
@@ -201,7 +242,7 @@ class ServedCall:
         If the response is already queued for sending, the stream is reset instead.
         """
         if not self._is_open:
-            self._stream.cancel()
+            self.stream.cancel()
             self._in_flight.discard(self)
         elif self._task is None:
             self.end(status)
@@ -212,12 +253,12 @@ class ServedCall:
 
     @property
     def connection(self) -> object:
-        return self._stream.budget
+        return self._connection.budget
 
     @property
     def is_light(self) -> bool:
         is_small = not self.requests or len(self.requests[0]) <= COPIED_BYTES
-        return is_small and self._stream.is_alone and not self.method.needs_task
+        return is_small and self._connection.has_only(self._stream) and not self.method.needs_task
 
     def begin(self) -> bool:
         """Starts the method with the call's only request. Returns False if the call has ended."""
@@ -242,12 +283,12 @@ class ServedCall:
         if is_checked:
             self._begin_method()
         else:
-            self._stream.budget.schedule(self._check_large)
+            self._connection.budget.schedule(self._check_large)
 
     def _begin_method(self) -> None:
         if self.method.response_streaming:
             self._start(tasks.stream(self, None))
-        elif self._stream.may_respond():
+        elif self._connection.budget.may_respond():
             self.execute()
         else:
             self._start(tasks.execute_later(self))
@@ -255,14 +296,14 @@ class ServedCall:
     def refuse(self, wait: float) -> None:
         if self._is_open:
             self._close()
-            self._stream.finish(overloaded(wait))
+            self.stream.finish(overloaded(wait))
 
     def start_shedding(self, wait: float, timeout: float) -> None:
         # New calls are compared by their full timeout, and have waited as long as this one.
-        self._stream.start_shedding(timeout + self.seconds_since_arrival(), overloaded(wait), wait)
+        self.stream.start_shedding(timeout + self.seconds_since_arrival(), overloaded(wait), wait)
 
     def stop_shedding(self) -> None:
-        self._stream.start_shedding(0.0, b"")
+        self.stream.start_shedding(0.0, b"")
 
     def headers_received(self, headers: dict[str, str]) -> None:
         """Ignores trailers, because callers do not send any."""
@@ -270,12 +311,12 @@ class ServedCall:
     def message_received(self, message: bytes) -> None:
         if not self._is_open:
             return
-        self._stream.keep(len(message))
+        self.stream.keep(len(message))
         self.requests.append(message)
         if not self.method.request_streaming and len(self.requests) > 1:
             self.end(CallStatus(UNIMPLEMENTED, "the method takes one request, but got more"))
         if len(self.requests) >= MAX_REQUESTS:
-            self._stream.pause()
+            self.stream.pause()
         self._notify_progress()
 
     def sending_ended(self) -> None:
@@ -286,10 +327,7 @@ class ServedCall:
             self.end(CallStatus(UNIMPLEMENTED, "the method takes one request, but got none"))
         else:
             self._arrived = self._arrivals.arrival_time()
-            if self._queue is not None:
-                self._queue.add(self)
-            else:
-                self.begin()
+            self._enqueue()
 
     def stream_ended(self, end: End) -> None:  # noqa: ARG002
         """Ends the call. If the caller disconnected early, cancels the method, like grpcio does."""
@@ -305,7 +343,7 @@ class ServedCall:
     def execute(self) -> None:
         """Runs the servicer's method for a unary call, and responds without a task if possible."""
         self._task = None
-        traceparent = self._stream.headers.get(HEADER)
+        traceparent = self.headers.get(HEADER)
         outer = attach(caller_context(traceparent)) if traceparent else None
         try:
             result = self.method.handler(self.next_request(), self)
@@ -344,18 +382,22 @@ class ServedCall:
             response if isinstance(response, bytes) else b"" if parts else self.method.serialize(response)
         )
         size = sum(map(len, parts)) if parts else len(message)
-        if size > self._stream.max_message_bytes:
+        if size > self._connection.max_message_bytes:
             raise response_too_large()
-        if not (self._is_response_reserved or self._stream.has_room_for(size)):
+        last = trailers(DONE, self._metadata)
+        if self._stream is None and not parts and self._connection.can_respond(message):
+            self._close()
+            self._connection.respond(self._stream_id, message, last)
+            return
+        if not (self._is_response_reserved or self.stream.has_room_for(size)):
             raise no_room()
         if size > COPIED_BYTES and self._queue is not None:
             self._queue.count_reply(size)
         self._close()
-        last = trailers(DONE, self._metadata)
         if parts and not self._compresses:
-            self._stream.send_response_parts(parts, last)
+            self.stream.send_response_parts(parts, last)
         else:
-            self._stream.send_response(self.encoded(b"".join(parts) if parts else message), last)
+            self.stream.send_response(self.encoded(b"".join(parts) if parts else message), last)
 
     def _start(self, result: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         self._task = task = asyncio.create_task(result)
@@ -363,7 +405,7 @@ class ServedCall:
         task.add_done_callback(self._cancelled)
         if self.method.response_streaming:
             # Callers may wait for the first headers. The method's first step can add metadata to them.
-            task.get_loop().call_soon(self._stream.send_headers)
+            task.get_loop().call_soon(self.stream.send_headers)
         return task
 
     def _cancelled(self, task: asyncio.Task[None]) -> None:
@@ -400,13 +442,13 @@ class ServedCall:
         """Ends the call with `status`. Does nothing if it has already ended."""
         if self._is_open:
             self._close()
-            self._stream.finish(trailers(status, self._metadata))
+            self.stream.finish(trailers(status, self._metadata))
 
     def encoded(self, message: bytes) -> bytes:
         """Returns the bytes to send for a response: compressed with gzip if the servicer asked for it."""
         if not self._compresses:
             return message
-        self._stream.flag = b"\1" if self._compresses_next else b"\0"
+        self.stream.flag = b"\1" if self._compresses_next else b"\0"
         is_next, self._compresses_next = self._compresses_next, True
         return compressed(message) if is_next else message
 
@@ -418,6 +460,31 @@ class ServedCall:
             self._pending.future.cancel()
         if self.deadline is not None:
             self.deadline += RESPONSE_GRACE_SECONDS
+
+
+def _accept(method: Method, owner: Methods, queue: FairQueue | None, stream: Stream) -> ServedCall:
+    call = ServedCall(method, owner, queue)
+    call.accept(stream)
+    return call
+
+
+class _UnaryMethod(UnaryHandler):
+    """Calls that end at once share one ServedCall. The first one that needs a stream keeps it."""
+
+    def __init__(self, method: Method, owner: Methods, queue: FairQueue | None) -> None:
+        self._method = method
+        self._owner = owner
+        self._queue = queue
+        self._spare: ServedCall | None = None
+
+    def __call__(self, stream: Stream) -> Receiver:
+        return _accept(self._method, self._owner, self._queue, stream)
+
+    def serve(self, connection: Connection, stream_id: int, block: HeaderBlock, request: bytes) -> None:
+        call = self._spare or ServedCall(self._method, self._owner, self._queue)
+        self._spare = None
+        if call.serve(connection, stream_id, block, request):
+            self._spare = call
 
 
 CHECK_SECONDS = 0.1
@@ -433,7 +500,7 @@ class Methods:
 
     def __init__(self) -> None:
         self._queue = FairQueue(monotonic, _soon)
-        self._arrivals = QueueDelayEstimator()
+        self._arrivals: QueueDelayEstimator = QueueDelayEstimator()
         self.handlers: dict[str, Handler] = {}
         """Handlers by path."""
         self._open: InFlight[ServedCall] = InFlight()
@@ -441,7 +508,11 @@ class Methods:
 
     def add(self, path: str, method: Method, *, has_priority: bool = False) -> None:
         """Adds the method to `handlers`. Calls with priority bypass the fair queue."""
-        self.handlers[path] = partial(self._accept, method, None if has_priority else self._queue)
+        queue = None if has_priority else self._queue
+        if method.request_streaming or method.response_streaming:
+            self.handlers[path] = partial(_accept, method, self, queue)
+        else:
+            self.handlers[path] = _UnaryMethod(method, self, queue)
 
     def hold(self, seconds: float) -> None:
         """Delays calls without priority until `release`, for at most `seconds`."""
@@ -456,12 +527,11 @@ class Methods:
         """Waits up to `seconds` for the open calls to end, then cancels the rest."""
         return tasks.end_all(self._open, seconds)
 
-    def _accept(self, method: Method, queue: FairQueue | None, stream: Stream) -> ServedCall:
-        served = ServedCall(method, stream, self._open, self._arrivals, queue)
+    def track(self, served: ServedCall) -> None:
+        """Watches the deadline of a call with a stream, and lets `finish` wait for it."""
         self._open.add(served)
         if served.deadline is not None and self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(CHECK_SECONDS, self._check)
-        return served
 
     def _check(self) -> None:
         """Cancels calls whose deadline has passed."""

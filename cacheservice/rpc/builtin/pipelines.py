@@ -27,7 +27,7 @@ MAX_IN_FLIGHT = 64
 """Maximum number of pending responses per stream. Further requests wait."""
 REQUESTS_PER_TURN: Final = 32
 """Number of requests that are started before other streams get a turn."""
-MAX_UNSENT_BYTES = 1024 * 1024
+MAX_UNSENT_BYTES: Final = 1024 * 1024
 """Maximum size of a stream's unsent responses. Above it, further requests wait."""
 LARGE_BYTES: Final = 64 * 1024
 """Minimum size of a message that counts towards the memory budget until its last response, and of a response

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from math import inf
 from typing import Final, NamedTuple
 
 from cacheservice.rpc.http2 import frames
@@ -139,9 +138,8 @@ class Stream:
         return self._connection.is_over_limit
 
     @property
-    def is_alone(self) -> bool:
-        """Whether the connection has no other stream."""
-        return len(self._connection._streams) <= 1
+    def connection(self) -> Connection:
+        return self._connection
 
     def start_shedding(self, timeout: float, last_headers: bytes, wait: float = 0.0) -> None:
         """Sheds new calls on this connection whose timeout is below `timeout` seconds; 0 sheds none."""
@@ -196,13 +194,13 @@ class Stream:
         """Whether a message of `size` bytes may be sent even if the peer does not accept it at once."""
         return size <= SMALL_BYTES or not self.budget.is_overdrawn_by(size)
 
-    def keep(self, size: int) -> None:
+    def keep(self, size: int, may_refuse: bool = True) -> None:
         """Charges a request of `size` bytes until `release` or the end of the stream. Raises NoRoom."""
         if size >= KEPT_BYTES:
             self.kept += COPIES * size
             more = self.kept - self._held
             if more > 0:
-                if self.budget.is_overdrawn_by(more):
+                if may_refuse and self.budget.is_overdrawn_by(more):
                     raise NoRoom
                 self._held += more
                 self.budget.hold(more)
@@ -461,11 +459,8 @@ class Stream:
             self.send(message)
             self.finish(trailers)
             return
-        self._count_sent(size)
-        connection = self._connection
-        write = connection.write_now if self.is_alone else connection.write_soon
         self._close()
-        write(frames.whole_response(self.id, self.response, self.flag, message, trailers))
+        self._connection.respond(self.id, message, trailers, self.response, self.flag)
 
     def send_parts(self, parts: list[bytes | memoryview]) -> None:
         """Like `send`, for a large message in parts that are not copied."""
@@ -482,8 +477,7 @@ class Stream:
 
     def _count_sent(self, size: int) -> None:
         self.send_window -= size
-        self._connection.send_window -= size
-        self._connection.floods.data_sent()
+        self._connection._count_sent(size)
 
     def _queue(self, parts: list[bytes | memoryview]) -> None:
         self._unsent = self._unsent or deque()  # Created lazily: most streams never queue data.
@@ -546,14 +540,7 @@ class Stream:
 
     def _must_wait(self, size: int) -> bool:
         """Whether a message of `size` bytes, with its prefix, cannot be sent at once as a single frame."""
-        connection = self._connection
-        return (
-            self._unsent_bytes > 0
-            or size > self.send_window
-            or size > connection.send_window
-            or size > connection.frame_bytes
-            or connection.is_paused
-        )
+        return self._unsent_bytes > 0 or not self._connection._fits(size, self.send_window)
 
     def _end(self, end: End) -> None:
         if not self.has_ended:
@@ -735,7 +722,7 @@ def _end(connection: Connection, stream: Stream, *, is_scarce: bool) -> None:
 
 CONNECTION_WINDOW_BYTES = 4 * WINDOW_BYTES
 """Flow-control window of the connection: bytes that the peer may send on all streams before an update."""
-MAX_STREAMS = 1_000
+MAX_STREAMS: Final = 1_000
 """Maximum number of streams that the peer may have open at a time."""
 MAX_HEADER_BYTES: Final = 16_384
 """Maximum size of a call's headers, as RFC 9113 counts them; a call with more is refused."""
@@ -750,6 +737,17 @@ Write = Callable[[bytes], object]
 WriteMany = Callable[[list[bytes | memoryview]], object]
 Accept = Callable[[Stream, dict[str, str]], None]
 """Handles a stream that the peer has opened, with its headers: sets the stream's receiver, or ends it."""
+
+
+class UnaryHandler:
+    """A handler that can also serve a call without a stream, if its request has arrived with its headers."""
+
+    def __call__(self, stream: Stream) -> Receiver:
+        raise NotImplementedError
+
+    def serve(self, connection: Connection, stream_id: int, block: HeaderBlock, request: bytes) -> None:
+        """Must call the connection's `respond` or `stream_for` before it returns."""
+        raise NotImplementedError
 
 
 class Connection(FrameReader):
@@ -801,8 +799,10 @@ class Connection(FrameReader):
         self.refusals = RefusedStreams()
         self._reason = "the node is about to stop"
         self._accept = accept
-        self._max_message_bytes = max_message_bytes
+        self.max_message_bytes = max_message_bytes
         self._streams: dict[int, Stream] = {}
+        self._latest: Stream | None = None
+        """The open stream that has last received data. With cold caches, a lookup takes 1 % of a read."""
         self.sending = SendQueue(self, in_slices=accept is not None)
         self._has_progress = False  # Whether a send window has grown.
         self._last_remote_id = 0
@@ -827,6 +827,10 @@ class Connection(FrameReader):
     def is_idle(self) -> bool:
         """Whether no stream is open."""
         return not self._streams
+
+    def has_only(self, stream: Stream | None) -> bool:
+        """Whether no stream is open besides this one."""
+        return len(self._streams) <= (0 if stream is None else 1)
 
     def begin(self) -> None:
         """Sends the settings of this side, after the preface if it is a client."""
@@ -928,6 +932,7 @@ class Connection(FrameReader):
         self._reason = reason
         streams = list(self._streams.values())
         self._streams.clear()
+        self._latest = None
         self.sending.clear()
         for stream in streams:
             stream._end(End({}, reason))
@@ -949,6 +954,7 @@ class Connection(FrameReader):
         self.sending.forget(stream.id)
         if stream.id in self._streams:
             del self._streams[stream.id]
+            self._latest = None
             if code is not None:
                 self.write(frames.reset(stream.id, code))
 
@@ -964,8 +970,44 @@ class Connection(FrameReader):
             code = INTERNAL if isinstance(error, Unreadable) else RESOURCE_EXHAUSTED
             stream.finish(trailers(CallStatus(code, reason)))
 
+    def can_respond(self, message: bytes) -> bool:
+        """Whether `respond` can send the message for a call that has no stream."""
+        size = MESSAGE_HEADER_BYTES + len(message)
+        return size <= COPIED_BYTES and self._fits(size, self._initial_window)
+
+    def respond(
+        self, stream_id: int, message: bytes, trailers: bytes, head: bytes = RESPONSE, flag: bytes = b"\0"
+    ) -> None:
+        """Writes the whole response to a call that has no open stream. Flow control must allow it."""
+        self._count_sent(MESSAGE_HEADER_BYTES + len(message))
+        write = self.write_soon if self._streams else self.write_now
+        write(frames.whole_response(stream_id, head, flag, message, trailers))
+
+    def stream_for(self, stream_id: int, block: HeaderBlock, request_bytes: int) -> Stream:
+        """Opens the stream of a call in `UnaryHandler.serve`, whose memory has been granted before."""
+        stream = self._remote_stream(stream_id, block)
+        stream.call_bytes = self.budget.open_call(block.common.size)
+        stream.headers = block.common.request()
+        stream.keep(request_bytes, may_refuse=False)
+        stream.has_one_request = stream.is_half_closed = stream._has_notified_end = True
+        return stream
+
+    def _fits(self, size: int, stream_window: int) -> bool:
+        is_open = size <= stream_window and size <= self.send_window
+        return is_open and size <= self.frame_bytes and not self.is_paused
+
+    def _count_sent(self, size: int) -> None:
+        self.send_window -= size
+        self.floods.data_sent()
+
+    def _remote_stream(self, stream_id: int, block: HeaderBlock) -> Stream:
+        stream = self._new_stream(stream_id)
+        stream.response = RESPONSE
+        stream.timeout = block.finite_timeout
+        return stream
+
     def _new_stream(self, stream_id: int) -> Stream:
-        stream = self._streams[stream_id] = Stream(self, stream_id, self._max_message_bytes)
+        stream = self._streams[stream_id] = Stream(self, stream_id, self.max_message_bytes)
         stream.send_window = self._initial_window
         return stream
 
@@ -974,7 +1016,9 @@ class Connection(FrameReader):
         if flags & Flag.PADDED:
             payload = frames.unpadded(FrameKind.DATA, flags, bytes(payload))
         self._count_received(length)
-        stream = self._streams.get(stream_id)
+        stream = self._latest
+        if stream is None or stream.id != stream_id:
+            stream = self._latest = self._streams.get(stream_id)
         if stream is None:
             self._check_was_open(stream_id)
             if not self._missing and length < LATE_BYTES:
@@ -1049,7 +1093,7 @@ class Connection(FrameReader):
         self.floods.count(is_paused=self.is_paused)
         if block is None:
             return
-        stream = self._streams.get(stream_id)
+        stream = self._streams.get(stream_id) if self._streams else None
         if stream is None and self._accept is not None and stream_id > self._last_remote_id:
             self._accept_stream(stream_id, block, is_half_closed=self._is_last)
         elif stream is None:
@@ -1088,10 +1132,10 @@ class Connection(FrameReader):
         except Malformed:
             self.write(frames.reset(stream_id, ErrorCode.PROTOCOL_ERROR))
             return
-        stream = self._new_stream(stream_id)
-        stream.response = RESPONSE
+        if not is_half_closed and self._serve_whole(stream_id, block):
+            return
+        stream = self._remote_stream(stream_id, block)
         stream.is_half_closed = is_half_closed
-        stream.timeout = None if block.timeout == inf else block.timeout
         if block.common.size > MAX_HEADER_BYTES:
             reason = f"headers of {block.common.size:,} bytes exceed the limit of {MAX_HEADER_BYTES:,}"
             self.refuse(stream, TooLarge(reason))
@@ -1104,6 +1148,23 @@ class Connection(FrameReader):
             self.floods.call_refused(message_follows=not is_half_closed)
         if is_half_closed:
             self._remote_ended(stream, headers)
+
+    def _serve_whole(self, stream_id: int, block: HeaderBlock) -> bool:
+        """Serves a unary call without a stream, if its request is at hand and no limit could refuse it."""
+        handler: object = block.common.handler
+        request, budget = self._request, self.budget
+        if not (isinstance(handler, UnaryHandler) and is_one_message(request, self.max_message_bytes)):
+            return False
+        has_room = budget.is_free_call(block.common.size) and not budget.is_overdrawn_by(
+            COPIES * len(request)
+        )
+        if self.is_over_limit or not has_room:
+            return False
+        self._request = b""
+        self._count_received(len(request))
+        self.floods.message_received()
+        handler.serve(self, stream_id, block, request[MESSAGE_HEADER_BYTES:])
+        return True
 
     def _dispatch(self, stream: Stream, common: CommonHeaders) -> None:
         if common.handler is not None and not (self.is_over_limit or self.budget.has_many_calls):

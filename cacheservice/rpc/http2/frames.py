@@ -122,7 +122,6 @@ _LARGE_BYTES: Final = 4_096
 
 
 _pack_prefix: Final = struct.Struct(">HBBBI").pack
-_pack_message_header: Final = struct.Struct(">HBBBIcI").pack
 _SETTING = struct.Struct(">HI")
 _UINT32 = struct.Struct(">I")
 
@@ -134,10 +133,9 @@ def header(kind: int, flags: int, stream: int, length: int) -> bytes:
 
 def message_header(flags: int, stream: int, compressed_flag: bytes, size: int) -> bytes:
     """Returns the header of a DATA frame that holds one gRPC message of `size` bytes, and its prefix."""
-    length = 5 + size
-    return _pack_message_header(
-        length >> 8, length & 0xFF, FrameKind.DATA, flags, stream, compressed_flag, size
-    )
+    out = BytesWriter()
+    _write_message_header(out, flags, stream, compressed_flag, size)
+    return out.getvalue()
 
 
 def whole_response(
@@ -147,13 +145,19 @@ def whole_response(
     out = BytesWriter()
     _write_header(out, FrameKind.HEADERS, Flag.END_HEADERS, stream, len(headers))
     out.write(headers)
-    _write_header(out, FrameKind.DATA, 0, stream, 5 + len(message))
-    out.write(compressed_flag)
-    write_i32_be(out, len(message))
+    _write_message_header(out, 0, stream, compressed_flag, len(message))
     out.write(message)
     _write_header(out, FrameKind.HEADERS, Flag.END_HEADERS | Flag.END_STREAM, stream, len(trailers))
     out.write(trailers)
     return out.getvalue()
+
+
+def _write_message_header(
+    out: BytesWriter, flags: int, stream: int, compressed_flag: bytes, size: int
+) -> None:
+    _write_header(out, FrameKind.DATA, flags, stream, 5 + size)
+    out.append(compressed_flag[0])
+    write_i32_be(out, size)
 
 
 def _write_header(out: BytesWriter, kind: int, flags: int, stream: int, length: int) -> None:
@@ -335,6 +339,8 @@ class FrameReader:
         """Flags and stream id of the incomplete DATA frame."""
         self._preface = preface
         """The connection preface that the peer has yet to send; empty once received."""
+        self._request = b""
+        """While a HEADERS frame is processed: all DATA of its stream, if at hand. Emptying consumes it."""
 
     def _data(self, flags: int, stream_id: int, payload: bytes | memoryview) -> None:
         raise NotImplementedError
@@ -377,11 +383,28 @@ class FrameReader:
             position = end
             if is_data:
                 self._data(flags, stream, _payload(data, start, end))
+            elif kind == FrameKind.HEADERS:
+                position = self._headers_frame(flags, stream, data, start, end)
             else:
                 self._control(kind, flags, stream, data[start:end])
-        self._buffer = data[position:]
+        if position < len(data):
+            self._buffer = data[position:]
         if self._unfinished_ticks and position and not self._open_block:
             self._unfinished_ticks = 0
+
+    def _headers_frame(self, flags: int, stream: int, data: bytes, start: int, end: int) -> int:
+        """Processes a HEADERS frame, with the request behind it at hand. Returns the next position."""
+        # gRPC's C core puts a WINDOW_UPDATE between the two.
+        update = _small_payload(data, end, FrameKind.WINDOW_UPDATE, 0, stream)
+        position = end + HEADER_BYTES + len(update) if update else end
+        request = self._request = _small_payload(data, position, FrameKind.DATA, Flag.END_STREAM, stream)
+        self._control(FrameKind.HEADERS, flags, stream, data[start:end])
+        if self._request or not request:
+            self._request = b""
+            return end
+        if update:
+            self._control(FrameKind.WINDOW_UPDATE, 0, stream, update)
+        return position + HEADER_BYTES + len(request)
 
     def _skip_preface(self, data: bytes) -> int:
         """Checks the connection preface. Returns the position after it; 0 while it is incomplete."""
@@ -404,6 +427,16 @@ class FrameReader:
         flags, stream_id = self._partial_frame
         if payload:
             self._data(0 if self._missing else flags, stream_id, payload)
+
+
+def _small_payload(data: bytes, position: int, kind: int, flags: int, stream: int) -> bytes:
+    """Returns the payload at `position` if that is a whole, small frame with this header; otherwise b""."""
+    start = position + HEADER_BYTES
+    end: int = _end_of_frame(data, position)
+    if end > len(data) or end - start > DEFAULT_FRAME_BYTES:
+        return b""
+    _, _, its_kind, its_flags, its_stream = parse_header(data, position)
+    return data[start:end] if its_kind == kind and its_flags == flags and its_stream == stream else b""
 
 
 def _payload(data: bytes, start: int, end: int) -> bytes | memoryview:

@@ -105,6 +105,10 @@ class HeaderBlock:
         self.timeout = timeout
         """The grpc-timeout in seconds; infinite if absent. A malformed one stays in `common`."""
 
+    @property
+    def finite_timeout(self) -> float | None:
+        return None if self.timeout == math.inf else self.timeout
+
 
 class _Template:
     """An encoded block that needs no table, as the bytes before and after the value of its timeout."""

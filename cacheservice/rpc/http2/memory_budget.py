@@ -37,6 +37,10 @@ GUARANTEED_DIVISOR: Final = 16
 _NO_LIMIT: Final = 2**60
 
 
+def _call_bytes(header_bytes: int) -> int:
+    return CALL_BYTES + HEADER_COPIES * header_bytes
+
+
 class WaitingStream(Protocol):
     """The members of connection.Stream that a budget needs in order to suspend and resume it."""
 
@@ -191,9 +195,13 @@ class ConnectionBudget:
         share, shared = self._share, self.shared_budget
         return share is not None and (share.used + size) * len(shared.shares) <= shared.limit // 2
 
+    def is_free_call(self, header_bytes: int) -> bool:
+        """Whether a new call would be within FREE_CALLS_BYTES."""
+        return self._call_bytes + _call_bytes(header_bytes) <= 0
+
     def open_call(self, header_bytes: int) -> int:
         """Charges a new call. Returns the bytes to pass to `close_call`, or 0 if there is no room."""
-        size = CALL_BYTES + HEADER_COPIES * header_bytes
+        size = _call_bytes(header_bytes)
         after = self._call_bytes + size
         if after > 0:
             shared_budget = self.shared_budget

@@ -8,7 +8,7 @@ from typing import Any
 
 import grpc
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from cacheservice.server.app import NodeServer
@@ -68,6 +68,10 @@ async def test_unary_calls_end_alike(stack: AsyncExitStack) -> None:
     channels = [stack.enter_context(grpc.insecure_channel(address_of(each))) for each in (ours, theirs)]
     keys = [await key_on(ours, "n1"), await key_on(ours, "n2", "é" * 70 + "{}"), "", "k" * 5_000]
 
+    # Only a call that repeats earlier headers can do without a stream.
+    repeated = [pb.SetRequest(key=keys[0], value=b"1"), *[pb.GetRequest(key=key) for key in keys] * 3]
+
+    @example([(request, b"", 60, ()) for request in repeated])
     @given(st.lists(st.tuples(requests(st.sampled_from(keys)), ENDINGS, TIMEOUTS, METADATA), max_size=6))
     def compare(calls: list[Any]) -> None:
         for call in calls:
