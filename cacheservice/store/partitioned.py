@@ -107,6 +107,9 @@ class PartitionedStore:
     def mark_all(self, mark: int) -> Iterator[int]:
         return chain.from_iterable(store.mark_all(mark) for store in self._stores)
 
+    def mark_hottest(self, mark: int, share: float) -> Iterator[int]:
+        return chain.from_iterable(store.mark_hottest(mark, share) for store in self._stores)
+
     def mark(self, key: str, mark: int) -> None:
         self._part(key).mark(key, mark)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from math import ceil
 from typing import Final
 
 from librt.vecs import vec
@@ -150,6 +151,10 @@ class Segment:
         key, packed = self.table.key(slot), self.table.packed(slot)
         self.policy.evict(slot, hash(key))
         return key, packed, self._release(slot, key, packed)
+
+    def hottest(self, share: float) -> list[int]:
+        """Returns this share of the slots, roughly the most valuable first."""
+        return self.policy.hottest()[: ceil(self.count * share)]
 
     def slots_with(self, prefix: str) -> list[int]:
         """Returns the slots of the keys that begin with `prefix`."""

@@ -84,6 +84,22 @@ def test_a_late_copy_does_not_outlive_its_tombstone(policy: str, carrier: str, r
 
 
 @pytest.mark.slow
+def test_default_entries_that_arrive_in_doubt_are_sent_again() -> None:
+    async def story() -> None:
+        cluster = await Cluster(max_bytes=1 << 24, handoff_bytes_per_second=4_000).start("n1")
+        keys = [f"k{number}" for number in range(100)]
+        await cluster.execute("n1", *(Set(key, bytes(1_000)) for key in keys))
+        cluster.add("n2")
+        await asyncio.sleep(0.2)
+        await flood(cluster)
+        await asyncio.sleep(60)
+        assert cluster.nodes["n2"].shard.copies_dropped
+        assert None not in await cluster.values("n1", keys)
+
+    run(story())
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", ["strict", "journaled"])
 def test_entries_that_must_be_kept_move_during_a_flood_and_none_is_lost(policy: str) -> None:
     async def story() -> None:

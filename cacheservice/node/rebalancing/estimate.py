@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from itertools import islice
+from typing import Protocol
 
 from cacheservice.errors import format_names
 from cacheservice.node.cluster.configuration import Estimate, Status
@@ -49,21 +50,30 @@ def describe(estimate: Estimate) -> str:
     )
 
 
-class Meter:
+class Sender(Protocol):
+    """The running counts of `Transfer`."""
+
+    accepted: int
+
+    @property
+    def staged_parts(self) -> int: ...
+
+
+class HandoffMeter:
     """Measures a node's part of one handoff, in two phases: it verifies its entries, and then sends them.
 
     Verifying is slow for the entries that may be outdated, and sending only for the others. So the share of
     the former is the weight of the first phase.
     """
 
-    def __init__(self, node_id: str, handoff: int, accepted: Callable[[], int]) -> None:
-        """`accepted` returns a running count of the entries that other nodes have taken."""
+    def __init__(self, node_id: str, handoff: int, sender: Sender) -> None:
         self.obstacle = ""
         """Why the last attempt has failed, until another makes progress."""
         self._node_id = node_id
         self._handoff = handoff
-        self._accepted = accepted
-        self._accepted_before = self._accepted_before_round = self._accepted_at_reading = accepted()
+        self._sender = sender
+        self._accepted_before = self._accepted_before_round = sender.accepted
+        self._taken = sender.accepted + sender.staged_parts
         self._to_verify = self._walked = self._doubtful = 0
         self._to_visit = self._skipped = self._moved = self._round_keys = self._round_copies = 0
         self._to_move = 0.0
@@ -76,7 +86,7 @@ class Meter:
 
     @property
     def sent(self) -> int:
-        return self._accepted() - self._accepted_before
+        return self._sender.accepted - self._accepted_before
 
     def verified(self, walked: int, doubtful: int, stored: int) -> None:
         """Counts `walked` more of the `stored` entries, of which `doubtful` may have been outdated."""
@@ -107,7 +117,7 @@ class Meter:
         self._round_copies = sum(
             len(keys) for (_, in_sync), keys in round_.by_receiver.items() if not in_sync
         )
-        self._accepted_before_round, self._is_finishing = self._accepted(), is_repeat
+        self._accepted_before_round, self._is_finishing = self._sender.accepted, is_repeat
 
     def round_ended(self) -> None:
         self._moved += self._round_keys
@@ -121,7 +131,8 @@ class Meter:
         """Call it at every heartbeat. `pause` says why the node may not work, if so."""
         if is_complete:
             return Estimate(self._handoff, 1.0, 0)
-        has_sent, self._accepted_at_reading = self._accepted() > self._accepted_at_reading, self._accepted()
+        taken = self._sender.accepted + self._sender.staged_parts
+        has_sent, self._taken = taken > self._taken, taken
         if has_sent and self._had_obstacle:  # Otherwise the entries may be from before the failure.
             self.obstacle = ""
         self._had_obstacle = bool(self.obstacle)
@@ -140,7 +151,9 @@ class Meter:
         if self._is_finishing or not self._to_visit:
             return float(self._is_finishing)
         # At a low rate, a round takes many seconds.
-        of_round = min(1.0, (self._accepted() - self._accepted_before_round) / max(1, self._round_copies))
+        of_round = min(
+            1.0, (self._sender.accepted - self._accepted_before_round) / max(1, self._round_copies)
+        )
         moved = self._moved + of_round * self._round_keys
         unvisited = max(1.0, self._to_visit - self._skipped - moved)
         done = moved + VISIT_COST * (self._skipped + moved)
@@ -184,7 +197,7 @@ class Estimator:
             self._parts[node_id] = status.progress.estimate
             self._has_entries |= status.entries > 0
 
-    def update(self, now: int, meter: Meter, entries: int, pause: str, completed: int) -> None:
+    def update(self, now: int, meter: HandoffMeter, entries: int, pause: str, completed: int) -> None:
         """Call it at every heartbeat and term. `completed` is `Handoff.completed`."""
         current = self._ownership.configuration
         if not (current.is_moving and self._ownership.joined):

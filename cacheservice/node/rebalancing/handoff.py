@@ -5,10 +5,15 @@ the primary's. When all nodes are done, a new term makes the target ring the pre
 the entries that it no longer owns.
 
 Writes go to the new owners from the first term of a handoff on, so only the entries of that moment have to be
-sent. They get a mark in the store, which turns into TAKEN when they are visited. So each is visited once,
-although reads reorder them between the passes that send the hottest first, and an interrupted handoff goes on
-with the marks that are left. An entry that needs a second visit gets another mark. One that this node will no
-longer own loses its mark, and so the purge at the end can skip those that are still TAKEN.
+sent. Marks in the store remember which they are. So each is visited once, although reads reorder them between
+the passes, and an interrupted handoff goes on with the marks that are left:
+
+    _UNSENT              not visited yet
+    _TO_CHECK, _REFUSED  to be visited again at the end
+    TAKEN                visited, and stays on this node, so the purge skips it
+    NO_MARK              nothing to send, but the purge must look at it: it leaves this node, or is new
+
+There is no final comparison of all keys, so a receiver must never confirm an entry that it has not stored.
 """
 
 from __future__ import annotations
@@ -25,13 +30,13 @@ from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Change
-from cacheservice.node.rebalancing.estimate import Meter
+from cacheservice.node.rebalancing.estimate import HandoffMeter
 from cacheservice.node.rebalancing.plan import (
     MAX_BATCH_KEYS,
     Round,
     drop_unowned,
     evictable_and_durable,
-    mark,
+    mark_keys,
     not_in_sync,
 )
 from cacheservice.node.rebalancing.refusals import Refusals
@@ -117,7 +122,7 @@ class Handoff:
         """The last `Configuration.handoff` in which this node has sent all its entries."""
         self.has_unowned = False
         """Whether this node may have entries of keys whose writes it no longer receives."""
-        self.meter = Meter(node_id, 0, lambda: transfer.accepted)
+        self.meter = HandoffMeter(node_id, 0, transfer)
         self._node_id = node_id
         self._shard = shard
         self._ownership = ownership
@@ -148,7 +153,7 @@ class Handoff:
                 self.verified = current.handoff  # This node has missed no write.
             self._passes_done = self._position = self.refused = 0
             self._left = None
-            self.meter = Meter(self._node_id, current.handoff, lambda: self.handed_off)
+            self.meter = HandoffMeter(self._node_id, current.handoff, self._transfer)
         if not current.is_moving and (before.is_moving or current.handoff != before.handoff):
             self.has_unowned, self.verified, self._position = True, current.handoff, 0
         self.wake()
@@ -203,9 +208,11 @@ class Handoff:
             if len(self._shard.store):
                 await asyncio.sleep(PAUSE_SECONDS)
             await self.meter.sending_begins(self._shard, self._ownership)
-            self._left = await self._mark_all(current.term, _UNSENT)
+            self._left = await self._run_marking(current.term, self._shard.store.mark_all(_UNSENT))
         while self._passes_done < len(_PASSES):
             await self._send_marked(current.term, _PASSES[self._passes_done])
+            if self._passes_done == QUARTERS - 1:  # Only now, because other keys may have become hot.
+                await self._run_marking(current.term, self._shard.store.mark_hottest(_TO_CHECK, 1 / QUARTERS))
             self._passes_done += 1
         await self._send_tombstones(current.term)
         await self._send_completions(current.term)
@@ -247,7 +254,7 @@ class Handoff:
             self._check(term)
             self._position = position
             self.meter.verified(len(keys), len(doubtful), len(shard.store))
-        await self._mark_all(term, NO_MARK)
+        await self._run_marking(term, shard.store.mark_all(NO_MARK))
         self._check(term)
         self._position, self.has_unowned = 0, False
 
@@ -259,18 +266,18 @@ class Handoff:
                 if self._shard.version(change.key) == change.version:
                     self._shard.discard(change.key)
 
-    async def _mark_all(self, term: int, number: int) -> int:
-        """Gives every entry the mark, and returns their number. A new handoff interrupts that."""
+    async def _run_marking(self, term: int, steps: Iterable[int]) -> int:
+        """Returns the number of entries that the steps have marked. Once begun, a new term voids none."""
         handoff = self._ownership.configuration.handoff
         self._check(term)
-        count = sum([each async for each in self._steps(self._shard.store.mark_all(number))])
+        count = sum([each async for each in self._steps(steps)])
         if handoff != self._ownership.configuration.handoff:
             raise _Interrupted
         return count
 
-    async def _mark(self, keys: list[str], number: int) -> None:
+    async def _mark(self, keys: list[str], mark: int) -> None:
         async for part in self._steps(chunks(keys, MAX_BATCH_KEYS)):
-            mark(self._shard, part, number)
+            mark_keys(self._shard, part, mark)
 
     async def _send_marked(self, term: int, pass_: _Pass) -> None:
         """Does one pass, in rounds. If it fails, the next call continues it."""
@@ -287,13 +294,14 @@ class Handoff:
                     self._check(term)
                     if (keys := next(marked, None)) is None:
                         break
-                    mark(self._shard, round_.add(keys), NO_MARK)
-                left = await self._send_round(term, round_, pass_)
+                    leaving = round_.add(keys)
+                    mark_keys(self._shard, leaving, NO_MARK)
+                postponed = await self._send_round(term, round_, pass_)
             except (_Interrupted, _NoRoom, PeerUnreachable):
                 await self._mark(round_.keys, pass_.mark)
                 raise
             assert self._left is not None
-            self._left += left - (0 if pass_.mark == _TO_CHECK else round_.visited)
+            self._left += postponed - (0 if pass_.mark == _TO_CHECK else round_.visited)
             self.meter.round_ended()
 
     async def _send_round(self, term: int, round_: Round, pass_: _Pass) -> int:
@@ -301,12 +309,11 @@ class Handoff:
         self.meter.round_began(round_, is_repeat=pass_.mark != _UNSENT)
         refusals = await self._send(term, round_, if_room=pass_.if_room)
         if pass_.mark == _REFUSED:
-            await self._give_up(term, refusals)
+            await self._settle_refusals(term, refusals)
             return 0
         if pass_.mark == _UNSENT:
             async for keys in self._steps(chunks(round_.keys, MAX_BATCH_KEYS)):
-                checked = keys if pass_ is _PASSES[0] else evictable_and_durable(self._shard, keys)
-                mark(self._shard, checked, _TO_CHECK)
+                mark_keys(self._shard, evictable_and_durable(self._shard, keys), _TO_CHECK)
         needed: dict[str, None] = {}
         async for part in self._steps(chunks(refusals)):
             needed.update((key, None) for node_id, key in part if self._is_needed(node_id, key))
@@ -327,7 +334,7 @@ class Handoff:
             async for keys in self._steps(chunks(self._shard.tombstones.keys())):
                 self._check(term)
                 round_.add([key for key in keys if ownership.holders(key).is_merging])
-            await self._give_up(term, await self._send(term, round_, if_room=True))
+            await self._settle_refusals(term, await self._send(term, round_, if_room=True))
 
     async def _send_completions(self, term: int) -> None:
         """Sends completion records to the new owners, also for keys that have no entry."""
@@ -362,20 +369,20 @@ class Handoff:
             refusals += [(node_id, key) for key in outcome]
         return refusals
 
-    async def _give_up(self, term: int, refusals: list[tuple[str, str]]) -> None:
+    async def _settle_refusals(self, term: int, refusals: list[tuple[str, str]]) -> None:
         """Goes on without these copies, and counts the entries that no owner has. Raises _NoRoom."""
         counts: Counter[str] = Counter()
         lost = 0
         async for part in self._steps(chunks(refusals)):
             self._check(term)
             for node_id, key in part:
-                self._refused(node_id, key)
+                self._go_on_without(node_id, key)
                 counts[key] += 1
                 lost += counts[key] == len(self._ownership.holders(key).targets)
         self._check(term)
         self.refused += lost
 
-    def _refused(self, node_id: str, key: str) -> None:
+    def _go_on_without(self, node_id: str, key: str) -> None:
         """Raises _NoRoom unless the handoff may end although the node lacks the key's entry."""
         if self._refusals.apply_to(key):
             if self._refusals.is_last_copy(node_id, key):

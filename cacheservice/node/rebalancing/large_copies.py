@@ -85,6 +85,7 @@ class LargeCopies:
         """The latest running copy, by node and key."""
         self.completed = 0
         """Number of collections that were sent in parts."""
+        self.staged_parts = 0
         self._replicate = replicate
         self._shard = shard
         self._transport = transport
@@ -272,6 +273,7 @@ class LargeCopies:
                     return None
                 if revisions[0] != progress.staged:
                     progress = CopyProgress()
+                self.staged_parts += 1
                 await self._pacer.sent(part[-1].size)  # Slowing the writes' deltas would only add more.
         self.completed += 1
         return progress.revision

@@ -45,6 +45,7 @@ class Round:
         return self._leaving.copy()
 
     def _lists_for(self, holders: Holders) -> list[list[str]]:
+        """Returns the lists that a key belongs in: `keys`, some of `by_receiver`, and `_leaving`."""
         leaving = [] if self._node_id in holders.targets else [self._leaving]
         if holders.primary != self._node_id and not holders.is_merging:
             return leaving
@@ -57,9 +58,9 @@ class Round:
         return [self.keys, *lists, *leaving] if lists else leaving
 
 
-def mark(shard: Shard, keys: list[str], number: int) -> None:
+def mark_keys(shard: Shard, keys: list[str], mark: int) -> None:
     for key in keys:
-        shard.store.mark(key, number)
+        shard.store.mark(key, mark)
 
 
 def evictable_and_durable(shard: Shard, keys: list[str]) -> list[str]:

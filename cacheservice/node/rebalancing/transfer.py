@@ -53,6 +53,11 @@ class Transfer:
         self._pace = pacer.sent
         self._copies = copies
 
+    @property
+    def staged_parts(self) -> int:
+        """Number of parts of large collections that other nodes have taken."""
+        return self._copies.staged_parts
+
     async def send(self, node_id: str, keys: Iterable[str], term: int, *, if_room: bool) -> list[str]:
         """Sends the node the keys' entries or tombstones, and returns the keys that it did not accept.
 
@@ -89,7 +94,7 @@ class Transfer:
     async def send_missing(self, node_id: str, keys: list[str], term: int, *, if_room: bool) -> list[str]:
         """Like `send`, but compares the versions first, unless the node has none of a sample of the keys."""
         sample = keys[:: 1 + len(keys) // SAMPLED_KEYS]
-        if len(sample) == len(keys) or await self._missing(node_id, sample, term) != sample:
+        if len(sample) == len(keys) or len(await self._missing(node_id, sample, term)) < len(sample):
             keys = await self._missing(node_id, keys, term)
         return await self.send(node_id, keys, term, if_room=if_room)
 

@@ -254,7 +254,7 @@ class Replica:
         if self._shard.disk.refuses(keys):
             return [NOT_DURABLE] * len(keys)
         self._shard.store.reserve(sender_entries)
-        changes = self._discard_unacknowledged(self._without_doubts(changes))
+        sent, changes = changes, self._discard_unacknowledged(self._without_doubts(changes))
         current = self._ownership.configuration
         if current.is_moving:
             versions = self.restore(changes, if_room=if_room, is_drain=not current.is_in_target(sender))
@@ -262,6 +262,11 @@ class Replica:
                 self._displace_for_small(changes, versions)
         else:  # Outside a handoff, only anti_entropy.py sends entries.
             versions = self.restore_if_room(changes) if if_room else merging.merge_many(self._shard, changes)
+        if changes is not sent:  # The sender would never offer a confirmed entry again.
+            versions = [
+                0 if changes[row].kind == ABSENCE != sent[row].kind else each
+                for row, each in enumerate(versions)
+            ]
         self._shard.copies_dropped += versions.count(0)
         return self._shard.disk.when_durable(keys, versions, timeout_ms, _reject_not_durable, is_handoff=True)
 

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from types import SimpleNamespace
 
 import pytest
 
 from cacheservice.node.cluster.configuration import Estimate
 from cacheservice.node.node import Node
 from cacheservice.node.operations import Set
-from cacheservice.node.rebalancing.estimate import STALL_MS, Meter, describe
+from cacheservice.node.rebalancing.estimate import STALL_MS, HandoffMeter, describe
 from cacheservice.ring import Ring, RingMember
 from tests.unit.node.cluster import NAMES, Cluster
 
@@ -71,7 +72,7 @@ async def test_a_handoff_that_waits_gives_the_reason_and_no_time() -> None:
     ("doubtful", "words"), [(100, "20 % done, about 8 s left"), (0, "0 % done, time left not known yet")]
 )
 async def test_verifying_counts_for_entries_that_may_be_outdated(doubtful: int, words: str) -> None:
-    meter = Meter("n1", 1, lambda: 0)
+    meter = HandoffMeter("n1", 1, SimpleNamespace(accepted=0, staged_parts=0))
     for now in (0, 1_000):
         meter.verified(100, doubtful, 1_000)
         estimate = meter.read(now, "", is_complete=False)

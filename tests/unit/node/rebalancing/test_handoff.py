@@ -105,11 +105,16 @@ async def test_only_samples_and_the_hottest_quarter_are_compared(monkeypatch: py
     assert len(compared) < len(owned(cluster, "n2")) / 2
 
 
-async def test_a_hot_entry_that_the_new_owner_has_evicted_is_sent_again() -> None:
+@pytest.mark.parametrize("is_new", [False, True])
+async def test_a_hot_entry_that_the_new_owner_has_evicted_is_sent_again(is_new: bool) -> None:
     cluster = await filled("n1", rate=2_000)
     store = cluster.add("n2").shard.store
     await cluster.until(lambda: len(store))
-    assert store.drop(sent(cluster, "n2")[0])
+    key = sent(cluster, "n2")[0]
+    if is_new:
+        await cluster.one("n1", Delete(key))
+        await cluster.write("n1", key, b"new")
+    assert store.drop(key)
     await check_placement(cluster)
 
 
