@@ -14,6 +14,7 @@ from collections import Counter, OrderedDict
 from collections.abc import Iterable, Iterator
 from typing import Final
 
+from cacheservice.clock import Clock
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.store import Store
 from cacheservice.store.meter import Meter
@@ -33,12 +34,14 @@ class QuotaLedger:
         parts: Iterable[Store],
         evicted: Counter[str],
         namespaces: Namespaces,
+        clock: Clock,
     ) -> None:
         self.application = application
         self.max_bytes = max_bytes
         self.is_in_transaction = False
         """Whether `trim` must wait, because entries that are being moved may exist twice."""
         self._prefixes = prefixes
+        self._clock = clock
         self._evicted = evicted
         self._namespaces = namespaces
         self._meters = {part: Meter(self.covers) for part in parts}
@@ -104,15 +107,18 @@ class QuotaLedger:
         self._evicted[self.application] += 1
 
     def _victims(self) -> list[str]:
-        """Returns the recent keys that have entries, the coldest first, and journaled ones last."""
+        """Returns the recent keys that have entries: the expired, then the coldest, the journaled last."""
         rows = [(key, part) for key, part in self._recent.items() if part.peek(key, -1) is not None]
         self._recent = OrderedDict(rows)
         ranks: dict[str, float] = {}
         for each in self._meters:
             ranks.update(each.ranks([key for key, part in rows if part is each]))
-        return sorted(
-            [key for key, _ in rows], key=lambda key: (self._namespaces.of(key).is_retained, -ranks[key])
-        )
+        now = self._clock.now_ms()
+        order = {
+            key: (part.peek(key, now) is not None, self._namespaces.of(key).is_retained, -ranks[key])
+            for key, part in rows
+        }
+        return sorted(order, key=lambda key: order[key])
 
 
 def _total(meters: list[Meter]) -> int:

@@ -15,8 +15,11 @@ from cacheservice.node.shard.quota_ledger import QuotaLedger
 from cacheservice.store import PartitionedStore, Store
 from cacheservice.store.bounds import BYTES_PER_STEP, EVICTIONS_PER_STEP
 from cacheservice.util.scheduler import Scheduler
+from cacheservice.util.steps import chunks
 
 PAUSE_SECONDS = 0.05
+RANKED_KEYS = 512
+"""Minimum number of keys among which victims are chosen. A segment may have only hot ones."""
 PAUSE_FACTOR = 50
 """The pause after evicting an application's excess is this many times the time it took."""
 URGENT_PAUSE_FACTOR = 2
@@ -134,7 +137,7 @@ class Quotas:
             self._walks.pop(quota, None)
         for quota in quotas:
             if quota not in self._ledgers:
-                ledger = QuotaLedger(*quota, self._parts, self._evicted, usage.namespaces)
+                ledger = QuotaLedger(*quota, self._parts, self._evicted, usage.namespaces, self._clock)
                 self._ledgers[quota] = ledger
                 usage.ledgers.append(ledger)
                 yield from ledger.open()
@@ -144,7 +147,7 @@ class Quotas:
         return max(0, ledger.max_bytes - self._usage.set_aside.get(ledger.application, 0) - ledger.kept)
 
     def _evict(self, ledger: QuotaLedger, prefixes: tuple[str, ...]) -> Iterator[None]:
-        """Evicts an equal fraction of the application's entries from each segment, until the rest fits.
+        """Evicts an equal fraction of the application's entries from each group, until the rest fits.
 
         A fraction of the bytes would take a large entry however hot it is. If the cold ones are small, the
         next walk evicts more.
@@ -152,8 +155,7 @@ class Quotas:
         held, allowed = ledger.evictable, self._allowed(ledger)
         seen = gone = effort = 0
         for part in [each for each in self._parts if each.evicts]:
-            for ranked in part.ranked_keys():
-                keys = [key for key in ranked if key.startswith(prefixes)]
+            for keys in self._groups(part, prefixes):
                 yield
                 seen += len(keys)
                 while keys and seen - gone > seen * allowed // held:
@@ -166,6 +168,21 @@ class Quotas:
                     if effort >= BYTES_PER_STEP:
                         effort = 0
                         yield
+
+    def _groups(self, part: Store, prefixes: tuple[str, ...]) -> Iterator[list[str]]:
+        """Yields the keys in groups, the hottest first and expired ones last. An empty one ends a step."""
+        ranks: dict[str, float] = {}
+        for ranked in part.ranked_keys():
+            for own in chunks([(place, key) for place, key in enumerate(ranked) if key.startswith(prefixes)]):
+                now = self._clock.now_ms()
+                for place, key in own:
+                    ranks[key] = 1.0 if part.peek(key, now) is None else place / len(ranked)
+                yield []
+            if len(ranks) >= RANKED_KEYS:
+                yield sorted(ranks, key=ranks.__getitem__)
+                ranks = {}
+            yield []
+        yield sorted(ranks, key=ranks.__getitem__)
 
 
 def _size(part: Store, key: str) -> int:

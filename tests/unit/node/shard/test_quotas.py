@@ -54,15 +54,29 @@ def test_a_large_entry_in_use_outlasts_the_cold_ones_of_other_segments() -> None
     assert store.bytes < 3_050 * COST
 
 
+def test_a_small_application_loses_its_expired_and_coldest_entries_in_whichever_segments() -> None:
+    store, clock = Store(1 << 24), ManualClock()
+    fill(store, "a:", 10)
+    fill(store, "c:", 6_000)
+    fill(store, "b:", 20)
+    for number in range(10, 20):
+        store.set(f"b:{number:04}", pack(Entry(bytes(100), 1, 0, clock.now_ms() + 1)))
+    clock.advance(2)
+    list(Quotas(store, clock, lambda: [Quota("shop", ("a:", "b:"), 10 * COST)], Counter()).enforce())
+    assert {key for key in store if key < "c"} == {f"b:{number:04}" for number in range(10)}
+
+
 def test_the_store_is_walked_rarely_unless_the_excess_is_large() -> None:
     store, clock = Store(800 * COST), ManualClock()
     quotas = Quotas(store, clock, lambda: [Quota("shop", ("",), 10 * COST)], Counter())
 
+    list(quotas.enforce())
+
     def left_after(prefix: str, count: int, pause_factor: int) -> int:
         fill(store, prefix, count)
         clock.advance(pause_factor)
-        for _ in quotas.enforce():
-            clock.advance(1)
+        for step, _ in enumerate(quotas.enforce()):
+            clock.advance(0 if step else 1)
         return len(store)
 
     assert left_after("a:", 11, 0) == 10
