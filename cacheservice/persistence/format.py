@@ -454,7 +454,7 @@ class JournalWriter:
                 write_all(self._file, data)
                 size += len(data)
             os.fsync(self._file.fileno())
-        except OSError:
+        except BaseException:
             # The write is reported as failed, so reclaim its space.
             with suppress(OSError):
                 os.ftruncate(self._file.fileno(), self.size)
