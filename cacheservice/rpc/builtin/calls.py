@@ -61,6 +61,7 @@ MAX_REQUESTS: Final = 16
 
 _CANCELLED: Final = CallStatus(CANCELLED, "the call was cancelled")
 _NO_CONNECTION: Final = Connection(len, len, 0)
+"""Stands in between two calls, so that a ServedCall keeps nothing of its last caller. It is never used."""
 _NO_BLOCK: Final = HeaderBlock(CommonHeaders(()), math.inf)
 
 
@@ -152,7 +153,8 @@ class ServedCall:
         if self._is_open:
             self._open_stream()
             return False
-        self._connection, self.headers = _NO_CONNECTION, _NO_BLOCK.common.by_name
+        # All other fields change only in calls that have opened a stream, and those are not reused.
+        self._connection, self._block, self.headers = _NO_CONNECTION, _NO_BLOCK, _NO_BLOCK.common.by_name
         self._metadata = ()
         self._is_open = self._compresses_next = True
         return True

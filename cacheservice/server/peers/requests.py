@@ -263,7 +263,7 @@ class RequestBatcher:
         """Since when messages have been in flight without any response."""
         self.is_running = False
         self.call_id = object()
-        """Identifies the call that will carry new requests. On it, writes of one kind keep their order."""
+        """Identifies the call that will carry new requests. On it, copies of one kind keep their order."""
         self._connect = connect
         self._refuses_until = 0.0
         """Until this time, requests fail immediately because the last attempt to connect failed."""
