@@ -4,6 +4,8 @@ Each kind of shared state has a `Budget`, which counts towards max_memory throug
 state, which a caller holds open (a stream, a wait, a queue), is refused beyond `Budget.room`. State that
 outlives a call (a tombstone, a lease) is kept in *tables*, which evict from the largest account. All held
 state shares one limit, and so do all tables. Either way one application cannot displace the others.
+
+Tables take their memory from everybody's entries, so a memory quota also limits its application's rows.
 """
 
 from __future__ import annotations
@@ -26,6 +28,12 @@ _MAX_STEP_BYTES: Final = 8 << 10
 
 They do not evict row by row, because choosing a victim costs more than dropping a row.
 """
+QUOTA_PART: Final = 4
+"""An application's rows take at most one part in so many of its quota, beside its entries."""
+MIN_QUOTA_TABLE_BYTES: Final = 1 << 20
+"""What they may take under any quota. With less, a batch of loads would evict its own leases."""
+_CHECK_BYTES: Final = 32 << 10
+"""Quotas are checked after this many bytes of new rows, because that takes time for each application."""
 
 Key = TypeVar("Key")
 Value = TypeVar("Value")
@@ -42,8 +50,18 @@ class Accounts:
     Replicas, snapshots and journals do not know who made a write, but all nodes know who may make it.
     """
 
-    def __init__(self, accounts: Mapping[str, str], applications: Iterable[str] = ()) -> None:
-        """`accounts` has the account of each prefix."""
+    def __init__(
+        self,
+        accounts: Mapping[str, str],
+        applications: Iterable[str] = (),
+        quotas: Mapping[str, int] | None = None,
+    ) -> None:
+        """`accounts` has the account of each prefix, and `quotas` the max_memory of those that have one."""
+        self.table_limits = {
+            account: max(MIN_QUOTA_TABLE_BYTES, size // QUOTA_PART)
+            for account, size in (quotas or {}).items()
+        }
+        """The bytes that each account with a quota may have in all tables together."""
         self.applications = frozenset(applications)
         """The callers that have an account of their own, under their name."""
         self._accounts = dict(accounts)
@@ -80,6 +98,8 @@ class Budget:
         """Evicts an account's oldest row, if the resource has rows. Returns False if that one must stay."""
         self.is_exempt = False
         """Whether the table keeps all its rows for now, and they displace no others."""
+        self.is_under_quotas = True
+        """Whether the table counts towards `Accounts.table_limits`."""
         self._on_refusal = on_refusal
         self._on_charge = on_charge
 
@@ -202,6 +222,8 @@ class Budgets:
         self.by_resource: dict[str, Budget] = {}
         self._tables: dict[str, Budget] = {}
         self._held = Budget("held state", 0)
+        self._checked = 0
+        """`MemoryAccount.charged` when the quotas were last checked."""
         self._on_refusal = on_refusal
 
     def add(self, resource: str, limit: int, on_charge: Callable[[int], None] | None = None) -> Budget:
@@ -232,11 +254,17 @@ class Budgets:
         """Evicts rows until `grown` is within its own limit, and all tables are within their common one.
 
         The account with the most bytes loses the oldest rows of its largest table. So among N accounts, one
-        that holds at most 1/N of the limit never loses a row, and likewise among its tables.
+        that holds at most 1/N of the limit loses rows only to its own quota, and likewise among its tables.
         """
         if grown is not None:
             while grown.is_exceeded() and _evict(grown, grown.largest(), 1):
                 pass
+        growth = self.memory.charged - self._checked
+        if growth >= _CHECK_BYTES:
+            self._checked += growth
+            for account, limit in self.accounts.table_limits.items():
+                # Outpaces any writer, but does not hold up the node when a quota is lowered.
+                self._trim_account(account, limit, 2 * growth)
         if self.memory.tables <= self.memory.table_limit:
             return
         tables = [table for table in self._tables.values() if not table.is_exempt]
@@ -248,6 +276,17 @@ class Budgets:
             table, account = victim
             if not _evict(table, account, min(self.memory.table_limit >> _STEP_SHIFT, _MAX_STEP_BYTES)):
                 pinned.add((table.resource, account))
+
+    def _trim_account(self, account: str, limit: int, max_bytes: int) -> None:
+        """Evicts up to `max_bytes` of the account's rows beyond `limit`, from its largest tables.
+
+        Rows that must stay end it, so that they do not empty the account's smaller tables.
+        """
+        tables = [table for table in self._tables.values() if account in table.held and table.is_under_quotas]
+        sizes = [table.held[account] for table in tables]
+        left = max(limit, sum(sizes) - max_bytes)
+        while sum(sizes) > left and _evict(tables[sizes.index(max(sizes))], account, _MAX_STEP_BYTES):
+            sizes = [table.held.get(account, 0) for table in tables]
 
 
 def _victim(tables: list[Budget], pinned: set[tuple[str, str]]) -> tuple[Budget, str] | None:

@@ -410,6 +410,26 @@ class Configuration(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class CompletionGapsMsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     TERM_FIELD_NUMBER: _builtins.int
     FIRST_VERSION_FIELD_NUMBER: _builtins.int
     RECORDS_FIELD_NUMBER: _builtins.int
@@ -423,7 +443,7 @@ class Configuration(_message.Message):
     LISTED_SINCE_FIELD_NUMBER: _builtins.int
     UNSENT_TO_FIELD_NUMBER: _builtins.int
     FLUSHES_FIELD_NUMBER: _builtins.int
-    COMPLETIONS_LOST_MS_FIELD_NUMBER: _builtins.int
+    COMPLETION_GAPS_MS_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     """Grows with each change."""
     first_version: _builtins.int
@@ -440,8 +460,6 @@ class Configuration(_message.Message):
     """The first_version of the latest term in which lost entries were given up, for the causes of misses; or 0."""
     listed_since: _builtins.int
     """The first_version of the term since which the members list the default keys that they write; 0 if they do not."""
-    completions_lost_ms: _builtins.int
-    """The highest completions_lost_ms of the members."""
     @_builtins.property
     def records(self) -> _containers.MessageMap[_builtins.str, Global___MemberRecord]:
         """The members, and the excluded nodes for which they keep hints."""
@@ -462,6 +480,10 @@ class Configuration(_message.Message):
     def flushes(self) -> _containers.RepeatedCompositeFieldContainer[Global___GradualFlush]:
         """The flushes that are in progress, or have ended in the last ten minutes; at most 128."""
 
+    @_builtins.property
+    def completion_gaps_ms(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """The highest completion_gaps_ms of the members, for each key prefix."""
+
     def __init__(
         self,
         *,
@@ -478,11 +500,11 @@ class Configuration(_message.Message):
         listed_since: _builtins.int = ...,
         unsent_to: _abc.Iterable[_builtins.str] | None = ...,
         flushes: _abc.Iterable[Global___GradualFlush] | None = ...,
-        completions_lost_ms: _builtins.int = ...,
+        completion_gaps_ms: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["completions_lost_ms", b"completions_lost_ms", "first_version", b"first_version", "flushes", b"flushes", "handoff", b"handoff", "is_lagging", b"is_lagging", "is_moving", b"is_moving", "listed_since", b"listed_since", "lost_in", b"lost_in", "lost_version", b"lost_version", "placements", b"placements", "records", b"records", "target", b"target", "term", b"term", "unsent_to", b"unsent_to"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["completion_gaps_ms", b"completion_gaps_ms", "first_version", b"first_version", "flushes", b"flushes", "handoff", b"handoff", "is_lagging", b"is_lagging", "is_moving", b"is_moving", "listed_since", b"listed_since", "lost_in", b"lost_in", "lost_version", b"lost_version", "placements", b"placements", "records", b"records", "target", b"target", "term", b"term", "unsent_to", b"unsent_to"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -560,6 +582,26 @@ class NodeStatus(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class CompletionGapsMsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     PROCESS_FIELD_NUMBER: _builtins.int
     DISK_FIELD_NUMBER: _builtins.int
     RING_MEMBER_FIELD_NUMBER: _builtins.int
@@ -578,7 +620,7 @@ class NodeStatus(_message.Message):
     HANDED_OFF_FIELD_NUMBER: _builtins.int
     DROPPED_HINTS_FIELD_NUMBER: _builtins.int
     DROPPED_FORKED_KEYS_FIELD_NUMBER: _builtins.int
-    COMPLETIONS_LOST_MS_FIELD_NUMBER: _builtins.int
+    COMPLETION_GAPS_MS_FIELD_NUMBER: _builtins.int
     GUARANTEES_DIGEST_FIELD_NUMBER: _builtins.int
     IS_NEW_FIELD_NUMBER: _builtins.int
     UNCERTAIN_MS_FIELD_NUMBER: _builtins.int
@@ -613,8 +655,6 @@ class NodeStatus(_message.Message):
     """True if it had more hints than fit."""
     dropped_forked_keys: _builtins.bool
     """True if it wrote more keys without a majority than it can remember."""
-    completions_lost_ms: _builtins.int
-    """For how much of the last minute, from its start, it may lack completion records."""
     guarantees_digest: _builtins.int
     """A checksum of the guarantee of each namespace. Nodes warn if theirs differ."""
     is_new: _builtins.bool
@@ -650,6 +690,10 @@ class NodeStatus(_message.Message):
     @_builtins.property
     def flushes(self) -> _containers.RepeatedCompositeFieldContainer[Global___GradualFlush]:
         """The flushes that it has taken up, and those that it asks for."""
+
+    @_builtins.property
+    def completion_gaps_ms(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """By key prefix: for how much of the last minute, from its start, it may lack completion records."""
 
     @_builtins.property
     def unsent_to(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -688,7 +732,7 @@ class NodeStatus(_message.Message):
         handed_off: _builtins.int = ...,
         dropped_hints: _builtins.bool = ...,
         dropped_forked_keys: _builtins.bool = ...,
-        completions_lost_ms: _builtins.int = ...,
+        completion_gaps_ms: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         guarantees_digest: _builtins.int = ...,
         is_new: _builtins.bool = ...,
         uncertain_ms: _builtins.int = ...,
@@ -702,7 +746,7 @@ class NodeStatus(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["estimate", b"estimate", "ring_member", b"ring_member", "vote", b"vote"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accused", b"accused", "completions_lost_ms", b"completions_lost_ms", "disk", b"disk", "dropped_for_room", b"dropped_for_room", "dropped_forked_keys", b"dropped_forked_keys", "dropped_hints", b"dropped_hints", "entries", b"entries", "estimate", b"estimate", "flushes", b"flushes", "full_namespaces", b"full_namespaces", "guarantees", b"guarantees", "guarantees_digest", b"guarantees_digest", "handed_off", b"handed_off", "has_failing_disk", b"has_failing_disk", "has_journal_gap", b"has_journal_gap", "is_caught_up", b"is_caught_up", "is_leaving", b"is_leaving", "is_new", b"is_new", "is_vote_saved", b"is_vote_saved", "lacks_room", b"lacks_room", "lifelines", b"lifelines", "process", b"process", "restored", b"restored", "ring_member", b"ring_member", "uncertain_ms", b"uncertain_ms", "unreachable", b"unreachable", "unsent_to", b"unsent_to", "version", b"version", "vote", b"vote"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accused", b"accused", "completion_gaps_ms", b"completion_gaps_ms", "disk", b"disk", "dropped_for_room", b"dropped_for_room", "dropped_forked_keys", b"dropped_forked_keys", "dropped_hints", b"dropped_hints", "entries", b"entries", "estimate", b"estimate", "flushes", b"flushes", "full_namespaces", b"full_namespaces", "guarantees", b"guarantees", "guarantees_digest", b"guarantees_digest", "handed_off", b"handed_off", "has_failing_disk", b"has_failing_disk", "has_journal_gap", b"has_journal_gap", "is_caught_up", b"is_caught_up", "is_leaving", b"is_leaving", "is_new", b"is_new", "is_vote_saved", b"is_vote_saved", "lacks_room", b"lacks_room", "lifelines", b"lifelines", "process", b"process", "restored", b"restored", "ring_member", b"ring_member", "uncertain_ms", b"uncertain_ms", "unreachable", b"unreachable", "unsent_to", b"unsent_to", "version", b"version", "vote", b"vote"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

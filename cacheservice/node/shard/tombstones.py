@@ -50,8 +50,8 @@ class Tombstones:
         self._others = VersionTable(budgets, "tombstones", now, TOMBSTONE_MS)
         self._journaled = VersionTable(budgets, "journaled tombstones", now, TOMBSTONE_MS, self._dropped)
         """The tombstones of durable keys. Other deletions must not evict them; see `may_be_deleted_since`."""
-        self._dropped_until = -(1 << 60)
-        """The time of the latest journaled deletion whose tombstone was dropped."""
+        self._dropped_until: dict[str, int] = {}
+        """By key prefix, the time of the latest journaled deletion whose tombstone was dropped."""
         self.is_retaining = False
         """Whether a snapshot is being restored, so that all writes and deletions must be remembered."""
         self._retained: dict[str, int] = {}
@@ -105,13 +105,16 @@ class Tombstones:
         self.may_exist = self._others.count + self._journaled.count > 0
         return more
 
-    def _dropped(self, _key: str, _version: int, time: int) -> None:
-        self._dropped_until = max(self._dropped_until, time)
+    def _dropped(self, key: str, _version: int, time: int) -> None:
+        prefix = self._budgets.accounts.prefix_of(key)
+        self._dropped_until[prefix] = max(self._dropped_until.get(prefix, time), time)
 
     def may_be_deleted_since(self, key: str, time: int) -> bool:
         """Whether a journaled key has a tombstone from that time or later, or may have had one."""
         deleted_at = self._journaled.time(key)
-        return (self._dropped_until if deleted_at is None else deleted_at) >= time
+        if deleted_at is not None:
+            return deleted_at >= time
+        return any(until >= time and key.startswith(prefix) for prefix, until in self._dropped_until.items())
 
     def retain(self, since: int) -> None:
         """Starts protecting against outdated entries from a snapshot that is being restored.
@@ -336,6 +339,8 @@ class RangeTombstones:
         self._clock = clock
         self._sweeping = sweeping
         self._table = VersionTable(self._budgets, "fences", clock.now_ms(), RANGE_TOMBSTONE_MS, self._dropped)
+        # Evicting one can cost all applications: it delays handoffs, and ends a partition with a flush.
+        self._table.budget.is_under_quotas = False
         self._groups: dict[tuple[int, RangeKind], int] = {}
         """The number of rows by `_group_of`, the shortest prefixes first.
 

@@ -190,12 +190,22 @@ class Rules:
 
 
 def _accounts(applications: dict[str, _Application]) -> Accounts:
-    """Maps each prefix to the account of the applications that may write or invalidate it, joined by "+"."""
+    """Maps each prefix to the account of the applications that may write or invalidate it, joined by "+".
+
+    If the writers of a prefix have a quota, the smallest limits its entries, and so has the account.
+    """
     names: dict[str, set[str]] = {}
     for name, application in applications.items():
         for prefix in (*application.write, *application.invalidate):
             names.setdefault(prefix, set()).add(name)
-    return Accounts({prefix: "+".join(sorted(each)) for prefix, each in names.items()}, applications)
+    quotas = {name: int(each.max_memory) for name, each in applications.items() if each.max_memory}
+    written = Accounts({prefix: "" for each in applications.values() for prefix in each.write})
+    accounts: dict[str, str] = {}
+    for prefix, sharing in names.items():
+        nearest = written.prefix_of(prefix)
+        limited = [(size, name) for name, size in quotas.items() if nearest in applications[name].write]
+        accounts[prefix] = min(limited)[1] if limited else "+".join(sorted(sharing))
+    return Accounts(accounts, applications, quotas)
 
 
 def _principal(name: str, identity: _Identity) -> Principal:

@@ -277,15 +277,17 @@ def test_a_cut_link_excludes_one_end_and_never_the_other_in_turn() -> None:
 
 def test_messages_and_statuses_survive_their_encoding() -> None:
     nodes = Nodes("abcd")
-    nodes.update("a", progress=Progress(unsent_to=frozenset(["us"])))
+    nodes.update("a", progress=Progress(unsent_to=frozenset(["us"])), completion_gaps_ms={"a:": 7})
+    nodes.update("b", completion_gaps_ms={"": 1, "a:": 2})
     proposal = nodes.elect("abe", alive="cd")
+    assert proposal.completion_gaps_ms == {"": 1, "a:": 7}
     nodes.update(
         "a", entries=7, unreachable=frozenset("cd"), restored=9, progress=Progress(True, 3, False, True)
     )
     nodes.update(
         "b", ring_member=None, is_leaving=True, is_vote_saved=False, progress=Progress(dropped_hints=True)
     )
-    nodes.update("c", lifelines=lifelines("d"), has_journal_gap=True, completions_lost_ms=5)
+    nodes.update("c", lifelines=lifelines("d"), has_journal_gap=True, completion_gaps_ms={"a:": 5})
     nodes.update("d", progress=Progress(unsent_to=frozenset(["us"])), accused=frozenset("a"))
     for status in nodes.statuses.values():
         assert codec.status_from_proto(codec.status_to_proto(status), 0) == status

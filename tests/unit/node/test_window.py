@@ -18,9 +18,11 @@ from cacheservice.errors import (
     CacheServiceError,
     FailedPrecondition,
     NamespaceFull,
+    OutcomeUnknown,
     Overloaded,
     Postponed,
 )
+from cacheservice.node.budgets import MIN_QUOTA_TABLE_BYTES, Accounts
 from cacheservice.node.collections import backlog, tree
 from cacheservice.node.deferred import Deferred
 from cacheservice.node.operations import (
@@ -28,6 +30,7 @@ from cacheservice.node.operations import (
     Delete,
     Get,
     Increment,
+    IncrementResult,
     Operation,
     RateLimit,
     Release,
@@ -36,6 +39,7 @@ from cacheservice.node.operations import (
     Touch,
     Transaction,
     TransactionResult,
+    Write,
 )
 from cacheservice.node.shard import large
 from cacheservice.node.shard.keyspace import Keyspace
@@ -58,6 +62,7 @@ VALUE, HASH, MEMBERS = f"{OWN}value", f"{OWN}hash", f"{OWN}members"
 SIZE = 100_000
 BUFFERS = 20 * SIZE
 QUOTA = Quota("blog", ("blog:", "cart:"), 8 * SIZE)
+ACCOUNTS = Accounts({"blog:": "blog", "cart:": "blog", "shop:": "shop"}, quotas={"blog": QUOTA.max_bytes})
 CALLERS = 60
 
 
@@ -109,10 +114,11 @@ SCRIPTS = {
 }
 
 
-async def start(namespaces: Namespaces = NO_NAMESPACES) -> Cluster:
-    cluster = await Cluster(RING, namespaces, 30 * SIZE, buffer_bytes=BUFFERS).start()
+async def start(namespaces: Namespaces = NO_NAMESPACES, max_bytes: int = 30 * SIZE) -> Cluster:
+    cluster = await Cluster(RING, namespaces, max_bytes, buffer_bytes=BUFFERS).start()
     for node in cluster.nodes.values():
         shard = node.shard
+        shard.budgets.accounts = ACCOUNTS
         list(Quotas(shard.store, shard.clock, lambda: [QUOTA], Counter(), shard.quota_usage).enforce())
     await cluster.write("n1", VALUE, bytes(SIZE))
     cluster.response_ms = 5
@@ -132,6 +138,9 @@ async def test_work_stays_within_the_buffers_and_evicts_no_other_tenant(name: st
     await cluster.one("n1", command(f"HSET {HASH} field {'x' * SIZE}; SADD {MEMBERS} {members}"))
     makers = list(OPERATIONS.values()) if name == "mixed" else [(OPERATIONS | SCRIPTS)[name]]
     batches = [[random.choice(makers)(number) for number in range(CALLERS)] for _ in range(2)]
+    for request_id, each in enumerate(batches[0] + batches[1], 1):
+        if isinstance(each, Write):
+            each.request_id = request_id
     stored = 2 * QUOTA.max_bytes * 3 // 2
 
     async def call(via: str, *operations: Operation) -> None:
@@ -158,11 +167,63 @@ async def test_work_stays_within_the_buffers_and_evicts_no_other_tenant(name: st
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
-    # Replies that are kept for retries belong to max_memory.
-    tables = sum(node.shard.memory.tables for node in cluster.nodes.values())
-    assert peak < BUFFERS + stored + tables
+    tables = [node.shard.memory.tables for node in cluster.nodes.values()]
+    assert max(tables) < 1.1 * MIN_QUOTA_TABLE_BYTES
+    assert peak < BUFFERS + stored + sum(tables)
     assert all(cluster.holders(key) == {"n1", "n2"} for key in pages)
     assert not cluster.reported
+
+
+def increment(key: str, first_sent_at: int | None = None) -> Increment:
+    write = Increment(key)
+    write.request_id, write.first_sent_at = 1, first_sent_at
+    return write
+
+
+async def flood(cluster: Cluster, make: Callable[[str], Operation], count: int) -> None:
+    """Leaves rows of over 1 kB each in the tables."""
+    for at in range(0, count, 100):
+        await cluster.execute("n1", *[make(f"{OWN}{number:01000}") for number in range(at, at + 100)])
+
+
+@pytest.mark.parametrize(
+    "make", [increment, Delete, partial(Get, lease=True)], ids=["records", "tombstones", "leases"]
+)
+async def test_what_a_full_node_remembers_evicts_no_other_tenant(make: Callable[[str], Operation]) -> None:
+    cluster = await start(max_bytes=250 * SIZE)
+    pages = [f"shop:{TAG}{number}" for number in range(224)]
+    for key in pages:
+        await cluster.write("n1", key, bytes(SIZE))
+    await flood(cluster, make, 2_500)
+    await cluster.write("n1", pages[-1], bytes(SIZE))
+    assert all(cluster.holders(key) == {"n1", "n2"} for key in pages)
+
+
+@pytest.mark.parametrize("heir", ["n2", "n3"], ids=["failover", "handoff"])
+async def test_records_that_a_quota_evicts_fail_only_the_retries_of_its_tenant(heir: str) -> None:
+    cluster = await start()
+    cluster.nodes["n3"].shard.budgets.accounts = Accounts({})  # It evicts none, and so must be told.
+    await asyncio.sleep(1)
+    sent_at = cluster.clock.now_ms()
+    await cluster.execute("n1", increment(OWN), Delete(OWN), increment(f"shop:{TAG}executed"))
+    await flood(cluster, increment, 1_000)
+    if heir == "n2":
+        cluster.crash("n1")
+    cluster.gossip(leaving=[] if heir == "n2" else ["n1", "n2"])
+    await cluster.until(lambda: cluster.nodes[heir].ownership.is_primary(OWN))
+    assert isinstance(await cluster.one(heir, increment(OWN, sent_at)), OutcomeUnknown)
+    for name in ("executed", "lost"):
+        result = await cluster.one(heir, increment(f"shop:{TAG}{name}", sent_at))
+        assert isinstance(result, IncrementResult)
+        assert result.value == 1
+
+
+async def test_tombstones_that_a_quota_evicts_put_no_other_tenant_in_doubt() -> None:
+    cluster = await start(Namespaces(NamespacePolicy(journal=JournalMode.WRITE)))
+    began, tombstones = cluster.clock.now_ms(), cluster.nodes["n2"].shard.tombstones
+    await flood(cluster, Delete, 1_200)
+    assert tombstones.may_be_deleted_since(OWN, began)
+    assert not tombstones.may_be_deleted_since(f"shop:{TAG}", began)
 
 
 async def test_operations_on_a_key_keep_their_order_and_other_small_ones_overtake() -> None:

@@ -198,6 +198,11 @@ async def test_tombstones_are_charged_by_the_rules_in_force(
         await until(lambda: budgets.accounts.of("cart:") != "shop")
         await shop.delete("cart:2")
     assert list(budgets.by_resource["tombstones"].held) == ["shop", "shop+web"]
+    write(
+        rules, RULES.replace("write =", 'max_memory = "8MiB"\nwrite =') + 'invalidate = ["cart:", "cart:a"]\n'
+    )
+    await until(lambda: budgets.accounts.table_limits == {"shop": 2 << 20})
+    assert budgets.accounts.of("cart:") == budgets.accounts.of("cart:a") == "shop"
 
 
 async def test_a_watcher_does_not_learn_names_of_tags_that_it_may_not_read(
