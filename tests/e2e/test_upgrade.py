@@ -13,7 +13,7 @@ from cacheservice.testing import ProcessCluster
 from tests.e2e.load import Load, drain
 from tests.e2e.processes import PATIENT, settled
 
-BASELINE = "2e08f81cbbe0ccccde5feb806852ce6fd092e2c6"
+BASELINE = "2f53c2b850b673bcd37d60c6b7bcc2b2b394c49d"
 """The commit to upgrade from.
 
 Until 0.1.0 is tagged, a change of the peer protocol or of the files keeps no fallback: commit the change, and
