@@ -801,8 +801,6 @@ class Connection(FrameReader):
         self._accept = accept
         self.max_message_bytes = max_message_bytes
         self._streams: dict[int, Stream] = {}
-        self._latest: Stream | None = None
-        """The open stream that has last received data. With cold caches, a lookup takes 1 % of a read."""
         self.sending = SendQueue(self, in_slices=accept is not None)
         self._has_progress = False  # Whether a send window has grown.
         self._last_remote_id = 0
@@ -932,7 +930,6 @@ class Connection(FrameReader):
         self._reason = reason
         streams = list(self._streams.values())
         self._streams.clear()
-        self._latest = None
         self.sending.clear()
         for stream in streams:
             stream._end(End({}, reason))
@@ -954,7 +951,6 @@ class Connection(FrameReader):
         self.sending.forget(stream.id)
         if stream.id in self._streams:
             del self._streams[stream.id]
-            self._latest = None
             if code is not None:
                 self.write(frames.reset(stream.id, code))
 
@@ -1016,9 +1012,7 @@ class Connection(FrameReader):
         if flags & Flag.PADDED:
             payload = frames.unpadded(FrameKind.DATA, flags, bytes(payload))
         self._count_received(length)
-        stream = self._latest
-        if stream is None or stream.id != stream_id:
-            stream = self._latest = self._streams.get(stream_id)
+        stream = self._streams.get(stream_id)
         if stream is None:
             self._check_was_open(stream_id)
             if not self._missing and length < LATE_BYTES:
