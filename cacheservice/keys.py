@@ -31,6 +31,7 @@ MAX_COUNTED_NAMESPACES: Final = 100
 
 _BASE: Final = ord(RESERVED)
 _LEAD_BYTE: Final = RESERVED.encode()[0]
+_ASCII: Final = bytes(range(0x80))
 _SURROGATE_BASE: Final = 0xDC00
 _UNESCAPES: Final = {_BASE + byte: _SURROGATE_BASE + byte for byte in range(0x80, 0x100)}
 _ESCAPES: Final = {surrogate: chr(escape) for escape, surrogate in _UNESCAPES.items()} | {
@@ -86,6 +87,11 @@ def prefix_to_text(prefix: bytes) -> str:
 def escape(name: bytes) -> bytes:
     """Returns `to_text(name)` in UTF-8, as collections store fields and members."""
     return name if name.isascii() and not _is_all_nul(name) else to_text(name).encode()
+
+
+def max_escaped_size(name: bytes) -> int:
+    """Returns an upper bound of the size of `escape(name)`, in a fraction of its time."""
+    return 1 + len(name) + (0 if name.isascii() else 3 * len(name.translate(None, _ASCII)))
 
 
 def unescape(stored: bytes) -> bytes:

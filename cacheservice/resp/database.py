@@ -28,6 +28,7 @@ from cacheservice.keys import (
     ESCAPED_MARK,
     RESERVED,
     is_in_database_0,
+    max_escaped_size,
     prefix_to_text,
     to_bytes,
     to_text,
@@ -216,9 +217,10 @@ class Database:
             for row in rows:
                 self.keyspace.record(self._sought_key(names[row]), row < len(writes))
 
-    def first_slice(self, name: bytes, count: int) -> int:
+    def first_slice(self, name: bytes, count: int, added: list[bytes] | None = None) -> int:
         """Returns how many of its `count` elements a command must handle now; see slices.py.
 
+        `added` has their names, if the command stores them.
         Raises CollectionTooLarge if they must be handled atomically, and are too many for that.
         """
         if count <= slices.SLICE_ELEMENTS:
@@ -226,6 +228,9 @@ class Database:
         may_pause = self._is_alone and not self.is_in_script
         if self.collection(name).large is None:  # An element then costs much less.
             done = min(count, MAX_EDITED_ELEMENTS) if may_pause else count
+            size = sum(map(max_escaped_size, added[:done])) if may_pause and added else 0
+            if 3 * size > self.keyspace.max_bytes:  # A sorted set's delta has each member twice.
+                done = slices.SLICE_ELEMENTS
         elif may_pause or count <= MAX_EDITED_ELEMENTS:
             self.check_time()
             done = slices.SLICE_ELEMENTS

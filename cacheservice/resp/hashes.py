@@ -23,6 +23,7 @@ from cacheservice.resp.members import (
     sought,
     sought_slice,
     storable,
+    storable_slice,
 )
 from cacheservice.resp.protocol import OK, Error, Map, Pairs, Reply
 from cacheservice.resp.rows import FIELDS, FIELDS_AND_VALUES, VALUES, copied_rows, is_long
@@ -60,8 +61,8 @@ def hset(db: Database, args: list[bytes]) -> Reply:
     name = args[0].lower()
     if len(args) % 2:
         raise wrong_arity(name.decode())
-    names = [storable(field) for field in args[2::2]]
-    fields = {names[at]: (args[3 + 2 * at], NEVER) for at in range(db.first_slice(args[1], len(names)))}
+    names = storable_slice(db, args[1], args[2::2])
+    fields = {field: (args[3 + 2 * at], NEVER) for at, field in enumerate(names)}
     edit, added = _open(db, args[1]).set(fields, if_absent=name == b"hsetnx")
     db.edit(args[1], edit)
     return OK if name == b"hmset" else added

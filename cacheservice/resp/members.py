@@ -6,8 +6,8 @@ from collections.abc import Callable
 from typing import Final
 
 from cacheservice.errors import InvalidArgument
-from cacheservice.keys import escape
-from cacheservice.limits import MAX_ELEMENTS_AT_ONCE, MAX_MEMBER_BYTES
+from cacheservice.keys import escape, max_escaped_size
+from cacheservice.limits import MAX_EDITED_ELEMENTS, MAX_ELEMENTS_AT_ONCE, MAX_MEMBER_BYTES
 from cacheservice.node.collections.large import too_much_to_read
 from cacheservice.resp.database import Database
 from cacheservice.resp.glob import Glob
@@ -41,6 +41,25 @@ def storable(name: bytes) -> bytes:
     if len(stored) > MAX_MEMBER_BYTES:
         size = max(len(name), len(stored))
         raise InvalidArgument.of("member or field", f"at most {MAX_MEMBER_BYTES} bytes", f"{size} bytes")
+    return stored
+
+
+def storable_slice(db: Database, key: bytes, names: list[bytes]) -> list[bytes]:
+    """Returns the `Database.first_slice` of the members or fields to write, but checks all of them.
+
+    The stored form of a binary name has up to four times its size.
+    """
+    count = db.first_slice(key, len(names), names)
+    for at in range(count, len(names)):
+        if 4 * len(names[at]) > MAX_MEMBER_BYTES and max_escaped_size(names[at]) > MAX_MEMBER_BYTES:
+            storable(names[at])
+    stored: list[bytes] = []
+    size = 0
+    for at in range(count):
+        stored.append(storable(names[at]))
+        size += len(stored[at])
+        if at >= MAX_EDITED_ELEMENTS:
+            db.keyspace.check_size(size)
     return stored
 
 

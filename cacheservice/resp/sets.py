@@ -22,7 +22,7 @@ from cacheservice.resp.members import (
     signed_count,
     sought,
     sought_slice,
-    storable,
+    storable_slice,
 )
 from cacheservice.resp.protocol import Error, Reply, Set
 from cacheservice.resp.rows import SET_MEMBERS, check_reply, copied_rows, is_long
@@ -35,8 +35,7 @@ def _open(db: Database, name: bytes) -> SetView:
 
 @command("sadd", -3, reads=FIRST, writes=FIRST)
 def sadd(db: Database, args: list[bytes]) -> Reply:
-    found, members = _open(db, args[1]), [storable(member) for member in args[2:]]
-    edit, added = found.add(members[: db.first_slice(args[1], len(members))])
+    edit, added = _open(db, args[1]).add(storable_slice(db, args[1], args[2:]))
     db.edit(args[1], edit)
     return added
 

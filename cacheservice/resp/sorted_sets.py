@@ -30,7 +30,7 @@ from cacheservice.resp.members import (
     sample_options,
     sought,
     sought_slice,
-    storable,
+    storable_slice,
 )
 from cacheservice.resp.protocol import NULL_ARRAY, Error, Pairs, Reply, format_double
 from cacheservice.resp.rows import MEMBERS_AND_SCORES, RANKED_MEMBERS, check_rows, copied_rows, is_long
@@ -81,9 +81,8 @@ def zadd(db: Database, args: list[bytes]) -> Reply:
     if b"incr" in flags:
         db.check_counter(args[1])
     scores = [parse_score(score) for score in pairs[::2]]
-    found, members = _open(db, args[1]), [storable(member) for member in pairs[1::2]]
-    done = db.first_slice(args[1], len(members))
-    del members[done:], scores[done:]
+    found, members = _open(db, args[1]), storable_slice(db, args[1], pairs[1::2])
+    del scores[len(members) :]
     if not flags:  # Nothing depends on the old scores, which would take a lookup each.
         edit, added, _ = found.add({member: scores[at] for at, member in enumerate(members)})
         db.edit(args[1], edit)

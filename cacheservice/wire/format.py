@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import cache
 from io import SEEK_END, BytesIO
+from operator import methodcaller
 from typing import TYPE_CHECKING, Any, Final
 
 from google.protobuf.descriptor import FieldDescriptor
@@ -308,6 +309,13 @@ def with_column(message: bytes, outer: bytes, before: bytes, inner: bytes, cells
     return b"".join(parts)
 
 
+_SERIALIZERS: Final[dict[int, Callable[[Any], bytes]]] = {
+    FieldDescriptor.TYPE_BYTES: bytes,
+    FieldDescriptor.TYPE_STRING: methodcaller("encode"),
+    FieldDescriptor.TYPE_MESSAGE: methodcaller("SerializeToString"),
+}
+
+
 class MessageWriter:
     """Serialises nested messages into one buffer."""
 
@@ -336,12 +344,16 @@ class MessageWriter:
         self._out.write(value)
 
     def merge(self, message: Any) -> None:
-        """Adds the known fields of a message, whose bulk must be in repeated bytes or messages."""
+        """Adds the known fields of a message, whose bulk must be in repeated strings, bytes or messages."""
         others: dict[str, Any] = {}
         for field, value in message.ListFields():
-            if field.is_repeated and field.type in (FieldDescriptor.TYPE_BYTES, FieldDescriptor.TYPE_MESSAGE):
-                for each in value:
-                    self.add(field.number, each if isinstance(each, bytes) else each.SerializeToString())
+            if field.is_repeated and field.type in _SERIALIZERS:
+                for each in map(_SERIALIZERS[field.type], value):
+                    self.add(field.number, each)
+            elif field.type == FieldDescriptor.TYPE_MESSAGE:
+                self.begin(field.number)
+                self.merge(value)
+                self.end()
             else:
                 others[field.name] = value
         self._out.write(type(message)(**others).SerializeToString())

@@ -56,6 +56,11 @@ class Edit:
         value = b"".join(pieces)
         return value if self.large is None else self.large.attached_to(value)
 
+    def take_parts(self) -> list[bytes]:
+        """Removes the parts, and returns the strings whose concatenation is the new value."""
+        parts, self.parts = self.parts, []
+        return [part if isinstance(part, bytes) else self._old[part[0] : part[1]] for part in parts]
+
 
 def edit_to(large: Large) -> Edit:
     """Returns the edit that gives a key these contents."""
@@ -174,8 +179,9 @@ def as_splices(cuts: list[Cut], new: list[bytes], are_keys: bool) -> list[Splice
     for start, stop, added in cuts:
         if added == 1:
             splices.append((start, stop, _row(new[used], are_keys)))
+            new[used] = b""
         elif added and sum(map(len, new[used : used + added])) > _MAX_JOINED_BYTES:
-            splices += replacement(start, stop, _take_rows(new, used, used + added, are_keys))
+            splices += replacement(start, stop, take_rows(new, used, used + added, are_keys))
         elif start < stop or added:
             splices.append(
                 (start, stop, b"".join([_row(each, are_keys) for each in new[used : used + added]]))
@@ -184,7 +190,8 @@ def as_splices(cuts: list[Cut], new: list[bytes], are_keys: bool) -> list[Splice
     return splices
 
 
-def _take_rows(new: list[bytes], start: int, stop: int, are_keys: bool) -> Iterator[bytes]:
+def take_rows(new: list[bytes], start: int, stop: int, are_keys: bool) -> Iterator[bytes]:
+    """Yields a row for each string of a range, and empties the string."""
     for index in range(start, stop):
         yield _row(new[index], are_keys)
         new[index] = b""

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from array import array
 from collections.abc import Iterator
 from typing import Final
 
-from cacheservice.node.collections.edit import Edit
-from cacheservice.node.collections.encoding import HASH, LIST, SET, SORTED_SET, count_in
+from cacheservice.node.collections.edit import Edit, take_rows
+from cacheservice.node.collections.encoding import HASH, HEADER, LIST, SET, SORTED_SET
 from cacheservice.node.collections.hashes import (
     NEVER,
     TIME_BYTES,
@@ -19,14 +20,13 @@ from cacheservice.node.collections.hashes import (
 from cacheservice.node.collections.large import Large, large_in
 from cacheservice.node.collections.lists import PackedList
 from cacheservice.node.collections.sets import PackedSet
-from cacheservice.node.collections.sorted_sets import PackedSortedSet, decode_score, encode_score
+from cacheservice.node.collections.sorted_sets import SCORE_BYTES, PackedSortedSet, decode_score, encode_score
+from cacheservice.node.collections.strings import ColumnReader
 from cacheservice.node.collections.tree import decode_rows, encode_row, replacement, rows_between
 
 MAX_PACKED_BYTES = 32 * 1024
 """Size above which a collection becomes large. It is packed again when its rows take a quarter of that."""
 UNLIMITED: Final = 1 << 60
-_UNPACKED_BYTES: Final = 32 * 1024
-"""About how much of a packed collection is unpacked at a time."""
 
 
 def open_hash(packed: bytes, start: int, now: int, max_bytes: int = UNLIMITED) -> HashView:
@@ -41,9 +41,7 @@ def fitted(edit: Edit) -> Edit:
     if large is None:
         if edit.size <= MAX_PACKED_BYTES:
             return edit
-        packed = edit.value()
-        edit.parts = [packed]  # Frees the former ones, which may be as large as a message.
-        converted = to_large(packed)
+        converted = _unpacked(ColumnReader(edit.take_parts()))
         edit.parts, edit.large = [converted.summary()], converted
         return edit
     return (
@@ -53,43 +51,49 @@ def fitted(edit: Edit) -> Edit:
 
 def to_large(packed: bytes) -> Large:
     """Returns a packed collection as a large one, whose only pending delta builds it. O(n log n)."""
+    return _unpacked(ColumnReader([packed]))
+
+
+def _unpacked(columns: ColumnReader) -> Large:
+    """Frees each string once it has its row, because together they may be as large as a message."""
+    kind, _, flags, count = HEADER.unpack(columns.read(HEADER.size))
     order: list[bytes] = []
-    rows = replacement(0, 0, _rows(packed, order))
-    order.sort()
-    for index, key in enumerate(order):
-        order[index] = encode_row(key, b"")
-    return Large(packed[0]).edited(rows, replacement(0, 0, order))
-
-
-def _rows(packed: bytes, order: list[bytes]) -> Iterator[bytes]:
-    """Yields the rows of the tree ROWS, and adds the keys of the tree ORDER to `order`."""
-    kind, count = packed[0], count_in(packed, 0)
-    step = 1 + count * _UNPACKED_BYTES // len(packed)
-    if kind == LIST:
-        for start in range(0, count, step):
-            for element in PackedList(packed).elements(start, start + step):
-                yield encode_row(b"", element)
-    elif kind == SET:
-        members = PackedSet(packed)
-        for row in range(count):
-            yield encode_row(members.member_at(row), b"")
+    rows: Iterator[bytes]
+    if kind in (LIST, SET):
+        rows = take_rows(columns.strings(count), 0, count, kind == SET)
     elif kind == HASH:
-        for start in range(0, count, step):
-            for field, content in PackedHash(packed, now=-1).items(start, min(count, start + step)):
-                yield encode_row(field, encode_field(content))
-                if content[1] != NEVER:
-                    order.append(content[1].to_bytes(TIME_BYTES) + field)
+        rows = _hash_rows(columns, count, flags > 0, order)
     elif kind == SORTED_SET:
-        ranked, scores = PackedSortedSet(packed).by_rank()
-        encoded = {member: encode_score(scores[rank]) for rank, member in enumerate(ranked)}
-        ranked.sort(reverse=True)
-        while ranked:
-            member = ranked.pop()
-            score = encoded.pop(member)
-            yield encode_row(member, score)
-            order.append(score + member)
+        rows = _sorted_set_rows(columns, count, order)
     else:
         raise ValueError(f"unknown kind of collection: {kind}")
+    splices = replacement(0, 0, rows)
+    order.sort()
+    return Large(kind).edited(splices, replacement(0, 0, take_rows(order, 0, len(order), True)))
+
+
+def _hash_rows(columns: ColumnReader, count: int, has_times: bool, order: list[bytes]) -> Iterator[bytes]:
+    """Yields the rows of the tree ROWS, and adds the keys of the tree ORDER to `order`."""
+    times: list[int] = array("Q", columns.read(TIME_BYTES * count)).tolist() if has_times else [NEVER] * count
+    fields = columns.strings(count)
+    values = columns.strings(count)
+    for row, time in enumerate(times):
+        yield encode_row(fields[row], encode_field((values[row], time)))
+        if time != NEVER:
+            order.append(time.to_bytes(TIME_BYTES) + fields[row])
+        fields[row] = values[row] = b""
+
+
+def _sorted_set_rows(columns: ColumnReader, count: int, order: list[bytes]) -> Iterator[bytes]:
+    """Like `_hash_rows`."""
+    scores = array("d", columns.read(SCORE_BYTES * count))
+    columns.read(count)  # The fingerprints.
+    members = columns.strings(count)
+    for rank in sorted(range(count), key=members.__getitem__):
+        score = encode_score(scores[rank])
+        yield encode_row(members[rank], score)
+        order.append(score + members[rank])
+        members[rank] = b""
 
 
 def to_packed(large: Large, start: int, stop: int) -> bytes:

@@ -41,6 +41,7 @@ _NEVER_PACKED: Final = b"\xff" * TIME_BYTES
 
 ExpiringValue: TypeAlias = tuple[bytes, int]
 """The value of a hash field, and its expiry time in milliseconds since 1970."""
+_EXPIRED: Final[ExpiringValue] = (b"", -1)
 
 
 class HashView:
@@ -107,12 +108,11 @@ class HashView:
         """Returns the field in one of these places, unless it has expired. O(log n)."""
         return self.items(place, place + 1)
 
-    def set(
-        self, fields: Mapping[bytes, ExpiringValue], *, if_absent: bool = False
-    ) -> tuple[Edit | None, int]:
+    def set(self, fields: dict[bytes, ExpiringValue], *, if_absent: bool = False) -> tuple[Edit | None, int]:
         """Sets fields. Returns the edit, and how many fields are new.
 
-        With `if_absent`, existing fields are not changed. O(log n) for each.
+        With `if_absent`, existing fields are not changed. O(log n) for each. It may empty `fields`, so that
+        their memory can be reused for the rows.
         """
         raise NotImplementedError
 
@@ -191,9 +191,7 @@ class PackedHash(HashView):
         stop = min(self.rows, start + limit)
         return self.items(start, stop), self._fields[stop - 1] if stop < self.rows else b""
 
-    def set(
-        self, fields: Mapping[bytes, ExpiringValue], *, if_absent: bool = False
-    ) -> tuple[Edit | None, int]:
+    def set(self, fields: dict[bytes, ExpiringValue], *, if_absent: bool = False) -> tuple[Edit | None, int]:
         rows = self._find(fields)
         new = [field for field, row in rows.items() if self._at(row) is None]
         written = {field: fields[field] for field in new} if if_absent else fields
@@ -339,19 +337,16 @@ class LargeHash(HashView):
             if not stored[0] or _expiry_in(stored) > self._now
         ]
 
-    def set(
-        self, fields: Mapping[bytes, ExpiringValue], *, if_absent: bool = False
-    ) -> tuple[Edit | None, int]:
+    def set(self, fields: dict[bytes, ExpiringValue], *, if_absent: bool = False) -> tuple[Edit | None, int]:
+        count = len(fields)
         edit, existing = self._edit(fields, if_absent)
-        return edit, len(fields) - existing
+        return edit, count - existing
 
     def remove(self, fields: Collection[bytes]) -> tuple[Edit | None, int]:
-        return self._edit(dict.fromkeys(fields), False)
+        return self._edit(dict.fromkeys(fields, _EXPIRED), False)
 
-    def _edit(
-        self, written: Mapping[bytes, ExpiringValue | None], if_absent: bool
-    ) -> tuple[Edit | None, int]:
-        """Gives fields new values, or removes them. Returns the edit, and how many existed."""
+    def _edit(self, written: dict[bytes, ExpiringValue], if_absent: bool) -> tuple[Edit | None, int]:
+        """Moves the `written` fields into the hash. Returns the edit, and how many existed."""
         check_edited(len(written))
         large = self._large
         expired = decode_rows(rows_between(large.order, 0, min(self._expired, 2 * len(written))))[0]
@@ -359,15 +354,16 @@ class LargeHash(HashView):
         rows: list[Splice] = []
         order: dict[bytes, bytes | None] = {}
         existing, is_changed = 0, False
-        for field in sorted([*written, *others]):
-            content = written.get(field)
+        fields = sorted([*written, *others])
+        for index, field in enumerate(fields):
+            content, fields[index] = written.pop(field, None), b""
             new = encode_field(content) if content is not None and content[1] > self._now else None
             row, old = find(large.rows, field)
             exists = old is not None and _expiry_in(old) > self._now
             existing += exists
             if new == old or (exists and if_absent):
                 continue
-            is_changed = is_changed or field in written
+            is_changed = is_changed or content is not None
             rows.append(
                 (row, row if old is None else row + 1, b"" if new is None else encode_row(field, new))
             )

@@ -149,7 +149,10 @@ class Large:
                     raise ValueError("the splices of a delta do not fit its base")
                 count_rows(rows)
                 end = stop
-        return self._after(Delta(delta.base, delta.revision, delta.splices), splices)
+        size = len(delta.splices)  # A view would keep the whole message until the journal has written it.
+        is_shared = size >= MIN_SHARED_BYTES and _has_long_runs(splices, size)
+        kept = SharedSplices(splices, size) if is_shared else delta.splices
+        return self._after(Delta(delta.base, delta.revision, kept), splices)
 
     def _after(self, delta: Delta, splices: Splices) -> Large:
         rows, order = splices
@@ -226,13 +229,17 @@ def new_delta(base: int, splices: Splices) -> Delta:
     parts, size = _splice_parts(splices), 0
     for part in parts:
         size += len(part)
-    if size < MIN_SHARED_BYTES or size < len(parts) // 2 * _SHORT_RUN_BYTES:
+    if size < MIN_SHARED_BYTES or not _has_long_runs(splices, size):
         encoded = b"".join(parts)
         return Delta(base, xxh3_64_intdigest(encoded, base) >> 2 or 1, encoded)
     digest = xxh3_64(seed=base)
     for part in parts:
         digest.update(part)
     return Delta(base, digest.intdigest() >> 2 or 1, SharedSplices(splices, size))
+
+
+def _has_long_runs(splices: Splices, size: int) -> bool:
+    return size >= (len(splices[0]) + len(splices[1])) * _SHORT_RUN_BYTES
 
 
 def encode_splices(splices: Splices) -> bytes:
@@ -339,6 +346,19 @@ def follow(large: Large, deltas: Sequence[Delta]) -> Large:
         if delta.base == large.revision:
             large = large.applied(delta)
     return large
+
+
+class UnjoinedEntry:
+    """An entry with deltas, as the strings from `unjoined_with_deltas`. Most of them are leaves."""
+
+    __slots__ = ("parts", "size")
+
+    def __init__(self, parts: list[bytes | memoryview]) -> None:
+        self.parts = parts
+        self.size: int = sum(map(len, parts))
+
+    def joined(self) -> Packed:
+        return Packed(b"".join(self.parts))
 
 
 def with_deltas(packed: bytes, start: int, deltas: Sequence[Delta], source: str = "") -> Packed:

@@ -56,7 +56,7 @@ class ListView:
 
         If `keep` is not 0, only the last `keep` elements remain.
         """
-        return self._edit([(self.size, self.size, len(elements))], list(elements), keep)
+        return self._edit([(self.size, self.size, len(elements))], list(elements[:]), keep)
 
     def push_front(self, elements: Sequence[bytes], *, keep: int = 0) -> Edit | None:
         """Adds these elements at the front, the last one first.

@@ -66,14 +66,14 @@ class SetView:
         rows = random.sample(range(self.size), min(count, self.size))
         return [self.member_at(row) for row in rows]
 
-    def add(self, members: Collection[bytes]) -> tuple[Edit | None, int]:
+    def add(self, members: Iterable[bytes]) -> tuple[Edit | None, int]:
         """Adds these members. Returns the edit, and how many are new. O(log n) for each."""
-        self._check_edited(len(members))
-        wanted = sorted(set(members))
-        rows = self._search(wanted)
-        absent = [(~row, wanted[index]) for index, row in enumerate(rows) if row < 0]
-        cuts = merged([(place, place, 1) for place, _ in absent])
-        return self._edit(cuts, [member for _, member in absent]) if cuts else None, len(absent)
+        new = sorted(set(members))
+        self._check_edited(len(new))
+        rows = self._search(new)
+        new = [new[index] for index, row in enumerate(rows) if row < 0]
+        cuts = merged([(~row, ~row, 1) for row in rows if row < 0])
+        return self._edit(cuts, new) if cuts else None, len(new)
 
     def remove(self, members: Collection[bytes]) -> tuple[Edit | None, int]:
         """Removes these members. Returns the edit, and how many there were. O(log n) for each."""
@@ -133,7 +133,7 @@ class LargeSet(SetView):
         check_edited(count)
 
     def _edit(self, cuts: list[Cut], new: list[bytes]) -> Edit:
-        return edit_to(self._large.edited(as_splices(cuts, list(new), True), []))
+        return edit_to(self._large.edited(as_splices(cuts, new, True), []))
 
 
 def union(sets: Iterable[SetView]) -> list[bytes]:

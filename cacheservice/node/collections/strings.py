@@ -120,17 +120,19 @@ class PackedStrings:
             return [_pack_uint32(width), *spliced((self._data, self.end), width, cuts, b"".join(new))]
         old, data = self._all_offsets(), self._data
         parts: list[Part] = []
-        ends = [_ZERO]
+        ends: list[bytes | bytearray] = [_ZERO]
         row = used = moved = kept_from = 0
         for start, stop, added in cuts:
             kept_to = uint32_at(old, _OFFSET_BYTES * start)
             parts.append((data + kept_from, data + kept_to))
             ends.append(_shift_offsets(old[_OFFSET_BYTES * (row + 1) : _OFFSET_BYTES * (start + 1)], moved))
             end = kept_to + moved
+            column = bytearray()  # An object for each offset would take 30 times the memory.
             for index in range(used, used + added):
                 end += len(new[index])
                 parts.append(new[index])
-                ends.append(_pack_uint32(end))
+                column += _pack_uint32(end)
+            ends.append(column)
             kept_from = uint32_at(old, _OFFSET_BYTES * stop)
             moved = end - kept_from
             used += added
@@ -149,6 +151,37 @@ class PackedStrings:
         if self._width:
             return array("I", range(0, self._width * self._count + 1, self._width)).tobytes()
         return self._buffer[self._offsets : self._data]
+
+
+class ColumnReader:
+    """Reads a packed collection from its unjoined parts, and keeps none that it has passed."""
+
+    def __init__(self, parts: list[bytes]) -> None:
+        parts.reverse()
+        self._parts = parts
+        self._at = 0
+
+    def read(self, size: int) -> bytes:
+        """Returns the next bytes. If they are a whole part, they are not copied."""
+        found: list[bytes] = []
+        while size:
+            part, at = self._parts[-1], self._at
+            if at + size < len(part):
+                self._at += size
+                found.append(part[at : at + size])
+                break
+            self._parts.pop()
+            self._at, size = 0, size - len(part) + at
+            if part:
+                found.append(part[at:] if at else part)
+        return b"".join(found)
+
+    def strings(self, count: int) -> list[bytes]:
+        """Reads a column of packed strings."""
+        if width := uint32_at(self.read(_WIDTH_BYTES), 0):
+            return [self.read(width) for _ in range(count)]
+        ends = array("I", self.read(_OFFSET_BYTES * (count + 1)))
+        return [self.read(ends[row + 1] - ends[row]) for row in range(count)]
 
 
 def end_of(buffer: bytes, start: int, count: int) -> int:

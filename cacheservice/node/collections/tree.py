@@ -29,6 +29,8 @@ NODES_PER_STEP: Final = 4_000
 
 _STRIDE: Final = 8
 """A search in a leaf first compares only one in so many keys, because skipping a row is much cheaper."""
+_FIRST_BYTES: Final = 128
+"""How much of its first key a node copies. All of a long one would double the memory of its leaf."""
 _LONG: Final = 255
 _LONG_SIZES: Final = Struct(">BHI")
 _LONG_BYTES: Final = 7
@@ -52,7 +54,7 @@ class Node:
         self.children = children
         """Empty for a leaf."""
         self.first = first
-        """The key of the first row."""
+        """The key of the first row, up to _FIRST_BYTES."""
         self.count = count
         """Number of rows."""
         self.size = size
@@ -151,12 +153,12 @@ def decode_rows(rows: bytes) -> tuple[list[bytes], list[bytes]]:
 
 def find(node: Node, key: bytes) -> tuple[int, bytes | None]:
     """Returns the number of rows with lesser keys, and the key's value or None. O(log n)."""
-    rank = 0
+    rank, is_short = 0, len(key) < _FIRST_BYTES
     while children := node.children:
         low, high = 1, len(children)
         while low < high:
             middle = (low + high) >> 1
-            if children[middle].first <= key:
+            if children[middle].first <= key and (is_short or not _begins_after(children[middle], key)):
                 low = middle + 1
             else:
                 high = middle
@@ -181,6 +183,16 @@ def find(node: Node, key: bytes) -> tuple[int, bytes | None]:
             return rank, rows[value:at] if rows[start:value] == key else None
         rank += 1
     return rank, None
+
+
+def _begins_after(node: Node, key: bytes) -> bool:
+    """Whether the node's first key is greater than `key`, although its `first` is not."""
+    if not key.startswith(node.first):
+        return False
+    while node.children:
+        node = node.children[0]
+    start, value, _ = _bounds(node.data, 0)
+    return node.data[start:value] > key
 
 
 def rows_between(node: Node, start: int, stop: int) -> bytes:
@@ -239,10 +251,14 @@ def rank_at(node: Node, offset: int) -> int:
 
 
 def updates(root: Node, values: dict[bytes, bytes | None]) -> list[Splice]:
-    """Returns the splices that give keys these values, where None removes the key. O(log n) for each."""
+    """Returns the splices that give keys these values, where None removes the key. O(log n) for each.
+
+    It empties `values`, so that their memory can be reused for the rows.
+    """
     splices: list[Splice] = []
-    for key in sorted(values):
-        value = values[key]
+    keys = sorted(values)
+    for index, key in enumerate(keys):
+        value, keys[index] = values.pop(key), b""
         rank, old = find(root, key)
         if value != old:
             splices.append(
@@ -353,7 +369,8 @@ def _leaves(rows: bytes, count: int) -> list[Node]:
 
 def _leaf(rows: bytes, count: int) -> Node:
     key, value, _ = _bounds(rows, 0)
-    return Node(rows, _NO_CHILDREN, rows[key:value], count, len(rows), NODE_BYTES + len(rows) + value - key)
+    end = value if value - key < _FIRST_BYTES else key + _FIRST_BYTES
+    return Node(rows, _NO_CHILDREN, rows[key:end], count, len(rows), NODE_BYTES + len(rows) + end - key)
 
 
 def _branches(children: list[Node]) -> list[Node]:

@@ -132,7 +132,8 @@ def _rejection(
     if not token:
         return None
     reason = shard.check_lease(operation.key, token, operation.tags)
-    shard.leases.share(operation.key, token, AwaitedLoad.COLLECTION, operation.loaded, reason is not None)
+    if operation.loaded:
+        shard.leases.share(operation.key, token, AwaitedLoad.COLLECTION, operation.loaded, reason is not None)
     if reason is not None:
         shard.refuse_load(operation.key, token, reason)
         return CollectionOutcome.LEASE_VOID

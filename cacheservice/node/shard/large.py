@@ -13,14 +13,16 @@ from cacheservice.errors import InvalidArgument, NamespaceFull, format_key
 from cacheservice.node.collections import forms
 from cacheservice.node.collections.encoding import LIST
 from cacheservice.node.collections.large import (
+    VIEWED_BYTES,
     Delta,
     Large,
     Summary,
+    UnjoinedEntry,
     decode_deltas,
     decode_splices,
     follow,
     large_in,
-    with_deltas,
+    unjoined_with_deltas,
     without_deltas,
 )
 from cacheservice.node.collections.stored import MAX_IDS_BYTES, start_of, summary_start
@@ -87,9 +89,10 @@ def put(shard: Shard, key: str, packed: Packed, large: Large, source: str = "") 
     """
     deltas = install(shard, key, packed, large)
     start = start_of(packed, value_start(packed))
-    sent = with_deltas(
+    parts = unjoined_with_deltas(
         packed, start, deltas if large.pending_bytes <= shard.max_response_bytes else [], source
     )
+    sent = Packed(b"".join(parts)) if large.pending_bytes < VIEWED_BYTES else UnjoinedEntry(parts)
     return Change(key, version_of(packed), sent)
 
 

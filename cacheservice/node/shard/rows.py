@@ -22,7 +22,7 @@ def pack_rows(rows: Iterable[SnapshotRow]) -> bytes:
         keys.append(key)
         values.append(value)
     head = BytesWriter()
-    write_head(head, keys, values)
+    write_head(head, keys, [len(value) for value in values])
     return b"".join([head.getvalue(), *values])
 
 
@@ -45,31 +45,23 @@ class UnjoinedRows:
     def packed(self) -> list[bytes | memoryview]:
         """Returns strings whose concatenation is what `pack_rows` returns."""
         head = BytesWriter()
-        encoded = _write_key_lengths(head, self._keys)
-        for value in self._values:
-            write_i32_le(head, sum([len(string) for string in value]))
-        strings: list[bytes | memoryview] = [head.getvalue(), encoded]
+        write_head(head, self._keys, [sum(map(len, value)) for value in self._values])
+        strings: list[bytes | memoryview] = [head.getvalue()]
         for value in self._values:
             strings.extend(value)
         return strings
 
 
-def write_head(out: BytesWriter, keys: list[str], values: list[bytes]) -> None:
-    """Writes all of a block that precedes its values."""
-    encoded = _write_key_lengths(out, keys)
-    for value in values:
-        write_i32_le(out, len(value))
-    out.write(encoded)
-
-
-def _write_key_lengths(out: BytesWriter, keys: list[str]) -> bytes:
-    """Writes all that precedes the lengths of the values, and returns the encoded keys."""
+def write_head(out: BytesWriter, keys: list[str], sizes: list[int]) -> None:
+    """Writes all of a block that precedes its values, which have these `sizes`."""
     encoded = "".join(keys).encode()
     write_i32_le(out, len(keys))
     write_i32_le(out, len(encoded))
     for key in keys:
         write_i32_le(out, len(key))
-    return encoded
+    for size in sizes:
+        write_i32_le(out, size)
+    out.write(encoded)
 
 
 def read_head(block: bytes, start: int) -> tuple[list[str], list[int]]:

@@ -67,7 +67,7 @@ MAX_PARTS: Final = 1_024
 
 BY_RECEIVER: Final = 1
 _FOR_TURN: Final = 2
-_NOTHING: Final[deque[memoryview]] = deque(maxlen=0)
+_NOTHING: Final[deque[memoryview | list[bytes | memoryview]]] = deque(maxlen=0)
 _NO_HEADERS: Final[dict[str, str]] = {}
 COPIED_BYTES: Final = 16_384
 """Maximum size of a message that is copied into one buffer with its frame header."""
@@ -481,7 +481,18 @@ class Stream:
 
     def _queue(self, parts: list[bytes | memoryview]) -> None:
         self._unsent = self._unsent or deque()  # Created lazily: most streams never queue data.
-        self._unsent.extend([memoryview(part) for part in parts if part])
+        group: list[bytes | memoryview] = []
+        room = 0
+        for part in parts:
+            if len(part) > COPIED_BYTES:
+                self._unsent.append(memoryview(part))
+                room = 0
+            elif len(part) > room:  # Short parts share a frame, but are not joined before it is sent.
+                group, room = [part], COPIED_BYTES - len(part)
+                self._unsent.append(group)
+            elif part:
+                group.append(part)
+                room -= len(part)
         size = sum(map(len, parts))
         self._unsent_bytes += size
         self.budget.queue(size)
@@ -513,7 +524,8 @@ class Stream:
         size = min(max_bytes, self.send_window, self._connection.frame_bytes)
         if size <= 0 or not self._unsent:
             return []
-        first = self._unsent.popleft()
+        queued = self._unsent.popleft()
+        first = memoryview(b"".join(queued)) if isinstance(queued, list) else queued
         if len(first) > size:
             self._unsent.appendleft(first[size:])
             first = first[:size]

@@ -2,13 +2,14 @@
 
 Each operation carries a function, which the key's primary calls with the stored collection. It returns the
 response, with the edit for a write or the response's size for a read.
+
+A write that adds elements leaves them in its request until it runs. A copy would last until the commit.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
 from typing import Any, Final, TypeAlias
 
 from cacheservice.errors import CacheServiceError, InvalidArgument
@@ -25,14 +26,15 @@ from cacheservice.node.operations import (
     ReadCollection,
     WriteCollection,
 )
+from cacheservice.node.shard.leases import MAX_SHARED_BYTES
 from cacheservice.node.shard.response_size import too_large
 from cacheservice.server.codecs import pages
 from cacheservice.server.codecs.decode import batch_size, key_, milliseconds, tags, token_, with_attempt
 from cacheservice.server.codecs.pages import ROW_BYTES, size_of
 from cacheservice.store import tags_of
-from cacheservice.util.lazy_mapping import LazyMapping
 from cacheservice.v1 import collections_pb2 as pb
 from cacheservice.v1.cache_pb2 import KeyOperation
+from cacheservice.wire.format import MessageWriter
 from cacheservice.wire.status import to_status
 
 _MISSING: Final = (GetOutcome.MISS, GetOutcome.ABSENT)
@@ -81,10 +83,10 @@ def decode(request: Any) -> ReadCollection | WriteCollection:
     decoded = _DECODERS[type(request)](request)
     if isinstance(decoded, ReadCollection):
         decoded.in_loader = request.in_loader
-    elif decoded.lease_token:
-        loaded = KeyOperation()
-        fill_operation(loaded.collection, request)
-        decoded.loaded = loaded.SerializeToString()
+    elif decoded.lease_token and decoded.bulk_bytes <= MAX_SHARED_BYTES:
+        out = MessageWriter()
+        write_operation(out, KeyOperation.COLLECTION_FIELD_NUMBER, decoded)
+        decoded.loaded = out.serialized()
     return decoded
 
 
@@ -93,9 +95,18 @@ def fill_operation(operation: pb.CollectionOperation, request: Any) -> None:
     getattr(operation, _FIELDS[type(request)]).CopyFrom(request)
 
 
-def field_of(request: Any) -> int:
-    """Returns the number of the field that `fill_operation` sets."""
-    return int(pb.CollectionOperation.DESCRIPTOR.fields_by_name[_FIELDS[type(request)]].number)
+def write_operation(out: MessageWriter, field: int, write: WriteCollection) -> None:
+    """Serialises what `fill_operation` builds, as the field with this number."""
+    request = write.request
+    kind: int = pb.CollectionOperation.DESCRIPTOR.fields_by_name[_FIELDS[type(request)]].number
+    out.begin(field)
+    if write.bulk_bytes:
+        out.begin(kind)
+        out.merge(request)
+        out.end()
+    else:
+        out.add(kind, request.SerializeToString())
+    out.end()
 
 
 def fill_result(message: pb.CollectionResult, result: CollectionRead | CollectionWritten) -> None:
@@ -142,15 +153,18 @@ def _complete(response: Any, result: CollectionRead | CollectionWritten) -> None
 
 
 def _sorted_set_add(request: pb.SortedSetAddRequest) -> WriteCollection:
-    members = _elements("members", request.members)
-    scores = {_name("members", one.member): _score("members", one.score) for one in members}
+    members, size = _counted("members", request.members), 0
+    for one in members[:]:
+        size += len(_name("members", one.member))
+        _score("members", one.score)
     rule, keep = _rule(request.rule), _keep(request)
 
     def write(stored: StoredCollection) -> tuple[Edit | None, Any]:
+        scores = {each.member.encode(): each.score for each in members[:]}
         edit, added, changed = stored.as_sorted_set().add(scores, rule, keep=keep)
         return edit, pb.SortedSetAddResponse(added=added, changed=changed)
 
-    return _write(request, write, idempotent=True)
+    return _write(request, write, size, idempotent=True)
 
 
 def _sorted_set_increment(request: pb.SortedSetIncrementRequest) -> WriteCollection:
@@ -188,7 +202,9 @@ def _sorted_set_remove(request: pb.SortedSetRemoveRequest) -> WriteCollection:
             edit, removed = found.remove(members)
         return edit, pb.SortedSetRemoveResponse(removed=removed)
 
-    return _write(request, write, idempotent=which != "ranks" and not request.limit)
+    return _write(
+        request, write, sum(map(len, members or [])), idempotent=which != "ranks" and not request.limit
+    )
 
 
 class _Selection:
@@ -278,53 +294,21 @@ def _sorted_set_scores(request: pb.SortedSetScoresRequest) -> ReadCollection:
 
 
 def _hash_set(request: pb.HashSetRequest) -> WriteCollection:
-    fields: dict[bytes, tuple[bytes, int]] = {}
-    size = 0
-    for field in _elements("fields", request.fields):
-        name = _name("fields", field.name)
-        value: bytes = field.value
-        size += len(value)
-        if size >= BULK_BYTES:
-            return _bulk_hash_set(request)
-        fields[name] = (value, milliseconds("fields.ttl_seconds", field.ttl_seconds))
-    if_absent = request.if_absent
+    sent, size = _counted("fields", request.fields), 0
+    ttls_ms: list[int] = []
+    for field in sent[:]:
+        size += len(_name("fields", field.name)) + len(field.value)
+        ttls_ms.append(milliseconds("fields.ttl_seconds", field.ttl_seconds))
 
     def write(stored: StoredCollection) -> tuple[Edit | None, Any]:
-        edit, added = set_hash_fields(stored, fields, if_absent)
+        fields: dict[bytes, ExpiringValue] = {}
+        for row, ttl_ms in enumerate(ttls_ms):
+            one = sent[row]
+            fields[one.name.encode()] = (one.value, stored.now + ttl_ms if ttl_ms else NEVER)
+        edit, added = stored.as_hash().set(fields, if_absent=request.if_absent)
         return edit, pb.HashSetResponse(added=added)
 
-    return _write(request, write, idempotent=True)
-
-
-def _bulk_hash_set(request: pb.HashSetRequest) -> WriteCollection:
-    """Like `_hash_set`, but leaves each value in the request until it is needed."""
-    fields = {
-        _name("fields", field.name): (field, milliseconds("fields.ttl_seconds", field.ttl_seconds))
-        for field in request.fields
-    }
-
-    def write(stored: StoredCollection) -> tuple[Edit | None, Any]:
-        values = LazyMapping(fields, partial(_expiring_value, stored.now))
-        edit, added = stored.as_hash().set(values, if_absent=request.if_absent)
-        return edit, pb.HashSetResponse(added=added)
-
-    decoded = _write(request, write, idempotent=True)
-    decoded.bulk_bytes = sum([len(field.value) for field in request.fields])
-    return decoded
-
-
-def _expiring_value(now: int, sent: tuple[Any, int]) -> ExpiringValue:
-    field, ttl_ms = sent
-    return field.value, now + ttl_ms if ttl_ms else NEVER
-
-
-def set_hash_fields(
-    stored: StoredCollection, fields: dict[bytes, tuple[bytes, int]], if_absent: bool
-) -> tuple[Edit | None, int]:
-    """Sets fields to a value and a time to live in ms. Returns the edit, and how many fields are new."""
-    now = stored.now
-    values = {name: (value, now + ttl_ms if ttl_ms else NEVER) for name, (value, ttl_ms) in fields.items()}
-    return stored.as_hash().set(values, if_absent=if_absent)
+    return _write(request, write, size, idempotent=True)
 
 
 def hash_value(stored: StoredCollection, name: bytes) -> bytes | None:
@@ -372,7 +356,7 @@ def _hash_remove(request: pb.HashRemoveRequest) -> WriteCollection:
         edit, removed = stored.as_hash().remove(names)
         return edit, pb.HashRemoveResponse(removed=removed)
 
-    return _write(request, write, idempotent=True)
+    return _write(request, write, sum(map(len, names)), idempotent=True)
 
 
 def _hash_increment(request: pb.HashIncrementRequest) -> WriteCollection:
@@ -392,9 +376,7 @@ def _hash_increment(request: pb.HashIncrementRequest) -> WriteCollection:
 
 
 def _list_push(request: pb.ListPushRequest) -> WriteCollection:
-    copied: list[bytes] = _elements("elements", request.elements)
-    size = size_of(copied)
-    elements: Sequence[bytes] = copied if size < BULK_BYTES else request.elements
+    elements = _counted("elements", request.elements)
     keep, at_front = request.keep_newest, request.at_front
 
     def write(stored: StoredCollection) -> tuple[Edit | None, Any]:
@@ -402,10 +384,7 @@ def _list_push(request: pb.ListPushRequest) -> WriteCollection:
         edit = found.push_front(elements, keep=keep) if at_front else found.push_back(elements, keep=keep)
         return edit, pb.ListPushResponse()
 
-    push = _write(request, write, idempotent=False)
-    if size >= BULK_BYTES:
-        push.bulk_bytes = size
-    return push
+    return _write(request, write, sum(map(len, elements)), idempotent=False)
 
 
 def _list_pop(request: pb.ListPopRequest) -> WriteCollection:
@@ -463,13 +442,15 @@ def _list_range(request: pb.ListRangeRequest) -> ReadCollection:
 
 
 def _set_add(request: pb.SetAddRequest) -> WriteCollection:
-    members = _names("members", request.members)
+    members, size = _counted("members", request.members), 0
+    for row in range(len(members)):
+        size += len(_name("members", members[row]))
 
     def write(stored: StoredCollection) -> tuple[Edit | None, Any]:
-        edit, added = stored.as_set().add(members)
+        edit, added = stored.as_set().add(map(str.encode, members))
         return edit, pb.SetAddResponse(added=added)
 
-    return _write(request, write, idempotent=True)
+    return _write(request, write, size, idempotent=True)
 
 
 def _set_remove(request: pb.SetRemoveRequest) -> WriteCollection:
@@ -479,7 +460,7 @@ def _set_remove(request: pb.SetRemoveRequest) -> WriteCollection:
         edit, removed = stored.as_set().remove(members)
         return edit, pb.SetRemoveResponse(removed=removed)
 
-    return _write(request, write, idempotent=True)
+    return _write(request, write, sum(map(len, members)), idempotent=True)
 
 
 def _set_contains(request: pb.SetContainsRequest) -> ReadCollection:
@@ -540,16 +521,23 @@ def _read(request: Any, read: Callable[[Sequence[StoredCollection]], tuple[Any, 
 
 
 def _write(
-    request: Any, write: _Write, *, idempotent: bool, show: Callable[[StoredCollection], Any] | None = None
+    request: Any,
+    write: _Write,
+    size: int = 0,
+    *,
+    idempotent: bool,
+    show: Callable[[StoredCollection], Any] | None = None,
 ) -> WriteCollection:
     """Builds a collection write, with the request's conditions, time to live and tags.
 
     A request id makes any write idempotent. Without one, a version condition or lease makes it
-    non-idempotent.
+    non-idempotent. `size` is that of its elements, in bytes.
     """
-    kind = _RESPONSES[type(request)]
+    kind, bulk_bytes = _RESPONSES[type(request)], size if size >= BULK_BYTES else 0
     if not request.HasField("terms"):
-        return WriteCollection(key_(request.key), write, show, request, kind, idempotent)
+        return WriteCollection(
+            key_(request.key), write, show, request, kind, idempotent, bulk_bytes=bulk_bytes
+        )
     terms: pb.CollectionTerms = request.terms
     request_id: bytes = terms.request_id
     if len(request_id) > MAX_REQUEST_ID_BYTES:
@@ -572,6 +560,7 @@ def _write(
         request_id,
         token,
         terms.if_present,
+        bulk_bytes,
     )
     return with_attempt(decoded, terms)
 
@@ -583,16 +572,18 @@ def _name(field: str, name: str) -> bytes:
     return encoded
 
 
-def _elements(field: str, items: Any) -> list[Any]:
-    """Checks the length of a repeated field, and returns it as a list, which is faster to iterate over."""
+def _counted(field: str, items: Any) -> Any:
+    """Checks the length of a repeated field. A slice of it is faster to iterate over, but copies strings."""
     if len(items) > MAX_BATCH:
         raise InvalidArgument.of(field, f"at most {MAX_BATCH} elements", str(len(items)))
-    elements: list[Any] = items[:]
-    return elements
+    return items
 
 
 def _names(field: str, names: Sequence[str]) -> list[bytes]:
-    return [_name(field, name) for name in _elements(field, names)]
+    encoded: list[Any] = _counted(field, names)[:]
+    for row, name in enumerate(encoded):  # In place, which frees the text.
+        encoded[row] = _name(field, name)
+    return encoded
 
 
 def _score(field: str, score: float) -> float:

@@ -370,11 +370,7 @@ def write_operation(out: MessageWriter, operation: Operation) -> None:
             out.end()
         out.end()
     elif isinstance(operation, WriteCollection) and operation.bulk_bytes:
-        out.begin(peer_pb2.Operation.COLLECTION_FIELD_NUMBER)
-        out.begin(collections.field_of(operation.request))
-        out.merge(operation.request)
-        out.end()
-        out.end()
+        collections.write_operation(out, peer_pb2.Operation.COLLECTION_FIELD_NUMBER, operation)
     else:
         fill_operation(message, operation)
         out.merge(message)

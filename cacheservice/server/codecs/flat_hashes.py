@@ -11,6 +11,7 @@ from typing import Any, Final
 from cacheservice.errors import InvalidArgument
 from cacheservice.limits import MAX_BATCH, MAX_MEMBER_BYTES
 from cacheservice.node.collections.edit import Edit
+from cacheservice.node.collections.hashes import NEVER
 from cacheservice.node.collections.stored import StoredCollection
 from cacheservice.node.operations import (
     CollectionRead,
@@ -55,12 +56,15 @@ class _FieldRead:
 
 
 class _FieldsWrite:
-    def __init__(self, fields: dict[bytes, tuple[bytes, int]], if_absent: bool) -> None:
+    def __init__(self, fields: list[tuple[bytes, bytes]], ttl_ms: int, if_absent: bool) -> None:
         self._fields = fields
+        self._ttl_ms = ttl_ms
         self._if_absent = if_absent
 
     def write(self, stored: StoredCollection) -> tuple[Edit | None, Any]:
-        edit, added = collections.set_hash_fields(stored, self._fields, self._if_absent)
+        expires = stored.now + self._ttl_ms if self._ttl_ms else NEVER
+        fields = {name: (value, expires) for name, value in self._fields}
+        edit, added = stored.as_hash().set(fields, if_absent=self._if_absent)
         return edit, HashSetResponse(added)
 
 
@@ -77,12 +81,10 @@ def set_(request: FlatRequest) -> WriteCollection:
         raise InvalidArgument.of("value", "hash fields with only a name and then a value", "other bytes")
     if len(sent) > MAX_BATCH:
         raise InvalidArgument.of("fields", f"at most {MAX_BATCH} elements", str(len(sent)))
-    fields: dict[bytes, tuple[bytes, int]] = {}
     field_ttl_ms, if_absent, renews = request.numbers
-    for name, value in sent:
+    for name, _ in sent:
         _check_name("fields", name)
-        fields[name] = (value, field_ttl_ms)
-    write = _FieldsWrite(fields, if_absent == 1).write
+    write = _FieldsWrite(sent, field_ttl_ms, if_absent == 1).write
     return WriteCollection(
         request.key, write, None, request, _RESPONSE_TYPE, True, request.ttl_ms, renews == 1
     )

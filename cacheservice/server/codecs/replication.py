@@ -85,7 +85,10 @@ _BLOCK_PATH: Final[list[int]] = [
 
 
 def fill(
-    message: peer_pb2.Copies, changes: Sequence[Change], now: int, parts: list[bytes] | None = None
+    message: peer_pb2.Copies,
+    changes: Sequence[Change],
+    now: int,
+    parts: list[bytes | memoryview] | None = None,
 ) -> None:
     """Puts the changes into an empty message.
 
@@ -100,15 +103,15 @@ def fill(
         outbox_records.fill(message.outbox_records, [change.outbox_record for change in changes])
 
 
-def in_parts(block: list[bytes]) -> list[bytes | memoryview]:
+def in_parts(block: list[bytes | memoryview]) -> list[bytes | memoryview]:
     """Returns a serialised request with only the block, whose entries are not copied.
 
     Protobuf parses concatenated messages as one. It would copy each entry four times to serialise it.
     """
-    parts: list[bytes | memoryview] = [memoryview(part) for part in block if part]
+    head, size = b"", sum(map(len, block))
     for field in reversed(_BLOCK_PATH):
-        parts.insert(0, tag(field) + varint(sum(map(len, parts))))
-    return parts
+        head = tag(field) + varint(len(head) + size) + head
+    return [head, *block]
 
 
 def read_request(message: bytes) -> Any:
@@ -171,26 +174,34 @@ def _flags(change: Change) -> int:
     return flags if change.patch is None else flags | _HAS_PATCH
 
 
-def _block(changes: Sequence[Change], now: int) -> list[bytes]:
+def _block(changes: Sequence[Change], now: int) -> list[bytes | memoryview]:
     """Returns a block in parts: all that precedes the entries, and then each entry."""
     keys: list[str] = []
-    entries: list[bytes] = []
+    sizes: list[int] = []
+    entries: list[bytes | memoryview] = []
     notes, head = BytesWriter(), BytesWriter()
     group: GroupMark | None = None
     for change in changes:
-        packed = change.packed
-        flags = _flags(change) | (_NO_ENTRY if packed is None else 0)
+        flags = _flags(change)
+        if (unjoined := change.unjoined) is not None:
+            entries.extend(unjoined.parts)
+            sizes.append(unjoined.size)
+        elif (packed := change.packed) is not None:
+            entries.append(packed)
+            sizes.append(len(packed))
+        else:
+            flags |= _NO_ENTRY
+            sizes.append(0)
         if change.group is not None:
             flags |= _CONTINUES_GROUP if change.group is group else _BEGINS_GROUP
         group = change.group
         if flags:
             _write_note(notes, len(keys), flags, change)
         keys.append(change.key)
-        entries.append(b"" if packed is None else packed)
     head.append(LAYOUT)
     write_i64_le(head, now)
     write_sized(head, notes.getvalue())
-    write_head(head, keys, entries)
+    write_head(head, keys, sizes)
     entries.insert(0, head.getvalue())
     return entries
 

@@ -136,7 +136,14 @@ async def test_the_slices_of_a_pop_make_one_reply(redis: RedisClient) -> None:
 async def test_an_invalid_element_fails_the_command_before_its_first_slice(redis: RedisClient) -> None:
     await redis(f"ZADD k {PAIRS}")
     assert "not a valid float" in await redis("ZADD k " + "5 new " * 50 + "wrong new")
+    assert "at most 3072 bytes" in await redis(["ZADD", "k", *["5", "new"] * 50, "5", b"\xff" * 769])
     assert await redis("ZCARD k") == 100
+
+
+async def test_members_that_outgrow_a_message_when_stored_are_added_in_slices() -> None:
+    async with redis_cluster(max_message_bytes="128KiB", max_value_bytes="1KiB") as cluster:
+        redis = await cluster.connect()
+        assert await redis(["SADD", "k", *[name + b"\xff" * 500 for name in NAMES]]) == 100
 
 
 @pytest.mark.slow

@@ -96,6 +96,14 @@ def test_finds_each_key_and_gap_in_leaves_of_many_rows(monkeypatch: pytest.Monke
             assert tree.find(root, bytes([key])) == (key // 2, values[key // 2] if key % 2 else None)
 
 
+def test_long_keys_are_stored_once_and_found_by_their_ends() -> None:
+    keys = sorted(b"k" * size + b"%d" % end for size in (126, 127, 128, 9_000) for end in range(10))
+    root = spliced(EMPTY, tree.updates(EMPTY, dict.fromkeys(keys[1::2], b"")))
+    assert root.memory < 1.5 * root.size
+    for at, key in enumerate(keys):
+        assert tree.find(root, key) == (at // 2, b"" if at % 2 else None)
+
+
 def test_a_tree_that_was_thinned_out_gives_its_memory_back() -> None:
     keys = [b"%05d" % number for number in range(2_000)]
     root = spliced(EMPTY, tree.updates(EMPTY, dict.fromkeys(keys, b"")))

@@ -128,7 +128,7 @@ async def test_large_values_are_sent_without_a_copy() -> None:
     copies = (await link.call.sent.get()).replicate.copies
     arrived: list[Any] = replication.from_proto(copies, now, Bounds(MiB, 2))
     assert [(each.key, each.packed) for each in arrived] == [(each.key, each.packed) for each in changes]
-    assert any(isinstance(part, memoryview) and part.obj is changes[0].packed for part in link.call.parts)
+    assert any(memoryview(part).obj is changes[0].packed for part in link.call.parts)
 
 
 async def test_a_touched_value_arrives_as_a_patch_of_a_value() -> None:
