@@ -73,7 +73,7 @@ async def enforce_memory_limit(limiter: MemoryLimiter, buffers: NodeBuffers, sch
     """Keeps the memory of the whole process within its limit."""
     while True:
         await scheduler.pause("memory")
-        is_busy = limiter.check(lambda: resident_bytes() - buffers.used)
+        is_busy = limiter.check(lambda: resident_bytes() - buffers.used, buffers.used)
         if not limiter.compact():
             await asyncio.sleep(_BUSY_SECONDS if is_busy else _IDLE_SECONDS)
 

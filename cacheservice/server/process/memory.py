@@ -174,19 +174,28 @@ class MemoryLimiter:
         self._peak = self._unused = 0.0
         """The highest level since it rose above MAX_GROWTH, and the fraction that entries left free then."""
         self._has_stopped = False
+        self._in_flight = 0
+        """The bytes of messages at the last check."""
         self._logged_quarter = 0
         self._compaction: Iterator[None] | None = None
 
-    def check(self, resident: Callable[[], int]) -> bool:
+    def check(self, resident: Callable[[], int], in_flight: int = 0) -> bool:
         """Measures the process and reacts, if enough was written since the last time; returns whether it was.
 
-        `resident` returns the memory of the process in bytes, without messages in flight.
+        `resident` returns the memory of the process in bytes, without the `in_flight` bytes of messages.
         """
         account = self._account
         written = (account.charged + sum(part.stats.written for part in account.parts)) / account.max_bytes
         if written - self._checked < CHECK_PAUSE:
+            if self._in_flight - in_flight > TRIM_PAUSE * account.max_bytes:
+                # A large write was checked before its request was freed, and the next check may be far off.
+                self._in_flight = 0
+                self._measure(resident)
+                if self._level > COMPACT_ABOVE:
+                    return_free_memory()
+                    self._measure(resident)
             return False
-        self._checked = written
+        self._checked, self._in_flight = written, in_flight
         self._measure(resident)
         if self._level > COMPACT_ABOVE:
             if written - self._trimmed < TRIM_PAUSE:

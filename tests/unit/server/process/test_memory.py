@@ -127,6 +127,17 @@ async def test_no_entry_goes_for_memory_that_buffers_take(
     assert (filled.store.limit == MAX_BYTES) is in_buffers
 
 
+def test_the_memory_of_a_large_request_is_returned_once_without_further_writes(
+    filled: Filled, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    trims: list[None] = []
+    monkeypatch.setattr("cacheservice.server.process.memory.return_free_memory", lambda: trims.append(None))
+    filled.keeper.check(lambda: 0, MAX_BYTES // 4)
+    for _ in range(2):
+        filled.keeper.check(lambda: int(TARGET) + MAX_BYTES // 4)
+    assert (len(trims), filled.share) == (1, 1.0)
+
+
 def test_no_entry_goes_for_holes_that_the_system_can_have_back(filled: Filled) -> None:
     filled.write()
     found = iter([int(TARGET + MAX_BYTES / 2), int(TARGET)])
