@@ -290,7 +290,7 @@ def _delta_parts(deltas: Sequence[Delta], prefix: bytes) -> list[bytes | memoryv
     return parts
 
 
-def decode_deltas(encoded: bytes, at: int = 0) -> list[Delta]:
+def decode_deltas(encoded: bytes | memoryview, at: int = 0) -> list[Delta]:
     """Decodes the deltas from offset `at` on. Raises ValueError if they are incomplete."""
     deltas: list[Delta] = []
     while at + _DELTA_BYTES <= len(encoded):
@@ -306,7 +306,8 @@ def decode_deltas(encoded: bytes, at: int = 0) -> list[Delta]:
 class Summary:
     """The summary at offset `start` of an entry, with any deltas. Raises ValueError if it is damaged."""
 
-    def __init__(self, packed: bytes, start: int) -> None:
+    def __init__(self, packed: bytes, start: int, unjoined: UnjoinedEntry | None = None) -> None:
+        """If the entry is `unjoined`, `packed` is only its head."""
         try:
             kind, _, _, count = HEADER.unpack_from(packed, start)
             revision, deltas, size = _SUMMARY.unpack_from(packed, start + _REVISION_AT)
@@ -317,7 +318,9 @@ class Summary:
         self.count: int = count
         self.revision: int = revision
         self.source = packed[end - size : end].decode()
-        self.deltas = decode_deltas(packed, end) if deltas else []
+        self.deltas: list[Delta] = []
+        if deltas:
+            self.deltas = decode_deltas(packed, end) if unjoined is None else unjoined.deltas()
         self._packed = packed
         self._start = start
 
@@ -349,16 +352,29 @@ def follow(large: Large, deltas: Sequence[Delta]) -> Large:
 
 
 class UnjoinedEntry:
-    """An entry with deltas, as the strings from `unjoined_with_deltas`. Most of them are leaves."""
+    """An entry whose deltas stay where they are: in the leaves, or in the message that has brought them."""
 
-    __slots__ = ("parts", "size")
+    __slots__ = ("head", "parts", "size")
 
     def __init__(self, parts: list[bytes | memoryview]) -> None:
         self.parts = parts
+        self.head = Packed(bytes(parts[0]))
+        """All that precedes the deltas."""
         self.size: int = sum(map(len, parts))
 
     def joined(self) -> Packed:
         return Packed(b"".join(self.parts))
+
+    def deltas(self) -> list[Delta]:
+        return decode_deltas(self.parts[1] if len(self.parts) == 2 else b"".join(self.parts[1:]))
+
+
+def deltas_start(packed: bytes, start: int) -> int:
+    """Returns the offset of the deltas after the summary at `start`; 0 if `packed` ends before it."""
+    end = start + _SUMMARY_END
+    if end <= len(packed):
+        end += _SUMMARY.unpack_from(packed, start + _REVISION_AT)[2]
+    return end if end <= len(packed) else 0
 
 
 def with_deltas(packed: bytes, start: int, deltas: Sequence[Delta], source: str = "") -> Packed:

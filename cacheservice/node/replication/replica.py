@@ -107,7 +107,7 @@ class Replica:
             return changes
         certain = list(changes)
         for row, change in enumerate(changes):
-            key, packed = change.key, change.packed
+            key, packed = change.key, change.head
             if (
                 packed
                 and shard.range_tombstones.is_in_doubt(key, packed)
@@ -159,7 +159,7 @@ class Replica:
         An old change carries a state from an earlier term, or an edit of one. It is confirmed without being
         stored, and leaves a hint, so that the key's state is sent again before this node counts as in sync.
         """
-        key, packed, ownership = change.key, change.packed, self._ownership
+        key, packed, ownership = change.key, change.head, self._ownership
         is_durable = self._shard.namespaces.awaits_disk(key)
         written = change.version if packed is None or is_durable else source_version_of(packed)
         is_old = change.kind != WRITE or written < ownership.first_version

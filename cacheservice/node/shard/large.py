@@ -97,16 +97,17 @@ def put(shard: Shard, key: str, packed: Packed, large: Large, source: str = "") 
 
 
 def rebuilt(
-    shard: Shard, key: str, packed: Packed, start: int, others: Sequence[Large] = ()
+    shard: Shard, change: Change, packed: Packed, start: int, others: Sequence[Large] = ()
 ) -> Packed | None:
     """Applies the deltas in another node's entry to a revision held here, and returns the complete entry.
 
-    The entry's summary begins at `start`. The revision may also be one of `others`, which are tried first.
+    `packed` is the change's `head`, with the summary at `start`. The revisions of `others` are tried first.
     Returns None if there is no revision that the deltas apply to. Raises ValueError if they are damaged.
     """
     if large_in(packed) is not None:
         return packed
-    summary, own = Summary(packed, start), stored(shard, key)
+    key = change.key
+    summary, own = Summary(packed, start, change.unjoined), stored(shard, key)
     source = stored(shard, summary.source) if summary.source else None
     bases = {summary.revision, *[delta.base for delta in summary.deltas]}
     for known in [*others, own, source, *shard.staging.all_of(key), Large(summary.kind)]:
@@ -122,12 +123,12 @@ def resolved(shard: Shard, change: Change, others: Sequence[Large] = ()) -> Chan
 
     Its kind is UNRESOLVED if the base is missing. See `rebuilt` for `others`.
     """
-    packed = change.packed
+    packed = change.head
     start = 0 if packed is None else summary_start(packed)
     if packed is None or not start:
         return change
     try:
-        entry = rebuilt(shard, change.key, packed, start, others)
+        entry = rebuilt(shard, change, packed, start, others)
     except ValueError:
         return change  # Merging it has the same outcome, and rejects it.
     contents, own = None if entry is None else large_in(entry), stored(shard, change.key)

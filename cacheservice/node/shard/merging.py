@@ -114,7 +114,7 @@ def _merge_completions(shard: Shard, change: Change, held: int, now: int) -> Non
 
 def _merge(shard: Shard, change: Change, now: int, has_range_tombstones: bool, cold: bool) -> int:
     """Applies one change, and returns the version to respond with; see `merge`."""
-    key, version, packed = change.key, change.version, change.packed
+    key, version, packed = change.key, change.version, change.head
     current = shard.store.peek(key, now)
     if change.kind:
         return _merge_without_entry(shard, change, current)
@@ -175,13 +175,13 @@ def _merge_invalidated(shard: Shard, change: Change, current: bytes | None) -> i
     shard.tombstones.written(key, version)
     shard.outdate_on_disk(key)
     # The range tombstone stands for the key's. Without eviction, 0 would mean "no room".
-    return 0 if change.packed is not None and shard.namespaces.of(key).evicts else version
+    return 0 if change.head is not None and shard.namespaces.of(key).evicts else version
 
 
 def _merge_collection(shard: Shard, change: Change, sent: Packed, cold: bool) -> int:
     start = summary_start(sent)
     try:
-        packed = large.rebuilt(shard, change.key, sent, start) if start else sent
+        packed = large.rebuilt(shard, change, sent, start) if start else sent
     except ValueError as error:
         _log.warning("rejected a write of %s: %s", format_key(change.key), error)
         return reject(shard, change.key, change.version)

@@ -106,7 +106,7 @@ def resolved(shard: Shard, group: list[Change]) -> list[Change]:
     known = {contents.revision: contents for contents in found if contents is not None}
     changes: list[Change] = []
     for change in group:
-        packed = change.packed
+        packed = change.head
         if packed is not None and summary_start(packed):
             changes.append(large.resolved(shard, change, list(known.values())))
             if (contents := large_in(changes[-1].packed or b"")) is not None:

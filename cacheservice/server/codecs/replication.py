@@ -24,7 +24,8 @@ from zstandard import ZstdError
 from cacheservice.errors import InvalidArgument, Unavailable
 from cacheservice.limits import MAX_BATCH, MAX_KEY_BYTES
 from cacheservice.node.collections.edit import Patch
-from cacheservice.node.collections.stored import MAX_IDS_BYTES
+from cacheservice.node.collections.large import UnjoinedEntry, deltas_start
+from cacheservice.node.collections.stored import MAX_IDS_BYTES, summary_start
 from cacheservice.node.operations import ABSENCE, CHECK, WRITE, Change, GroupMark
 from cacheservice.node.outbox_records import REMOVAL
 from cacheservice.node.shard.rows import read_head, size_at, write_head
@@ -66,6 +67,8 @@ _CONTINUES_GROUP: Final = 16
 _REPLACES: Final = 32
 _ALL_FLAGS: Final = 63
 
+_VIEWED_BYTES: Final = 256 * 1024
+"""Size of an entry from which its deltas are not copied. All that precedes them is shorter."""
 _NOTES_START: Final = 13
 _LONE_HEAD: Final = Struct("<BqqIII")
 """What precedes the key in a block of one entry without a note."""
@@ -252,8 +255,13 @@ def from_block(block: bytes, now: int, bounds: decode.Bounds, start: int = 0) ->
             decode.key_(change.key)
             if not 1 <= change.version <= decode.MAX_VERSION:
                 raise ValueError(f"its version must be 1 to {decode.MAX_VERSION}")
-            if offsets[row] < offsets[row + 1]:
-                packed = received(block, offsets[row], offsets[row + 1], sent_at, now)
+            at, end = offsets[row], offsets[row + 1]
+            is_long = _VIEWED_BYTES <= end - at <= bounds.max_value_bytes and change.patch is None
+            if is_long and (unjoined := _with_viewed_deltas(block, at, end, sent_at, now)) is not None:
+                _check_limits(unjoined.head, bounds)
+                change.set_entry(unjoined)
+            elif at < end:
+                packed = received(block, at, end, sent_at, now)
                 if packed[FLAGS] or len(packed) > bounds.max_value_bytes:
                     _check_limits(packed, bounds)
                 change.set_entry(packed)
@@ -267,6 +275,16 @@ def from_block(block: bytes, now: int, bounds: decode.Bounds, start: int = 0) ->
         return valid
     groups = set(broken)
     return [None if change.group in groups else valid[row] for row, change in enumerate(changes)]
+
+
+def _with_viewed_deltas(block: bytes, at: int, end: int, sent_at: int, now: int) -> UnjoinedEntry | None:
+    """Like `received`, but leaves a large collection's deltas in the block. None for any other entry."""
+    if not is_collection(block[at : at + FLAGS + 1]):
+        return None
+    head = received(block, at, at + _VIEWED_BYTES, sent_at, now)
+    start = summary_start(head)
+    size = deltas_start(head, start) if start else 0
+    return UnjoinedEntry([head[:size], memoryview(block)[at + size : end]]) if size else None
 
 
 def rejected(block: bytes, changes: Sequence[Change | None], start: int = 0) -> dict[int, tuple[str, int]]:

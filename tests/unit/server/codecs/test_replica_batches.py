@@ -11,6 +11,10 @@ from hypothesis import strategies as st
 from cacheservice.errors import InvalidArgument
 from cacheservice.limits import MAX_BATCH
 from cacheservice.node.collections.edit import Patch
+from cacheservice.node.collections.encoding import LIST
+from cacheservice.node.collections.large import Large, with_deltas
+from cacheservice.node.collections.stored import NO_IDS
+from cacheservice.node.collections.tree import encode_row
 from cacheservice.node.operations import UNRESOLVED, Change, GroupMark
 from cacheservice.server.codecs import replication
 from cacheservice.server.codecs.decode import MAX_VERSION, Bounds
@@ -152,3 +156,16 @@ def test_a_large_block_is_read_where_it_has_arrived() -> None:
     assert replication.rejected(block, arrived, start) == {1: ("k2", 2)}
     assert replication.read_request(message + head) is None
     assert replication.read_request(message[:-1]) is None
+
+
+def test_long_deltas_stay_in_their_message() -> None:
+    large = Large(LIST).edited([(0, 0, encode_row(b"", bytes(300_000)))], [])
+    value = NO_IDS + with_deltas(large.summary(), 0, large.pending())
+    sent = Change.of("key", Entry(value, 1, 0, collection=True))
+    block = copies_of([sent]).block
+    assert replication.from_block(block, 0, Bounds(270_000, 2)) == [None]
+    [change] = replication.from_block(block, 0, Bounds(400_000, 2))
+    assert change is not None
+    assert change.unjoined is not None
+    assert change.packed == sent.packed
+    assert memoryview(change.unjoined.parts[1]).obj is block
