@@ -20,10 +20,13 @@ BUSY_RATIO: Final = 0.5
 """Time that jobs get for each unit of time that a busy loop spends on other work: a third of the whole."""
 BUSY_NS: Final = 50_000
 """An iteration of the loop that takes this much CPU time counts as busy: more requests may be waiting."""
-MAX_SLICE_NS: Final = 10_000_000
+MAX_SLICE_NS: Final = 50_000_000
 """Limit to which a slice grows on a busy loop."""
 FREE_ITERATIONS: Final = 2
-"""Minimum number of iterations between two slices. A request is read in one, and answered in the next."""
+"""Number of short iterations between two slices. A request is read in one, and answered in the next."""
+DUE_NS: Final = 1_000_000
+"""Credit from which a slice is due at once. Waiting for more long iterations would only make it longer, and
+a job that waits for another node's steps would get one response in six of them."""
 LONG_STEP_NS: Final = 1_000_000
 """CPU time from which a step counts as long."""
 
@@ -102,11 +105,12 @@ class Scheduler:
     def _iterate(self, loop: asyncio.AbstractEventLoop, free: int) -> None:
         """Is called once in each iteration of the loop while steps wait, and runs a slice if one is due.
 
-        None is due for another `free` iterations, nor while the loop is busy and `_credit` is negative.
+        None is due for another `free` short iterations, nor while the loop is busy and `_credit` is negative.
         """
         before, self._counted_until = self._counted_until, self._cpu_ns()
         self._credit += (self._counted_until - before) * BUSY_RATIO
-        if free or (self._credit < 0 and self._counted_until - before >= BUSY_NS):
+        is_early = free > 0 and self._credit < DUE_NS
+        if is_early or (self._credit < 0 and self._counted_until - before >= BUSY_NS):
             loop.call_soon(self._iterate, loop, max(0, free - 1))
         elif self._queues:
             credit = min(max(self._credit, 0), MAX_SLICE_NS)

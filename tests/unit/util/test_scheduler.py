@@ -67,9 +67,10 @@ def test_short_steps_of_different_tasks_share_a_slice(run: Run) -> None:
     run(main())
 
 
-async def test_jobs_get_a_third_of_a_busy_loop() -> None:
-    loop = Loop(requests_ns=2_000_000)
-    await loop.work("handoff", 6_000)
+@pytest.mark.parametrize("requests_ns", [500_000, 2_000_000, 80_000_000])
+async def test_jobs_get_a_third_of_a_busy_loop(requests_ns: int) -> None:
+    loop = Loop(requests_ns)
+    await loop.work("handoff", 6_000, requests_ns // 40)
     assert loop.scheduler.stats["handoff"].cpu_ns / loop.now == pytest.approx(1 / 3, abs=0.01)
 
 
@@ -83,7 +84,7 @@ async def test_long_steps_get_no_more_while_there_are_requests(requests_ns: int,
 
 async def test_a_slice_is_bounded_after_any_wait() -> None:
     loop = Loop(requests_ns=10**9)
-    await loop.work("handoff", 1_000)
+    await loop.work("handoff", 3_000)
     assert max(loop.iterations) == MAX_SLICE_NS
 
 
