@@ -297,10 +297,14 @@ class Snapshots:
         """Records that the node has received all entries that it owns, in that `Configuration.handoff`."""
         self._is_complete |= self._is_member
         if handoff != self._handoff:
-            if self._after_handoff is not None:
-                self._after_handoff.cancel()
+            self.term_began(handoff)
             self._handoff, loop = handoff, asyncio.get_running_loop()
             self._after_handoff = loop.call_later(AFTER_HANDOFF_SECONDS, self._snapshot_requested.set)
+
+    def term_began(self, handoff: int) -> None:
+        """Leaves out the extra snapshot of an earlier handoff, because a new one is followed by its own."""
+        if handoff != self._handoff and self._after_handoff is not None:
+            self._after_handoff.cancel()
 
     def vote_storage(
         self, encode: Callable[[Vote], bytes], decode: Callable[[bytes], Vote]

@@ -14,14 +14,17 @@ from typing import Any
 import pytest
 
 from cacheservice.client import Client
+from cacheservice.clock import ManualClock
 from cacheservice.errors import CacheServiceError, NotReady, ResourceExhausted
 from cacheservice.persistence import restorer
 from cacheservice.persistence.blocks import SnapshotBlock
 from cacheservice.persistence.files import DataFolder
 from cacheservice.persistence.format import SnapshotReader
 from cacheservice.persistence.recovery import Recovery, Stage
+from cacheservice.persistence.snapshot import AFTER_HANDOFF_SECONDS, Snapshots
 from cacheservice.server.app import NodeServer
 from cacheservice.server.config import Settings
+from cacheservice.server.from_settings import persistence_config
 from cacheservice.testing.local import TEST_SETTINGS
 from cacheservice.v1.admin_pb2 import HotKeysRequest
 from tests.resource_limits import limited
@@ -329,6 +332,19 @@ async def test_a_change_of_the_cluster_does_not_cost_a_stopping_node_its_last_sn
 
     await use(tmp_path, stop_with_others)
     assert await use(tmp_path) == VALUES
+
+
+@pytest.mark.usefixtures("virtual_time")
+@pytest.mark.parametrize("handoff", [1, 2])
+async def test_the_snapshot_after_a_handoff_is_left_out_if_another_begins(handoff: int) -> None:
+    snapshots = Snapshots(persistence_config(Settings()), ManualClock())
+    snapshots.balanced(1)
+    snapshots.term_began(handoff)
+    await asyncio.sleep(AFTER_HANDOFF_SECONDS + 1)
+    assert snapshots._snapshot_requested.is_set() == (handoff == 1)
+    snapshots.balanced(handoff)
+    await asyncio.sleep(AFTER_HANDOFF_SECONDS + 1)
+    assert snapshots._snapshot_requested.is_set()
 
 
 @pytest.mark.slow
