@@ -27,6 +27,8 @@ STALL_MS = 10_000
 MIN_WINDOW_MS = 1_000
 MAX_WINDOW_MS = 20_000
 """The speed is that of the recent past, because it changes with the clients' load."""
+MIN_SHARE = 0.05
+"""A short window must cover this much of the work, because the first round takes long to get going."""
 ALMOST_DONE = 0.99
 SAMPLED_SEGMENTS = 3
 VISIT_COST = 0.03
@@ -172,7 +174,8 @@ class HandoffMeter:
         while len(samples) > 2 and samples[0][0] < now - MAX_WINDOW_MS:
             samples.popleft()
         (began, first), (ended, last) = samples[0], samples[-1]
-        return round((1 - last) * (now - began) / (last - first)) if ended - began >= MIN_WINDOW_MS else None
+        is_known = ended - began >= (MIN_WINDOW_MS if last - first >= MIN_SHARE else MAX_WINDOW_MS // 2)
+        return round((1 - last) * (now - began) / (last - first)) if is_known else None
 
 
 class Estimator:

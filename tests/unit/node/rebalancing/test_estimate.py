@@ -68,6 +68,13 @@ async def test_a_handoff_that_waits_gives_the_reason_and_no_time() -> None:
     assert after.done >= before.done > 0
 
 
+async def test_a_slow_beginning_gives_no_time_until_it_has_lasted() -> None:
+    meter = HandoffMeter("n1", 1, SimpleNamespace(accepted=0, staged_parts=0))
+    for now in range(0, 15_000, 1_000):
+        meter.verified(1, 1, 1_000)
+        assert (meter.read(now, "", is_complete=False).left_ms is None) == (now < 10_000)
+
+
 @pytest.mark.parametrize(
     ("doubtful", "words"), [(100, "20 % done, about 8 s left"), (0, "0 % done, time left not known yet")]
 )
