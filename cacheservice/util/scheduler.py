@@ -25,8 +25,7 @@ MAX_SLICE_NS: Final = 50_000_000
 FREE_ITERATIONS: Final = 2
 """Number of short iterations between two slices. A request is read in one, and answered in the next."""
 DUE_NS: Final = 1_000_000
-"""Credit from which a slice is due at once. Waiting for more long iterations would only make it longer, and
-a job that waits for another node's steps would get one response in six of them."""
+"""Credit from which a slice skips FREE_ITERATIONS, so that long iterations do not starve the jobs."""
 LONG_STEP_NS: Final = 1_000_000
 """CPU time from which a step counts as long."""
 

@@ -78,10 +78,14 @@ class InFlight:
                     if earlier is delivery:
                         break
                     delivery.overtaken[earlier] = None
+        self.add_values(delivery, node_id, lane, [change.key for change in changes if change.size])
+
+    def add_values(self, delivery: Delivery, node_id: str, lane: object, keys: list[str]) -> None:
+        """Like `add`, for a request with values of these keys that waits for no other."""
         delivery.outstanding += 1
-        if keys := [change.key for change in changes if change.size]:
+        if keys:
             delivery.sent.append((node_id, lane, keys))
-            by_key = lanes.setdefault(lane, {})
+            by_key = self._latest.setdefault(node_id, {}).setdefault(lane, {})
             for key in keys:
                 by_key[key] = delivery
 

@@ -28,7 +28,8 @@ MIN_WINDOW_MS = 1_000
 MAX_WINDOW_MS = 20_000
 """The speed is that of the recent past, because it changes with the clients' load."""
 MIN_SHARE = 0.05
-"""A short window must cover this much of the work, because the first round takes long to get going."""
+SLOW_WINDOW_MS = 10_000
+"""A shorter window must cover MIN_SHARE of the work, because the first round takes long to get going."""
 ALMOST_DONE = 0.99
 SAMPLED_SEGMENTS = 3
 VISIT_COST = 0.03
@@ -76,7 +77,7 @@ class HandoffMeter:
         self._sender = sender
         self._accepted_before = self._accepted_before_round = sender.accepted
         self._taken = sender.accepted + sender.staged_parts
-        self._to_verify = self._walked = self._doubtful = 0
+        self._to_verify = self._walked = self._out_of_sync = 0
         self._to_visit = self._skipped = self._moved = self._round_keys = self._round_copies = 0
         self._to_move = 0.0
         self._is_finishing = self._had_obstacle = False
@@ -90,10 +91,10 @@ class HandoffMeter:
     def sent(self) -> int:
         return self._sender.accepted - self._accepted_before
 
-    def verified(self, walked: int, doubtful: int, stored: int) -> None:
-        """Counts `walked` more of the `stored` entries, of which `doubtful` may have been outdated."""
+    def verified(self, walked: int, out_of_sync: int, stored: int) -> None:
+        """Counts `walked` more of the `stored` entries, of which `out_of_sync` may have been outdated."""
         self._walked += walked
-        self._doubtful += doubtful
+        self._out_of_sync += out_of_sync
         self._to_verify = max(self._to_verify or stored, self._walked)
         self._advanced()
 
@@ -140,7 +141,7 @@ class HandoffMeter:
         self._had_obstacle = bool(self.obstacle)
         if self._advanced_at is None or has_sent or pause:
             self._advanced_at = now
-        weight, sent = self._doubtful / max(1, self._to_verify), self._share_sent()
+        weight, sent = self._out_of_sync / max(1, self._to_verify), self._share_sent()
         self._done = min(ALMOST_DONE, max(self._done, weight + (1 - weight) * sent))
         if obstacle := pause or self.obstacle:
             self._samples.clear()
@@ -165,7 +166,7 @@ class HandoffMeter:
     def _left_ms(self, now: int) -> int | None:
         if self._is_finishing:
             return 0
-        if not self._to_visit and 2 * self._doubtful <= self._walked:
+        if not self._to_visit and 2 * self._out_of_sync <= self._walked:
             return None  # Most of the work is in the second phase.
         share = self._share_sent() if self._to_visit else self._walked / self._to_verify
         samples = self._samples
@@ -174,7 +175,7 @@ class HandoffMeter:
         while len(samples) > 2 and samples[0][0] < now - MAX_WINDOW_MS:
             samples.popleft()
         (began, first), (ended, last) = samples[0], samples[-1]
-        is_known = ended - began >= (MIN_WINDOW_MS if last - first >= MIN_SHARE else MAX_WINDOW_MS // 2)
+        is_known = ended - began >= (MIN_WINDOW_MS if last - first >= MIN_SHARE else SLOW_WINDOW_MS)
         return round((1 - last) * (now - began) / (last - first)) if is_known else None
 
 

@@ -1,8 +1,8 @@
 """Brings the owners in the target ring up to date, while the present primaries keep serving.
 
-Only a key's primary sends its entry. A node that may have missed writes drops every entry that differs from
-the primary's. When all nodes are done, a new term makes the target ring the present one, and each node drops
-the entries that it no longer owns.
+A key's primary sends its entry; other holders do only if all up-to-date copies are lost. A node that may have
+missed writes drops every entry that differs from the primary's. When all nodes are done, a new term makes the
+target ring the present one, and each node drops the entries that it no longer owns.
 
 Writes go to the new owners from the first term of a handoff on, so only the entries of that moment have to be
 sent. Marks in the store remember which they are. So each is visited once, although reads reorder them between
@@ -21,7 +21,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TypeVar
@@ -29,7 +29,6 @@ from typing import TypeVar
 from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.transport import PeerUnreachable
-from cacheservice.node.operations import Change
 from cacheservice.node.rebalancing.estimate import HandoffMeter
 from cacheservice.node.rebalancing.plan import (
     MAX_BATCH_KEYS,
@@ -80,7 +79,7 @@ class _Pass:
     mark: int
     share: float
     if_room: bool
-    """Whether the entries must not evict others."""
+    """Whether the entries may evict only spare replicas and colder entries."""
 
 
 _PASSES = (
@@ -242,32 +241,33 @@ class Handoff:
         async for position, keys in self._steps(
             shard.store.keys_from(self._position, skips_taken=has_visited)
         ):
-            doubtful: list[str] = []
+            out_of_sync: list[str] = []
             async for part in self._steps(chunks(keys, MAX_BATCH_KEYS)):
-                doubtful += not_in_sync(self._node_id, ownership, part)
-            unverified: dict[str, list[Change]] = {}
-            async for part in self._steps(chunks(doubtful, DROPS_PER_STEP)):
+                out_of_sync += not_in_sync(self._node_id, ownership, part)
+            unverified: dict[str, dict[str, int]] = {}
+            async for part in self._steps(chunks(out_of_sync, DROPS_PER_STEP)):
                 self._check(term)
                 self.dropped_unowned += drop_unowned(shard, ownership, part, unverified)
-            for primary, changes in unverified.items() if verifies else ():
-                await self._discard(await self._transfer.differing(primary, changes, term), term)
+            for primary, versions in unverified.items() if verifies else ():
+                await self._verify(primary, versions, term)
             self._check(term)
             self._position = position
-            self.meter.verified(len(keys), len(doubtful), len(shard.store))
+            self.meter.verified(len(keys), len(out_of_sync), len(shard.store))
         await self._run_marking(term, shard.store.mark_all(NO_MARK))
         self._check(term)
         self._position, self.has_unowned = 0, False
 
-    async def _discard(self, differing: Sequence[Change], term: int) -> None:
-        """Discards the entries, except those that a write has replaced since they were compared."""
-        async for changes in self._steps(chunks(differing)):
+    async def _verify(self, primary: str, versions: dict[str, int], term: int) -> None:
+        """Discards the entries that differ from the primary's, unless a write has replaced them meanwhile."""
+        differing = await self._transfer.differing(primary, list(versions), list(versions.values()), term)
+        async for keys in self._steps(chunks(differing)):
             self._check(term)
-            for change in changes:
-                if self._shard.version(change.key) == change.version:
-                    self._shard.discard(change.key)
+            for key in keys:
+                if self._shard.version(key) == versions[key]:
+                    self._shard.discard(key)
 
     async def _run_marking(self, term: int, steps: Iterable[int]) -> int:
-        """Returns the number of entries that the steps have marked. Once begun, a new term voids none."""
+        """Returns the number of entries that the steps have marked. Only a new handoff interrupts them."""
         handoff = self._ownership.configuration.handoff
         self._check(term)
         count = sum([each async for each in self._steps(steps)])

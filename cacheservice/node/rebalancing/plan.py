@@ -9,10 +9,12 @@ from cacheservice.node.cluster.ownership import Holders, Ownership
 from cacheservice.node.collections.large import large_in, with_deltas
 from cacheservice.node.collections.parts import parts_of
 from cacheservice.node.collections.stored import summary_start
-from cacheservice.node.operations import NO_BASE, Change
+from cacheservice.node.operations import Change
 from cacheservice.node.shard import merging
+from cacheservice.node.shard.entry_block import EntryBlock
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
+from cacheservice.store import is_compressed
 from cacheservice.store.entry import FLAGS, Packed, contents_bytes, version_of
 
 
@@ -105,11 +107,11 @@ def not_in_sync(node_id: str, ownership: Ownership, keys: list[str]) -> list[str
 
 
 def drop_unowned(
-    shard: Shard, ownership: Ownership, keys: list[str], unverified: dict[str, list[Change]]
+    shard: Shard, ownership: Ownership, keys: list[str], unverified: dict[str, dict[str, int]]
 ) -> int:
     """Drops the entries of those keys from `not_in_sync` that other nodes own, and returns their number.
 
-    Adds the other entries to `unverified`, by primary.
+    Adds the versions of the other entries to `unverified`, by primary and key.
     """
     node_id, dropped = shard.node_id, 0
     owned: list[str] = []
@@ -119,16 +121,11 @@ def drop_unowned(
         else:
             dropped += shard.drop_unowned(key)
     ownership.drop_stale(owned)
-    for change in merging.entries_of(shard, owned):
-        primary = ownership.holders(change.key).primary
-        if primary != node_id:
-            unverified.setdefault(primary, []).append(change)
+    for key in owned:
+        primary = ownership.holders(key).primary
+        if primary != node_id and (version := shard.stored_version(key)):
+            unverified.setdefault(primary, {})[key] = version
     return dropped
-
-
-def refused_keys(changes: list[Change], held: list[int]) -> list[str]:
-    """Returns the keys of the changes that a node has not stored. `held` is its response."""
-    return [each.key for row, each in enumerate(changes) if each.version > held[row] != NO_BASE]
 
 
 MAX_BATCH_KEYS: Final = 512
@@ -159,29 +156,63 @@ def batches(changes: Iterable[Change]) -> Iterator[tuple[list[Change], int]]:
         yield batch, size
 
 
-def batches_of(shard: Shard, keys: Iterable[str], large: list[Change]) -> Iterator[tuple[list[Change], int]]:
-    """Like `batches`, for the entries or tombstones that the keys have when their batch is taken.
+def blocks_of(shard: Shard, keys: Sequence[str], others: list[str]) -> Iterator[tuple[EntryBlock, int]]:
+    """Like `batches`, for the entries that the keys have when their block is taken. A block may be empty.
 
-    Adds the collections that are too large for a batch to `large`.
+    Adds to `others` the keys that need more than their entry as it is stored, or have none.
     """
-    remaining = iter(keys)
-    while (batch := next(batches(_read(shard, remaining, large)), None)) is not None:
-        yield batch
+    position = 0
+    while position < len(keys):
+        before = len(others)
+        block, size = _block_of(shard, list(keys[position : position + MAX_BATCH_KEYS]), others)
+        position += len(block) + len(others) - before
+        yield block, size
 
 
-def _read(shard: Shard, keys: Iterator[str], large: list[Change]) -> Iterator[Change]:
-    now, completions = shard.clock.now_ms(), shard.completions
+def _block_of(shard: Shard, keys: list[str], others: list[str]) -> tuple[EntryBlock, int]:
+    """Takes as many of the keys as fit into one block, from the first."""
+    now, size, weight = shard.clock.now_ms(), 0, 0
+    found: list[str] = []
+    entries: list[Packed] = []
     for key in keys:
-        if shard.running_sweeps:  # The receiver may have evicted the range tombstone already.
-            shard.sweep_key(key, now)
+        _sweep(shard, key, now)
         packed = shard.store.peek(key, now)
-        if packed is None:
-            yield from merging.with_completions(shard, merging.removals(shard, [key]))
+        if packed is None or _needs_change(shard, key, packed):
+            others.append(key)
             continue
-        change = Change(key, version_of(packed), shard.compression.attach_dictionary(packed))
-        if key in completions.histories:
-            change.attach(completions.unchanged(key, now))
-        if not packed[FLAGS]:
+        found.append(key)
+        entries.append(Packed(packed))
+        size += ENTRY_BYTES + len(key) + len(packed)
+        weight += MESSAGE_WEIGHT if packed[FLAGS] else 1
+        if size >= MAX_BATCH_BYTES or weight >= MAX_BATCH_KEYS:
+            break
+    return EntryBlock(found, [version_of(each) for each in entries], entries), size
+
+
+def _needs_change(shard: Shard, key: str, packed: bytes) -> bool:
+    return (
+        is_compressed(packed)
+        or large_in(packed) is not None
+        or key in shard.completions.histories
+        or key in shard.unconfirmed.by_key
+    )
+
+
+def _sweep(shard: Shard, key: str, now: int) -> None:
+    if shard.running_sweeps:  # The receiver may have evicted the range tombstone already.
+        shard.sweep_key(key, now)
+
+
+def changes_of(shard: Shard, keys: Iterable[str], large: list[Change]) -> Iterator[Change]:
+    """Yields the entries or tombstones of the keys. Collections too large for a batch go to `large`."""
+    for key in keys:
+        _sweep(shard, key, shard.clock.now_ms())
+        change = shard.change(key)
+        if change is None:
+            continue
+        merging.with_completions(shard, [change])
+        packed = change.packed if change.compressed is None else None
+        if packed is None:
             yield change
         elif contents_bytes(packed) > MAX_INLINE_BYTES:
             large.append(change)

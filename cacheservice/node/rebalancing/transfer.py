@@ -15,9 +15,10 @@ from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.operations import NO_BASE, Change
 from cacheservice.node.rebalancing.large_copies import LargeCopies
 from cacheservice.node.rebalancing.pacer import Pacer
-from cacheservice.node.rebalancing.plan import MAX_BATCH_KEYS, batches, batches_of, refused_keys
+from cacheservice.node.rebalancing.plan import MAX_BATCH_KEYS, batches, blocks_of, changes_of
 from cacheservice.node.shard import merging
 from cacheservice.node.shard.disk.disk import NOT_DURABLE
+from cacheservice.node.shard.entry_block import EntryBlock, keys_and_versions
 from cacheservice.node.shard.shard import Shard
 from cacheservice.util.steps import Steps, chunks
 
@@ -28,6 +29,8 @@ COMPARISON_BYTES = 50
 TIMEOUT_MS = 2_000
 SAMPLED_KEYS = 64
 """Number of keys by which `send_missing` finds out whether comparing them all may save anything."""
+
+_Batches = Iterator[tuple[Sequence[Change], int]]
 
 
 class Transfer:
@@ -58,30 +61,31 @@ class Transfer:
         """Number of parts of large collections that other nodes have taken."""
         return self._copies.staged_parts
 
-    async def send(self, node_id: str, keys: Iterable[str], term: int, *, if_room: bool) -> list[str]:
+    async def send(self, node_id: str, keys: Sequence[str], term: int, *, if_room: bool) -> list[str]:
         """Sends the node the keys' entries or tombstones, and returns the keys that it did not accept.
 
-        With `if_room`, it accepts only entries that evict nothing.
+        See `Replica.accept_handoff` for `if_room`.
         """
+        send_all = partial(self._send_all, node_id, term=term, if_room=if_room)
+        others: list[str] = []
         large: list[Change] = []
-        refused = await self._send_all(node_id, batches_of(self._shard, keys, large), term, if_room=if_room)
+        refused = await send_all(blocks_of(self._shard, keys, others))
+        if others:
+            refused += await send_all(batches(changes_of(self._shard, others, large)))
         for change in large:
             if prepared := await self._copies.prepare(node_id, change, if_room=if_room):
-                outgoing = batches(filter(self._is_current, [prepared]))
-                refused += await self._send_all(node_id, outgoing, term, if_room=if_room)
+                refused += await send_all(batches(filter(self._is_current, [prepared])))
             else:
                 refused.append(change.key)
         return refused
 
     async def send_states(self, node_id: str, keys: Iterable[str], term: int) -> None:
-        """Sends `merging.full_state_of` the keys, each read when its batch is sent. They evict nothing."""
+        """Sends `merging.full_state_of` the keys, each read when its batch is sent."""
         await self._send_all(
             node_id, batches(map(partial(merging.full_state_of, self._shard), keys)), term, if_room=True
         )
 
-    async def _send_all(
-        self, node_id: str, outgoing: Iterator[tuple[list[Change], int]], term: int, *, if_room: bool
-    ) -> list[str]:
+    async def _send_all(self, node_id: str, outgoing: _Batches, term: int, *, if_room: bool) -> list[str]:
         """Sends each batch as soon as it is taken from `outgoing`, so that no write comes in between."""
         refused: list[str] = []
         senders = (
@@ -99,24 +103,21 @@ class Transfer:
         return await self.send(node_id, keys, term, if_room=if_room)
 
     async def _missing(self, node_id: str, keys: list[str], term: int) -> list[str]:
-        """Returns the keys of which the node has another version, or none."""
+        """Like `differing`, in steps, and with the versions of that moment."""
         missing: list[str] = []
         groups = Steps(self._shard.scheduler, "handoff", chunks(keys, MAX_BATCH_KEYS))
 
         async def compare() -> None:
             async for group in groups:
-                versions = self._shard.versions(group)
-                held = await self._held(node_id, group, term, are_used=False)
-                if held != versions:
-                    missing.extend(compress(group, map(ne, held, versions)))
+                missing.extend(await self.differing(node_id, group, self._shard.versions(group), term))
 
         await asyncio.gather(*(compare() for _ in range(BATCHES_IN_FLIGHT)))
         return missing
 
-    async def differing(self, node_id: str, changes: Sequence[Change], term: int) -> list[Change]:
-        """Returns the entries of which the node has another version, or none."""
-        held = await self._held(node_id, [change.key for change in changes], term, are_used=False)
-        return [change for change, theirs in zip(changes, held, strict=True) if theirs != change.version]
+    async def differing(self, node_id: str, keys: list[str], versions: list[int], term: int) -> list[str]:
+        """Returns the keys of which the node has another version than that given, or none."""
+        held = await self._held(node_id, keys, term, are_used=False)
+        return list(compress(keys, map(ne, held, versions)))
 
     async def lacking(self, node_id: str, keys: Sequence[str], term: int, *, are_used: bool) -> list[str]:
         """Returns the keys of which the node has an older version, or none; see `Transport.held`."""
@@ -138,7 +139,7 @@ class Transfer:
     async def _send_batches(
         self,
         node_id: str,
-        outgoing: Iterator[tuple[list[Change], int]],
+        outgoing: _Batches,
         term: int,
         refused: list[str],
         *,
@@ -155,22 +156,30 @@ class Transfer:
                 self._agreement.lateness.handed_off(node_id, is_taken=False)
                 await self._pace(size)
                 raise
-            if NO_BASE in held:
-                for change, version in zip(batch, held, strict=True):
-                    if version == NO_BASE:
-                        self._add_hint(change.key)
             if any(held):
                 self._agreement.lateness.handed_off(node_id, is_taken=True)
-            without_room = refused_keys(batch, held)
+            without_room = self._refused(batch, held)
             self.accepted += len(held) - len(without_room)
             refused += without_room
             await self._pace(size)
 
+    def _refused(self, batch: Sequence[Change], held: list[int]) -> list[str]:
+        """Returns the keys that a node had no room for, and adds hints for those whose base it lacks."""
+        keys, versions = keys_and_versions(batch)
+        refused: list[str] = []
+        for row in compress(range(len(keys)), map(ne, held, versions)):
+            if held[row] == NO_BASE:
+                self._add_hint(keys[row])
+            elif held[row] < versions[row]:
+                refused.append(keys[row])
+        return refused
+
     async def _hand_over(
-        self, node_id: str, batch: list[Change], size: int, term: int, *, if_room: bool
+        self, node_id: str, batch: Sequence[Change], size: int, term: int, *, if_room: bool
     ) -> list[int]:
         delivery = Delivery()
-        self._in_flight.add(delivery, node_id, object(), batch)  # Each batch has a lane of its own.
+        keys = batch.keys if isinstance(batch, EntryBlock) else [each.key for each in batch if each.size]
+        self._in_flight.add_values(delivery, node_id, object(), keys)  # Each batch has a lane of its own.
         try:
             held = await self._transport.hand_over(
                 node_id,
@@ -197,10 +206,10 @@ class Transfer:
         self._shard.sweep_key(change.key, self._shard.clock.now_ms())
         return self._shard.version(change.key) == change.version
 
-    def _without_groups(self, changes: list[Change]) -> list[Change]:
+    def _without_groups(self, changes: Sequence[Change]) -> Sequence[Change]:
         """Leaves out the keys of unconfirmed transactions, and adds hints, which send their whole groups."""
         unconfirmed = self._shard.unconfirmed.by_key
-        if not unconfirmed:
+        if not unconfirmed or isinstance(changes, EntryBlock):  # `blocks_of` has left them out.
             return changes
         for change in changes:
             if change.key in unconfirmed:

@@ -38,6 +38,7 @@ from cacheservice.node.rebalancing.transfer import TIMEOUT_MS, Transfer
 from cacheservice.node.replication.forked_writes import ForkedWrite, ForkedWrites
 from cacheservice.node.replication.written_keys import WrittenKeys
 from cacheservice.node.shard import large, merging, room
+from cacheservice.node.shard.entry_block import keys_and_versions
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.observer import Deleter
 from cacheservice.node.shard.shard import Shard
@@ -250,8 +251,9 @@ class Reconciliation:
                 if not ownership.configuration.may_be_split:
                     return
                 for primary, changes in self._by_primary(batch).items():
-                    differing = await self._transfer.differing(primary, changes, ownership.term)
-                    await self._offer(differing, OfferKind.COPIES)
+                    keys, versions = keys_and_versions(changes)
+                    differing = set(await self._transfer.differing(primary, keys, versions, ownership.term))
+                    await self._offer([each for each in changes if each.key in differing], OfferKind.COPIES)
             self._copies_position = position
 
     async def _offer(self, changes: Iterable[Change], kind: OfferKind) -> None:

@@ -17,6 +17,7 @@ from cacheservice.node.rebalancing.spare_replicas import SpareReplicas
 from cacheservice.node.replication.replicator import Replicator
 from cacheservice.node.shard import large, merging, transactions
 from cacheservice.node.shard.disk.disk import NOT_DURABLE
+from cacheservice.node.shard.entry_block import EntryBlock, keys_and_versions
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import DOUBT_MS
@@ -250,11 +251,30 @@ class Replica:
         self._agreement.admit(sender, term)
         if self._has_offers():
             raise NotReady("this node is still merging writes that it accepted during a partition")
-        keys = [change.key for change in changes]
+        keys, _ = keys_and_versions(changes)
         if self._shard.disk.refuses(keys):
             return [NOT_DURABLE] * len(keys)
         self._shard.store.reserve(sender_entries)
-        sent, changes = changes, self._discard_unacknowledged(self._without_doubts(changes))
+        if isinstance(changes, EntryBlock) and self._needs_no_decision(changes):
+            versions = merging.add_unknown(self._shard, changes, cold=if_room)
+            if rest := [changes[row] for row, version in enumerate(versions) if not version]:
+                merged = iter(self._accept(rest, sender, if_room=if_room))
+                versions = [version or next(merged) for version in versions]
+        else:
+            versions = self._accept(list(changes), sender, if_room=if_room)
+        return self._shard.disk.when_durable(keys, versions, timeout_ms, _reject_not_durable, is_handoff=True)
+
+    def _needs_no_decision(self, block: EntryBlock) -> bool:
+        """Whether all entries are small and have room, and none can be in doubt."""
+        sizes = [len(each) for each in block.entries]
+        return (
+            max(sizes, default=0) < LARGE_BYTES
+            and self._fits(block.keys, sum(sizes))
+            and not (self._spare_replicas.are_any_refused() or self._shard.range_tombstones.has_doubts())
+        )
+
+    def _accept(self, sent: Sequence[Change], sender: str, *, if_room: bool) -> list[int]:
+        changes = self._discard_unacknowledged(self._without_doubts(sent))
         current = self._ownership.configuration
         if current.is_moving:
             versions = self.restore(changes, if_room=if_room, is_drain=not current.is_in_target(sender))
@@ -268,7 +288,7 @@ class Replica:
                 for row, each in enumerate(versions)
             ]
         self._shard.copies_dropped += versions.count(0)
-        return self._shard.disk.when_durable(keys, versions, timeout_ms, _reject_not_durable, is_handoff=True)
+        return versions
 
     def stage(
         self, key: str, part: bytes, sender: str, *, size: int, if_room: bool, colder_below: int
@@ -350,14 +370,13 @@ class Replica:
         ]
 
     def _has_room(self, changes: Sequence[Change]) -> bool:
-        """Whether all the changes certainly fit into the store without evictions."""
-        store = self._shard.store
-        size = bytes_in(changes) + LARGEST_OVERHEAD * len(changes) + contents_in(changes)
-        return all(store.parts[name].has_room("", size) for name in self._parts_of(changes))
+        return self._fits([change.key for change in changes], bytes_in(changes) + contents_in(changes))
 
-    def _parts_of(self, changes: Sequence[Change]) -> set[str]:
+    def _fits(self, keys: list[str], size: int) -> bool:
+        """Whether entries with `size` bytes in all certainly fit into the store without evictions."""
         store = self._shard.store
-        return {""} if len(store.parts) == 1 else {store.part_of(change.key) for change in changes}
+        names = {""} if len(store.parts) == 1 else {store.part_of(key) for key in keys}
+        return all(store.parts[name].has_room("", size + LARGEST_OVERHEAD * len(keys)) for name in names)
 
     def _may_evict_for_durable(self, key: str, *, is_drain: bool) -> bool:
         """Whether a journaled entry that arrives in a handoff may evict other entries.

@@ -26,6 +26,7 @@ from cacheservice.node.operations import (
 )
 from cacheservice.node.shard import large
 from cacheservice.node.shard.disk.disk import NOT_DURABLE
+from cacheservice.node.shard.entry_block import EntryBlock
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.observer import Deleter
 from cacheservice.node.shard.shard import Shard
@@ -60,7 +61,7 @@ def merge(shard: Shard, change: Change, *, cold: bool = False) -> int:
 def merge_many(shard: Shard, changes: Sequence[Change], *, cold: bool = False) -> list[int]:
     """Applies the changes in order; see `merge`."""
     now = shard.clock.now_ms()
-    has_range_tombstones = len(shard.range_tombstones) > 0 or len(shard.range_tombstones.ramps) > 0
+    has_range_tombstones = _has_range_tombstones(shard)
     observed = -1
     versions: list[int] = []
     for change in changes:
@@ -73,6 +74,40 @@ def merge_many(shard: Shard, changes: Sequence[Change], *, cold: bool = False) -
             _merge_completions(shard, change, held, now)
         versions.append(held)
     return versions
+
+
+def add_unknown(shard: Shard, block: EntryBlock, *, cold: bool) -> list[int]:
+    """Does what `merge_many` would, for the keys of which this node knows nothing.
+
+    Returns the version of each entry that it has stored, and 0 for the others, which the caller must merge.
+    """
+    keys, versions, entries = block.keys, block.versions, block.entries
+    stored = [0] * len(keys)
+    if not shard.version_clock.observe(max(versions, default=0)):
+        return stored
+    now, has_range_tombstones = shard.clock.now_ms(), _has_range_tombstones(shard)
+    for row, key in enumerate(keys):
+        version, packed = versions[row], entries[row]
+        if (
+            shard.store.peek(key, now) is not None
+            or shard.tombstones.version(key)
+            or key in shard.completions.histories
+            or summary_start(packed)
+            or (has_range_tombstones and shard.range_tombstones.covers(key, packed))
+        ):
+            continue
+        if shard.leases.may_exist:
+            shard.leases.deleted(key, version)
+        try:
+            shard.put(key, version, packed, cold)
+        except ResourceExhausted:
+            continue
+        stored[row] = version
+    return stored
+
+
+def _has_range_tombstones(shard: Shard) -> bool:
+    return len(shard.range_tombstones) > 0 or len(shard.range_tombstones.ramps) > 0
 
 
 def accept_handoff(shard: Shard, change: Change, *, if_room: bool, cold: bool = False) -> int:

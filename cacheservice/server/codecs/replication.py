@@ -28,6 +28,7 @@ from cacheservice.node.collections.large import UnjoinedEntry, deltas_start
 from cacheservice.node.collections.stored import MAX_IDS_BYTES, summary_start
 from cacheservice.node.operations import ABSENCE, CHECK, WRITE, Change, GroupMark
 from cacheservice.node.outbox_records import REMOVAL
+from cacheservice.node.shard.entry_block import EntryBlock
 from cacheservice.node.shard.rows import read_head, size_at, write_head
 from cacheservice.server.codecs import decode, outbox_records
 from cacheservice.server.codecs.columns import dictionaries_in, listed
@@ -182,7 +183,7 @@ def _block(changes: Sequence[Change], now: int) -> list[bytes | memoryview]:
     keys: list[str] = []
     sizes: list[int] = []
     entries: list[bytes | memoryview] = []
-    notes, head = BytesWriter(), BytesWriter()
+    notes = BytesWriter()
     group: GroupMark | None = None
     for change in changes:
         flags = _flags(change)
@@ -201,12 +202,43 @@ def _block(changes: Sequence[Change], now: int) -> list[bytes | memoryview]:
         if flags:
             _write_note(notes, len(keys), flags, change)
         keys.append(change.key)
+    entries.insert(0, _head(now, notes.getvalue(), keys, sizes))
+    return entries
+
+
+def _head(now: int, notes: bytes, keys: list[str], sizes: list[int]) -> bytes:
+    head = BytesWriter()
     head.append(LAYOUT)
     write_i64_le(head, now)
-    write_sized(head, notes.getvalue())
+    write_sized(head, notes)
     write_head(head, keys, sizes)
-    entries.insert(0, head.getvalue())
-    return entries
+    return head.getvalue()
+
+
+def fill_entries(message: peer_pb2.Copies, block: EntryBlock, now: int) -> None:
+    """Like `fill`, but creates no `Change`."""
+    head = _head(now, b"", block.keys, [len(each) for each in block.entries])
+    message.block = b"".join([head, *block.entries])
+
+
+def entries_in(message: peer_pb2.Copies, now: int, bounds: decode.Bounds) -> EntryBlock | None:
+    """The reverse of `fill_entries`. Returns None if `from_proto` has more to decode or to reject."""
+    block: bytes = message.block
+    try:
+        has_more = size_at(block, _NOTES_START - 4) > 0 or message.HasField("outbox_records")
+        if has_more or block[0] != LAYOUT or size_at(block, _NOTES_START) > MAX_BATCH:
+            return None
+        sent_at: int = read_i64_le(block, 1)
+        keys, offsets = read_head(block, _NOTES_START)
+        versions: list[int] = []
+        entries: list[Packed] = []
+        for row, key in enumerate(keys):
+            versions.append(_version(block, offsets[row], offsets[row + 1]))
+            _check_identity(key, versions[row])
+            entries.append(_entry(block, offsets[row], offsets[row + 1], sent_at, now, bounds))
+    except (InvalidArgument, ValueError, IndexError):
+        return None
+    return EntryBlock(keys, versions, entries)
 
 
 def _write_note(out: BytesWriter, position: int, flags: int, change: Change) -> None:
@@ -252,19 +284,14 @@ def from_block(block: bytes, now: int, bounds: decode.Bounds, start: int = 0) ->
     broken: list[GroupMark] = []
     for row, change in enumerate(changes):
         try:
-            decode.key_(change.key)
-            if not 1 <= change.version <= decode.MAX_VERSION:
-                raise ValueError(f"its version must be 1 to {decode.MAX_VERSION}")
+            _check_identity(change.key, change.version)
             at, end = offsets[row], offsets[row + 1]
             is_long = _VIEWED_BYTES <= end - at <= bounds.max_value_bytes and change.patch is None
             if is_long and (unjoined := _with_viewed_deltas(block, at, end, sent_at, now)) is not None:
                 _check_limits(unjoined.head, bounds)
                 change.set_entry(unjoined)
             elif at < end:
-                packed = received(block, at, end, sent_at, now)
-                if packed[FLAGS] or len(packed) > bounds.max_value_bytes:
-                    _check_limits(packed, bounds)
-                change.set_entry(packed)
+                change.set_entry(_entry(block, at, end, sent_at, now, bounds))
             valid.append(change)
         except (InvalidArgument, ValueError) as error:
             _log.warning("rejected a replicated entry: %s", error)
@@ -298,6 +325,23 @@ def rejected(block: bytes, changes: Sequence[Change | None], start: int = 0) -> 
     }
 
 
+def _version(block: bytes, start: int, end: int) -> int:
+    return version_at(block, start) if end - start > FLAGS else 0
+
+
+def _check_identity(key: str, version: int) -> None:
+    decode.key_(key)
+    if not 1 <= version <= decode.MAX_VERSION:
+        raise ValueError(f"its version must be 1 to {decode.MAX_VERSION}")
+
+
+def _entry(block: bytes, start: int, end: int, sent_at: int, now: int, bounds: decode.Bounds) -> Packed:
+    packed = received(block, start, end, sent_at, now)
+    if packed[FLAGS] or len(packed) > bounds.max_value_bytes:
+        _check_limits(packed, bounds)
+    return packed
+
+
 def _check_limits(packed: Packed, bounds: decode.Bounds) -> None:
     """Checks an entry against the same limits as a client's write."""
     if value_size(packed) > bounds.max_value_bytes + (MAX_IDS_BYTES if is_collection(packed) else 0):
@@ -322,10 +366,7 @@ def _without_entries(block: bytes, start: int) -> tuple[list[Change], list[int]]
             raise ValueError(f"{size_at(block, rows_start)} entries")
         keys, offsets = read_head(block, rows_start)
         changes = [
-            Change(
-                key, version_at(block, offsets[row]) if offsets[row + 1] - offsets[row] > FLAGS else 0, None
-            )
-            for row, key in enumerate(keys)
+            Change(key, _version(block, offsets[row], offsets[row + 1]), None) for row, key in enumerate(keys)
         ]
         _read_notes(block, notes_start, rows_start, changes, offsets)
     except (ValueError, IndexError, StructError) as error:

@@ -161,16 +161,21 @@ class PeerServicer:
         # They are, because each is decoded in its first step, and a job's steps run in the order queued.
         await self._node.shard.scheduler.pause("handoff")
         sent = request.hand_over
-        changes = self._exchange.changes(request, sent.copies, stream, arrived_at)
-        held = await self._node.receiver.accept_handoff(
-            [change for change in changes if change is not None],
-            request.header.from_node,
-            request.term,
+        accept = partial(
+            self._node.receiver.accept_handoff,
+            sender=request.header.from_node,
+            term=request.term,
             if_room=sent.if_room,
             sender_entries=sent.sender_entries,
             timeout_ms=request.timeout_ms or self._default_timeout_ms,
         )
-        versions: list[int] = await resolve(self._exchange.reject_invalid(sent.copies, changes, held))
+        is_compressed, bounds = request.HasField("compressed"), self._exchange.replica_bounds
+        if not is_compressed and (block := replication.entries_in(sent.copies, arrived_at, bounds)):
+            versions = await accept(block)
+        else:
+            changes = self._exchange.changes(request, sent.copies, stream, arrived_at)
+            held = await accept([change for change in changes if change is not None])
+            versions = await resolve(self._exchange.reject_invalid(sent.copies, changes, held))
         return _Response(hand_over=peer_pb2.HandOverResponse(versions=versions))
 
     async def _offer(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:

@@ -76,12 +76,12 @@ async def test_a_slow_beginning_gives_no_time_until_it_has_lasted() -> None:
 
 
 @pytest.mark.parametrize(
-    ("doubtful", "words"), [(100, "20 % done, about 8 s left"), (0, "0 % done, time left not known yet")]
+    ("out_of_sync", "words"), [(100, "20 % done, about 8 s left"), (0, "0 % done, time left not known yet")]
 )
-async def test_verifying_counts_for_entries_that_may_be_outdated(doubtful: int, words: str) -> None:
+async def test_verifying_counts_for_entries_that_may_be_outdated(out_of_sync: int, words: str) -> None:
     meter = HandoffMeter("n1", 1, SimpleNamespace(accepted=0, staged_parts=0))
     for now in (0, 1_000):
-        meter.verified(100, doubtful, 1_000)
+        meter.verified(100, out_of_sync, 1_000)
         estimate = meter.read(now, "", is_complete=False)
     assert describe(estimate) == words
     stalled = meter.read(now + STALL_MS, "", is_complete=False)

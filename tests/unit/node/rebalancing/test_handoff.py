@@ -11,6 +11,7 @@ from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Delete, Set
 from cacheservice.node.rebalancing.handoff import HOT_QUARTERS, QUARTERS
 from cacheservice.node.rebalancing.plan import MAX_BATCH_BYTES
+from cacheservice.node.shard.entry_block import EntryBlock
 from cacheservice.ring import Ring, RingMember
 from tests.unit.node.cluster import NAMES, Cluster
 
@@ -94,6 +95,18 @@ async def test_entries_that_reads_reorder_between_the_passes_are_sent_once() -> 
         await cluster.values("n1", random.sample(KEYS, 20))
         await asyncio.sleep(0.05)
     assert sorted(sent(cluster, "n2")) == sorted(owned(cluster, "n2"))
+
+
+async def test_whole_entries_move_without_a_change_for_each(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = await filled("n1")
+    blocks: list[object] = []
+    monkeypatch.setattr(
+        cluster.nodes["n1"].handoff._transfer._transport, "_record", lambda *sent: blocks.append(sent[2])
+    )
+    monkeypatch.delattr("cacheservice.node.shard.entry_block.Change")
+    cluster.add("n2")
+    await check_placement(cluster)
+    assert sum(len(each) for each in blocks if isinstance(each, EntryBlock)) == len(owned(cluster, "n2"))
 
 
 async def test_only_samples_and_the_hottest_quarter_are_compared(monkeypatch: pytest.MonkeyPatch) -> None:

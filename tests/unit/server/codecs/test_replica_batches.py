@@ -16,6 +16,7 @@ from cacheservice.node.collections.large import Large, with_deltas
 from cacheservice.node.collections.stored import NO_IDS
 from cacheservice.node.collections.tree import encode_row
 from cacheservice.node.operations import UNRESOLVED, Change, GroupMark
+from cacheservice.node.shard.entry_block import EntryBlock, keys_and_versions
 from cacheservice.server.codecs import replication
 from cacheservice.server.codecs.decode import MAX_VERSION, Bounds
 from cacheservice.store import Entry, Packed, pack, unpack
@@ -75,6 +76,17 @@ def test_changes_arrive_in_order_and_on_the_clock_of_the_receiver(some: list[Cha
     assert arrived == [expected(change, later_ms) for change in some]
 
 
+@given(st.lists(changes(), max_size=5), st.integers(-1_000, 1_000))
+def test_whole_entries_travel_in_columns_with_the_same_bytes(some: list[Change], later_ms: int) -> None:
+    entries, message = [each.packed for each in some if each.packed], peer_pb2.Copies()
+    arrived = replication.entries_in(copies_of(some, NOW), NOW + later_ms, BOUNDS)
+    assert (arrived is None) == (len(entries) < len(some))
+    if arrived is not None:
+        assert list(arrived) == [expected(change, later_ms) for change in some]
+        replication.fill_entries(message, EntryBlock(*keys_and_versions(some), entries), NOW)
+        assert message.block == block_of(*some)
+
+
 def test_an_expiry_before_the_origin_of_the_clock_does_not_become_never() -> None:
     [change] = replication.from_block(block_of(Change.of("k", Entry(b"", 1, 0, NOW - 50, 99))), 50, BOUNDS)
     assert change is not None
@@ -103,6 +115,7 @@ TAGGED = pack(Entry(b"", 2, NOW, tags=("tag",)))
         plain(0),
         plain(MAX_VERSION + 1),
         plain(1, bytes(65)),
+        Change("", 2, TAGGED),
         *[Change(key, 1, None) for key in ("", "k" * 3_073, "\u20ac" * 1_200)],
         Change.of("k", Entry(b"", 1, NOW - MAX_DURATION_MS - 1)),
         Change.of("k", Entry(b"", 1, NOW, NOW + MAX_DURATION_MS + 1)),
@@ -115,6 +128,7 @@ TAGGED = pack(Entry(b"", 2, NOW, tags=("tag",)))
 )
 def test_an_invalid_copy_is_rejected_alone(invalid: Change, caplog: pytest.LogCaptureFixture) -> None:
     assert replication.from_block(block_of(invalid, plain(5)), NOW, BOUNDS) == [None, plain(5)]
+    assert replication.entries_in(copies_of([invalid, plain(5)], NOW), NOW, BOUNDS) is None
     assert caplog.text.count("rejected a replicated entry") == 1
 
 
@@ -129,6 +143,7 @@ def test_a_malformed_block_is_refused() -> None:
         block_of(Change("k", 2, TAGGED, Patch(1, [(0, -1)], [b""]))),
         block_of(*[plain(1)] * (MAX_BATCH + 1)),
     ):
+        assert replication.entries_in(peer_pb2.Copies(block=block), NOW, BOUNDS) is None
         with pytest.raises(InvalidArgument, match="copies"):
             replication.from_block(block, NOW, BOUNDS)
 
