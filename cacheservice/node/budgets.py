@@ -5,7 +5,7 @@ state, which a caller holds open (a stream, a wait, a queue), is refused beyond 
 outlives a call (a tombstone, a lease) is kept in *tables*, which evict from the largest account. All held
 state shares one limit, and so do all tables. Either way one application cannot displace the others.
 
-Tables take their memory from everybody's entries, so a memory quota also limits its application's rows.
+Tables take their memory from everybody's entries, so a quota also limits the rows that its writes leave.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ They do not evict row by row, because choosing a victim costs more than dropping
 QUOTA_PART: Final = 4
 """An application's rows take at most one part in so many of its quota, beside its entries."""
 MIN_QUOTA_TABLE_BYTES: Final = 1 << 20
-"""What they may take under any quota. With less, a batch of loads would evict its own leases."""
+"""What they may take under any quota. With less, a batch of writes would evict its own results."""
 _CHECK_BYTES: Final = 32 << 10
 """Quotas are checked after this many bytes of new rows, because that takes time for each application."""
 
@@ -61,7 +61,7 @@ class Accounts:
             account: max(MIN_QUOTA_TABLE_BYTES, size // QUOTA_PART)
             for account, size in (quotas or {}).items()
         }
-        """The bytes that each account with a quota may have in all tables together."""
+        """The bytes that each account with a quota may have in the tables under quotas."""
         self.applications = frozenset(applications)
         """The callers that have an account of their own, under their name."""
         self._accounts = dict(accounts)
@@ -98,8 +98,11 @@ class Budget:
         """Evicts an account's oldest row, if the resource has rows. Returns False if that one must stay."""
         self.is_exempt = False
         """Whether the table keeps all its rows for now, and they displace no others."""
-        self.is_under_quotas = True
-        """Whether the table counts towards `Accounts.table_limits`."""
+        self.is_under_quotas = False
+        """Whether the table counts towards `Accounts.table_limits`: each write leaves a row in it.
+
+        The origin would pay for evicted leases, and all applications for evicted range tombstones.
+        """
         self._on_refusal = on_refusal
         self._on_charge = on_charge
 

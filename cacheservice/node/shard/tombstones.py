@@ -50,6 +50,7 @@ class Tombstones:
         self._others = VersionTable(budgets, "tombstones", now, TOMBSTONE_MS)
         self._journaled = VersionTable(budgets, "journaled tombstones", now, TOMBSTONE_MS, self._dropped)
         """The tombstones of durable keys. Other deletions must not evict them; see `may_be_deleted_since`."""
+        self._others.budget.is_under_quotas = self._journaled.budget.is_under_quotas = True
         self._dropped_until: dict[str, int] = {}
         """By key prefix, the time of the latest journaled deletion whose tombstone was dropped."""
         self.is_retaining = False
@@ -339,8 +340,6 @@ class RangeTombstones:
         self._clock = clock
         self._sweeping = sweeping
         self._table = VersionTable(self._budgets, "fences", clock.now_ms(), RANGE_TOMBSTONE_MS, self._dropped)
-        # Evicting one can cost all applications: it delays handoffs, and ends a partition with a flush.
-        self._table.budget.is_under_quotas = False
         self._groups: dict[tuple[int, RangeKind], int] = {}
         """The number of rows by `_group_of`, the shortest prefixes first.
 

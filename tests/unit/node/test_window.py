@@ -186,9 +186,7 @@ async def flood(cluster: Cluster, make: Callable[[str], Operation], count: int) 
         await cluster.execute("n1", *[make(f"{OWN}{number:01000}") for number in range(at, at + 100)])
 
 
-@pytest.mark.parametrize(
-    "make", [increment, Delete, partial(Get, lease=True)], ids=["records", "tombstones", "leases"]
-)
+@pytest.mark.parametrize("make", [increment, Delete], ids=["records", "tombstones"])
 async def test_what_a_full_node_remembers_evicts_no_other_tenant(make: Callable[[str], Operation]) -> None:
     cluster = await start(max_bytes=250 * SIZE)
     pages = [f"shop:{TAG}{number}" for number in range(224)]
@@ -197,6 +195,14 @@ async def test_what_a_full_node_remembers_evicts_no_other_tenant(make: Callable[
     await flood(cluster, make, 2_500)
     await cluster.write("n1", pages[-1], bytes(SIZE))
     assert all(cluster.holders(key) == {"n1", "n2"} for key in pages)
+
+
+async def test_a_quota_takes_no_lease_from_a_cold_start() -> None:
+    cluster = await start(max_bytes=1 << 26)
+    await flood(cluster, partial(Get, lease=True), 1_000)
+    shard = cluster.nodes["n1"].shard
+    assert shard.memory.tables > 1.5 * MIN_QUOTA_TABLE_BYTES
+    assert shard.leases.oldest_version(f"{OWN}{0:01000}")
 
 
 @pytest.mark.parametrize("heir", ["n2", "n3"], ids=["failover", "handoff"])
