@@ -17,6 +17,8 @@ LARGE_BYTES: Final = 64 * 1024
 PATIENCE_SECONDS: Final = 10
 """Time to authenticate; and for which a client may hold scarce memory without making progress."""
 _MIN_EVICTED_BYTES: Final = 8 * 1024
+_LONG_UPLOAD_PART: Final = 8
+"""An upload waits for the requests in progress once it has one part in so many of the budget."""
 
 
 class Client:
@@ -109,16 +111,29 @@ class Clients:
         queue = self._uploads.setdefault(client.account, {})
         if wants_to:
             queue[client] = None
-            return not self.budget.is_scarce or next(iter(queue)) is client
+            return not self.budget.is_scarce or (next(iter(queue)) is client and self._has_room(client))
         if client in queue:
             del queue[client]
             if queue:
                 self.budget.soon(next(iter(queue)).regulate)
         return False
 
+    def _has_room(self, client: Client) -> bool:
+        """Whether an upload is small, or other work leaves it half of the memory. `tick` asks again."""
+        if _held(client) <= self.budget.limit // _LONG_UPLOAD_PART:
+            return True
+        uploaded = sum([_held(each) for queue in self._uploads.values() for each in queue])
+        return self.budget.used - uploaded <= self.budget.limit // 2
+
     def enforce_budget(self) -> None:
-        """Drops the client that holds the most memory, if the budget is overdrawn."""
-        if self.budget.is_overdrawn_by(0) and self.by_id:
+        """Drops the client that holds the most memory, if these clients alone overdraw the budget.
+
+        It is also overdrawn while the node forwards or replicates a large write, which no client can help.
+        """
+        if not self.budget.is_overdrawn_by(0):
+            return
+        others = self.budget.total - sum(map(_held, self.by_id.values()))
+        if self.budget.is_overdrawn_by(-others):
             largest = max(self.by_id.values(), key=_held)
             if _held(largest) >= _MIN_EVICTED_BYTES:
                 self.drop(largest, "memory")

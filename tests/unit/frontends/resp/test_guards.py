@@ -201,6 +201,21 @@ async def test_large_commands_take_turns_when_memory_is_scarce() -> None:
         assert clients_of(cluster).budget.used == 0
 
 
+async def test_while_the_node_overdraws_the_budget_a_long_upload_waits_and_no_client_is_dropped() -> None:
+    async with redis_cluster(max_buffer_memory="8MiB") as cluster:
+        redis, clients = await cluster.connect(), clients_of(cluster)
+        forwarded = 2 * clients.budget.limit
+        clients.budget.used += forwarded
+        assert await redis(["SET", "a", bytes(300_000)]) == b"OK"
+        redis.send(["SET", "a", bytes(3_000_000)])
+        await until(lambda: clients.budget.used > forwarded + clients.budget.limit // 8)
+        [uploading] = clients.by_id.values()
+        assert not clients.may_upload(uploading, True)
+        clients.budget.free(forwarded)
+        clients.tick()
+        assert await redis.receive() == b"OK"
+
+
 async def test_incomplete_commands_cannot_overdraw_the_budget() -> None:
     async with redis_cluster(max_buffer_memory="1MiB", http_listen="127.0.0.1:0") as cluster:
         for _ in range(30):
