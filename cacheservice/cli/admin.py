@@ -292,7 +292,7 @@ def drain(
         print_json({"handed_off": done.handed_off, "left_behind": done.left_behind})
     else:
         entries = pluralize(done.handed_off, "entry", "entries")
-        print(f"handed off {entries}, left {done.left_behind} behind")
+        print(f"handed off {entries}, left {done.left_behind:,} behind")
     if done.left_behind:
         raise typer.Exit(1)
 

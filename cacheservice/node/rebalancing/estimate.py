@@ -34,6 +34,13 @@ ALMOST_DONE = 0.99
 SAMPLED_SEGMENTS = 3
 VISIT_COST = 0.03
 """Roughly the time to look at an entry, as a share of the time to send one."""
+BYTES_PER_ENTRY = 500
+"""Roughly the size that doubles the time to send an entry."""
+
+
+def _work(entries: int, size: int) -> float:
+    """Returns the time to send entries of `size` bytes in all, as a multiple of that for an empty one."""
+    return entries + size / BYTES_PER_ENTRY
 
 
 def describe(estimate: Estimate) -> str:
@@ -78,8 +85,9 @@ class HandoffMeter:
         self._accepted_before = self._accepted_before_round = sender.accepted
         self._taken = sender.accepted + sender.staged_parts
         self._to_verify = self._walked = self._out_of_sync = 0
-        self._to_visit = self._skipped = self._moved = self._round_keys = self._round_copies = 0
-        self._to_move = 0.0
+        self._to_visit = self._visited = self._round_copies = 0
+        self._to_move = self._moved = self._round_work = 0.0
+        """In the unit of `_work`."""
         self._is_finishing = self._had_obstacle = False
         self._done = 0.0
         self._advanced_at: int | None = None
@@ -109,22 +117,22 @@ class HandoffMeter:
             for _, keys in islice(part.keys_from(), SAMPLED_SEGMENTS):
                 async for some in Steps(shard.scheduler, "handoff", chunks(keys, MAX_BATCH_KEYS)):
                     sample.add(some)
-            moving += len(part) * len(sample.keys) / max(1, sample.visited)
+            moving += _work(len(part), part.bytes) * len(sample.keys) / max(1, sample.visited)
         self._to_visit, self._to_move = max(1, len(shard.store)), moving
         self._samples.clear()
 
     def round_began(self, round_: Round, *, is_repeat: bool) -> None:
         """`is_repeat` says that all entries have had their first visit."""
-        self._skipped += round_.visited - len(round_.keys)
-        self._round_keys = len(round_.keys)
+        self._visited += round_.visited
+        self._round_work = _work(len(round_.keys), round_.bytes)
         self._round_copies = sum(
             len(keys) for (_, in_sync), keys in round_.by_receiver.items() if not in_sync
         )
         self._accepted_before_round, self._is_finishing = self._sender.accepted, is_repeat
 
     def round_ended(self) -> None:
-        self._moved += self._round_keys
-        self._round_keys = 0
+        self._moved += self._round_work
+        self._round_work = 0.0
         self._advanced()
 
     def _advanced(self) -> None:
@@ -157,10 +165,10 @@ class HandoffMeter:
         of_round = min(
             1.0, (self._sender.accepted - self._accepted_before_round) / max(1, self._round_copies)
         )
-        moved = self._moved + of_round * self._round_keys
-        unvisited = max(1.0, self._to_visit - self._skipped - moved)
-        done = moved + VISIT_COST * (self._skipped + moved)
-        left = min(unvisited, max(0.0, self._to_move - moved)) + VISIT_COST * unvisited
+        moved = self._moved + of_round * self._round_work
+        done = moved + VISIT_COST * self._visited
+        to_move = max(self._to_move, self._moved + self._round_work)
+        left = to_move - moved + VISIT_COST * max(1, self._to_visit - self._visited)
         return done / (done + left)
 
     def _left_ms(self, now: int) -> int | None:

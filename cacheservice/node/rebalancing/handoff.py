@@ -281,20 +281,18 @@ class Handoff:
 
     async def _send_marked(self, term: int, pass_: _Pass) -> None:
         """Does one pass, in rounds. If it fails, the next call continues it."""
-        store = self._shard.store
-        average = sum(part.bytes for part in store.parts.values()) // (len(store) or 1)
-        round_size = min(KEYS_PER_ROUND, 1 + BYTES_PER_ROUND // (average or 1))
-        marked = store.take_marked(pass_.mark, pass_.share)
+        marked = self._shard.store.take_marked(pass_.mark, pass_.share)
         keys: list[str] | None = []
         while keys is not None:
             round_ = Round(self._node_id, self._ownership)
             try:
-                while len(round_.keys) < round_size:
+                while len(round_.keys) < KEYS_PER_ROUND and round_.bytes < BYTES_PER_ROUND:
                     await self._shard.scheduler.pause("handoff")
                     self._check(term)
                     if (keys := next(marked, None)) is None:
                         break
                     leaving = round_.add(keys)
+                    round_.measure(self._shard)
                     mark_keys(self._shard, leaving, NO_MARK)
                 postponed = await self._send_round(term, round_, pass_)
             except (_Interrupted, _NoRoom, PeerUnreachable):

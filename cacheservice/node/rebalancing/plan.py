@@ -26,6 +26,9 @@ class Round:
         """Number of keys that were added, whether they have a receiver or not."""
         self.keys: list[str] = []
         """The keys that have a receiver."""
+        self.bytes = 0
+        """The memory of their entries, as far as `measure` has counted it."""
+        self._measured = 0
         self.by_receiver: dict[tuple[str, bool], list[str]] = {}
         """The keys by node, and by whether it is in sync for them, and so is likely to have their entries."""
         self._node_id = node_id
@@ -45,6 +48,15 @@ class Round:
             for each in lists:
                 each.append(key)
         return self._leaving.copy()
+
+    def measure(self, shard: Shard) -> None:
+        """Adds the entries of the latest `keys` to `bytes`."""
+        now, store = shard.clock.now_ms(), shard.store
+        part = store.parts[""]
+        for key in self.keys[self._measured :]:
+            if (packed := store.peek(key, now)) is not None:
+                self.bytes += part.cost(key, packed)
+        self._measured = len(self.keys)
 
     def _lists_for(self, holders: Holders) -> list[list[str]]:
         """Returns the lists that a key belongs in: `keys`, some of `by_receiver`, and `_leaving`."""

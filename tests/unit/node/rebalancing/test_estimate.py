@@ -52,6 +52,15 @@ async def test_a_node_tells_how_far_the_cluster_is(event: str, caplog: pytest.Lo
     assert all(each in caplog.text for each in ("handoff began: 0 % done", " s left", "handoff ended after"))
 
 
+async def test_many_small_entries_are_a_small_part_beside_large_ones() -> None:
+    cluster = await filled("n1")
+    await cluster.execute("n1", *(Set(f"small{number}", b"") for number in range(600)))
+    node = cluster.add("n2")
+    await cluster.until(lambda: len(node.shard.store) >= 640)
+    assert node.estimator.cluster
+    assert node.estimator.cluster.done == pytest.approx(0.2, abs=0.1)
+
+
 async def test_a_handoff_that_waits_gives_the_reason_and_no_time() -> None:
     cluster = await filled("n1", "n2")
     cluster.nodes["n1"].shard.tombstones.retain(1)
