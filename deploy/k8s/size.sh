@@ -21,7 +21,7 @@ case $* in *tls*) connections=300000 ;; *) connections=100000 ;; esac
 case $* in *redis*) connections=$((connections * 2)) ;; esac
 process=$((mib * 1150 + 64000 + connections + (mib > 512 ? mib * 125 : 64000)))
 container=$(((process * 11 + 639999) / 640000 * 64))
-drain=$(((mib + 29) / 30 * 10))
+drain=$(((mib + 19) / 20 * 10))
 drain=$((drain < 30 ? 30 : drain > 3600 ? 3600 : drain))
 
 cat <<END

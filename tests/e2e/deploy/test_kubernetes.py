@@ -32,7 +32,7 @@ from tests.e2e.deploy.schemas import NEWEST, OLDEST, validate
 
 STOP_SECONDS = 10
 """What a node may take to stop when it has drained: it says so to others, and finishes its requests."""
-DRAINED_BYTES_A_SECOND = 3 * MiB
+DRAINED_BYTES_A_SECOND = 2 * MiB
 """Of memory that small entries occupy, under full load; `make bench NAME=moving` measures it."""
 LONGEST_DRAIN_SECONDS = 3600
 """What the setting allows."""

@@ -89,11 +89,11 @@ max_memory or 64 MiB by default; and more for connections, Lua and regions), and
 {{- end -}}
 
 {{/*
-Allows a full pod under load 3 MiB a second, a third of the rate at which an idle one hands small entries over
+Allows a full pod under load 2 MiB a second, a third of the rate at which an idle one hands small entries over
 (docs/operations/kubernetes.md). In tens of seconds, from half a minute, which a busy machine may need, to an hour.
 */}}
 {{- define "cacheservice.drainSeconds" -}}
-{{- $full := max 30 (min 3600 (mul 10 (divf (include "cacheservice.mib" .Values.maxMemory) 30 | ceil | int))) -}}
+{{- $full := max 30 (min 3600 (mul 10 (divf (include "cacheservice.mib" .Values.maxMemory) 20 | ceil | int))) -}}
 {{- hasKey .Values.settings "drain_seconds" | ternary (get .Values.settings "drain_seconds") $full | ceil | int -}}
 {{- end -}}
 

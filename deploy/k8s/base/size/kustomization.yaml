@@ -6,8 +6,8 @@ configMapGenerator:
     behavior: merge
     literals:
       - CACHESERVICE_MAX_MEMORY=1GiB
-      - CACHESERVICE_DRAIN_SECONDS=350
-      - CACHESERVICE_WARMUP_TIMEOUT_SECONDS=1050
+      - CACHESERVICE_DRAIN_SECONDS=520
+      - CACHESERVICE_WARMUP_TIMEOUT_SECONDS=1560
 patches:
   - patch: |
       apiVersion: apps/v1
@@ -17,7 +17,7 @@ patches:
       spec:
         template:
           spec:
-            terminationGracePeriodSeconds: 380
+            terminationGracePeriodSeconds: 550
             containers:
               - name: cacheservice
                 resources:
