@@ -6,7 +6,7 @@ configMapGenerator:
     behavior: merge
     literals:
       - CACHESERVICE_MAX_MEMORY=64MiB
-      - CACHESERVICE_DRAIN_SECONDS=30
+      - CACHESERVICE_DRAIN_SECONDS=40
       - CACHESERVICE_WARMUP_TIMEOUT_SECONDS=600
 patches:
   - patch: |
@@ -17,7 +17,7 @@ patches:
       spec:
         template:
           spec:
-            terminationGracePeriodSeconds: 60
+            terminationGracePeriodSeconds: 70
             containers:
               - name: cacheservice
                 resources:
