@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 
 import pytest
 
 from cacheservice.clock import LOGICAL_BITS, MAX_AHEAD_MS, MAX_FOLLOWED_MS
 from cacheservice.errors import DeadlineExceeded, NoOwnerReachable, NotReady
+from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.invalidation import coordination
 from cacheservice.node.invalidation import sender as sending
 from cacheservice.node.operations import Change, Set
@@ -175,6 +177,23 @@ async def test_many_invalidations_are_sent_in_bounded_batches(
     cluster.requests.clear()
     await asyncio.sleep(1)
     assert tombstones_sent(cluster) == [("n1", "n4", 2), ("n1", "n4", 2), ("n1", "n4", 1)]
+
+
+async def test_a_handoff_ends_although_sweeps_always_outlast_the_timeout(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def confirm_late(*_: object, timeout_ms: int) -> Applied:
+        await asyncio.sleep(min(timeout_ms, 5_000) / 1_000)
+        if timeout_ms < 5_000:
+            raise PeerUnreachable("n4", "no response in time", maybe_executed=True)
+        return Applied(Counter())
+
+    await invalidate(cluster, "n1", RangeKind.PREFIX, "other:")
+    monkeypatch.setattr(cluster.nodes["n1"].invalidations._transport, "invalidate", confirm_late)
+    cluster.crash("n4")
+    restarted = cluster.add("n4")
+    await asyncio.sleep(20)
+    assert restarted.is_balanced
 
 
 async def test_a_node_that_died_recently_is_named(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
