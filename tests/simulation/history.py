@@ -119,7 +119,8 @@ def check_linearizable(key: str, calls: Sequence[Call]) -> None:
             step = tuple(other for other in pending if other != index), after
             if step not in seen:
                 seen.add(step)
-                stack.append(step)
+                if calls[index].result != UNKNOWN or _can_pop_all([calls[each] for each in step[0]], after):
+                    stack.append(step)
     pending, state = furthest
     stuck = min(pending, key=lambda index: calls[index].ended)
     context = "\n".join(map(str, calls[max(0, stuck - 6) : stuck + 3]))
@@ -143,6 +144,22 @@ def _steps(calls: Sequence[Call], pending: Sequence[int], state: Hashable) -> li
             if call.ended == first_end:
                 likely.append((index, state))
     return [*unlikely.values(), *likely]
+
+
+def _can_pop_all(pending: Sequence[Call], queue: Any) -> bool:
+    """False if a pending pop can no longer get its job, which is gone, or is ahead of an earlier pop's.
+
+    Without this, a wrong guess about a failed push shows only after all orders of the later failed calls.
+    """
+    to_come = {call.argument for call in pending if call.action == "push"}
+    pops = [call for call in pending if call.action == "pop" and call.result not in (None, UNKNOWN)]
+    for pop in pops:
+        if pop.result not in to_come:
+            places = [place for place, job in enumerate(queue or ()) if job == pop.result]
+            earlier = {other.result for other in pops if other.ended < pop.began}
+            if not places or not earlier.issubset(queue[: places[-1]]):
+                return False
+    return True
 
 
 def _apply(call: Call, state: Any) -> tuple[Hashable, object]:

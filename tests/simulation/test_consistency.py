@@ -8,6 +8,8 @@ from __future__ import annotations
 import sys
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from tests.simulation.history import (
     UNKNOWN,
@@ -56,6 +58,19 @@ def test_the_checker_finds_each_planted_violation(calls: list[tuple[str, object,
     check_linearizable("key", history[:-1])
     with pytest.raises(Violation):
         check_linearizable("key", history)
+
+
+@given(st.lists(st.tuples(st.integers(0, 3), st.integers(0, 4), st.booleans()), max_size=10))
+def test_the_checker_accepts_the_history_of_any_real_queue(steps: list[tuple[int, int, bool]]) -> None:
+    queue: list[int] = []
+    history = []
+    for time, (job, spread, has_failed) in enumerate(steps):
+        if job:
+            queue.append(job)
+        result = len(queue) if job else queue.pop(0) if queue else None
+        action = "push" if job else "pop"
+        history.append(Call(action, job, UNKNOWN if has_failed else result, time - spread, time + spread))
+    check_linearizable("key", history)
 
 
 def test_a_second_lease_needs_a_write_or_a_takeover_in_between() -> None:
