@@ -35,6 +35,8 @@ FAULT_SECONDS = (*SHORT_SECONDS, 4, 7, 12)
 STORY_SECONDS = 10
 """No round of faults begins later."""
 FAILOVER_SECONDS = 10
+LOST_REQUEST_SECONDS = 2
+"""Time for which a lost request holds up its connection. A failover may follow, after the fault has ended."""
 FLUSH_MS = 5_000
 """Duration of the gradual flush after a merge."""
 RECOVERY_SECONDS = 25
@@ -227,7 +229,7 @@ class Story:
             await self._kind.round(self)
             await asyncio.sleep(max(until for _, until in self._nemesis.excused) - now() + 0.001)
             await self.world.until_whole(RECOVERY_SECONDS)
-        await asyncio.sleep(1)
+        await asyncio.sleep(LOST_REQUEST_SECONDS)
         await self._require_service(list(self.world.nodes.values()))
 
     async def _full(self, memory: FullMemory) -> None:
