@@ -80,11 +80,13 @@ class _Pass:
     share: float
     if_room: bool
     """Whether the entries may evict only spare replicas and colder entries."""
+    are_used: bool = False
+    """Whether the receiver counts its copies as read. No reads have kept them from going cold there."""
 
 
 _PASSES = (
     *(_Pass(_UNSENT, (part + 1) / QUARTERS, if_room=part >= HOT_QUARTERS) for part in range(QUARTERS)),
-    _Pass(_TO_CHECK, 1.0, if_room=False),
+    _Pass(_TO_CHECK, 1.0, if_room=False, are_used=True),
     _Pass(_REFUSED, 1.0, if_room=True),
 )
 
@@ -305,7 +307,7 @@ class Handoff:
     async def _send_round(self, term: int, round_: Round, pass_: _Pass) -> int:
         """Sends a round, and marks the entries that need another visit. Returns how many are _REFUSED."""
         self.meter.round_began(round_, is_repeat=pass_.mark != _UNSENT)
-        refusals = await self._send(term, round_, if_room=pass_.if_room)
+        refusals = await self._send(term, round_, if_room=pass_.if_room, are_used=pass_.are_used)
         if pass_.mark == _REFUSED:
             await self._settle_refusals(term, refusals)
             return 0
@@ -332,7 +334,7 @@ class Handoff:
             async for keys in self._steps(chunks(self._shard.tombstones.keys())):
                 self._check(term)
                 round_.add([key for key in keys if ownership.holders(key).is_merging])
-            await self._settle_refusals(term, await self._send(term, round_, if_room=True))
+            await self._settle_refusals(term, await self._send(term, round_, if_room=True, are_used=False))
 
     async def _send_completions(self, term: int) -> None:
         """Sends completion records to the new owners, also for keys that have no entry."""
@@ -351,11 +353,13 @@ class Handoff:
                 await self._transfer.send_states(node_id, wanted, term)
         self._check(term)
 
-    async def _send(self, term: int, round_: Round, *, if_room: bool) -> list[tuple[str, str]]:
+    async def _send(
+        self, term: int, round_: Round, *, if_room: bool, are_used: bool
+    ) -> list[tuple[str, str]]:
         """Sends each node what it lacks. Returns the node and key of each refusal. Raises PeerUnreachable."""
         self._check(term)
         sends = [
-            self._transfer.send_missing(node_id, keys, term, if_room=if_room)
+            self._transfer.send_missing(node_id, keys, term, if_room=if_room, are_used=are_used)
             for (node_id, _), keys in round_.by_receiver.items()
         ]
         outcomes = await asyncio.gather(*sends, return_exceptions=True)

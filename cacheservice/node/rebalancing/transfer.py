@@ -95,28 +95,37 @@ class Transfer:
         await asyncio.gather(*senders)
         return refused
 
-    async def send_missing(self, node_id: str, keys: list[str], term: int, *, if_room: bool) -> list[str]:
-        """Like `send`, but compares the versions first, unless the node has none of a sample of the keys."""
+    async def send_missing(
+        self, node_id: str, keys: list[str], term: int, *, if_room: bool, are_used: bool
+    ) -> list[str]:
+        """Like `send`, but compares the versions first, unless the node has none of a sample of the keys.
+
+        See `Transport.held` for `are_used`.
+        """
+        missing = partial(self._missing, node_id, term=term)
         sample = keys[:: 1 + len(keys) // SAMPLED_KEYS]
-        if len(sample) == len(keys) or len(await self._missing(node_id, sample, term)) < len(sample):
-            keys = await self._missing(node_id, keys, term)
+        if len(sample) == len(keys) or len(await missing(sample, are_used=False)) < len(sample):
+            keys = await missing(keys, are_used=are_used)
         return await self.send(node_id, keys, term, if_room=if_room)
 
-    async def _missing(self, node_id: str, keys: list[str], term: int) -> list[str]:
+    async def _missing(self, node_id: str, keys: list[str], term: int, *, are_used: bool) -> list[str]:
         """Like `differing`, in steps, and with the versions of that moment."""
         missing: list[str] = []
         groups = Steps(self._shard.scheduler, "handoff", chunks(keys, MAX_BATCH_KEYS))
 
         async def compare() -> None:
             async for group in groups:
-                missing.extend(await self.differing(node_id, group, self._shard.versions(group), term))
+                versions = self._shard.versions(group)
+                missing.extend(await self.differing(node_id, group, versions, term, are_used=are_used))
 
         await asyncio.gather(*(compare() for _ in range(BATCHES_IN_FLIGHT)))
         return missing
 
-    async def differing(self, node_id: str, keys: list[str], versions: list[int], term: int) -> list[str]:
+    async def differing(
+        self, node_id: str, keys: list[str], versions: list[int], term: int, *, are_used: bool = False
+    ) -> list[str]:
         """Returns the keys of which the node has another version than that given, or none."""
-        held = await self._held(node_id, keys, term, are_used=False)
+        held = await self._held(node_id, keys, term, are_used=are_used)
         return list(compress(keys, map(ne, held, versions)))
 
     async def lacking(self, node_id: str, keys: Sequence[str], term: int, *, are_used: bool) -> list[str]:

@@ -143,6 +143,17 @@ async def test_the_hottest_go_first() -> None:
     assert 1 < max(len(each.items) for each in cluster.requests if each.name == "hand_over") <= 10
 
 
+async def test_a_hot_entry_stays_hot_when_its_replica_takes_over() -> None:
+    cluster = await filled("n1", "n2", copies=2)
+    view = cluster.nodes["n1"].peers.view
+    used = [key for key in KEYS if view.owners(key)[0] == "n1"][:10]
+    await cluster.values("n1", used)
+    cluster.gossip(leaving=["n1"])
+    await cluster.until(lambda: cluster.nodes["n1"].is_drained)
+    part = cluster.nodes["n2"].shard.store.parts[""]
+    assert max(part.ranks(used).values()) < 1 / QUARTERS
+
+
 async def test_only_the_hottest_evict_others_from_a_full_store() -> None:
     cluster = await filled("n1", size=1_000)
     small = cluster.add("n2", 30_000)
