@@ -141,6 +141,8 @@ class Invalidations:
         self._transport = transport
         self._peers = peers
         self._unawaited_sync: asyncio.Future[str] | None = None
+        self._replaced: dict[asyncio.Task[Counter[str]], dict[RangeTombstone, int]] = {}
+        """For each running sweep, the versions that its range tombstones have replaced in the table."""
         self._admissions: defaultdict[str, _Admission] = defaultdict(_Admission)
         self._batcher = InvalidationBatcher(self._invalidate_batch, clock)
 
@@ -353,12 +355,11 @@ class Invalidations:
         # That is so if the announcement has expired or missed a member, because an edit may have escaped.
         tombstones, unreachable = announcement.tombstones, announcement.unreachable
         covered = self._require_available(tombstones)
-        for tombstone in tombstones:
-            self._shard.add_range_tombstone(tombstone)
+        replaced = self._add(tombstones)
         left_ms = deadline - self._clock.now_ms()
         durable = self._shard.disk.wait_for_range_tombstones(tombstones, max(1, left_ms))
         others = [node_id for node_id in self.sender.processes() if node_id not in unreachable]
-        sweep, fail_at = self._remove(tombstones), max(give_up_at, announcement.closed_at)
+        sweep, fail_at = self._remove(tombstones, replaced), max(give_up_at, announcement.closed_at)
         remote = await self._send(others, tombstones, deadline, fail_at)
         is_open = self._clock.now_ms() < announcement.open_until
         is_complete = is_open and self._has_reached_all(announcement, remote)
@@ -534,21 +535,47 @@ class Invalidations:
         sweeps: list[asyncio.Future[Counter[str]]] = []
         for _, group in groupby(tombstones, lambda tombstone: (tombstone.kind, tombstone.version)):
             together = list(group)
-            if new := list(filter(self._shard.add_range_tombstone, together)):
-                sweeps.append(self._remove(new))
+            if new := self._add(together):
+                sweeps.append(self._remove(list(new), new))
             elif together[0].version > self._shard.latest_version:
                 raise NotReady("this node's clock is too far behind to apply the invalidation")
             # A known range tombstone may still be on its way to the disk.
             durable = self._shard.disk.wait_for_range_tombstones(together, MAX_SYNC_MS) or durable
-            has_known |= new != together
+            has_known |= len(new) < len(together)
             if len(sweeps) == CONCURRENT_SWEEPS:
                 removed.update(await sweeps.pop(0))
         for sweep in sweeps:
             removed.update(await sweep)
-        # The sweep of a known range tombstone, or of a later one, may not have ended.
-        if has_known and self._shard.running_sweeps:
-            await asyncio.wait(self._shard.running_sweeps)
+        # Reads do not check range tombstones, so even a known one holds only after a sweep.
+        if has_known and (needed := self._first_sweeps(tombstones)):
+            await asyncio.wait(needed)
         return await self._applied(removed, tombstones, durable)
+
+    def _add(self, tombstones: list[RangeTombstone]) -> dict[RangeTombstone, int]:
+        """Records range tombstones. Returns the new ones, each with the version that it replaces, or 0."""
+        new = {}
+        for tombstone in tombstones:
+            replaced = self._shard.range_tombstones.version(tombstone.kind, tombstone.pattern)
+            if self._shard.add_range_tombstone(tombstone):
+                new[tombstone] = replaced
+        return new
+
+    def _first_sweeps(self, tombstones: Sequence[RangeTombstone]) -> set[asyncio.Task[Counter[str]]]:
+        """Returns the running sweeps that were the first to cover one of the range tombstones.
+
+        That is its own sweep, or that of a later one which overtook it. Further sweeps of its pattern do
+        not count: while clients keep invalidating it, one may always be running.
+        """
+        versions: defaultdict[tuple[RangeKind, str], list[int]] = defaultdict(list)
+        for kind, pattern, version in tombstones:
+            versions[kind, pattern].append(version)
+        return {
+            sweep
+            for sweep, replaced in self._replaced.items()
+            for each, before in replaced.items()
+            for version in versions.get((each.kind, each.pattern), ())
+            if before < version <= each.version
+        }
 
     async def _applied(
         self, removed: Counter[str], tombstones: Sequence[RangeTombstone], durable: Deferred[str] | None
@@ -573,10 +600,13 @@ class Invalidations:
         """Whether the disk still lacks range tombstones that it received while excluded or starting."""
         return self._unawaited_sync is not None and not self._unawaited_sync.done()
 
-    def _remove(self, tombstones: list[RangeTombstone]) -> asyncio.Future[Counter[str]]:
+    def _remove(
+        self, tombstones: list[RangeTombstone], replaced: dict[RangeTombstone, int] | None = None
+    ) -> asyncio.Future[Counter[str]]:
         """Removes the entries of range tombstones of one kind and version, even if the caller is cancelled.
 
         The range tombstones are already recorded, so nobody would remove the entries later.
+        `replaced` is the result of `_add`. Without it, each counts as the first of its pattern.
         """
         if not self._sweeps.may_cover_any(tombstones[0].kind, [each.pattern for each in tombstones]):
             self._publish(tombstones)
@@ -586,6 +616,8 @@ class Invalidations:
         sweep = asyncio.create_task(self._sweep(tombstones))
         self._shard.running_sweeps[sweep] = tombstones
         sweep.add_done_callback(self._shard.running_sweeps.pop)
+        self._replaced[sweep] = dict.fromkeys(tombstones, 0) if replaced is None else replaced
+        sweep.add_done_callback(self._replaced.pop)
         return asyncio.shield(sweep)
 
     async def _sweep(self, tombstones: list[RangeTombstone]) -> Counter[str]:

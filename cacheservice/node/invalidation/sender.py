@@ -32,12 +32,6 @@ from cacheservice.store.account import MemoryAccount
 TOMBSTONES_PER_REQUEST = 1_000
 RELAYED_TOMBSTONES = 16_000
 """Most recent range tombstones that are relayed when a member is lost. A node relays each only once."""
-MAX_DOUBLINGS = 6
-"""How often the timeout doubles for a node that responds to heartbeats, but has not caught up.
-
-It confirms only after its running sweeps. While clients keep invalidating prefixes of a large store, these
-always take longer than a usual request, and no handoff would end.
-"""
 
 
 def _travels(tombstone: RangeTombstone) -> bool:
@@ -54,7 +48,6 @@ class _Backlog:
         self.due = len(self.tombstones)
         """The process has caught up once this many have been delivered."""
         self.size = sum(map(range_tombstone_bytes, self.tombstones))
-        self.doublings = 0
 
     def extend(self, tombstones: Iterable[RangeTombstone]) -> None:
         new = dict.fromkeys(each for each in tombstones if _travels(each) and each not in self.tombstones)
@@ -173,13 +166,12 @@ class RangeTombstoneSender:
 
     async def _drain(self, node_id: str, backlog: _Backlog, timeout_ms: int) -> None:
         for _ in range(0, len(backlog.tombstones), TOMBSTONES_PER_REQUEST):
-            batch = list(islice(backlog.tombstones, TOMBSTONES_PER_REQUEST))
+            # If each retry took newer ones along, it could time out on their sweeps for ever.
+            count = min(backlog.due or TOMBSTONES_PER_REQUEST, TOMBSTONES_PER_REQUEST)
+            batch = list(islice(backlog.tombstones, count))
             if node_id in self._peers.unreachable:
-                backlog.doublings = 0
                 return
-            applied = await self._request(node_id, batch, timeout_ms << backlog.doublings)
-            is_slow = applied is None and backlog.due > 0 and node_id not in self._agreement.unreachable
-            backlog.doublings = min(backlog.doublings + 1, MAX_DOUBLINGS) if is_slow else 0
+            applied = await self._request(node_id, batch, timeout_ms)
             # A failing disk must not keep its node from leaving. After a restart, it gets the whole table.
             if applied is None or (
                 applied.disk_error and self._ownership.configuration.is_in_target(node_id)

@@ -379,6 +379,10 @@ class RangeTombstones:
         table.trim()
         return True
 
+    def version(self, kind: RangeKind, pattern: str) -> int:
+        """Returns the version that is recorded for exactly this tag or prefix, or 0."""
+        return self._table.version(chr(kind) + pattern)
+
     def _is_surplus(self, tombstone: RangeTombstone, now: int) -> bool:
         """Whether a range tombstone that is new here need not be stored, because the table is full.
 

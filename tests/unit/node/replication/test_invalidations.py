@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from typing import Any
 
 import pytest
 
 from cacheservice.clock import LOGICAL_BITS, MAX_AHEAD_MS, MAX_FOLLOWED_MS
 from cacheservice.errors import DeadlineExceeded, NoOwnerReachable, NotReady
-from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.invalidation import coordination
 from cacheservice.node.invalidation import sender as sending
 from cacheservice.node.operations import Change, Set
@@ -179,21 +179,27 @@ async def test_many_invalidations_are_sent_in_bounded_batches(
     assert tombstones_sent(cluster) == [("n1", "n4", 2), ("n1", "n4", 2), ("n1", "n4", 1)]
 
 
+@pytest.mark.parametrize(("via", "timeout_ms"), [("n1", 20_000), ("n4", 20_000), ("n1", 1_000)])
 async def test_a_handoff_ends_although_sweeps_always_outlast_the_timeout(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, via: str, timeout_ms: int
 ) -> None:
-    async def confirm_late(*_: object, timeout_ms: int) -> Applied:
-        await asyncio.sleep(min(timeout_ms, 5_000) / 1_000)
-        if timeout_ms < 5_000:
-            raise PeerUnreachable("n4", "no response in time", maybe_executed=True)
-        return Applied(Counter())
+    async def remove_slowly(*arguments: Any) -> Counter[str]:
+        await asyncio.sleep(4)
+        return await remove(*arguments)
 
-    await invalidate(cluster, "n1", RangeKind.PREFIX, "other:")
-    monkeypatch.setattr(cluster.nodes["n1"].invalidations._transport, "invalidate", confirm_late)
+    await invalidate(cluster, "n1", RangeKind.PREFIX, "")
     cluster.crash("n4")
     restarted = cluster.add("n4")
-    await asyncio.sleep(20)
-    assert restarted.is_balanced
+    remove = restarted.sweeps.remove
+    monkeypatch.setattr(restarted.sweeps, "remove", remove_slowly)
+    calls = []
+    for _ in range(20):
+        await asyncio.sleep(0.5)
+        call = cluster.nodes[via].invalidations.invalidate(RangeKind.PREFIX, "", timeout_ms)
+        calls.append(asyncio.create_task(call))
+    was_balanced = restarted.is_balanced
+    await asyncio.gather(*calls, return_exceptions=True)
+    assert was_balanced
 
 
 async def test_a_node_that_died_recently_is_named(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -287,10 +293,12 @@ async def test_an_invalidation_holds_after_a_partition_that_outlasts_its_range_t
     assert held(cluster) == set()
 
 
-async def test_a_repeated_range_tombstone_is_confirmed_only_after_its_sweep(cluster: Cluster) -> None:
+@pytest.mark.parametrize("ahead", [0, 1], ids=["repeated", "overtaken"])
+async def test_a_known_range_tombstone_is_confirmed_only_after_a_sweep(cluster: Cluster, ahead: int) -> None:
     node = cluster.nodes["n1"]
     tombstone = RangeTombstone(RangeKind.TAG, "t", node.shard.next_version())
-    first = asyncio.create_task(node.invalidations.apply([tombstone]))
+    known = tombstone._replace(version=tombstone.version + ahead)
+    first = asyncio.create_task(node.invalidations.apply([known]))
     await asyncio.sleep(0)
     await node.invalidations.apply([tombstone])
     assert not any(map(node.shard.holds, KEYS))
