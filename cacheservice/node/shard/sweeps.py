@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterator
+from contextvars import copy_context
 from heapq import heappush, heapreplace
 from typing import NamedTuple
 
@@ -40,6 +42,35 @@ class NamespaceSize(NamedTuple):
     """Bytes saved by compression."""
 
 
+class _Sweep:
+    """The arguments of one call of `Sweeps.remove`, and its result so far."""
+
+    def __init__(
+        self,
+        tombstones: list[RangeTombstone],
+        counts: Callable[[str, RangeTombstone], bool],
+        is_spared: Callable[[str], bool] | None,
+    ) -> None:
+        self.by_pattern = {each.pattern: each for each in tombstones}
+        self.version = tombstones[0].version
+        self.are_tags = plain_kind(tombstones[0].kind) is RangeKind.TAG
+        self.prefixes = Prefixes([] if self.are_tags else list(self.by_pattern))
+        self.is_spared = is_spared
+        self.counted: Counter[str] = Counter()
+        self.context = copy_context()
+        """Tells `counts` who the caller is, also in a walk that another has begun."""
+        self._counts = counts
+        self._first = tombstones[0].pattern
+
+    def count(self, removed: list[RemovedEntry]) -> None:
+        for key, tags in removed:
+            if self.are_tags:
+                pattern = next(filter(self.by_pattern.__contains__, tags), self._first)
+            else:
+                pattern = self.prefixes.shortest_of(key) or ""
+            self.counted[pattern] += self._counts(key, self.by_pattern[pattern])
+
+
 class Sweeps:
     """Invalidates and counts the entries of this node."""
 
@@ -52,6 +83,10 @@ class Sweeps:
         self._scheduler = scheduler
         self._usage: Usage = {}
         self._counts_at = 0
+        self._walks: dict[str, asyncio.Task[None]] = {}
+        """By namespace, the latest shared walk that has not ended."""
+        self._waiting: dict[str, list[_Sweep]] = {}
+        """By namespace, the sweeps of that walk, until it begins."""
 
     def may_cover_any(self, kind: RangeKind, patterns: list[str]) -> bool:
         """Whether any entry may have one of the tags or prefixes. Only tags can be ruled out at once."""
@@ -79,24 +114,52 @@ class Sweeps:
         that was true. By tag, it costs as much as the same number of deletions; by prefix, it also looks at
         every key, once for all prefixes.
         """
-        by_pattern, version = {each.pattern: each for each in tombstones}, tombstones[0].version
-        steps: Iterator[list[RemovedEntry]]
-        if plain_kind(tombstones[0].kind) is RangeKind.TAG:
-            steps = self._store.invalidate_tag(list(by_pattern), version, is_spared)
+        sweep = _Sweep(tombstones, counts, is_spared)
+        patterns = list(sweep.by_pattern)
+        namespace, colon, _ = sweep.prefixes.common.partition(":")
+        if colon and self.covers_few(RangeKind.PREFIX, patterns):  # Others must not wait for a long sweep.
+            if namespace not in self._waiting:
+                self._waiting[namespace] = []
+                self._walks[namespace] = asyncio.create_task(
+                    self._walk(namespace, self._walks.get(namespace))
+                )
+            self._waiting[namespace].append(sweep)
+            await asyncio.shield(self._walks[namespace])
         else:
-            prefixes = Prefixes(by_pattern)
-            steps = (
-                [(key, (prefixes.shortest_of(key) or "",)) for key, _ in step]
-                for step in self._store.invalidate_prefix(list(by_pattern), version, is_spared)
-            )
-        counted: Counter[str] = Counter()
-        await self._scheduler.pause("invalidation")
-        for removed in steps:
-            for key, patterns in removed:
-                pattern = next(filter(by_pattern.__contains__, patterns), tombstones[0].pattern)
-                counted[pattern] += counts(key, by_pattern[pattern])
             await self._scheduler.pause("invalidation")
-        return counted
+            if sweep.are_tags:
+                await self._run(sweep, self._store.invalidate_tag(patterns, sweep.version, is_spared))
+            else:
+                await self._run(sweep, self._store.invalidate_prefix(patterns, sweep.version, is_spared))
+        return sweep.counted
+
+    async def _walk(self, namespace: str, previous: asyncio.Task[None] | None) -> None:
+        """After the previous walk, looks at every key once for all sweeps that have arrived meanwhile.
+
+        With a walk each, sweeps that arrive faster than they end would slow each other without limit.
+        """
+        if previous is not None:
+            await asyncio.wait([previous])
+        await self._scheduler.pause("invalidation")
+        sweeps = self._waiting.pop(namespace)
+        try:
+            wanted = Prefixes([pattern for each in sweeps for pattern in each.by_pattern])
+            part = self._store.parts[self._store.part_of(wanted.common)]
+            for found in part.keys_with(wanted.common):
+                if keys := wanted.select(found):
+                    for sweep in sweeps:
+                        if own := sweep.prefixes.select(keys):
+                            await self._run(sweep, part.invalidate_keys(own, sweep.version, sweep.is_spared))
+                else:
+                    await self._scheduler.pause("invalidation")
+        finally:
+            if namespace not in self._waiting:
+                del self._walks[namespace]
+
+    async def _run(self, sweep: _Sweep, steps: Iterator[list[RemovedEntry]]) -> None:
+        for removed in steps:
+            sweep.context.run(sweep.count, removed)
+            await self._scheduler.pause("invalidation")
 
     async def usage(self, limit: int) -> dict[str, NamespaceSize]:
         """Returns the memory usage of the `limit` largest namespaces.

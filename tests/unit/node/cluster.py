@@ -61,6 +61,8 @@ class Cluster:
         self.response_ms = 0
         self.delays_ms: dict[str, int] = {}
         """By `Request.name`, how long the next such request travels. Later ones overtake it."""
+        self.travel_ms: dict[str, int] = {}
+        """Likewise for all such requests. Only one that travels times out while its receiver works."""
         self.region: tuple[RegionsConfig, RegionTransport] | None = None
         self.requests: list[Request] = []
         self.reported: list[str] = []
@@ -209,7 +211,7 @@ class _Transport(DirectTransport):
 
     def _record(self, request: str, node_id: str, items: Sequence[object]) -> None:
         self._cluster.requests.append(Request(request, self.node_id, node_id, items))
-        self._travel_ms = self._cluster.delays_ms.pop(request, 0)
+        self._travel_ms = self._cluster.delays_ms.pop(request, self._cluster.travel_ms.get(request, 0))
 
     async def _call(self, node_id: str, timeout_ms: int, work: Callable[[Node], Awaitable[T]]) -> T:
         cluster, travel_ms, self._travel_ms = self._cluster, self._travel_ms, 0

@@ -23,7 +23,7 @@ from cacheservice.node.shard.tombstones import (
     RangeTombstone,
 )
 from cacheservice.store import Entry
-from tests.unit.node.cluster import RING, TIMEOUT_MS, Cluster, key_owned_by
+from tests.unit.node.cluster import RING, TIMEOUT_MS, Cluster, key_owned_by, keys_owned_by
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
@@ -188,6 +188,7 @@ async def test_a_handoff_ends_although_sweeps_always_outlast_the_timeout(
         return await remove(*arguments)
 
     await invalidate(cluster, "n1", RangeKind.PREFIX, "")
+    cluster.travel_ms["invalidate"] = 1
     cluster.crash("n4")
     restarted = cluster.add("n4")
     remove = restarted.sweeps.remove
@@ -198,8 +199,35 @@ async def test_a_handoff_ends_although_sweeps_always_outlast_the_timeout(
         call = cluster.nodes[via].invalidations.invalidate(RangeKind.PREFIX, "", timeout_ms)
         calls.append(asyncio.create_task(call))
     was_balanced = restarted.is_balanced
+    lacking = [each for node in cluster.nodes.values() for each in node.invalidations.sender.lacking()]
     await asyncio.gather(*calls, return_exceptions=True)
-    assert was_balanced
+    assert lacking == []
+    assert was_balanced or timeout_ms < 4_000  # A node that fails all calls is excluded for a while.
+
+
+async def test_prefixes_that_arrive_during_a_walk_share_the_next(cluster: Cluster) -> None:
+    node = cluster.nodes["n1"]
+    shard, keys = node.shard, keys_owned_by("n1", prefix="a:1")[-20:]
+    for key in (*(f"ballast:{number}" for number in range(2_000)), *keys):
+        merging.merge(shard, Change.of(key, Entry(b"v", shard.next_version(), 0)))
+
+    def sweep(prefix: str, version: int) -> asyncio.Task[Applied]:
+        return asyncio.create_task(
+            node.invalidations.apply([RangeTombstone(RangeKind.PREFIX, prefix, version)])
+        )
+
+    await sweep("a:none", shard.next_version())
+    stats = shard.scheduler.stats["invalidation"]
+    steps_per_walk = stats.steps
+    calls = [sweep("a:none", shard.next_version())]
+    while stats.steps == steps_per_walk:
+        await asyncio.sleep(0)
+    calls.append(sweep(keys[0], shard.version(keys[0]) - 1))
+    calls += [sweep(key, shard.next_version()) for key in keys[1:]]
+    removed = [each.removed for each in await asyncio.gather(*calls)]
+    assert removed == [{}, {}, *({key: 1} for key in keys[1:])]
+    assert list(filter(shard.holds, keys)) == keys[:1]
+    assert stats.steps <= 3 * steps_per_walk + len(keys)
 
 
 async def test_a_node_that_died_recently_is_named(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
