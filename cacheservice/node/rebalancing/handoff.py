@@ -81,12 +81,13 @@ class _Pass:
     if_room: bool
     """Whether the entries may evict only spare replicas and colder entries."""
     are_used: bool = False
-    """Whether the receiver counts its copies as read. No reads have kept them from going cold there."""
+    """Whether the receiver counts its copies as used. They have gone cold, since reads go to the primary."""
 
 
 _PASSES = (
     *(_Pass(_UNSENT, (part + 1) / QUARTERS, if_room=part >= HOT_QUARTERS) for part in range(QUARTERS)),
-    _Pass(_TO_CHECK, 1.0, if_room=False, are_used=True),
+    _Pass(_TO_CHECK, 1 / QUARTERS, if_room=False, are_used=True),
+    _Pass(_TO_CHECK, 1.0, if_room=False),
     _Pass(_REFUSED, 1.0, if_room=True),
 )
 

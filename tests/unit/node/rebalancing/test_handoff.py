@@ -143,7 +143,14 @@ async def test_the_hottest_go_first() -> None:
     assert 1 < max(len(each.items) for each in cluster.requests if each.name == "hand_over") <= 10
 
 
-async def test_a_hot_entry_stays_hot_when_its_replica_takes_over() -> None:
+@pytest.mark.parametrize("is_durable", [False, True])
+async def test_a_hot_entry_stays_hot_when_its_replica_takes_over(
+    is_durable: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if is_durable:  # Cold entries then get a second visit too.
+        monkeypatch.setattr(
+            "cacheservice.node.rebalancing.handoff.evictable_and_durable", lambda _, keys: keys
+        )
     cluster = await filled("n1", "n2", copies=2)
     view = cluster.nodes["n1"].peers.view
     used = [key for key in KEYS if view.owners(key)[0] == "n1"][:10]
