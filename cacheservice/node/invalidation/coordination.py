@@ -141,7 +141,7 @@ class Invalidations:
         self._transport = transport
         self._peers = peers
         self._unawaited_sync: asyncio.Future[str] | None = None
-        self._replaced: dict[asyncio.Task[Counter[str]], dict[RangeTombstone, int]] = {}
+        self._replaced_versions: dict[asyncio.Task[Counter[str]], dict[RangeTombstone, int]] = {}
         """For each running sweep, the versions that its range tombstones have replaced in the table."""
         self._admissions: defaultdict[str, _Admission] = defaultdict(_Admission)
         self._batcher = InvalidationBatcher(self._invalidate_batch, clock)
@@ -546,7 +546,7 @@ class Invalidations:
                 removed.update(await sweeps.pop(0))
         for sweep in sweeps:
             removed.update(await sweep)
-        # Reads do not check range tombstones, so even a known one holds only after a sweep.
+        # Ordinary reads do not check range tombstones, so even a known one holds only after a sweep.
         if has_known and (needed := self._first_sweeps(tombstones)):
             await asyncio.wait(needed)
         return await self._applied(removed, tombstones, durable)
@@ -571,7 +571,7 @@ class Invalidations:
             versions[kind, pattern].append(version)
         return {
             sweep
-            for sweep, replaced in self._replaced.items()
+            for sweep, replaced in self._replaced_versions.items()
             for each, before in replaced.items()
             for version in versions.get((each.kind, each.pattern), ())
             if before < version <= each.version
@@ -606,7 +606,7 @@ class Invalidations:
         """Removes the entries of range tombstones of one kind and version, even if the caller is cancelled.
 
         The range tombstones are already recorded, so nobody would remove the entries later.
-        `replaced` is the result of `_add`. Without it, each counts as the first of its pattern.
+        `replaced` is the result of `_add`. Without it, the sweep is the first for all earlier versions.
         """
         if not self._sweeps.may_cover_any(tombstones[0].kind, [each.pattern for each in tombstones]):
             self._publish(tombstones)
@@ -616,8 +616,8 @@ class Invalidations:
         sweep = asyncio.create_task(self._sweep(tombstones))
         self._shard.running_sweeps[sweep] = tombstones
         sweep.add_done_callback(self._shard.running_sweeps.pop)
-        self._replaced[sweep] = dict.fromkeys(tombstones, 0) if replaced is None else replaced
-        sweep.add_done_callback(self._replaced.pop)
+        self._replaced_versions[sweep] = dict.fromkeys(tombstones, 0) if replaced is None else replaced
+        sweep.add_done_callback(self._replaced_versions.pop)
         return asyncio.shield(sweep)
 
     async def _sweep(self, tombstones: list[RangeTombstone]) -> Counter[str]:

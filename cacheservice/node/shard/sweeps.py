@@ -58,7 +58,7 @@ class _Sweep:
         self.is_spared = is_spared
         self.counted: Counter[str] = Counter()
         self.context = copy_context()
-        """Tells `counts` who the caller is, also in a walk that another has begun."""
+        """The caller's context, so that `counts` sees its caller in a shared walk too."""
         self._counts = counts
         self._first = tombstones[0].pattern
 
@@ -112,12 +112,13 @@ class Sweeps:
 
         Calls `counts` with each key and one range tombstone that covers it, and returns by pattern how often
         that was true. By tag, it costs as much as the same number of deletions; by prefix, it also looks at
-        every key, once for all prefixes.
+        every key. Prefixes that cover few keys wait for their namespace's running walk, and share the next.
         """
         sweep = _Sweep(tombstones, counts, is_spared)
         patterns = list(sweep.by_pattern)
         namespace, colon, _ = sweep.prefixes.common.partition(":")
-        if colon and self.covers_few(RangeKind.PREFIX, patterns):  # Others must not wait for a long sweep.
+        # Only short sweeps share a walk, so that none waits for a long one.
+        if not sweep.are_tags and colon and self.covers_few(RangeKind.PREFIX, patterns):
             if namespace not in self._waiting:
                 self._waiting[namespace] = []
                 self._walks[namespace] = asyncio.create_task(

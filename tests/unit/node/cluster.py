@@ -62,7 +62,7 @@ class Cluster:
         self.delays_ms: dict[str, int] = {}
         """By `Request.name`, how long the next such request travels. Later ones overtake it."""
         self.travel_ms: dict[str, int] = {}
-        """Likewise for all such requests. Only one that travels times out while its receiver works."""
+        """Like `delays_ms`, for all requests. Only a delayed one can time out while its receiver works."""
         self.region: tuple[RegionsConfig, RegionTransport] | None = None
         self.requests: list[Request] = []
         self.reported: list[str] = []

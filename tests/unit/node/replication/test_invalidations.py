@@ -203,6 +203,8 @@ async def test_a_handoff_ends_although_sweeps_always_outlast_the_timeout(
     await asyncio.gather(*calls, return_exceptions=True)
     assert lacking == []
     assert was_balanced or timeout_ms < 4_000  # A node that fails all calls is excluded for a while.
+    await asyncio.sleep(30)
+    assert restarted.is_balanced
 
 
 async def test_prefixes_that_arrive_during_a_walk_share_the_next(cluster: Cluster) -> None:
