@@ -18,12 +18,12 @@ from cacheservice.node.shard.tombstones import RangeTombstone
 _remove = Invalidations._remove
 
 
-def _stop_and_remove(self: Invalidations, tombstones: list[RangeTombstone]) -> Any:
+def _stop_and_remove(self: Invalidations, tombstones: list[RangeTombstone], *others: Any) -> Any:
     if tombstones[0].pattern.endswith(".stall"):
         with suppress(FileNotFoundError):
             Path(tombstones[0].pattern).unlink()
             signal.raise_signal(signal.SIGSTOP)
-    return _remove(self, tombstones)
+    return _remove(self, tombstones, *others)
 
 
 if __name__ == "__main__":
