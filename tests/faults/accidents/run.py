@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import AsyncExitStack, aclosing, closing
 from dataclasses import dataclass
@@ -13,6 +12,7 @@ from typing import cast
 
 from cacheservice import Client
 from cacheservice.errors import CacheServiceError
+from cacheservice.util.steps import chunks
 from tests.e2e.network import address_of
 from tests.faults.accidents.catalog import ACCIDENTS, Accident
 from tests.faults.accidents.load import Probe, RedisClusterProbes, RedisPort, keep_probing, probe_natively
@@ -103,21 +103,14 @@ class AccidentRun:
         regions = self._members(cluster)
         while not await self._is_whole(cluster):
             await asyncio.sleep(0.5)
-        await self._write(cluster, regions[0])
-        written_at = time.monotonic()
-        while min([await self._count(cluster, hosts) for hosts in regions]) < len(ENTRIES):
-            await asyncio.sleep(0.5)
-            # A busy machine can split a region, whose writes then only remove their keys in the others.
-            if len(regions) > 1 and time.monotonic() > written_at + BULK_SECONDS and self._has_failed_over():
-                await self._write(cluster, regions[0])
-                written_at = time.monotonic()
-
-    def _has_failed_over(self) -> bool:
-        return any(b"keeping hints for" in log.read_bytes() for log in self.folder.glob("n*.log"))
-
-    async def _write(self, cluster: Cluster, hosts: Sequence[int]) -> None:
         async with AsyncExitStack() as stack:
-            await (await self._bulk_client(cluster, hosts, stack)).set_many(ENTRIES)
+            client = await self._bulk_client(cluster, regions[0], stack)
+            # On a busy machine, one burst can split a region, whose writes then reach the others as removals.
+            for entries in chunks(list(ENTRIES.items()), 100):
+                await client.set_many(dict(entries))
+        for hosts in regions:
+            while await self._count(cluster, hosts) < len(ENTRIES):
+                await asyncio.sleep(0.5)
 
     async def _count(self, cluster: Cluster, hosts: Sequence[int]) -> int:
         async with asyncio.timeout(BULK_SECONDS), AsyncExitStack() as stack:
