@@ -96,6 +96,7 @@ nav:
       - Maintain:
           - Runbook: operations/runbook.md
           - Monitoring: operations/monitoring.md
+          - operations/restarts.md
           - operations/upgrading.md
           - Persistence: operations/persistence.md
           - operations/backup.md

@@ -9,6 +9,8 @@ The modules here use these words, in addition to those of ARCHITECTURE.md:
 - voters: the nodes among which a majority is counted. A proposed term's *participants* become its members.
 - hint: a key that an owner may have missed a write of. Its state is sent again once no node is excluded.
 - handoff: the transfer of entries to their owners in the *target ring*, after nodes have joined or left.
+- reservation: keeps the places of *absentees*, which are silent or restart. *Stand-ins* get their writes, and
+  handoffs are *partial*: they move only *retained* entries, which may exist nowhere else.
 - volatile, durable, strict: the `Guarantee` of default keys, of keys with `journal = "write"`, and of strict
   keys.
 - side: the nodes that can reach each other during a network partition. A side without a majority *lists* the

@@ -99,6 +99,12 @@ class RecoveryFiles:
             return self.snapshot.footer.taken
         return self.journals[0].header.taken if self.journals else None
 
+    def may_resume(self, recovery: Recovery) -> bool:
+        """See `Recovery.may_resume`. False without a snapshot, or for a backup."""
+        if self.snapshot is None or self._folder.is_from_elsewhere(self.snapshot.path):
+            return False
+        return recovery.may_resume(self.snapshot.footer.version, self.snapshot.footer.wall_ms)
+
     @property
     def paths(self) -> list[Path]:
         return [file.path for file in (self.snapshot, *self.journals) if file is not None]
@@ -232,6 +238,8 @@ class Restorer:
         self._folder = folder
         self._config = config
         self._uncertain_ms = 0
+        self._resumes = False
+        """Whether the files have the whole state of a process that has stepped aside, and is awaited."""
         self._outdated: OutdatedEntries | None = None
         self._evicted: set[str] = set()
         """The keys that were evicted before the journal began."""
@@ -313,13 +321,20 @@ class Restorer:
         has_gap = await self._check_gap(node, folder)
         try:
             if await in_thread(folder.inventory.gaps, FAILED):
-                restored = min(restored, INCOMPLETE)
+                restored, self._resumes = min(restored, INCOMPLETE), False
         except OSError as error:
             raise startup_error({"its folder": reason_of(error)}) from None
         await self._open_intent_log(node.shard, folder.intents_path)
         node.observer.restarted(was_empty=manifest.is_final and manifest.is_outbox_empty)
         restored = restored if is_restored else min(self.snapshot_ms, INCOMPLETE)
-        await recovery.finish(Recovered(restored, has_gap, self._uncertain_ms), self._wait_seconds * 1_000)
+        # Entries without room count as evicted. Any others that were left out are still on other nodes.
+        left_out = self.stats.left_out
+        is_whole = is_restored and not has_gap and left_out.by_reason.keys() <= {NO_ROOM}
+        await recovery.finish(
+            Recovered(restored, has_gap, self._uncertain_ms),
+            self._wait_seconds * 1_000,
+            resumes=self._resumes and is_whole and not left_out.has_future_invalidation,
+        )
         if manifest.is_final:  # The first vote clears it too, but writes do not wait for a slow disk.
             with suppress(OSError):
                 await in_thread(folder.manifest.update, is_final=False)
@@ -397,7 +412,8 @@ class Restorer:
         latest = found.latest_time
         if latest is None:
             return False
-        if recovery.stage is Stage.RUNNING:
+        self._resumes = found.may_resume(recovery) and not outdated.has_other_modes
+        if recovery.stage is Stage.RUNNING and not self._resumes:
             outdated.content.snapshot.current.add_all()
         is_superseded = outdated.content.snapshot.current.has_all
         has_journal = node.shard.namespaces.strictest_journal()
@@ -412,6 +428,8 @@ class Restorer:
             timeout_ms = inf  # A namespace may have become durable since the snapshot.
         if outdated.has_other_modes:
             timeout_ms = inf  # A new snapshot must replace the files before the node serves.
+        if self._resumes:
+            timeout_ms = inf  # No handoff will bring the rest, and the other nodes serve meanwhile.
         self._uncertain_ms = found.start_clock(self._clock, self._uptime).uncertain_ms
         taken, entries, size = latest, 0, 0
         if found.snapshot is not None:

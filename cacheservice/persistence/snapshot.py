@@ -144,7 +144,7 @@ class Snapshots:
         self._is_vote_saved = True
         self._stop: ClusterStop | None = None
         self._handoff = 0
-        """The id (`Configuration.handoff`) of the last rebalancing that this node has seen completed."""
+        """The last `Configuration.full_handoff` that this node has seen completed."""
         self._after_handoff: asyncio.TimerHandle | None = None
         self._is_complete = False
         """Whether the node has held all entries that it owns, so that a snapshot may replace earlier ones."""
@@ -215,6 +215,8 @@ class Snapshots:
         if self._folder is not None:
             await self._adopt_modes(node, self._folder)
         self._is_complete = is_restored
+        if node.agreement.recovered.resumes:
+            self._handoff = node.agreement.vote.accepted.full_handoff
         if self._folder is not None and not self._seconds:
             try:
                 await in_thread(self._folder.clear)
@@ -294,7 +296,7 @@ class Snapshots:
         self._voting = ThreadPoolExecutor(1, "votes")  # It starts a thread only if a vote comes late.
 
     def balanced(self, handoff: int = 0) -> None:
-        """Records that the node has received all entries that it owns, in that `Configuration.handoff`."""
+        """Records that the node has received all entries that it owns, in that full handoff."""
         self._is_complete |= self._is_member
         if handoff != self._handoff:
             self.term_began(handoff)
@@ -371,6 +373,12 @@ class Snapshots:
             return await asyncio.shield(self._writing)
         except OSError as error:
             raise ResourceExhausted(f"the snapshot could not be written: {error}") from error
+
+    @property
+    def expects_final(self) -> bool:
+        """Whether `write_final` is likely to save all entries that the node owns."""
+        is_failing = self.stats.is_failing or self.stats.journal.is_failing
+        return self._folder is not None and self._is_complete and not is_failing
 
     async def write_final(self, node: Node, until: float) -> None:
         """Writes the final snapshot of a stopping node, and logs any failure.

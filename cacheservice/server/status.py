@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterable
 from dataclasses import replace
+from math import ceil
 
 from cacheservice.clock import Clock
 from cacheservice.node.cluster.agreement import HEARTBEAT_MS
@@ -56,6 +57,7 @@ def facts_of(node: Node, starting: str | None = None, name_of: Callable[[str], s
         has_read_lease=ownership.is_serving(),
         has_quorum=agreement.has_quorum,
         patience_left_ms=agreement.patience_left_ms(),
+        reservation_left_seconds=ceil((agreement.reservation_left_ms() or 0) / 1_000),
         min_members=ownership.min_members,
         has_too_few_members=ownership.has_too_few_members,
         unreachable=frozenset(agreement.unreachable),

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n#cacheservice/v1/configuration.proto\x12\x0f\x63\x61\x63heservice.v1\"\x99\x01\n\nRingMember\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0c\n\x04zone\x18\x02 \x01(\t\x12\x0e\n\x06weight\x18\x03 \x01(\r\x12\x16\n\x0e\x66\x61ilure_domain\x18\x04 \x01(\t\x12\x15\n\rvirtual_nodes\x18\x05 \x01(\r\x12\x1a\n\x12replication_factor\x18\x06 \x01(\r\x12\x11\n\tcolocated\x18\x32 \x03(\t\"Q\n\x0cMemberRecord\x12\x0f\n\x07process\x18\x01 \x01(\x04\x12\x0c\n\x04\x64isk\x18\x02 \x01(\x04\x12\x0e\n\x06joined\x18\x03 \x01(\x04\x12\x12\n\nis_unsaved\x18\x04 \x01(\x08\"i\n\x06Voters\x12\x31\n\x05\x64isks\x18\x01 \x03(\x0b\x32\".cacheservice.v1.Voters.DisksEntry\x1a,\n\nDisksEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"\xe4\x04\n\tPlacement\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\x15\n\rmajority_term\x18\x02 \x01(\x04\x12\r\n\x05\x66orks\x18\x03 \x03(\x04\x12\'\n\x06voters\x18\x04 \x03(\x0b\x32\x17.cacheservice.v1.Voters\x12\x0f\n\x07members\x18\x05 \x03(\t\x12)\n\x04ring\x18\x06 \x03(\x0b\x32\x1b.cacheservice.v1.RingMember\x12\x0e\n\x06\x63opies\x18\x07 \x01(\r\x12\x34\n\x05\x64isks\x18\x08 \x03(\x0b\x32%.cacheservice.v1.Placement.DisksEntry\x12\x34\n\x05ranks\x18\t \x03(\x0b\x32%.cacheservice.v1.Placement.RanksEntry\x12J\n\x11ranks_after_hints\x18\n \x03(\x0b\x32/.cacheservice.v1.Placement.RanksAfterHintsEntry\x12\x14\n\x0cis_contested\x18\x0b \x01(\x08\x12\x14\n\x0c\x66orked_after\x18\x0f \x01(\x04\x12(\n\x07holders\x18\x11 \x03(\x0b\x32\x17.cacheservice.v1.Holder\x1a,\n\nDisksEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\x1a,\n\nRanksEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\x1a\x36\n\x14RanksAfterHintsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01J\x04\x08\x10\x10\x11R\x06rivals\"\'\n\x06Holder\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0c\n\x04\x64isk\x18\x02 \x01(\x04\"\x85\x01\n\x0cGradualFlush\x12\x0c\n\x04kind\x18\x01 \x01(\r\x12\x0f\n\x07pattern\x18\x02 \x01(\t\x12\x0f\n\x07over_ms\x18\x03 \x01(\r\x12\x0f\n\x07version\x18\x04 \x01(\x04\x12\x12\n\nelapsed_ms\x18\x05 \x01(\x04\x12\x0f\n\x07request\x18\x06 \x01(\x04\x12\x0f\n\x07\x61\x63\x63ount\x18\x07 \x01(\t\"\xf7\x05\n\rConfiguration\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\x15\n\rfirst_version\x18\x02 \x01(\x04\x12<\n\x07records\x18\x03 \x03(\x0b\x32+.cacheservice.v1.Configuration.RecordsEntry\x12+\n\x06target\x18\x04 \x03(\x0b\x32\x1b.cacheservice.v1.RingMember\x12\x42\n\nplacements\x18\x05 \x03(\x0b\x32..cacheservice.v1.Configuration.PlacementsEntry\x12\x0f\n\x07handoff\x18\x06 \x01(\x04\x12\x11\n\tis_moving\x18\x07 \x01(\x08\x12\x12\n\nis_lagging\x18\x08 \x01(\x08\x12\x0f\n\x07lost_in\x18\t \x01(\x04\x12\x14\n\x0clost_version\x18\x1f \x01(\x04\x12\x14\n\x0clisted_since\x18\x14 \x01(\x04\x12\x11\n\tunsent_to\x18\x15 \x03(\t\x12.\n\x07\x66lushes\x18\x0b \x03(\x0b\x32\x1d.cacheservice.v1.GradualFlush\x12P\n\x12\x63ompletion_gaps_ms\x18\" \x03(\x0b\x32\x34.cacheservice.v1.Configuration.CompletionGapsMsEntry\x1aM\n\x0cRecordsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12,\n\x05value\x18\x02 \x01(\x0b\x32\x1d.cacheservice.v1.MemberRecord:\x02\x38\x01\x1aM\n\x0fPlacementsEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12)\n\x05value\x18\x02 \x01(\x0b\x32\x1a.cacheservice.v1.Placement:\x02\x38\x01\x1a\x37\n\x15\x43ompletionGapsMsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01J\x04\x08\n\x10\x0bJ\x04\x08\x1e\x10\x1fR\x10missing_evidenceR\x13\x63ompletions_lost_ms\"`\n\x04Vote\x12\x10\n\x08promised\x18\x01 \x01(\x04\x12\x30\n\x08\x61\x63\x63\x65pted\x18\x02 \x01(\x0b\x32\x1e.cacheservice.v1.Configuration\x12\x14\n\x0cis_committed\x18\x03 \x01(\x08\"V\n\rLifelineState\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0c\n\x04\x64isk\x18\x02 \x01(\x04\x12\x13\n\x0bhas_gone_on\x18\x03 \x01(\x08\x12\x11\n\thas_ended\x18\x04 \x01(\x08\"\xad\x07\n\nNodeStatus\x12\x0f\n\x07process\x18\x01 \x01(\x04\x12\x0c\n\x04\x64isk\x18\x02 \x01(\x04\x12\x30\n\x0bring_member\x18\x03 \x01(\x0b\x32\x1b.cacheservice.v1.RingMember\x12\x12\n\nis_leaving\x18\x04 \x01(\x08\x12\x12\n\nguarantees\x18\x05 \x03(\r\x12#\n\x04vote\x18\x06 \x01(\x0b\x32\x15.cacheservice.v1.Vote\x12\x15\n\ris_vote_saved\x18\x07 \x01(\x08\x12\x0f\n\x07version\x18\x08 \x01(\x04\x12\x0f\n\x07\x65ntries\x18\t \x01(\x04\x12\x13\n\x0bunreachable\x18\n \x03(\t\x12\x31\n\tlifelines\x18\x12 \x03(\x0b\x32\x1e.cacheservice.v1.LifelineState\x12\x10\n\x08restored\x18\x0c \x01(\x04\x12\x17\n\x0fhas_journal_gap\x18\r \x01(\x08\x12.\n\x07\x66lushes\x18\x32 \x03(\x0b\x32\x1d.cacheservice.v1.GradualFlush\x12\x14\n\x0cis_caught_up\x18\x0e \x01(\x08\x12\x12\n\nhanded_off\x18\x0f \x01(\x04\x12\x15\n\rdropped_hints\x18\x10 \x01(\x08\x12\x1b\n\x13\x64ropped_forked_keys\x18\x11 \x01(\x08\x12M\n\x12\x63ompletion_gaps_ms\x18\" \x03(\x0b\x32\x31.cacheservice.v1.NodeStatus.CompletionGapsMsEntry\x12\x19\n\x11guarantees_digest\x18\x1f \x01(\x07\x12\x0e\n\x06is_new\x18! \x01(\x08\x12\x14\n\x0cuncertain_ms\x18( \x01(\x04\x12\x18\n\x10has_failing_disk\x18) \x01(\x08\x12\x11\n\tunsent_to\x18* \x03(\t\x12\x0f\n\x07\x61\x63\x63used\x18+ \x03(\t\x12\x12\n\nlacks_room\x18, \x01(\x08\x12\x18\n\x10\x64ropped_for_room\x18- \x01(\x04\x12\x17\n\x0f\x66ull_namespaces\x18. \x03(\t\x12\x32\n\x08\x65stimate\x18/ \x01(\x0b\x32 .cacheservice.v1.HandoffEstimate\x1a\x37\n\x15\x43ompletionGapsMsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01J\x04\x08\x0b\x10\x0cJ\x04\x08\x1e\x10\x1fJ\x04\x08 \x10!R\rwas_suspendedR\x13\x63ompletions_lost_msR\x0ftrusts_snapshot\"d\n\x0fHandoffEstimate\x12\x0f\n\x07handoff\x18\x01 \x01(\x04\x12\x0c\n\x04\x64one\x18\x02 \x01(\x01\x12\x14\n\x07left_ms\x18\x03 \x01(\x04H\x00\x88\x01\x01\x12\x10\n\x08obstacle\x18\x04 \x01(\tB\n\n\x08_left_msB3\n\x0f\x63\x61\x63heservice.v1P\x01Z\x1e\x63\x61\x63heservice/v1;cacheservicev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n#cacheservice/v1/configuration.proto\x12\x0f\x63\x61\x63heservice.v1\"\x99\x01\n\nRingMember\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0c\n\x04zone\x18\x02 \x01(\t\x12\x0e\n\x06weight\x18\x03 \x01(\r\x12\x16\n\x0e\x66\x61ilure_domain\x18\x04 \x01(\t\x12\x15\n\rvirtual_nodes\x18\x05 \x01(\r\x12\x1a\n\x12replication_factor\x18\x06 \x01(\r\x12\x11\n\tcolocated\x18\x32 \x03(\t\"Q\n\x0cMemberRecord\x12\x0f\n\x07process\x18\x01 \x01(\x04\x12\x0c\n\x04\x64isk\x18\x02 \x01(\x04\x12\x0e\n\x06joined\x18\x03 \x01(\x04\x12\x12\n\nis_unsaved\x18\x04 \x01(\x08\"i\n\x06Voters\x12\x31\n\x05\x64isks\x18\x01 \x03(\x0b\x32\".cacheservice.v1.Voters.DisksEntry\x1a,\n\nDisksEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"\x94\x05\n\tPlacement\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\x15\n\rmajority_term\x18\x02 \x01(\x04\x12\r\n\x05\x66orks\x18\x03 \x03(\x04\x12\'\n\x06voters\x18\x04 \x03(\x0b\x32\x17.cacheservice.v1.Voters\x12\x0f\n\x07members\x18\x05 \x03(\t\x12)\n\x04ring\x18\x06 \x03(\x0b\x32\x1b.cacheservice.v1.RingMember\x12\x0e\n\x06\x63opies\x18\x07 \x01(\r\x12\x34\n\x05\x64isks\x18\x08 \x03(\x0b\x32%.cacheservice.v1.Placement.DisksEntry\x12\x34\n\x05ranks\x18\t \x03(\x0b\x32%.cacheservice.v1.Placement.RanksEntry\x12J\n\x11ranks_after_hints\x18\n \x03(\x0b\x32/.cacheservice.v1.Placement.RanksAfterHintsEntry\x12\x14\n\x0cis_contested\x18\x0b \x01(\x08\x12\x14\n\x0c\x66orked_after\x18\x0f \x01(\x04\x12(\n\x07holders\x18\x11 \x03(\x0b\x32\x17.cacheservice.v1.Holder\x12.\n\tstand_ins\x18\x12 \x03(\x0b\x32\x1b.cacheservice.v1.RingMember\x1a,\n\nDisksEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\x1a,\n\nRanksEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\x1a\x36\n\x14RanksAfterHintsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01J\x04\x08\x10\x10\x11R\x06rivals\"@\n\x08\x41\x62sentee\x12\x0f\n\x07process\x18\x01 \x01(\x04\x12\x0c\n\x04\x64isk\x18\x02 \x01(\x04\x12\x15\n\ris_restarting\x18\x03 \x01(\x08\"\x86\x02\n\x0bReservation\x12\r\n\x05since\x18\x01 \x01(\x04\x12)\n\x04ring\x18\x02 \x03(\x0b\x32\x1b.cacheservice.v1.RingMember\x12>\n\tabsentees\x18\x03 \x03(\x0b\x32+.cacheservice.v1.Reservation.AbsenteesEntry\x12\x0f\n\x07wait_ms\x18\x04 \x01(\r\x12\x11\n\tis_shared\x18\x05 \x01(\x08\x12\x0c\n\x04lost\x18\x06 \x03(\t\x1aK\n\x0e\x41\x62senteesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12(\n\x05value\x18\x02 \x01(\x0b\x32\x19.cacheservice.v1.Absentee:\x02\x38\x01\"\'\n\x06Holder\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0c\n\x04\x64isk\x18\x02 \x01(\x04\"\x85\x01\n\x0cGradualFlush\x12\x0c\n\x04kind\x18\x01 \x01(\r\x12\x0f\n\x07pattern\x18\x02 \x01(\t\x12\x0f\n\x07over_ms\x18\x03 \x01(\r\x12\x0f\n\x07version\x18\x04 \x01(\x04\x12\x12\n\nelapsed_ms\x18\x05 \x01(\x04\x12\x0f\n\x07request\x18\x06 \x01(\x04\x12\x0f\n\x07\x61\x63\x63ount\x18\x07 \x01(\t\"\xc1\x06\n\rConfiguration\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\x15\n\rfirst_version\x18\x02 \x01(\x04\x12<\n\x07records\x18\x03 \x03(\x0b\x32+.cacheservice.v1.Configuration.RecordsEntry\x12+\n\x06target\x18\x04 \x03(\x0b\x32\x1b.cacheservice.v1.RingMember\x12\x42\n\nplacements\x18\x05 \x03(\x0b\x32..cacheservice.v1.Configuration.PlacementsEntry\x12\x0f\n\x07handoff\x18\x06 \x01(\x04\x12\x11\n\tis_moving\x18\x07 \x01(\x08\x12\x12\n\nis_lagging\x18\x08 \x01(\x08\x12\x0f\n\x07lost_in\x18\t \x01(\x04\x12\x14\n\x0clost_version\x18\x1f \x01(\x04\x12\x14\n\x0clisted_since\x18\x14 \x01(\x04\x12\x11\n\tunsent_to\x18\x15 \x03(\t\x12.\n\x07\x66lushes\x18\x0b \x03(\x0b\x32\x1d.cacheservice.v1.GradualFlush\x12P\n\x12\x63ompletion_gaps_ms\x18\" \x03(\x0b\x32\x34.cacheservice.v1.Configuration.CompletionGapsMsEntry\x12\x31\n\x0breservation\x18# \x01(\x0b\x32\x1c.cacheservice.v1.Reservation\x12\x15\n\rpartial_after\x18$ \x01(\x04\x1aM\n\x0cRecordsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12,\n\x05value\x18\x02 \x01(\x0b\x32\x1d.cacheservice.v1.MemberRecord:\x02\x38\x01\x1aM\n\x0fPlacementsEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12)\n\x05value\x18\x02 \x01(\x0b\x32\x1a.cacheservice.v1.Placement:\x02\x38\x01\x1a\x37\n\x15\x43ompletionGapsMsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01J\x04\x08\n\x10\x0bJ\x04\x08\x1e\x10\x1fR\x10missing_evidenceR\x13\x63ompletions_lost_ms\"`\n\x04Vote\x12\x10\n\x08promised\x18\x01 \x01(\x04\x12\x30\n\x08\x61\x63\x63\x65pted\x18\x02 \x01(\x0b\x32\x1e.cacheservice.v1.Configuration\x12\x14\n\x0cis_committed\x18\x03 \x01(\x08\"V\n\rLifelineState\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0c\n\x04\x64isk\x18\x02 \x01(\x04\x12\x13\n\x0bhas_gone_on\x18\x03 \x01(\x08\x12\x11\n\thas_ended\x18\x04 \x01(\x08\"\xd3\x08\n\nNodeStatus\x12\x0f\n\x07process\x18\x01 \x01(\x04\x12\x0c\n\x04\x64isk\x18\x02 \x01(\x04\x12\x30\n\x0bring_member\x18\x03 \x01(\x0b\x32\x1b.cacheservice.v1.RingMember\x12\x12\n\nis_leaving\x18\x04 \x01(\x08\x12\x12\n\nguarantees\x18\x05 \x03(\r\x12#\n\x04vote\x18\x06 \x01(\x0b\x32\x15.cacheservice.v1.Vote\x12\x15\n\ris_vote_saved\x18\x07 \x01(\x08\x12\x0f\n\x07version\x18\x08 \x01(\x04\x12\x0f\n\x07\x65ntries\x18\t \x01(\x04\x12\x13\n\x0bunreachable\x18\n \x03(\t\x12\x31\n\tlifelines\x18\x12 \x03(\x0b\x32\x1e.cacheservice.v1.LifelineState\x12\x10\n\x08restored\x18\x0c \x01(\x04\x12\x17\n\x0fhas_journal_gap\x18\r \x01(\x08\x12.\n\x07\x66lushes\x18\x32 \x03(\x0b\x32\x1d.cacheservice.v1.GradualFlush\x12\x14\n\x0cis_caught_up\x18\x0e \x01(\x08\x12\x12\n\nhanded_off\x18\x0f \x01(\x04\x12\x15\n\rdropped_hints\x18\x10 \x01(\x08\x12\x1b\n\x13\x64ropped_forked_keys\x18\x11 \x01(\x08\x12M\n\x12\x63ompletion_gaps_ms\x18\" \x03(\x0b\x32\x31.cacheservice.v1.NodeStatus.CompletionGapsMsEntry\x12\x19\n\x11guarantees_digest\x18\x1f \x01(\x07\x12\x0e\n\x06is_new\x18! \x01(\x08\x12\x14\n\x0cuncertain_ms\x18( \x01(\x04\x12\x18\n\x10has_failing_disk\x18) \x01(\x08\x12\x11\n\tunsent_to\x18* \x03(\t\x12\x0f\n\x07\x61\x63\x63used\x18+ \x03(\t\x12\x12\n\nlacks_room\x18, \x01(\x08\x12\x18\n\x10\x64ropped_for_room\x18- \x01(\x04\x12\x17\n\x0f\x66ull_namespaces\x18. \x03(\t\x12\x32\n\x08\x65stimate\x18/ \x01(\x0b\x32 .cacheservice.v1.HandoffEstimate\x12\x16\n\x0ereplacement_ms\x18\x30 \x01(\r\x12\x12\n\nrestart_ms\x18\x31 \x01(\r\x12\x0f\n\x07resumes\x18\x33 \x01(\x04\x12\x38\n\x07\x61way_ms\x18\x34 \x03(\x0b\x32\'.cacheservice.v1.NodeStatus.AwayMsEntry\x1a\x37\n\x15\x43ompletionGapsMsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\x1a-\n\x0b\x41wayMsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01J\x04\x08\x0b\x10\x0cJ\x04\x08\x1e\x10\x1fJ\x04\x08 \x10!R\rwas_suspendedR\x13\x63ompletions_lost_msR\x0ftrusts_snapshot\"d\n\x0fHandoffEstimate\x12\x0f\n\x07handoff\x18\x01 \x01(\x04\x12\x0c\n\x04\x64one\x18\x02 \x01(\x01\x12\x14\n\x07left_ms\x18\x03 \x01(\x04H\x00\x88\x01\x01\x12\x10\n\x08obstacle\x18\x04 \x01(\tB\n\n\x08_left_msB3\n\x0f\x63\x61\x63heservice.v1P\x01Z\x1e\x63\x61\x63heservice/v1;cacheservicev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -40,6 +40,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_PLACEMENT_RANKSENTRY']._serialized_options = b'8\001'
   _globals['_PLACEMENT_RANKSAFTERHINTSENTRY']._loaded_options = None
   _globals['_PLACEMENT_RANKSAFTERHINTSENTRY']._serialized_options = b'8\001'
+  _globals['_RESERVATION_ABSENTEESENTRY']._loaded_options = None
+  _globals['_RESERVATION_ABSENTEESENTRY']._serialized_options = b'8\001'
   _globals['_CONFIGURATION_RECORDSENTRY']._loaded_options = None
   _globals['_CONFIGURATION_RECORDSENTRY']._serialized_options = b'8\001'
   _globals['_CONFIGURATION_PLACEMENTSENTRY']._loaded_options = None
@@ -48,6 +50,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CONFIGURATION_COMPLETIONGAPSMSENTRY']._serialized_options = b'8\001'
   _globals['_NODESTATUS_COMPLETIONGAPSMSENTRY']._loaded_options = None
   _globals['_NODESTATUS_COMPLETIONGAPSMSENTRY']._serialized_options = b'8\001'
+  _globals['_NODESTATUS_AWAYMSENTRY']._loaded_options = None
+  _globals['_NODESTATUS_AWAYMSENTRY']._serialized_options = b'8\001'
   _globals['_RINGMEMBER']._serialized_start=57
   _globals['_RINGMEMBER']._serialized_end=210
   _globals['_MEMBERRECORD']._serialized_start=212
@@ -57,33 +61,41 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_VOTERS_DISKSENTRY']._serialized_start=356
   _globals['_VOTERS_DISKSENTRY']._serialized_end=400
   _globals['_PLACEMENT']._serialized_start=403
-  _globals['_PLACEMENT']._serialized_end=1015
+  _globals['_PLACEMENT']._serialized_end=1063
   _globals['_PLACEMENT_DISKSENTRY']._serialized_start=356
   _globals['_PLACEMENT_DISKSENTRY']._serialized_end=400
-  _globals['_PLACEMENT_RANKSENTRY']._serialized_start=901
-  _globals['_PLACEMENT_RANKSENTRY']._serialized_end=945
-  _globals['_PLACEMENT_RANKSAFTERHINTSENTRY']._serialized_start=947
-  _globals['_PLACEMENT_RANKSAFTERHINTSENTRY']._serialized_end=1001
-  _globals['_HOLDER']._serialized_start=1017
-  _globals['_HOLDER']._serialized_end=1056
-  _globals['_GRADUALFLUSH']._serialized_start=1059
-  _globals['_GRADUALFLUSH']._serialized_end=1192
-  _globals['_CONFIGURATION']._serialized_start=1195
-  _globals['_CONFIGURATION']._serialized_end=1954
-  _globals['_CONFIGURATION_RECORDSENTRY']._serialized_start=1690
-  _globals['_CONFIGURATION_RECORDSENTRY']._serialized_end=1767
-  _globals['_CONFIGURATION_PLACEMENTSENTRY']._serialized_start=1769
-  _globals['_CONFIGURATION_PLACEMENTSENTRY']._serialized_end=1846
-  _globals['_CONFIGURATION_COMPLETIONGAPSMSENTRY']._serialized_start=1848
-  _globals['_CONFIGURATION_COMPLETIONGAPSMSENTRY']._serialized_end=1903
-  _globals['_VOTE']._serialized_start=1956
-  _globals['_VOTE']._serialized_end=2052
-  _globals['_LIFELINESTATE']._serialized_start=2054
-  _globals['_LIFELINESTATE']._serialized_end=2140
-  _globals['_NODESTATUS']._serialized_start=2143
-  _globals['_NODESTATUS']._serialized_end=3084
-  _globals['_NODESTATUS_COMPLETIONGAPSMSENTRY']._serialized_start=1848
-  _globals['_NODESTATUS_COMPLETIONGAPSMSENTRY']._serialized_end=1903
-  _globals['_HANDOFFESTIMATE']._serialized_start=3086
-  _globals['_HANDOFFESTIMATE']._serialized_end=3186
+  _globals['_PLACEMENT_RANKSENTRY']._serialized_start=949
+  _globals['_PLACEMENT_RANKSENTRY']._serialized_end=993
+  _globals['_PLACEMENT_RANKSAFTERHINTSENTRY']._serialized_start=995
+  _globals['_PLACEMENT_RANKSAFTERHINTSENTRY']._serialized_end=1049
+  _globals['_ABSENTEE']._serialized_start=1065
+  _globals['_ABSENTEE']._serialized_end=1129
+  _globals['_RESERVATION']._serialized_start=1132
+  _globals['_RESERVATION']._serialized_end=1394
+  _globals['_RESERVATION_ABSENTEESENTRY']._serialized_start=1319
+  _globals['_RESERVATION_ABSENTEESENTRY']._serialized_end=1394
+  _globals['_HOLDER']._serialized_start=1396
+  _globals['_HOLDER']._serialized_end=1435
+  _globals['_GRADUALFLUSH']._serialized_start=1438
+  _globals['_GRADUALFLUSH']._serialized_end=1571
+  _globals['_CONFIGURATION']._serialized_start=1574
+  _globals['_CONFIGURATION']._serialized_end=2407
+  _globals['_CONFIGURATION_RECORDSENTRY']._serialized_start=2143
+  _globals['_CONFIGURATION_RECORDSENTRY']._serialized_end=2220
+  _globals['_CONFIGURATION_PLACEMENTSENTRY']._serialized_start=2222
+  _globals['_CONFIGURATION_PLACEMENTSENTRY']._serialized_end=2299
+  _globals['_CONFIGURATION_COMPLETIONGAPSMSENTRY']._serialized_start=2301
+  _globals['_CONFIGURATION_COMPLETIONGAPSMSENTRY']._serialized_end=2356
+  _globals['_VOTE']._serialized_start=2409
+  _globals['_VOTE']._serialized_end=2505
+  _globals['_LIFELINESTATE']._serialized_start=2507
+  _globals['_LIFELINESTATE']._serialized_end=2593
+  _globals['_NODESTATUS']._serialized_start=2596
+  _globals['_NODESTATUS']._serialized_end=3703
+  _globals['_NODESTATUS_COMPLETIONGAPSMSENTRY']._serialized_start=2301
+  _globals['_NODESTATUS_COMPLETIONGAPSMSENTRY']._serialized_end=2356
+  _globals['_NODESTATUS_AWAYMSENTRY']._serialized_start=3587
+  _globals['_NODESTATUS_AWAYMSENTRY']._serialized_end=3632
+  _globals['_HANDOFFESTIMATE']._serialized_start=3705
+  _globals['_HANDOFFESTIMATE']._serialized_end=3805
 # @@protoc_insertion_point(module_scope)

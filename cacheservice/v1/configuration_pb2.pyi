@@ -223,6 +223,7 @@ class Placement(_message.Message):
     IS_CONTESTED_FIELD_NUMBER: _builtins.int
     FORKED_AFTER_FIELD_NUMBER: _builtins.int
     HOLDERS_FIELD_NUMBER: _builtins.int
+    STAND_INS_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     """The last term in which it had its quorum."""
     majority_term: _builtins.int
@@ -265,6 +266,10 @@ class Placement(_message.Message):
     def holders(self) -> _containers.RepeatedCompositeFieldContainer[Global___Holder]:
         """All members since the last completed handoff. After the loss of a disk, the merge waits for them."""
 
+    @_builtins.property
+    def stand_ins(self) -> _containers.RepeatedCompositeFieldContainer[Global___RingMember]:
+        """The ring of the last completed partial handoff since that of `ring`, if any. Its nodes are in `ring`."""
+
     def __init__(
         self,
         *,
@@ -281,14 +286,114 @@ class Placement(_message.Message):
         is_contested: _builtins.bool = ...,
         forked_after: _builtins.int = ...,
         holders: _abc.Iterable[Global___Holder] | None = ...,
+        stand_ins: _abc.Iterable[Global___RingMember] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "disks", b"disks", "forked_after", b"forked_after", "forks", b"forks", "holders", b"holders", "is_contested", b"is_contested", "majority_term", b"majority_term", "members", b"members", "ranks", b"ranks", "ranks_after_hints", b"ranks_after_hints", "ring", b"ring", "term", b"term", "voters", b"voters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "disks", b"disks", "forked_after", b"forked_after", "forks", b"forks", "holders", b"holders", "is_contested", b"is_contested", "majority_term", b"majority_term", "members", b"members", "ranks", b"ranks", "ranks_after_hints", b"ranks_after_hints", "ring", b"ring", "stand_ins", b"stand_ins", "term", b"term", "voters", b"voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Placement: _TypeAlias = Placement  # noqa: Y015
+
+@_typing.final
+class Absentee(_message.Message):
+    """A node whose place is reserved."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PROCESS_FIELD_NUMBER: _builtins.int
+    DISK_FIELD_NUMBER: _builtins.int
+    IS_RESTARTING_FIELD_NUMBER: _builtins.int
+    process: _builtins.int
+    """The MemberRecord.process that it last had as a member."""
+    disk: _builtins.int
+    """Its MemberRecord.disk."""
+    is_restarting: _builtins.bool
+    """True if it has stepped aside, so that the end of its process is no crash."""
+    def __init__(
+        self,
+        *,
+        process: _builtins.int = ...,
+        disk: _builtins.int = ...,
+        is_restarting: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk", b"disk", "is_restarting", b"is_restarting", "process", b"process"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Absentee: _TypeAlias = Absentee  # noqa: Y015
+
+@_typing.final
+class Reservation(_message.Message):
+    """Lets absent nodes return with their volatile entries."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class AbsenteesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> Global___Absentee: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: Global___Absentee | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    SINCE_FIELD_NUMBER: _builtins.int
+    RING_FIELD_NUMBER: _builtins.int
+    ABSENTEES_FIELD_NUMBER: _builtins.int
+    WAIT_MS_FIELD_NUMBER: _builtins.int
+    IS_SHARED_FIELD_NUMBER: _builtins.int
+    LOST_FIELD_NUMBER: _builtins.int
+    since: _builtins.int
+    """The term in which it began."""
+    wait_ms: _builtins.int
+    """How long they may be away."""
+    is_shared: _builtins.bool
+    """True if a handoff has ended since the last of them left, so that all holders list each missed key."""
+    @_builtins.property
+    def ring(self) -> _containers.RepeatedCompositeFieldContainer[Global___RingMember]:
+        """The ring before that term."""
+
+    @_builtins.property
+    def absentees(self) -> _containers.MessageMap[_builtins.str, Global___Absentee]:
+        """The nodes that step aside, are away, or have returned before the others."""
+
+    @_builtins.property
+    def lost(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The other nodes that were lost meanwhile."""
+
+    def __init__(
+        self,
+        *,
+        since: _builtins.int = ...,
+        ring: _abc.Iterable[Global___RingMember] | None = ...,
+        absentees: _abc.Mapping[_builtins.str, Global___Absentee] | None = ...,
+        wait_ms: _builtins.int = ...,
+        is_shared: _builtins.bool = ...,
+        lost: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absentees", b"absentees", "is_shared", b"is_shared", "lost", b"lost", "ring", b"ring", "since", b"since", "wait_ms", b"wait_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Reservation: _TypeAlias = Reservation  # noqa: Y015
 
 @_typing.final
 class Holder(_message.Message):
@@ -444,6 +549,8 @@ class Configuration(_message.Message):
     UNSENT_TO_FIELD_NUMBER: _builtins.int
     FLUSHES_FIELD_NUMBER: _builtins.int
     COMPLETION_GAPS_MS_FIELD_NUMBER: _builtins.int
+    RESERVATION_FIELD_NUMBER: _builtins.int
+    PARTIAL_AFTER_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     """Grows with each change."""
     first_version: _builtins.int
@@ -460,6 +567,8 @@ class Configuration(_message.Message):
     """The first_version of the latest term in which lost entries were given up, for the causes of misses; or 0."""
     listed_since: _builtins.int
     """The first_version of the term since which the members list the default keys that they write; 0 if they do not."""
+    partial_after: _builtins.int
+    """If the latest handoff moves only retained entries, the term in which the last full one began; otherwise 0."""
     @_builtins.property
     def records(self) -> _containers.MessageMap[_builtins.str, Global___MemberRecord]:
         """The members, and the excluded nodes for which they keep hints."""
@@ -484,6 +593,10 @@ class Configuration(_message.Message):
     def completion_gaps_ms(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """The highest completion_gaps_ms of the members, for each key prefix."""
 
+    @_builtins.property
+    def reservation(self) -> Global___Reservation:
+        """Absent unless nodes are awaited with their volatile entries."""
+
     def __init__(
         self,
         *,
@@ -501,10 +614,12 @@ class Configuration(_message.Message):
         unsent_to: _abc.Iterable[_builtins.str] | None = ...,
         flushes: _abc.Iterable[Global___GradualFlush] | None = ...,
         completion_gaps_ms: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        reservation: Global___Reservation | None = ...,
+        partial_after: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["reservation", b"reservation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["completion_gaps_ms", b"completion_gaps_ms", "first_version", b"first_version", "flushes", b"flushes", "handoff", b"handoff", "is_lagging", b"is_lagging", "is_moving", b"is_moving", "listed_since", b"listed_since", "lost_in", b"lost_in", "lost_version", b"lost_version", "placements", b"placements", "records", b"records", "target", b"target", "term", b"term", "unsent_to", b"unsent_to"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["completion_gaps_ms", b"completion_gaps_ms", "first_version", b"first_version", "flushes", b"flushes", "handoff", b"handoff", "is_lagging", b"is_lagging", "is_moving", b"is_moving", "listed_since", b"listed_since", "lost_in", b"lost_in", "lost_version", b"lost_version", "partial_after", b"partial_after", "placements", b"placements", "records", b"records", "reservation", b"reservation", "target", b"target", "term", b"term", "unsent_to", b"unsent_to"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -602,6 +717,26 @@ class NodeStatus(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class AwayMsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     PROCESS_FIELD_NUMBER: _builtins.int
     DISK_FIELD_NUMBER: _builtins.int
     RING_MEMBER_FIELD_NUMBER: _builtins.int
@@ -631,6 +766,10 @@ class NodeStatus(_message.Message):
     DROPPED_FOR_ROOM_FIELD_NUMBER: _builtins.int
     FULL_NAMESPACES_FIELD_NUMBER: _builtins.int
     ESTIMATE_FIELD_NUMBER: _builtins.int
+    REPLACEMENT_MS_FIELD_NUMBER: _builtins.int
+    RESTART_MS_FIELD_NUMBER: _builtins.int
+    RESUMES_FIELD_NUMBER: _builtins.int
+    AWAY_MS_FIELD_NUMBER: _builtins.int
     process: _builtins.int
     """Its MemberRecord.process."""
     disk: _builtins.int
@@ -667,6 +806,12 @@ class NodeStatus(_message.Message):
     """True if a new owner had no room for one of its journaled noeviction entries in the latest handoff."""
     dropped_for_room: _builtins.int
     """The number of entries that it has evicted, dropped or refused for lack of memory."""
+    replacement_ms: _builtins.int
+    """About how long it would take to replace it."""
+    restart_ms: _builtins.int
+    """While it leaves: for how long it asks for its place to be reserved; 0 if it drains."""
+    resumes: _builtins.int
+    """The Absentee.process whose whole state it has restored; otherwise 0."""
     @_builtins.property
     def ring_member(self) -> Global___RingMember:
         """How it asks to be in the ring; absent while it starts or leaves."""
@@ -711,6 +856,10 @@ class NodeStatus(_message.Message):
     def estimate(self) -> Global___HandoffEstimate:
         """Its part of the latest handoff. Only operators are told."""
 
+    @_builtins.property
+    def away_ms(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """For how long it has known each absentee to be away."""
+
     def __init__(
         self,
         *,
@@ -743,10 +892,14 @@ class NodeStatus(_message.Message):
         dropped_for_room: _builtins.int = ...,
         full_namespaces: _abc.Iterable[_builtins.str] | None = ...,
         estimate: Global___HandoffEstimate | None = ...,
+        replacement_ms: _builtins.int = ...,
+        restart_ms: _builtins.int = ...,
+        resumes: _builtins.int = ...,
+        away_ms: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["estimate", b"estimate", "ring_member", b"ring_member", "vote", b"vote"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accused", b"accused", "completion_gaps_ms", b"completion_gaps_ms", "disk", b"disk", "dropped_for_room", b"dropped_for_room", "dropped_forked_keys", b"dropped_forked_keys", "dropped_hints", b"dropped_hints", "entries", b"entries", "estimate", b"estimate", "flushes", b"flushes", "full_namespaces", b"full_namespaces", "guarantees", b"guarantees", "guarantees_digest", b"guarantees_digest", "handed_off", b"handed_off", "has_failing_disk", b"has_failing_disk", "has_journal_gap", b"has_journal_gap", "is_caught_up", b"is_caught_up", "is_leaving", b"is_leaving", "is_new", b"is_new", "is_vote_saved", b"is_vote_saved", "lacks_room", b"lacks_room", "lifelines", b"lifelines", "process", b"process", "restored", b"restored", "ring_member", b"ring_member", "uncertain_ms", b"uncertain_ms", "unreachable", b"unreachable", "unsent_to", b"unsent_to", "version", b"version", "vote", b"vote"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accused", b"accused", "away_ms", b"away_ms", "completion_gaps_ms", b"completion_gaps_ms", "disk", b"disk", "dropped_for_room", b"dropped_for_room", "dropped_forked_keys", b"dropped_forked_keys", "dropped_hints", b"dropped_hints", "entries", b"entries", "estimate", b"estimate", "flushes", b"flushes", "full_namespaces", b"full_namespaces", "guarantees", b"guarantees", "guarantees_digest", b"guarantees_digest", "handed_off", b"handed_off", "has_failing_disk", b"has_failing_disk", "has_journal_gap", b"has_journal_gap", "is_caught_up", b"is_caught_up", "is_leaving", b"is_leaving", "is_new", b"is_new", "is_vote_saved", b"is_vote_saved", "lacks_room", b"lacks_room", "lifelines", b"lifelines", "process", b"process", "replacement_ms", b"replacement_ms", "restart_ms", b"restart_ms", "restored", b"restored", "resumes", b"resumes", "ring_member", b"ring_member", "uncertain_ms", b"uncertain_ms", "unreachable", b"unreachable", "unsent_to", b"unsent_to", "version", b"version", "vote", b"vote"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

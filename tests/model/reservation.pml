@@ -151,7 +151,7 @@ active proctype cluster() {
         :: else
         fi
     }
-    /* Handoff._give_back and Replica.accept_handoff. Writes may overtake the batch. */
+    /* Handoff._verify and Replica.accept_handoff. Writes may overtake the batch. */
     :: atomic {
         state == caught_up && has_lost && !is_given_back -> is_given_back = true;
 #ifndef NO_GIVING_BACK

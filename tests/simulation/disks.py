@@ -152,9 +152,9 @@ class Disks:
         async with asyncio.TaskGroup() as group:
             group.create_task(self._keep_journal(node, clock))
             while node.node_id in self.votes:
-                handoff = node.ownership.configuration.handoff
+                handoff = node.ownership.configuration.full_handoff
                 await asyncio.sleep(AFTER_HANDOFF_SECONDS / 2)
-                if node.is_balanced and covered != handoff == node.ownership.configuration.handoff:
+                if node.is_balanced and covered != handoff == node.ownership.configuration.full_handoff:
                     covered = handoff
                     await self.write(node, clock)
 
@@ -215,18 +215,22 @@ class Disks:
             return "starts without a disk"
         recovery = Recovery(node, clock, members)
         await recovery.poll()
+        is_whole = node_id in self.snapshots and node_id not in self._gaps
+        resumes = is_whole and recovery.may_resume(self.snapshots[node_id].version, self.snapshot_ms(node_id))
         if disk_clock.file_times:
             taken = disk_clock.file_times[0]
             for dictionary in self.snapshots[node_id].dictionaries if node_id in self.snapshots else ():
                 node.shard.compression.adopt(dictionary)
-            blocks = self._blocks(node_id, is_superseded=recovery.stage is Stage.RUNNING)
-            if late := await restore(node, clock, taken, blocks, self.restore_ms, self._changes(node_id)):
+            blocks = self._blocks(node_id, is_superseded=recovery.stage is Stage.RUNNING and not resumes)
+            timeout_ms = inf if resumes else self.restore_ms
+            if late := await restore(node, clock, taken, blocks, timeout_ms, self._changes(node_id)):
                 self.late[node_id] = late
         restored = self.snapshot_ms(node_id)
         if snapshot := self.snapshots.get(node_id):
             restored = FINAL if node_id in self._final else snapshot.version
         restored = min(restored, INCOMPLETE) if node_id in self._gaps else restored
-        await recovery.finish(Recovered(restored, uncertain_ms=disk_clock.uncertain_ms), WAIT_SECONDS * 1_000)
+        recovered = Recovered(restored, uncertain_ms=disk_clock.uncertain_ms)
+        await recovery.finish(recovered, WAIT_SECONDS * 1_000, resumes=resumes)
         self._final.discard(node_id)
         now = SnapshotTime.of(clock)
         self._started[node_id] = disk_clock.at(now)

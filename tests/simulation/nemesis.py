@@ -94,6 +94,15 @@ class Nemesis:
         await asyncio.sleep(seconds)
         self._world.start(node.node_id)
 
+    async def restart(self, seconds: float) -> None:
+        """A node stops in order, and starts again on the same machine. This excuses nothing."""
+        node = self._random.choice(self._open_nodes())
+        await self._world.drain(node)
+        self._world.kept_skews_ms[node.node_id] = node.skew_ms
+        self.excused.append((now(), now()))
+        await asyncio.sleep(seconds)
+        await self.join(node.node_id)
+
     async def change_ring(self) -> None:
         """A node joins, leaves or restarts. This is no fault, and excuses nothing."""
         nodes = self._open_nodes()

@@ -40,6 +40,9 @@ LOST_REQUEST_SECONDS = 2
 FLUSH_MS = 5_000
 """Duration of the gradual flush after a merge."""
 RECOVERY_SECONDS = 25
+LARGE_ENTRIES = 200_000
+"""What a large node stands for: a handoff takes 4 s, and a silent node is awaited for 8 s."""
+RESTART_MS = 10_000
 
 
 class Story:
@@ -68,6 +71,7 @@ class Story:
         max_hint_bytes = random.choice((500, 1 << 20, 1 << 20))
         for number in range(min(max(NODES[seed % len(NODES)], kind.min_nodes), kind.max_nodes)):
             self.world.start(f"n{number + 1}").node.shard.budgets.by_resource["hints"].limit = max_hint_bytes
+        self._is_large = kind.round is Story.absences or seed % 5 >= 3
         self._lost_sides: list[tuple[float, float, list[str]]] = []
         self._nemesis = Nemesis(self.world, Random(random.random()))
         self._workload = kind.workload(self.world, Random(random.random()))
@@ -90,6 +94,18 @@ class Story:
         else:
             faults = partial(self._in_turn, nemesis.stall, nemesis.outage, nemesis.cut)
             await self._together(nemesis.change_ring, faults)
+
+    async def absences(self) -> None:
+        """Nodes stand still, lose their network or restart, each as soon as the last one is ready."""
+        nemesis = self._nemesis
+        for _ in range(3):
+            await self._random.choice((nemesis.stall, nemesis.outage, nemesis.restart))(
+                self._random.uniform(5, 12)
+            )
+            if self._random.random() < 0.3:
+                await self._pause(1)
+                await nemesis.stall(self._random.choice(SHORT_SECONDS))
+            await self.world.until_whole(RECOVERY_SECONDS)
 
     async def overlap(self) -> None:
         """Any faults at once, but only one crash: the nodes have no disks."""
@@ -244,6 +260,8 @@ class Story:
     async def violations(self) -> list[BaseException]:
         """Runs the story. Returns the broken promises, and the unexpected exceptions of nodes."""
         await self.world.until_whole(RECOVERY_SECONDS)
+        if self._is_large:
+            self.world.stated_entries, self.world.restart_ms = LARGE_ENTRIES, RESTART_MS
         rounds = asyncio.create_task(self._rounds() if self._memory is None else self._full(self._memory))
         audit = asyncio.create_task(self._workload.audit())
         await self._workload.run_until(rounds.done)
@@ -298,6 +316,9 @@ KINDS = {
     "stalls": Kind(Story.stalls),
     "links": Kind(Story.links),
     "ring": Kind(Story.ring),
+    "absences": Kind(Story.absences, has_disks=True, max_nodes=5),
+    "absences-transactions": Kind(Story.absences, has_disks=True, max_nodes=5, workload=TransactionWorkload),
+    "absences-large": Kind(Story.absences, has_disks=True, max_nodes=5, workload=LargeWorkload),
     "evictions": Kind(Story.ring, is_exact=False, min_nodes=2, max_bytes=3_000, is_full=False),
     "full": Kind(Story.ring, is_full=True),
     "full-journaled": Kind(Story.overlap, journal=JournalMode.WRITE, has_disks=True, is_full=True),

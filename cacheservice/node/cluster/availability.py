@@ -39,6 +39,7 @@ class Cause(StrEnum):
     FAILING_DISK = "a-disk-fails-or-is-full"
     MINORITY = "a-minority-serves"
     DOWN = "a-node-is-down"
+    AWAITED = "a-node-is-awaited"
     EXCLUDED = "a-node-is-excluded"
     INVALIDATIONS = "invalidations-hold-up-a-node"
     BRAKING = "the-brake-limits-loads"
@@ -115,6 +116,7 @@ class Facts:
     has_read_lease: bool = True
     has_quorum: bool = True
     patience_left_ms: int | None = None
+    reservation_left_seconds: int = 0
     min_members: int = 0
     has_too_few_members: bool = False
     unreachable: frozenset[str] = frozenset()
@@ -342,6 +344,9 @@ def _warnings(facts: Facts, blamed: set[str], risks: Sequence[Problem]) -> Itera
             "values may be outdated until a gradual flush ends: a minority could not list its writes",
             "wait: the flush takes ten minutes",
         )
+    if current.keeps_places and current.away:
+        yield _awaited(facts)
+        blamed, absent = blamed.union(current.away), absent.union(current.away)
     if unnamed := down - blamed:
         yield Problem(
             Cause.DOWN,
@@ -371,6 +376,21 @@ def _warnings(facts: Facts, blamed: set[str], risks: Sequence[Problem]) -> Itera
             else f"{facts.node_id} has left the cluster",
             f"wait: {facts.node_id} can be stopped once it has left",
         )
+
+
+def _awaited(facts: Facts) -> Problem:
+    away, placed = facts.configuration.away, facts.configuration.volatile
+    is_restart = all(each.is_restarting for each in away.values())
+    verbs = ("restarts", "restart") if is_restart else ("is away", "are away")
+    ring = shared_ring(placed.ring)
+    share = ring.share_held_by(away, placed.copies)
+    copies = _count(min(placed.copies, ring.failure_domain_count) - 1, "copy", "copies")
+    return Problem(
+        Cause.AWAITED,
+        f"{_subject(away, *verbs)}, and meanwhile up to {share:.0%} of the default entries have {copies}",
+        f"wait, and stop no other node: new copies are made in {facts.reservation_left_seconds} s, "
+        f"or at once after `cacheservice forget {' '.join(sorted(away))}`",
+    )
 
 
 def _waiting(facts: Facts) -> Iterator[Problem]:

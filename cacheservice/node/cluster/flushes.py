@@ -104,7 +104,7 @@ def _continued(last: Configuration, reported: list[Flush], first_version: int) -
         measured[flush.version] = max(flush.elapsed_ms, measured.get(flush.version, 0))
     for flush in estimated(last, first_version >> LOGICAL_BITS):
         current = flush._replace(elapsed_ms=measured.get(flush.version, flush.elapsed_ms))
-        if is_carried(current):
+        if is_carried(current) or last.reservation is not None:
             yield current
 
 

@@ -558,6 +558,7 @@ class Invalidations:
             replaced = self._shard.range_tombstones.version(tombstone.kind, tombstone.pattern)
             if self._shard.add_range_tombstone(tombstone):
                 new[tombstone] = replaced
+        self.sender.keep_for_absentees(list(new))
         return new
 
     def _first_sweeps(self, tombstones: Sequence[RangeTombstone]) -> set[asyncio.Task[Counter[str]]]:

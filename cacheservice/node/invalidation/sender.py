@@ -6,6 +6,8 @@ client's own, and no other sweep delays it. All else that a peer may lack is in 
 
 A peer has caught up once it has what was in its backlog when the term began. What a member misses later need
 not count: that invalidation is acknowledged only after another term has excluded the member.
+
+An absentee keeps its backlog, also across its restart. Every node fills one for it, so a crash loses nothing.
 """
 
 from __future__ import annotations
@@ -87,6 +89,8 @@ class RangeTombstoneSender:
         """By node id and `MemberRecord.process`."""
         self._relayed = 0
         """`RangeTombstones.added` when a member was last lost."""
+        self._added_while_whole = 0
+        """`RangeTombstones.added` at the end of the last term in which no node was excluded."""
 
     def processes(self) -> dict[str, int]:
         """Returns the other nodes that hold keys, each with its `MemberRecord.process`, or else 0."""
@@ -98,8 +102,15 @@ class RangeTombstoneSender:
         """Requires the backlogs to be delivered. If a member was lost, adds the latest range tombstones."""
         # The lost member may have sent its range tombstones to only some of the nodes.
         self._update_peers()
-        relayed = []
-        if not self._ownership.configuration.keeps_members_of(before):
+        current, relayed = self._ownership.configuration, []
+        if current.away.keys() & (before.records.keys() - before.members):
+            # Only their coordinators have queued those that the absentee has missed while it was excluded.
+            self.keep_for_absentees(self._table.latest(self._table.added - self._added_while_whole))
+            if self._table.forgotten >= before.first_version:
+                self._on_gap()
+        if before.is_whole:
+            self._added_while_whole = self._table.added
+        if not current.keeps_members_of(before):
             relayed = self._table.latest(min(RELAYED_TOMBSTONES, self._table.added - self._relayed))
             self._relayed = self._table.added
         self.require(relayed)
@@ -109,6 +120,19 @@ class RangeTombstoneSender:
         for peer in self._backlogs:
             self._queue(peer, tombstones)
             self._backlogs[peer].due = len(self._backlogs[peer].tombstones)
+
+    def keep_for_absentees(self, tombstones: Sequence[RangeTombstone]) -> None:
+        """Queues range tombstones that are new on this node for the nodes whose places are reserved."""
+        for peer in self._absentees().items():
+            self._queue(peer, tombstones)
+
+    def _absentees(self) -> dict[str, int]:
+        """Returns the `Absentee.process` of each absentee other than this node."""
+        reservation = self._ownership.configuration.reservation
+        absentees = {} if reservation is None else reservation.absentees
+        return {
+            node_id: each.process for node_id, each in absentees.items() if node_id != self._peers.node_id
+        }
 
     def lacking(self) -> list[str]:
         """Returns the nodes that have not caught up."""
@@ -142,7 +166,12 @@ class RangeTombstoneSender:
 
     def _update_peers(self) -> None:
         """Keeps a backlog for each other process. That of a new process starts with the whole table."""
-        peers = self.processes().items()
+        absentees = self._absentees()
+        self._backlogs = {
+            (node_id, absentees.get(node_id, process)): backlog
+            for (node_id, process), backlog in self._backlogs.items()
+        }
+        peers = (self.processes() | absentees).items()
         tombstones = list(self._table) if peers - self._backlogs.keys() else []
         self._backlogs = {peer: self._backlogs.get(peer) or _Backlog(tombstones) for peer in peers}
         self._charge()
@@ -169,9 +198,12 @@ class RangeTombstoneSender:
             # Newer ones than are due would start new sweeps, on which every retry could time out.
             count = min(backlog.due or TOMBSTONES_PER_REQUEST, TOMBSTONES_PER_REQUEST)
             batch = list(islice(backlog.tombstones, count))
-            if node_id in self._peers.unreachable:
+            # A node that has stepped aside may have written its snapshot already.
+            if node_id in self._peers.unreachable or node_id in self._ownership.configuration.away:
                 return
             applied = await self._request(node_id, batch, timeout_ms)
+            if node_id in self._ownership.configuration.away:
+                return
             # A failing disk must not keep its node from leaving. After a restart, it gets the whole table.
             if applied is None or (
                 applied.disk_error and self._ownership.configuration.is_in_target(node_id)

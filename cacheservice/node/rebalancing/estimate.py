@@ -17,6 +17,7 @@ from cacheservice.node.cluster.configuration import Estimate, Status
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.rebalancing.plan import MAX_BATCH_KEYS, Round
 from cacheservice.node.shard.shard import Shard
+from cacheservice.store import Store
 from cacheservice.util.steps import Steps, chunks
 
 _log = logging.getLogger(__name__)
@@ -106,19 +107,19 @@ class HandoffMeter:
         self._to_verify = max(self._to_verify or stored, self._walked)
         self._advanced()
 
-    async def sending_begins(self, shard: Shard, ownership: Ownership) -> None:
-        """Finds out from a sample how many entries have a receiver.
+    async def sending_begins(self, shard: Shard, ownership: Ownership, parts: Collection[Store]) -> None:
+        """Finds out from a sample how many entries of these partitions have a receiver.
 
         The share of entries visited would mislead: a primary's entries are hotter, and so come first.
         """
         moving = 0.0
-        for part in [each for each in shard.store.parts.values() if len(each)]:
+        for part in [each for each in parts if len(each)]:
             sample = Round(self._node_id, ownership)
             for _, keys in islice(part.keys_from(), SAMPLED_SEGMENTS):
                 async for some in Steps(shard.scheduler, "handoff", chunks(keys, MAX_BATCH_KEYS)):
                     sample.add(some)
             moving += _work(len(part), part.bytes) * len(sample.keys) / max(1, sample.visited)
-        self._to_visit, self._to_move = max(1, len(shard.store)), moving
+        self._to_visit, self._to_move = max(1, sum(map(len, parts))), moving
         self._samples.clear()
 
     def round_began(self, round_: Round, *, is_repeat: bool) -> None:

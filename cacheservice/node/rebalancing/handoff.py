@@ -14,6 +14,9 @@ the passes, and an interrupted handoff goes on with the marks that are left:
     NO_MARK              nothing to send, but the purge must look at it: it leaves this node, or is new
 
 There is no final comparison of all keys, so a receiver must never confirm an entry that it has not stored.
+
+A partial handoff (cluster/reservations.py) sends only retained entries. It verifies and drops only those, and
+the missed keys, so it walks no partition without retained entries.
 """
 
 from __future__ import annotations
@@ -30,6 +33,7 @@ from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.rebalancing.estimate import HandoffMeter
+from cacheservice.node.rebalancing.hints import Hints
 from cacheservice.node.rebalancing.plan import (
     MAX_BATCH_KEYS,
     Round,
@@ -37,12 +41,16 @@ from cacheservice.node.rebalancing.plan import (
     evictable_and_durable,
     mark_keys,
     not_in_sync,
+    partitions_with,
+    retained,
 )
 from cacheservice.node.rebalancing.refusals import Refusals
 from cacheservice.node.rebalancing.transfer import TIMEOUT_MS, Transfer
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tasks import resolve
+from cacheservice.ring import shared_ring
+from cacheservice.store import PartitionedStore, Store
 from cacheservice.store.marks import NO_MARK
 from cacheservice.util.steps import Steps, chunks
 
@@ -110,6 +118,7 @@ class Handoff:
         ownership: Ownership,
         transfer: Transfer,
         refusals: Refusals,
+        missed_keys: Hints,
         is_paused: Callable[[], bool],
         on_progress: Callable[[], None],
     ) -> None:
@@ -130,8 +139,13 @@ class Handoff:
         self._ownership = ownership
         self._transfer = transfer
         self._refusals = refusals
+        self._missed_keys = missed_keys
+        self._retaining = PartitionedStore(Store(1), partitions_with(shard, is_retained=True))
+        """The partitions that a partial handoff walks."""
         self._is_paused = is_paused
         self._on_progress = on_progress
+        self._purged = 0
+        """The last `Configuration.full_handoff` after which this node has dropped all unowned entries."""
         self._passes_done = 0
         self._left: int | None = None
         """Number of entries that are _UNSENT or _REFUSED, at most; None until they are marked."""
@@ -159,6 +173,23 @@ class Handoff:
         if not current.is_moving and (before.is_moving or current.handoff != before.handoff):
             self.has_unowned, self.verified, self._position = True, current.handoff, 0
         self.wake()
+
+    async def resume(self, saved: Configuration) -> None:
+        """Continues the process that has stepped aside in `saved`. Call it outside the ring.
+
+        That process may have stood in for another absentee. Those copies are dropped, since its list is gone.
+        """
+        shard, placed = self._shard, saved.volatile
+        if saved.reservation is not None and len(saved.reservation.absentees) > 1:
+            ring = shared_ring(placed.ring)
+            async for _, keys in self._steps(shard.store.keys_from()):
+                for key in keys:
+                    if not (
+                        self._node_id in ring.owners(key, placed.copies)
+                        or shard.namespaces.of(key).is_retained
+                    ):
+                        shard.drop_unowned(key)
+        self._purged = saved.full_handoff
 
     def left_behind(self) -> int:
         """Returns the number of entries that the current handoff has yet to visit, at most."""
@@ -206,15 +237,16 @@ class Handoff:
             await self._purge(current.term, verifies=True)
             self.verified = current.handoff
             self._on_progress()
+        store = self._store(is_partial=current.is_partial)
         if self._left is None:
             if len(self._shard.store):
                 await asyncio.sleep(PAUSE_SECONDS)
-            await self.meter.sending_begins(self._shard, self._ownership)
-            self._left = await self._run_marking(current.term, self._shard.store.mark_all(_UNSENT))
+            await self.meter.sending_begins(self._shard, self._ownership, store.parts.values())
+            self._left = await self._run_marking(current.term, store.mark_all(_UNSENT))
         while self._passes_done < len(_PASSES):
             await self._send_marked(current.term, _PASSES[self._passes_done])
             if self._passes_done == QUARTERS - 1:  # Only now, because other keys may have become hot.
-                await self._run_marking(current.term, self._shard.store.mark_hottest(_TO_CHECK, 1 / QUARTERS))
+                await self._run_marking(current.term, store.mark_hottest(_TO_CHECK, 1 / QUARTERS))
             self._passes_done += 1
         await self._send_tombstones(current.term)
         await self._send_completions(current.term)
@@ -223,8 +255,16 @@ class Handoff:
         self.completed = current.handoff
         self._on_progress()
 
+    def _store(self, *, is_partial: bool) -> Store | PartitionedStore:
+        return self._retaining if is_partial else self._shard.store
+
+    def _moving(self, keys: list[str]) -> list[str]:
+        """Returns the keys whose entries the present handoff moves."""
+        return retained(self._shard, keys) if self._ownership.configuration.is_partial else keys
+
     async def _sync_disk(self) -> None:
-        failure: str = await resolve(self._shard.disk.finish_handoff(TIMEOUT_MS))
+        is_partial = self._ownership.configuration.is_partial
+        failure: str = await resolve(self._shard.disk.finish_handoff(TIMEOUT_MS, is_partial=is_partial))
         current = self._ownership.configuration
         stays = current.is_in_target(self._node_id)
         if failure and stays and len(current.records) > 1 and len(current.placements) > 1:
@@ -239,35 +279,58 @@ class Handoff:
 
     async def _purge(self, term: int, *, verifies: bool) -> None:
         """Drops the entries of keys that this node does not hold; with `verifies`, outdated entries too."""
-        shard, ownership = self._shard, self._ownership
-        has_visited = self.completed == ownership.configuration.handoff
-        async for position, keys in self._steps(
-            shard.store.keys_from(self._position, skips_taken=has_visited)
-        ):
-            out_of_sync: list[str] = []
-            async for part in self._steps(chunks(keys, MAX_BATCH_KEYS)):
-                out_of_sync += not_in_sync(self._node_id, ownership, part)
-            unverified: dict[str, dict[str, int]] = {}
-            async for part in self._steps(chunks(out_of_sync, DROPS_PER_STEP)):
-                self._check(term)
-                self.dropped_unowned += drop_unowned(shard, ownership, part, unverified)
-            for primary, versions in unverified.items() if verifies else ():
-                await self._verify(primary, versions, term)
-            self._check(term)
+        current, missed = self._ownership.configuration, self._missed_keys
+        is_partial = current.is_partial and self._purged == current.full_handoff and not missed.has_gap
+        store = self._store(is_partial=is_partial)
+        has_visited = self.completed == current.handoff and not current.is_partial
+        async for position, keys in self._steps(store.keys_from(self._position, skips_taken=has_visited)):
+            out_of_sync = await self._purge_keys(keys, term, verifies=verifies)
             self._position = position
-            self.meter.verified(len(keys), len(out_of_sync), len(shard.store))
-        await self._run_marking(term, shard.store.mark_all(NO_MARK))
+            self.meter.verified(len(keys), out_of_sync, len(store))
+        for keys in chunks(missed if is_partial else (), MAX_BATCH_KEYS):
+            await self._purge_keys(keys, term, verifies=verifies)
+            if current.reservation is None:
+                missed.remove(keys)
+        await self._run_marking(term, store.mark_all(NO_MARK))
         self._check(term)
         self._position, self.has_unowned = 0, False
+        if not current.is_moving and current.reservation is None:
+            self._purged = current.full_handoff
+            missed.clear()
+
+    async def _purge_keys(self, keys: list[str], term: int, *, verifies: bool) -> int:
+        """Returns the number of the keys for which this node is not in sync."""
+        out_of_sync: list[str] = []
+        async for part in self._steps(chunks(keys, MAX_BATCH_KEYS)):
+            out_of_sync += not_in_sync(self._node_id, self._ownership, part)
+        unverified: dict[str, dict[str, int]] = {}
+        async for part in self._steps(chunks(out_of_sync, DROPS_PER_STEP)):
+            self._check(term)
+            self.dropped_unowned += drop_unowned(self._shard, self._ownership, part, unverified)
+        for primary, versions in unverified.items() if verifies else ():
+            await self._verify(primary, versions, term)
+        self._check(term)
+        return len(out_of_sync)
 
     async def _verify(self, primary: str, versions: dict[str, int], term: int) -> None:
-        """Discards the entries that differ from the primary's, unless a write has replaced them meanwhile."""
+        """Discards the entries that differ from the primary's, unless a write has replaced them meanwhile.
+
+        An absentee has got all missed keys by now, so its entries are current. It gives them back instead.
+        """
         differing = await self._transfer.differing(primary, list(versions), list(versions.values()), term)
+        lacking: dict[str, list[str]] = {}
         async for keys in self._steps(chunks(differing)):
             self._check(term)
             for key in keys:
-                if self._shard.version(key) == versions[key]:
+                holders = self._ownership.holders(key)
+                if holders.absentee == self._node_id:
+                    for node_id in dict.fromkeys([primary, *holders.targets]):
+                        lacking.setdefault(node_id, []).append(key)
+                elif self._shard.version(key) == versions[key]:
                     self._shard.discard(key)
+        lacking.pop(self._node_id, None)
+        for node_id, keys in lacking.items():
+            await self._transfer.send(node_id, keys, term, if_room=True)
 
     async def _run_marking(self, term: int, steps: Iterable[int]) -> int:
         """Returns the number of entries that the steps have marked. Only a new handoff interrupts them."""
@@ -284,7 +347,8 @@ class Handoff:
 
     async def _send_marked(self, term: int, pass_: _Pass) -> None:
         """Does one pass, in rounds. If it fails, the next call continues it."""
-        marked = self._shard.store.take_marked(pass_.mark, pass_.share)
+        store = self._store(is_partial=self._ownership.configuration.is_partial)
+        marked = store.take_marked(pass_.mark, pass_.share)
         keys: list[str] | None = []
         while keys is not None:
             round_ = Round(self._node_id, self._ownership)
@@ -294,7 +358,7 @@ class Handoff:
                     self._check(term)
                     if (keys := next(marked, None)) is None:
                         break
-                    leaving = round_.add(keys)
+                    leaving = round_.add(self._moving(keys))
                     round_.measure(self._shard)
                     mark_keys(self._shard, leaving, NO_MARK)
                 postponed = await self._send_round(term, round_, pass_)
@@ -343,7 +407,7 @@ class Handoff:
             by_node: dict[str, list[str]] = {}
             async for part in self._steps(chunks(keys)):
                 self._check(term)
-                for key in part:
+                for key in self._moving(part):
                     holders = self._ownership.holders(key)
                     for target in holders.targets if holders.primary == self._node_id else ():
                         if target != self._node_id and target not in holders.in_sync:

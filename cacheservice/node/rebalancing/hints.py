@@ -5,19 +5,24 @@ DeCandia et al., "Dynamo: Amazon's Highly Available Key-value Store", SOSP 2007.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from itertools import islice
+from collections.abc import Iterable, Iterator
+from itertools import chain
 from typing import Final
 
 from cacheservice.node.budgets import UNRESTRICTED, Budgets, text_bytes
 
-MAX_HINT_BYTES = 8 << 20
+HINT_PART: Final = 8
+"""A set of hints takes at most one part in so many of the memory."""
+MIN_LIMIT_BYTES: Final = 8 << 20
+"""What it may take on any node."""
 HINT_BYTES: Final = 120
 """Approximate size of a hint without its key."""
+_BUCKETS: Final = 1_024
+"""Number of tables for the keys. A single one of millions would hold up the node whenever it grows."""
 
 
 class Hints:
-    """Keys, the oldest first. The value is looked up when it is sent.
+    """Keys in no order. The value is looked up when it is sent.
 
     Keys beyond the budget are counted in `dropped`, and set `has_gap` until `clear` is called.
     """
@@ -25,35 +30,47 @@ class Hints:
     def __init__(self, budgets: Budgets, resource: str) -> None:
         self.dropped = 0
         self.has_gap = False
-        self.keys: dict[str, None] = {}
-        self._budget = budgets.add_held(resource, MAX_HINT_BYTES)
+        self._buckets: dict[int, dict[str, None]] = {}
+        self._count = 0
+        self._budget = budgets.add_held(resource, max(MIN_LIMIT_BYTES, budgets.memory.max_bytes // HINT_PART))
 
     def add(self, key: str) -> None:
-        if key not in self.keys:
-            size = HINT_BYTES + text_bytes(key)
-            if size > self._budget.room(UNRESTRICTED):
-                self.dropped += 1
-                self.has_gap = True
-                return
-            self._budget.charge(UNRESTRICTED, size)
-        self.keys[key] = None
+        if key in self:
+            return
+        size = HINT_BYTES + text_bytes(key)
+        if size > self._budget.room(UNRESTRICTED):
+            self.dropped += 1
+            self.has_gap = True
+            return
+        self._budget.charge(UNRESTRICTED, size)
+        self._buckets.setdefault(hash(key) % _BUCKETS, {})[key] = None
+        self._count += 1
 
     def record_gap(self) -> None:
         """Records that another node has missed changes of unknown keys."""
         self.has_gap = True
 
-    def oldest(self, count: int) -> list[str]:
-        return list(islice(self.keys, count))
-
     def remove(self, keys: Iterable[str]) -> None:
         for key in keys:
-            if key in self.keys:
-                del self.keys[key]
+            if key in self:
+                number = hash(key) % _BUCKETS
+                del self._buckets[number][key]
+                if not self._buckets[number]:
+                    del self._buckets[number]
+                self._count -= 1
                 self._budget.charge(UNRESTRICTED, -HINT_BYTES - text_bytes(key))
 
     def clear(self) -> None:
-        self.keys, self.has_gap = {}, False
+        self._buckets, self._count, self.has_gap = {}, 0, False
         self._budget.resize(0)
 
+    def __contains__(self, key: str) -> bool:
+        bucket = self._buckets.get(hash(key) % _BUCKETS)
+        return bucket is not None and key in bucket
+
+    def __iter__(self) -> Iterator[str]:
+        """Yields once each key that is hinted throughout. Keys may be added and removed meanwhile."""
+        return chain.from_iterable(map(list, list(self._buckets.values())))
+
     def __len__(self) -> int:
-        return len(self.keys)
+        return self._count

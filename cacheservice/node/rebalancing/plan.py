@@ -14,7 +14,7 @@ from cacheservice.node.shard import merging
 from cacheservice.node.shard.entry_block import EntryBlock
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
-from cacheservice.store import is_compressed
+from cacheservice.store import Store, is_compressed
 from cacheservice.store.entry import FLAGS, Packed, contents_bytes, version_of
 
 
@@ -72,6 +72,17 @@ class Round:
         return [self.keys, *lists, *leaving] if lists else leaving
 
 
+def partitions_with(shard: Shard, *, is_retained: bool) -> dict[str, Store]:
+    """Returns the partitions of the store that may have retained entries, or that may have others."""
+    prefixes = [f"{name}:" for name in ("", *shard.namespaces.by_name)]
+    wanted = [each for each in prefixes if shard.namespaces.of(each).is_retained == is_retained]
+    return {shard.store.part_of(each): shard.part(each) for each in wanted}
+
+
+def retained(shard: Shard, keys: list[str]) -> list[str]:
+    return [key for key in keys if shard.namespaces.of(key).is_retained]
+
+
 def mark_keys(shard: Shard, keys: list[str], mark: int) -> None:
     for key in keys:
         shard.store.mark(key, mark)
@@ -97,12 +108,13 @@ def is_spare(shard: Shard, ownership: Ownership, key: str) -> bool:
 def add_by_replica(
     node_id: str, ownership: Ownership, keys: Sequence[str], by_replica: dict[str, list[str]]
 ) -> None:
-    """Adds the keys of which node `node_id` is the primary to the lists of their replicas."""
+    """Adds the keys whose primary is `node_id` to the lists of their replicas, except stand-ins."""
     for key in keys:
         holders = ownership.holders(key)
         if holders.primary == node_id:
             for replica in holders.replicas:
-                by_replica.setdefault(replica, []).append(key)
+                if replica not in holders.stand_ins:
+                    by_replica.setdefault(replica, []).append(key)
 
 
 def not_in_sync(node_id: str, ownership: Ownership, keys: list[str]) -> list[str]:
@@ -113,7 +125,7 @@ def not_in_sync(node_id: str, ownership: Ownership, keys: list[str]) -> list[str
     found: list[str] = []
     for key in keys:
         holders = ownership.holders(key)
-        if holders.primary and node_id not in holders.in_sync:
+        if holders.primary and node_id not in holders.in_sync and node_id not in holders.stand_ins:
             found.append(key)
     return found
 

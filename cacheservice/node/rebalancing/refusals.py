@@ -89,7 +89,7 @@ class Refusals:
     def term_began(self, *, is_new_handoff: bool) -> None:
         """Sends the failed writes once more, since a key's owners must agree when its primary changes."""
         self.lacks_room = self.lacks_room and not is_new_handoff
-        for key in self.failed.keys:
+        for key in self.failed:
             self._hints.add(key)
         if self.failed.has_gap:
             self._hints.record_gap()

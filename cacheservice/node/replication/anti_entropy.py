@@ -71,6 +71,10 @@ class AntiEntropy:
             tasks.create_task(self._keep_following_reads())
             tasks.create_task(self._keep_sweeping())
 
+    def resume(self, full_handoff: int) -> None:
+        """Leaves out the sweep after that handoff, because an earlier process has seen it."""
+        self._swept_handoff = full_handoff
+
     def _dropped(self) -> int:
         """Returns a number that changes whenever a member drops or refuses an entry for lack of memory."""
         return self._shard.dropped_for_room + sum(self._agreement.dropped_for_room.values())
@@ -113,7 +117,7 @@ class AntiEntropy:
         dropped, pause_until = 0, 0
         while True:
             await asyncio.sleep(PAUSE_SECONDS)
-            handoff, now = self._ownership.configuration.handoff, self._shard.clock.now_ms()
+            handoff, now = self._ownership.configuration.full_handoff, self._shard.clock.now_ms()
             has_moved = handoff != self._swept_handoff and self._dropped() > 0
             is_short = any(self.under_replicated.values()) or self._refusals.lacks_room
             if has_moved or (now >= pause_until and (is_short or dropped != self._dropped())):

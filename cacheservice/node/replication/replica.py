@@ -66,6 +66,11 @@ class Replica:
         """Whether this node has lately refused entries that an evicted range tombstone may cover."""
         return self._shard.clock.now_ms() < self._refused_until and self._shard.range_tombstones.has_doubts()
 
+    @property
+    def has_former_fallbacks(self) -> bool:
+        """Whether entries that this node held as a fallback have yet to be dropped."""
+        return len(self._former_fallbacks) > 0
+
     def apply_replicated(
         self, changes: Sequence[Change], sender: str, term: int, timeout_ms: int
     ) -> MaybeDeferred[list[int]]:
@@ -79,9 +84,11 @@ class Replica:
         keys = [change.key for change in changes]
         if not ownership.is_stable:
             for key in keys:
-                if self._node_id not in ownership.holders(key).owners:
+                holders = ownership.holders(key)
+                self._replicator.missed.written(key, holders)
+                if self._node_id not in holders.owners:
                     self.fallback_keys.add(key)
-            if ownership.configuration.is_moving:
+            if ownership.configuration.is_moving and not ownership.configuration.is_partial:
                 # Otherwise these writes would evict the entries that this node is about to serve.
                 size = 2 * bytes_in(changes)
                 for key in keys:
@@ -197,7 +204,7 @@ class Replica:
         """Drops the entries that this node held as a fallback, once their owners have caught up."""
         ownership, fallback_keys = self._ownership, self.fallback_keys
         if ownership.joined and (is_new_handoff or not ownership.configuration.is_lagging):
-            self._former_fallbacks.extend(fallback_keys.keys)
+            self._former_fallbacks.extend(fallback_keys)
             self._former_below = ownership.first_version
             fallback_keys.clear()
             if is_new_handoff and self._former_fallbacks:
@@ -213,6 +220,8 @@ class Replica:
             holders, version = self._ownership.holders(key), shard.version(key)
             if holders.primary and self._node_id not in holders.owners and version < self._former_below:
                 shard.drop_unowned(key)
+            else:  # This node may be a stand-in now. A partial handoff verifies only the listed keys.
+                self._replicator.missed.written(key, holders)
         del keys[-KEYS_PER_STEP:]
         if keys:
             shard.scheduler.call_soon("repair", self._drop_former_fallbacks)
@@ -255,7 +264,11 @@ class Replica:
         if self._shard.disk.refuses(keys):
             return [NOT_DURABLE] * len(keys)
         self._shard.store.reserve(sender_entries)
-        if isinstance(changes, EntryBlock) and self._needs_no_decision(changes):
+        if overtaken := self._overtaken(keys, sender):
+            current = [each for each in changes if each.key not in overtaken]
+            merged = iter(self._accept(current, sender, if_room=if_room))
+            versions = [0 if key in overtaken else next(merged) for key in keys]
+        elif isinstance(changes, EntryBlock) and self._needs_no_decision(changes):
             versions = merging.add_unknown(self._shard, changes, cold=if_room)
             if rest := [changes[row] for row, version in enumerate(versions) if not version]:
                 merged = iter(self._accept(rest, sender, if_room=if_room))
@@ -263,6 +276,14 @@ class Replica:
         else:
             versions = self._accept(list(changes), sender, if_room=if_room)
         return self._shard.disk.when_durable(keys, versions, timeout_ms, _reject_not_durable, is_handoff=True)
+
+    def _overtaken(self, keys: list[str], sender: str) -> set[str]:
+        """Returns the keys that an absentee gives back, and that may have been written since it sent them."""
+        ownership = self._ownership
+        written = (
+            filter(self._replicator.missed.may_have, keys) if ownership.configuration.reservation else ()
+        )
+        return {key for key in written if (held := ownership.holders(key)).absentee == sender != held.primary}
 
     def _needs_no_decision(self, block: EntryBlock) -> bool:
         """Whether all entries are small and have room, and none can be in doubt."""

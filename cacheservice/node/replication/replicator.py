@@ -25,6 +25,7 @@ from cacheservice.node.rebalancing.large_copies import LargeCopies
 from cacheservice.node.rebalancing.pacer import Pacer
 from cacheservice.node.rebalancing.refusals import Refusals
 from cacheservice.node.replication.forked_writes import ForkedWrites
+from cacheservice.node.replication.missed_keys import MissedKeys
 from cacheservice.node.replication.schedule import Schedule
 from cacheservice.node.shard import merging
 from cacheservice.node.shard.disk.disk import NOT_DURABLE
@@ -110,6 +111,7 @@ class Replicator:
         """Number of changes that a replica has missed or refused."""
         self.hints = Hints(shard.budgets, "hints")
         """Keys on which the owners may disagree: one was excluded, or a write was not acknowledged."""
+        self.missed = MissedKeys(shard, ownership)
         self.forked = ForkedWrites(shard, clock, ownership)
         self.in_flight = InFlight()
         self.window = window
@@ -218,6 +220,7 @@ class Replicator:
                 else:
                     for node_id in holders.replicas:
                         by_node.setdefault(node_id, []).append(row)
+                self.missed.written(change.key, holders)
                 if holders.needs_hint:
                     self.failures += 1
                     self.hints.add(change.key)

@@ -439,8 +439,14 @@ class NodeMetrics:
         series.gauge(
             "cacheservice.handoff.pending",
             "",
-            "1 while a handoff is in progress, or a node is excluded or catching up, otherwise 0.",
-            int(not node.is_balanced),
+            "1 while a handoff is in progress, or a node is excluded, awaited or catching up, otherwise 0.",
+            int(bool(node.awaited())),
+        )
+        series.gauge(
+            "cacheservice.reservation.remaining",
+            "s",
+            "Time for which a silent or restarting node is still awaited; 0 if none is.",
+            (node.agreement.reservation_left_ms() or 0) / 1_000,
         )
         estimate = node.estimator.cluster or Estimate(done=1.0, left_ms=0)
         series.gauge(
@@ -472,7 +478,7 @@ class NodeMetrics:
             "cacheservice.hint.pending",
             "{write}",
             "Keys whose latest state a replica may have missed, and has yet to receive.",
-            len(replicator.hints),
+            len(replicator.hints) + len(replicator.missed.keys),
         )
         series.counter(
             "cacheservice.collection.copies",

@@ -2,13 +2,35 @@ from __future__ import annotations
 
 from cacheservice.node.budgets import Budgets
 from cacheservice.node.rebalancing.hints import HINT_BYTES, Hints
+from cacheservice.store import Store
+from cacheservice.store.account import MemoryAccount
 
 
-def test_each_key_is_kept_once_and_the_oldest_comes_first() -> None:
+def test_each_key_is_kept_once() -> None:
     hints = Hints(Budgets(), "hints")
     for key in "abca":
         hints.add(key)
-    assert (len(hints), hints.oldest(2)) == (3, ["a", "b"])
+    assert (len(hints), sorted(hints)) == (3, ["a", "b", "c"])
+
+
+def test_keys_may_come_and_go_during_an_iteration() -> None:
+    hints, keys, seen = Hints(Budgets(), "hints"), [f"old{number}" for number in range(3_000)], []
+    for key in keys:
+        hints.add(key)
+    for key in hints:
+        if key.startswith("old"):
+            seen.append(key)
+            hints.remove([key])
+            hints.add(f"new{key}")
+    assert (sorted(seen), len(hints)) == (sorted(keys), len(keys))
+
+
+def test_hints_grow_with_the_memory_and_take_it_from_the_entries() -> None:
+    budgets, store = Budgets(), Store(8 << 30)
+    budgets.memory = MemoryAccount([store])
+    Hints(budgets, "hints").add("a")
+    assert budgets.by_resource["hints"].limit == 1 << 30
+    assert store.limit == store.max_bytes - HINT_BYTES - 1
 
 
 def test_an_overflow_leaves_a_gap_until_the_hints_are_cleared() -> None:
@@ -18,6 +40,6 @@ def test_an_overflow_leaves_a_gap_until_the_hints_are_cleared() -> None:
         hints.add(key)
     hints.remove("a")
     hints.add("d")
-    assert (hints.oldest(9), hints.dropped, hints.has_gap) == (["b", "d"], 1, True)
+    assert (sorted(hints), hints.dropped, hints.has_gap) == (["b", "d"], 1, True)
     hints.clear()
     assert (len(hints), hints.has_gap) == (0, False)

@@ -1,0 +1,76 @@
+"""Lists the keys that are written while the place of one of their owners is reserved.
+
+Unlike a hint, such a key is listed by all its holders, so that the crash of one loses nothing. It also stays
+listed after its delivery, until the reservation has ended and the stand-ins have dropped their copies.
+See cluster/reservations.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import chain
+
+from cacheservice.node.cluster.configuration import Configuration
+from cacheservice.node.cluster.ownership import Holders, Ownership
+from cacheservice.node.rebalancing.hints import Hints
+from cacheservice.node.shard.shard import Shard
+from cacheservice.util.steps import chunks
+
+
+class MissedKeys:
+    """This node's list, and how far it has been delivered in the present handoff."""
+
+    def __init__(self, shard: Shard, ownership: Ownership) -> None:
+        self.keys = Hints(shard.budgets, "missed keys")
+        self.undelivered: list[str] = []
+        """The next keys for `is_due` to judge; empty once all are delivered."""
+        self._rest: Iterator[list[str]] = iter(())
+        self._shard = shard
+        self._ownership = ownership
+
+    def written(self, key: str, holders: Holders) -> None:
+        if holders.absentee and holders.absentee != self._shard.node_id:
+            self.keys.add(key)
+
+    def may_have(self, key: str) -> bool:
+        return self.keys.has_gap or key in self.keys
+
+    @property
+    def has_gap(self) -> bool:
+        """Whether an absentee has missed changes that are not listed."""
+        return self.keys.has_gap and self._ownership.configuration.reservation is not None
+
+    def record_gap(self) -> None:
+        """Ends the reservation, if there is one, because keys have changed without being listed."""
+        if self._ownership.configuration.reservation is not None:
+            self.keys.record_gap()
+
+    def term_began(self, before: Configuration) -> None:
+        """Begins the delivery anew if the holders may have changed."""
+        current = self._ownership.configuration
+        reservation = current.reservation
+        if reservation is None and not current.is_partial:
+            self.keys.clear()
+        if reservation is None or not current.is_lagging:
+            self._rest, self.undelivered = iter(()), []
+        elif current.handoff != before.handoff or current.records != before.records:
+            # A snapshot lacks the results for retries.
+            retried = list(self._shard.completions.histories) if reservation.is_shared else []
+            self._rest = chunks(chain(self.keys, retried))
+            self.delivered(self.undelivered)
+
+    def is_due(self, key: str) -> bool:
+        """Whether this node must have the key's state sent: to a returned absentee, or to new stand-ins."""
+        reservation, holders = self._ownership.configuration.reservation, self._ownership.holders(key)
+        if reservation is None or not holders.absentee:
+            return False
+        # After a loss, the key may have a primary that has not seen all its writes.
+        if holders.primary != self._shard.node_id and not reservation.lost:
+            return False
+        is_behind = holders.absentee in holders.replicas and holders.absentee not in holders.in_sync
+        return is_behind or not reservation.is_shared
+
+    def delivered(self, keys: list[str]) -> None:
+        """Goes on to the next keys, if `keys` are still the `undelivered` ones."""
+        if keys is self.undelivered:
+            self.undelivered = next(self._rest, [])
