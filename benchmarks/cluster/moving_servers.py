@@ -34,6 +34,7 @@ TTL_SECONDS = 86_400
 QUIET_SECONDS = 3
 """Time without a dropped entry after which full nodes count as done. It is not part of a row."""
 SLOTS = 16_384
+_OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
 class Cost(NamedTuple):
@@ -54,6 +55,7 @@ class Mover(System):
         self.arguments = arguments
         self.running: dict[int, subprocess.Popen] = {}
         self.costs: dict[str, Cost] = {}
+        self.scraped_bytes = 0
         self.settled = self.clocks()
 
     def add(self, number: int, process: subprocess.Popen) -> None:
@@ -70,7 +72,7 @@ class Mover(System):
         if process.wait(LIMIT_SECONDS) not in (0, -signal.SIGKILL):
             raise RuntimeError(f"a server has failed: {self.log(process.pid)}")
 
-    def until(self, is_done: Callable[[], object]) -> None:
+    def until(self, is_done: Callable[[], object], pause: float = 0.1) -> None:
         """Polls less often as time passes, since the servers pay for it."""
         began = time.monotonic()
         while (waited := time.monotonic() - began) < LIMIT_SECONDS:
@@ -81,7 +83,7 @@ class Mover(System):
                 if is_done():
                     self.settled = self.clocks()
                     return
-            time.sleep(max(0.1, waited / 50))
+            time.sleep(max(pause, waited / 50))
         raise TimeoutError("the servers do not settle")
 
     def clocks(self) -> tuple[float, float]:
@@ -99,9 +101,9 @@ class Mover(System):
         cost = self.costs[row] = Cost(count(), seconds, used)
         print(f"  {row}: {cost.entries:,} entries, {seconds:.1f} s, {cost.each_us:.1f} µs", file=sys.stderr)
 
-    def batches(self) -> list[range]:
-        numbers, size = range(self.arguments.entries), min(1_000, 2**19 // self.setting.value_bytes + 1)
-        return [numbers[begin : begin + size] for begin in numbers[::size]]
+    def batches(self, numbers: range) -> list[range]:
+        size = min(1_000, 2**19 // self.setting.value_bytes + 1)
+        return [numbers[begin : begin + size] for begin in range(0, len(numbers), size)]
 
     def items(self, numbers: range) -> dict[str, bytes]:
         """In the form that capacity's callers check."""
@@ -144,13 +146,26 @@ class Callers(Load):
 
 
 class OurMover(Mover, Ours):
-    def start_server(self, number: int) -> None:
+    snapshot_seconds = LIMIT_SECONDS
+
+    def __init__(self, arguments: argparse.Namespace, folder: Path, port: int, build: Path) -> None:
+        super().__init__(arguments, folder, port)
+        self.admins: dict[int, admin_pb2_grpc.AdminServiceStub] = {}
+        python = ("env", f"PYTHONPATH={build.resolve()}", sys.executable)
+        self.program = (*python, "-m", "cacheservice")
+        script = "from cacheservice.server.config import Settings; print(*Settings.model_fields)"
+        self.known_settings = subprocess.check_output([*python, "-c", script], cwd=folder, text=True).split()
+
+    def memory(self) -> int:
         entries, size = self.arguments.entries, self.setting.value_bytes
         # An entry takes more than 20 bytes beside its value, so full nodes have to evict some.
-        memory = 2 * entries * (size + 20) // 3 if self.arguments.full else 2 * entries * (size + 200) + 2**26
-        flags = (
-            f"--max-memory {memory} --data-dir data{self.port + number} --snapshot-seconds {LIMIT_SECONDS}"
-        )
+        return 2 * entries * (size + 20) // 3 if self.arguments.full else 2 * entries * (size + 200) + 2**26
+
+    def start_server(self, number: int) -> None:
+        flags = f"--max-memory {self.memory()} --data-dir data{self.port + number}"
+        flags += f" --snapshot-seconds {self.snapshot_seconds}"
+        if number == FOURTH and "restart_seconds" in self.known_settings:
+            flags += " --restart-seconds 0"  # Otherwise it would step aside, and not drain.
         flags += f" --drain-seconds {LIMIT_SECONDS} --warmup-timeout-seconds {LIMIT_SECONDS}"
         # With equal seeds, all stores would have their keys in the same order, unlike in production.
         command = ["env", f"PYTHONHASHSEED={len(self.pids) + 1}", *self.command(number), *flags.split()]
@@ -169,13 +184,24 @@ class OurMover(Mover, Ours):
     def total(self, field: str) -> int:
         return sum(getattr(self.stats(number), field) for number in self.running)
 
+    def page(self, number: int, path: str) -> str:
+        with _OPENER.open(f"http://{HOST}:{self.port + 100 + number}/{path}", timeout=LIMIT_SECONDS) as page:
+            body = page.read()
+        self.scraped_bytes += len(body)
+        return body.decode()
+
+    def metrics(self, number: int) -> dict[str, float]:
+        """Summed over their labels."""
+        sums: dict[str, float] = {}
+        for name, value in re.findall(r"(?m)^cacheservice_(\w+).* (\S+)$", self.page(number, "metrics")):
+            sums[name] = sums.get(name, 0) + float(value)
+        return sums
+
     def is_handed_off(self) -> bool:
         """Only the metrics tell for certain, but a scrape costs many times as much as Stats."""
         if any(self.stats(number).left_to_hand_off for number in self.running):
             return False
-        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        with opener.open(f"http://{HOST}:{self.port + 100}/metrics", timeout=LIMIT_SECONDS) as page:
-            return not float(re.findall(rb"(?m)^cacheservice_handoff_pending\b.* (\S+)$", page.read())[0])
+        return not self.metrics(0)["handoff_pending"]
 
     def wait_for_handoff(self) -> None:
         self.until(lambda: all("ready node=" in self.log(each.pid) for each in self.running.values()))
@@ -189,9 +215,12 @@ class OurMover(Mover, Ours):
 
     def settle(self) -> None:
         self.wait_for_handoff()
-        if not self.arguments.full:
+        if self.arguments.full:
+            self.wait_until_quiet()
+        else:
             self.until(self.has_two_copies)
-            return
+
+    def wait_until_quiet(self) -> None:
         dropped = self.total("let_go")
         while time.monotonic() < self.settled[0] + QUIET_SECONDS:
             time.sleep(0.2)
@@ -208,25 +237,42 @@ class OurMover(Mover, Ours):
         self.settle()
         shutil.rmtree(self.folder / f"data{self.port + FOURTH}")  # The next join is of a new node, too.
 
-    def crash(self) -> None:
+    def wait_until_declared_dead(self) -> None:
         def is_declared_dead() -> bool:
             members = stub.Describe(cluster_pb2.DescribeRequest(), timeout=TIMEOUT).topology.members
             return (f"n{THIRD}", cluster_pb2.MEMBER_STATE_DEAD) in [(m.node_id, m.state) for m in members]
 
-        entries = self.entries(THIRD)
-        with self.channel(self.targets[0]) as channel, self.measuring("crash", lambda: entries):
+        with self.channel(self.targets[0]) as channel:
             stub = cluster_pb2_grpc.ClusterServiceStub(channel)
-            self.stop(THIRD, signal.SIGKILL)
             self.until(is_declared_dead)
+
+    def crash(self) -> None:
+        entries = self.entries(THIRD)
+        with self.measuring("crash", lambda: entries):
+            self.stop(THIRD, signal.SIGKILL)
+            self.wait_until_declared_dead()
             with self.measuring("copying", lambda: entries):
                 self.settle()
 
-    def for_batches(self, call: Callable[[SyncClient, range], object]) -> list:
+    def for_batches(self, numbers: range, call: Callable[[SyncClient, range], object]) -> list:
         with SyncClient(self.targets[0], **self.options) as cache, ThreadPoolExecutor(3) as pool:
-            return list(pool.map(partial(call, cache), self.batches()))
+            return list(pool.map(partial(call, cache), self.batches(numbers)))
+
+    def store_all(self, numbers: range) -> None:
+        self.for_batches(numbers, lambda cache, part: cache.set_many(self.items(part), ttl=TTL_SECONDS))
+
+    def start_filled(self) -> None:
+        for number in range(self.setting.nodes):
+            self.start_server(number)
+        self.wait()
+        self.wait_for_handoff()
+        self.store_all(range(self.arguments.entries))
 
     def readable(self) -> int:
-        return sum(self.for_batches(lambda cache, part: len(cache.get_many([f"product:{n}" for n in part]))))
+        def count(cache: SyncClient, part: range) -> int:
+            return len(cache.get_many([f"product:{n}" for n in part]))
+
+        return sum(self.for_batches(range(self.arguments.entries), count))
 
     def exclusions(self) -> Counter[str]:
         """How often the logs name each node as excluded. Scrapes would miss a short exclusion."""
@@ -259,12 +305,7 @@ class OurMover(Mover, Ours):
 
     def run(self, generator: Path | None) -> list[tuple[str, ...]]:
         """Records the costs, and returns the rows under load."""
-        self.admins: dict[int, admin_pb2_grpc.AdminServiceStub] = {}
-        for number in range(self.setting.nodes):
-            self.start_server(number)
-        self.wait()
-        self.wait_for_handoff()
-        self.for_batches(lambda cache, part: cache.set_many(self.items(part), ttl=TTL_SECONDS))
+        self.start_filled()
         if self.arguments.full and not all(self.stats(n).evictions for n in self.running):
             raise RuntimeError("a node is not full")
         self.run_idle_rows()
@@ -336,7 +377,7 @@ class ValkeyMover(Mover, Valkey):
             self.meet(number)
         self.settle()
         with self.client() as client:
-            for part in self.batches():
+            for part in self.batches(range(self.arguments.entries)):
                 pipeline = client.pipeline()
                 for key, value in self.items(part).items():
                     pipeline.set(key, value, ex=TTL_SECONDS)
