@@ -240,16 +240,6 @@ class Ring:
             previous = token
         return shares
 
-    def share_held_by(self, node_ids: Collection[str], count: int) -> float:
-        """Share of the hash space, from 0 to 1, that has one of these nodes among its `count` owners."""
-        held = position = 0
-        while position < 1 << 64:
-            owners, end = self.arc_at(position, count)
-            if any(each in node_ids for each in owners):
-                held += end - position
-            position = end
-        return held / (1 << 64)
-
 
 @lru_cache(maxsize=8)
 def _cached_ring(members: tuple[RingMember, ...]) -> Ring:

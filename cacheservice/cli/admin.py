@@ -306,7 +306,7 @@ def forget(
     """Give up the data of lost nodes, so that the cluster stops waiting for them.
 
     Acknowledged writes that only these nodes had are lost. Make sure that they are not running anywhere. The
-    exit code is 1 if keys still wait for nodes. For a node whose place is only being kept, nothing is lost:
+    exit code is 1 if keys still wait for nodes. If the place of a silent or restarting node is being kept,
     the others make new copies at once.
     """
     addresses, request = split_targets(target), ForgetRequest(node_ids=nodes)

@@ -215,7 +215,7 @@ class Snapshots:
         if self._folder is not None:
             await self._adopt_modes(node, self._folder)
         self._is_complete = is_restored
-        if node.agreement.recovered.resumes:
+        if node.agreement.recovered.resumed_process:
             self._handoff = node.agreement.vote.accepted.full_handoff
         if self._folder is not None and not self._seconds:
             try:

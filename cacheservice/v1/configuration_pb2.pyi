@@ -357,14 +357,14 @@ class Reservation(_message.Message):
     RING_FIELD_NUMBER: _builtins.int
     ABSENTEES_FIELD_NUMBER: _builtins.int
     WAIT_MS_FIELD_NUMBER: _builtins.int
-    IS_SHARED_FIELD_NUMBER: _builtins.int
+    IS_REPLICATED_FIELD_NUMBER: _builtins.int
     LOST_FIELD_NUMBER: _builtins.int
     since: _builtins.int
     """The term in which it began."""
     wait_ms: _builtins.int
     """How long they may be away."""
-    is_shared: _builtins.bool
-    """True if a handoff has ended since the last of them left, so that all holders list each missed key."""
+    is_replicated: _builtins.bool
+    """True if all holders list each missed key: the hints from before the last one left are delivered."""
     @_builtins.property
     def ring(self) -> _containers.RepeatedCompositeFieldContainer[Global___RingMember]:
         """The ring before that term."""
@@ -384,12 +384,12 @@ class Reservation(_message.Message):
         ring: _abc.Iterable[Global___RingMember] | None = ...,
         absentees: _abc.Mapping[_builtins.str, Global___Absentee] | None = ...,
         wait_ms: _builtins.int = ...,
-        is_shared: _builtins.bool = ...,
+        is_replicated: _builtins.bool = ...,
         lost: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absentees", b"absentees", "is_shared", b"is_shared", "lost", b"lost", "ring", b"ring", "since", b"since", "wait_ms", b"wait_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absentees", b"absentees", "is_replicated", b"is_replicated", "lost", b"lost", "ring", b"ring", "since", b"since", "wait_ms", b"wait_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -768,7 +768,7 @@ class NodeStatus(_message.Message):
     ESTIMATE_FIELD_NUMBER: _builtins.int
     REPLACEMENT_MS_FIELD_NUMBER: _builtins.int
     RESTART_MS_FIELD_NUMBER: _builtins.int
-    RESUMES_FIELD_NUMBER: _builtins.int
+    RESUMED_PROCESS_FIELD_NUMBER: _builtins.int
     AWAY_MS_FIELD_NUMBER: _builtins.int
     process: _builtins.int
     """Its MemberRecord.process."""
@@ -810,7 +810,7 @@ class NodeStatus(_message.Message):
     """About how long it would take to replace it."""
     restart_ms: _builtins.int
     """While it leaves: for how long it asks for its place to be reserved; 0 if it drains."""
-    resumes: _builtins.int
+    resumed_process: _builtins.int
     """The Absentee.process whose whole state it has restored; otherwise 0."""
     @_builtins.property
     def ring_member(self) -> Global___RingMember:
@@ -894,12 +894,12 @@ class NodeStatus(_message.Message):
         estimate: Global___HandoffEstimate | None = ...,
         replacement_ms: _builtins.int = ...,
         restart_ms: _builtins.int = ...,
-        resumes: _builtins.int = ...,
+        resumed_process: _builtins.int = ...,
         away_ms: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["estimate", b"estimate", "ring_member", b"ring_member", "vote", b"vote"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accused", b"accused", "away_ms", b"away_ms", "completion_gaps_ms", b"completion_gaps_ms", "disk", b"disk", "dropped_for_room", b"dropped_for_room", "dropped_forked_keys", b"dropped_forked_keys", "dropped_hints", b"dropped_hints", "entries", b"entries", "estimate", b"estimate", "flushes", b"flushes", "full_namespaces", b"full_namespaces", "guarantees", b"guarantees", "guarantees_digest", b"guarantees_digest", "handed_off", b"handed_off", "has_failing_disk", b"has_failing_disk", "has_journal_gap", b"has_journal_gap", "is_caught_up", b"is_caught_up", "is_leaving", b"is_leaving", "is_new", b"is_new", "is_vote_saved", b"is_vote_saved", "lacks_room", b"lacks_room", "lifelines", b"lifelines", "process", b"process", "replacement_ms", b"replacement_ms", "restart_ms", b"restart_ms", "restored", b"restored", "resumes", b"resumes", "ring_member", b"ring_member", "uncertain_ms", b"uncertain_ms", "unreachable", b"unreachable", "unsent_to", b"unsent_to", "version", b"version", "vote", b"vote"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accused", b"accused", "away_ms", b"away_ms", "completion_gaps_ms", b"completion_gaps_ms", "disk", b"disk", "dropped_for_room", b"dropped_for_room", "dropped_forked_keys", b"dropped_forked_keys", "dropped_hints", b"dropped_hints", "entries", b"entries", "estimate", b"estimate", "flushes", b"flushes", "full_namespaces", b"full_namespaces", "guarantees", b"guarantees", "guarantees_digest", b"guarantees_digest", "handed_off", b"handed_off", "has_failing_disk", b"has_failing_disk", "has_journal_gap", b"has_journal_gap", "is_caught_up", b"is_caught_up", "is_leaving", b"is_leaving", "is_new", b"is_new", "is_vote_saved", b"is_vote_saved", "lacks_room", b"lacks_room", "lifelines", b"lifelines", "process", b"process", "replacement_ms", b"replacement_ms", "restart_ms", b"restart_ms", "restored", b"restored", "resumed_process", b"resumed_process", "ring_member", b"ring_member", "uncertain_ms", b"uncertain_ms", "unreachable", b"unreachable", "unsent_to", b"unsent_to", "version", b"version", "vote", b"vote"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

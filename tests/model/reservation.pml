@@ -1,5 +1,5 @@
 /* One default key while the place of an owner is reserved: node/cluster/reservations.py and
- * node/replication/missed_keys.py. Properties: no node that counts as up to date has a replaced value, and an
+ * node/rebalancing/missed_keys.py. Properties: no node that counts as up to date has a replaced value, and an
  * entry that nobody has written survives the absence of one owner and the crash of the other.
  *
  * ABSENTEE and PARTNER own the key, and STAND_IN is next on the ring. A write reaches all its holders at once;
@@ -20,7 +20,7 @@ mtype = { in_sync, excluded, away, returned, caught_up };
 mtype state = in_sync;
 
 /* The Reservation. `process` is the absentee's. */
-bool is_reserved, is_shared, has_lost;
+bool is_reserved, is_replicated, has_lost;
 byte process;
 
 byte entry[3] = 1;     /* A version, or 0. */
@@ -63,7 +63,7 @@ inline replicate() {
     value = 0
 }
 
-inline end_reservation() { is_reserved = false; is_shared = false; process = 0; missed = 0; gaps = 0; batch = 0 }
+inline end_reservation() { is_reserved = false; is_replicated = false; process = 0; missed = 0; gaps = 0; batch = 0 }
 inline give_up() { end_reservation(); may_be_lost = true; state = (state == caught_up -> returned : state) }
 inline reserve() { is_reserved = true; is_delivered = false; process = running }
 
@@ -90,7 +90,7 @@ active proctype cluster() {
     /* It steps aside: it stays a member until the partial handoff has ended, and then writes its snapshot. */
     :: atomic {
         state == in_sync && partner_runs && absences < ABSENCES -> absences++; state = away; reserve();
-        is_shared = true; stand_in_holds = true;
+        is_replicated = true; stand_in_holds = true;
         snapshot[running] = entry[ABSENTEE]; volumes = volumes | BIT(running); running = 0; entry[ABSENTEE] = 0
     }
     /* It starts from any copy of its volume. */
@@ -118,7 +118,8 @@ active proctype cluster() {
     /* _Succession._with_progress */
     :: atomic {
         is_reserved && !has_lost && state == away && IS_CAUGHT_UP && !HAS_GAP ->
-        is_shared = true; stand_in_holds = true; stand_in_lags = false
+        is_replicated = true; stand_in_lags = false;
+        if :: stand_in_holds = true :: skip fi  /* The partial handoff may go on. */
     }
     :: atomic { is_reserved && state == returned && IS_CAUGHT_UP && !HAS_GAP -> state = caught_up }
     :: atomic {
@@ -143,7 +144,7 @@ active proctype cluster() {
         entry[STAND_IN] = (stand_in_holds && !stand_in_lags -> entry[STAND_IN] : 0);  /* Ownership.drop_stale */
         if
 #ifndef NO_SHARING
-        :: !is_shared -> give_up()
+        :: !is_replicated -> give_up()
 #endif
 #ifndef NO_STAND_INS_RANK
         :: stand_in_lags -> give_up()

@@ -89,6 +89,20 @@ def test_unchanged_entries_return_after_another_node_has_crashed(
     on_site(story, nodes)
 
 
+def test_a_noeviction_write_is_refused_if_the_stand_in_has_no_room() -> None:
+    async def story(site: Site) -> None:
+        keys = [f"job:new{number}" for number in range(40)]
+        site.allowed |= {key: {None} for key in keys}
+        async with site.stopped("n3"):
+            part = site.node("n1").shard.part("job:")
+            part.limit, part.credit = part.bytes, 0
+            await site.write(keys)
+            site.crash("n2")
+            assert not await site.lost(keys)
+
+    on_site(story)
+
+
 def test_a_deletion_overtakes_an_entry_that_is_given_back() -> None:
     async def story(site: Site) -> None:
         async with site.stopped("n3"):

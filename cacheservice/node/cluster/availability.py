@@ -22,6 +22,7 @@ DEBOUNCE_MS = 1_000
 """Time for which a problem must last before it is shown. Requests wait out an ordinary change of the term."""
 RECOMMENDED_NODES = 3
 NEARLY_FULL = 0.8
+SAMPLED_KEYS = 1_000
 EVICTED_HOURS = 24
 """Time for which a colocated namespace's loss of entries is shown, so that one at night is seen."""
 KINDS = {Guarantee.VOLATILE: "default", Guarantee.DURABLE: "journaled", Guarantee.STRICT: "strict"}
@@ -344,7 +345,7 @@ def _warnings(facts: Facts, blamed: set[str], risks: Sequence[Problem]) -> Itera
             "values may be outdated until a gradual flush ends: a minority could not list its writes",
             "wait: the flush takes ten minutes",
         )
-    if current.keeps_places and current.away:
+    if current.away:
         yield _awaited(facts)
         blamed, absent = blamed.union(current.away), absent.union(current.away)
     if unnamed := down - blamed:
@@ -382,12 +383,20 @@ def _awaited(facts: Facts) -> Problem:
     away, placed = facts.configuration.away, facts.configuration.volatile
     is_restart = all(each.is_restarting for each in away.values())
     verbs = ("restarts", "restart") if is_restart else ("is away", "are away")
+    if not facts.configuration.keeps_places:
+        return Problem(
+            Cause.AWAITED,
+            f"{_subject(away, *verbs)}, and may have the only copies of some default entries, which miss",
+            f"bring {format_names(away)} back within {facts.reservation_left_seconds} s; stop no other node",
+        )
     ring = shared_ring(placed.ring)
-    share = ring.share_held_by(away, placed.copies)
+    # A sample, because a walk of the whole ring takes long with many members.
+    sample = (ring.arc_at((each << 64) // SAMPLED_KEYS, placed.copies)[0] for each in range(SAMPLED_KEYS))
+    share = sum(not away.keys().isdisjoint(owners) for owners in sample) / SAMPLED_KEYS
     copies = _count(min(placed.copies, ring.failure_domain_count) - 1, "copy", "copies")
     return Problem(
         Cause.AWAITED,
-        f"{_subject(away, *verbs)}, and meanwhile up to {share:.0%} of the default entries have {copies}",
+        f"{_subject(away, *verbs)}, and meanwhile about {share:.0%} of the default entries have {copies}",
         f"wait, and stop no other node: new copies are made in {facts.reservation_left_seconds} s, "
         f"or at once after `cacheservice forget {' '.join(sorted(away))}`",
     )

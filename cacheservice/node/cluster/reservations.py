@@ -3,16 +3,16 @@
 A node that is declared dead, or that stops, loses its vote and leaves the target ring. Under a `Reservation`,
 the handoff that follows is *partial*: it moves only the entries that cannot be loaded again, and volatile
 keys keep their placement. Their new owners are *stand-ins*, which get the writes. All holders list the keys
-that are written (replication/missed_keys.py), and their state is sent when the *absentee* is back.
+that are written (rebalancing/missed_keys.py), and their state is sent when the *absentee* is back.
 Elasticsearch's delayed allocation has the same purpose. The rules, as in tests/model/reservation.pml:
 
-1. Absentees are in one failure domain, and take no hints along. A majority reserves their places, while no
-   full handoff runs.
+1. Absentees are in one failure domain, and no other node depends on their hints. A majority reserves their
+   places, while no full handoff runs.
 2. Only the process that left returns by the lists, or one that has restored that process's whole state.
 3. If nodes of one other failure domain are lost, a full handoff begins. The lists go on if the survivors have
    every key in theirs, so that the absentees can give back the entries that are unchanged.
-4. Anything else ends the reservation, and a full handoff follows: its time is up, a list is incomplete, the
-   ring changes, the sides of a partition merge, or an operator forgets an absentee.
+4. Anything else ends the reservation, and a full handoff follows: time is up, a list is incomplete, a node
+   drains, the ring changes before any loss, the sides of a partition merge, or an absentee is forgotten.
 """
 
 from __future__ import annotations
@@ -27,11 +27,12 @@ from cacheservice.node.cluster.configuration import (
     Placement,
     Reservation,
     Status,
+    count_domains,
 )
 from cacheservice.ring import RingMember, shared_ring
 
 ENTRIES_PER_MS = 25
-"""About the rate at which entries go to other nodes and come back; see docs/benchmarks/performance.md."""
+"""About the rate at which entries go to other nodes and come back; see docs/benchmarks/faults.md."""
 MIN_WAIT_MS = 1_000
 """A silent node that can be replaced in less time is not waited for."""
 MAX_WAIT_MS = 600_000
@@ -56,34 +57,31 @@ def next_reservation(
     """
     if last.reservation is None and not _is_settled(last):
         return None
-    reservation = last.reservation or Reservation(draft.term, last.target, {})
     leaving = present.keys() - _ids(draft.target)
     is_draining = not all(present[each].restart_ms for each in leaving)
     if is_draining or any(each.progress.dropped_hints for each in present.values()):
-        return None
-    returned = {each: present[each] for each in reservation.absentees.keys() & present - last.records.keys()}
-    if not all(_continues(status, reservation.absentees[each]) for each, status in returned.items()):
-        return None
-    back = {each: Absentee(status.process, status.disk) for each, status in returned.items()}
-    reservation = replace(reservation, absentees={**reservation.absentees, **back})
+        return None  # Rule 4.
+    entering = {node_id: status for node_id, status in present.items() if node_id not in last.records}
+    reservation = _with_returned(last.reservation or Reservation(draft.term, last.target, {}), entering)
+    processes = {(node_id, record.process) for node_id, record in draft.records.items()}
+    gone = {node_id for node_id, record in last.records.items() if (node_id, record.process) not in processes}
+    if reservation is None or _may_have_hints(last.volatile, gone, reservation.absentees):
+        return None  # Rules 2 and 1.
 
-    restarted = {each for each in last.records.keys() & present if _has_restarted(last, each, present[each])}
-    gone = restarted | (last.records.keys() - draft.records.keys())
-    going = gone | (leaving & _ids(last.target))
-    if _may_have_hints(last.volatile, gone, reservation.absentees):
-        return None
-    if going and (reservation.lost or _domains(reservation.ring, {*going, *reservation.absentees}) != 1):
-        return _after_loss(reservation, gone) if going == gone else None
-    if going:
-        is_again = not (going - gone).isdisjoint(reservation.absentees)
-        if is_again or restarted or not gone.isdisjoint(ended) or last.may_be_split or not is_majority:
+    stepping_aside = leaving & _ids(last.target)
+    if added := gone | stepping_aside:
+        if reservation.lost or count_domains(reservation.ring, added.union(reservation.absentees)) != 1:
+            return None if stepping_aside else _after_loss(reservation, gone)  # Rule 3.
+        has_crashed = not gone.isdisjoint([*ended, *present])
+        leaves_again = not stepping_aside.isdisjoint(reservation.absentees)
+        if has_crashed or leaves_again or last.may_be_split or not is_majority:
             return None
-        reservation = _with_absentees(reservation, {each: last.records[each] for each in going}, present)
+        reservation = _with_absentees(reservation, {each: last.records[each] for each in added}, present)
     is_valid = reservation.lost or (reservation.wait_ms and _keeps_ring(reservation, draft.target))
     return reservation if is_valid else None
 
 
-def caught_up(placed: Placement, records: Mapping[str, MemberRecord]) -> Placement:
+def with_hints_delivered(placed: Placement, records: Mapping[str, MemberRecord]) -> Placement:
     """Returns the reserved placement in which exactly the nodes in `records` are up to date."""
     ranks = {each: int(each not in records) for each in placed.ranks}
     disks = {each: records[each].disk for each in ranks if each in records}
@@ -104,7 +102,7 @@ def after_handoff(current: Configuration) -> Reservation | None:
         node_id: each._replace(is_restarting=True) if node_id in leaving else each
         for node_id, each in reservation.absentees.items()
     }
-    return replace(reservation, absentees=absentees, is_shared=True)
+    return replace(reservation, absentees=absentees)
 
 
 def _is_settled(last: Configuration) -> bool:
@@ -114,19 +112,22 @@ def _is_settled(last: Configuration) -> bool:
     return is_placed and placed.copies > 1 and not (last.is_moving or any(placed.ranks_after_hints.values()))
 
 
-def _continues(status: Status, absentee: Absentee) -> bool:
-    return status.disk == absentee.disk and absentee.process in (status.process, status.resumes)
-
-
-def _has_restarted(last: Configuration, node_id: str, status: Status) -> bool:
-    return last.records[node_id].process != status.process
+def _with_returned(reservation: Reservation, entering: Mapping[str, Status]) -> Reservation | None:
+    """Names the processes with which absentees return. Returns None if one does not continue the last."""
+    absentees = dict(reservation.absentees)
+    for node_id in absentees.keys() & entering.keys():
+        status, before = entering[node_id], absentees[node_id]
+        if status.disk != before.disk or before.process not in (status.process, status.resumed_process):
+            return None
+        absentees[node_id] = Absentee(status.process, status.disk)
+    return replace(reservation, absentees=absentees)
 
 
 def _may_have_hints(placed: Placement, gone: set[str], absentees: Collection[str]) -> bool:
     """Whether a node that is gone may have known of writes that a node in another failure domain lacks."""
     ranks, others = placed.ranks, placed.disks.keys() - gone - set(absentees)
     return not gone <= ranks.keys() or any(
-        ranks[each] < ranks[other] and _domains(placed.ring, {each, other}) > 1
+        ranks[each] < ranks[other] and count_domains(placed.ring, {each, other}) > 1
         for each in gone
         for other in others
     )
@@ -143,7 +144,7 @@ def _with_absentees(
         reservation,
         absentees={**reservation.absentees, **added},
         wait_ms=max(reservation.wait_ms, *waits_ms),
-        is_shared=False,
+        is_replicated=False,
     )
 
 
@@ -151,10 +152,10 @@ def _after_loss(reservation: Reservation, gone: set[str]) -> Reservation | None:
     """Returns None unless every missed key is still listed, on a node of a third failure domain."""
     ring, lost = reservation.ring, reservation.lost | gone
     is_listed = (
-        reservation.is_shared
+        reservation.is_replicated
         and gone <= _ids(ring) - reservation.lost
-        and _domains(ring, lost) == 1
-        and _domains(ring, lost.union(reservation.absentees)) == 2 < _domains(ring, _ids(ring))
+        and count_domains(ring, lost) == 1
+        and count_domains(ring, lost.union(reservation.absentees)) == 2 < count_domains(ring, _ids(ring))
     )
     return replace(reservation, lost=lost) if is_listed else None
 
@@ -174,11 +175,6 @@ def _anonymous(ring: Collection[RingMember]) -> list[RingMember]:
     """Names each failure domain after one of its nodes, because a pod may return on another machine."""
     names = {each.failure_domain: each.node_id for each in ring if each.failure_domain}
     return [replace(each, failure_domain=names.get(each.failure_domain, each.node_id)) for each in ring]
-
-
-def _domains(ring: tuple[RingMember, ...], node_ids: Collection[str]) -> int:
-    """Returns the number of failure domains of those nodes."""
-    return len({each.failure_domain or each for each in ring if each.node_id in node_ids})
 
 
 def _ids(ring: tuple[RingMember, ...]) -> set[str]:

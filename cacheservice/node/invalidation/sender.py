@@ -89,8 +89,8 @@ class RangeTombstoneSender:
         """By node id and `MemberRecord.process`."""
         self._relayed = 0
         """`RangeTombstones.added` when a member was last lost."""
-        self._added_while_whole = 0
-        """`RangeTombstones.added` at the end of the last term in which no node was excluded."""
+        self._added_while_whole = self._whole_until = 0
+        """`RangeTombstones.added`, and the version, at the end of the last term without excluded nodes."""
 
     def processes(self) -> dict[str, int]:
         """Returns the other nodes that hold keys, each with its `MemberRecord.process`, or else 0."""
@@ -106,10 +106,10 @@ class RangeTombstoneSender:
         if current.away.keys() & (before.records.keys() - before.members):
             # Only their coordinators have queued those that the absentee has missed while it was excluded.
             self.keep_for_absentees(self._table.latest(self._table.added - self._added_while_whole))
-            if self._table.forgotten >= before.first_version:
+            if self._table.forgotten >= self._whole_until:
                 self._on_gap()
         if before.is_whole:
-            self._added_while_whole = self._table.added
+            self._added_while_whole, self._whole_until = self._table.added, current.first_version
         if not current.keeps_members_of(before):
             relayed = self._table.latest(min(RELAYED_TOMBSTONES, self._table.added - self._relayed))
             self._relayed = self._table.added

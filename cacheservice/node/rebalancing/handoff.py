@@ -33,7 +33,7 @@ from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.rebalancing.estimate import HandoffMeter
-from cacheservice.node.rebalancing.hints import Hints
+from cacheservice.node.rebalancing.missed_keys import MissedKeys
 from cacheservice.node.rebalancing.plan import (
     MAX_BATCH_KEYS,
     Round,
@@ -118,7 +118,7 @@ class Handoff:
         ownership: Ownership,
         transfer: Transfer,
         refusals: Refusals,
-        missed_keys: Hints,
+        missed: MissedKeys,
         is_paused: Callable[[], bool],
         on_progress: Callable[[], None],
     ) -> None:
@@ -139,7 +139,7 @@ class Handoff:
         self._ownership = ownership
         self._transfer = transfer
         self._refusals = refusals
-        self._missed_keys = missed_keys
+        self._missed = missed
         self._retaining = PartitionedStore(Store(1), partitions_with(shard, is_retained=True))
         """The partitions that a partial handoff walks."""
         self._is_paused = is_paused
@@ -279,7 +279,7 @@ class Handoff:
 
     async def _purge(self, term: int, *, verifies: bool) -> None:
         """Drops the entries of keys that this node does not hold; with `verifies`, outdated entries too."""
-        current, missed = self._ownership.configuration, self._missed_keys
+        current, missed = self._ownership.configuration, self._missed.keys
         is_partial = current.is_partial and self._purged == current.full_handoff and not missed.has_gap
         store = self._store(is_partial=is_partial)
         has_visited = self.completed == current.handoff and not current.is_partial
@@ -289,14 +289,12 @@ class Handoff:
             self.meter.verified(len(keys), out_of_sync, len(store))
         for keys in chunks(missed if is_partial else (), MAX_BATCH_KEYS):
             await self._purge_keys(keys, term, verifies=verifies)
-            if current.reservation is None:
-                missed.remove(keys)
         await self._run_marking(term, store.mark_all(NO_MARK))
         self._check(term)
         self._position, self.has_unowned = 0, False
         if not current.is_moving and current.reservation is None:
             self._purged = current.full_handoff
-            missed.clear()
+            self._missed.clear()
 
     async def _purge_keys(self, keys: list[str], term: int, *, verifies: bool) -> int:
         """Returns the number of the keys for which this node is not in sync."""

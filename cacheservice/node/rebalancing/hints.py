@@ -60,9 +60,12 @@ class Hints:
                 self._count -= 1
                 self._budget.charge(UNRESTRICTED, -HINT_BYTES - text_bytes(key))
 
-    def clear(self) -> None:
+    def clear(self) -> list[dict[str, None]]:
+        """Returns the tables that had the keys, for a caller that wants to free them in steps."""
+        buckets = list(self._buckets.values())
         self._buckets, self._count, self.has_gap = {}, 0, False
         self._budget.resize(0)
+        return buckets
 
     def __contains__(self, key: str) -> bool:
         bucket = self._buckets.get(hash(key) % _BUCKETS)

@@ -169,11 +169,11 @@ class LargeCopies:
             return False
         if copy.state is _State.REFUSED and self._refusals.apply_to(copy.key):
             return self._refusals.may_lack(copy.node_id, copy.key, has_older=copy.has_older)
-        policy = self._shard.namespaces.of(copy.key)
+        policy, holders = self._shard.namespaces.of(copy.key), self._ownership.holders(copy.key)
         return (
             (policy.guarantee is Guarantee.VOLATILE and policy.evicts and not copy.has_older)
             or (policy.guarantee is not Guarantee.STRICT and copy.state is _State.REFUSED)
-            or copy.node_id not in self._ownership.holders(copy.key).in_sync
+            or copy.node_id not in holders.in_line
         )
 
     def _since(self, bases: list[int], revision: int, max_bytes: int) -> list[Delta] | None:

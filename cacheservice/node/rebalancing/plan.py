@@ -106,14 +106,14 @@ def is_spare(shard: Shard, ownership: Ownership, key: str) -> bool:
 
 
 def add_by_replica(
-    node_id: str, ownership: Ownership, keys: Sequence[str], by_replica: dict[str, list[str]]
+    shard: Shard, ownership: Ownership, keys: Sequence[str], by_replica: dict[str, list[str]]
 ) -> None:
-    """Adds the keys whose primary is `node_id` to the lists of their replicas, except stand-ins."""
+    """Adds the keys of which this node is the primary to the lists of the replicas that should have them."""
     for key in keys:
         holders = ownership.holders(key)
-        if holders.primary == node_id:
+        if holders.primary == shard.node_id:
             for replica in holders.replicas:
-                if replica not in holders.stand_ins:
+                if replica not in holders.stand_ins or shard.namespaces.of(key).is_retained:
                     by_replica.setdefault(replica, []).append(key)
 
 
@@ -125,7 +125,7 @@ def not_in_sync(node_id: str, ownership: Ownership, keys: list[str]) -> list[str
     found: list[str] = []
     for key in keys:
         holders = ownership.holders(key)
-        if holders.primary and node_id not in holders.in_sync and node_id not in holders.stand_ins:
+        if holders.primary and node_id not in holders.in_line:
             found.append(key)
     return found
 

@@ -42,7 +42,7 @@ class Refusals:
     def _full_replica(self, key: str) -> str:
         if self._full and self.apply_to(key):
             name = self._shard.store.part_of(key)
-            for node_id in self._ownership.holders(key).in_sync:
+            for node_id in self._ownership.holders(key).in_line:
                 if name in self._full.get(node_id, ()):
                     return node_id
         return ""
@@ -51,9 +51,9 @@ class Refusals:
         """Keeps a node that has refused the key's state from taking the key over later."""
         holders = self._ownership.holders(key)
         self.count += 1
-        if node_id in holders.in_sync:  # Until its next heartbeat.
+        if node_id in holders.in_line:  # Until its next heartbeat.
             self._full[node_id] = self._full.get(node_id, frozenset()) | {self._shard.store.part_of(key)}
-        if node_id in holders.in_sync or node_id not in holders.owners:
+        if node_id in holders.in_line or node_id not in holders.owners:
             return
         if self._ownership.configuration.is_lagging:
             self._hints.record_gap()  # Hints cannot bring it up to date, so a handoff must begin.
@@ -73,13 +73,13 @@ class Refusals:
     def may_lack(self, node_id: str, key: str, *, has_older: bool) -> bool:
         """Whether a write is acknowledged although the node has refused it."""
         holders = self._ownership.holders(key)
-        is_in_sync = node_id in holders.in_sync
+        is_in_line = node_id in holders.in_line
         if self._is_journaled(key) or node_id not in holders.owners:
-            return not is_in_sync
+            return not is_in_line
         if has_older or self.is_last_copy(node_id, key):
             return False
         # Writes that need no memory must work, such as the pops that end the shortage.
-        return not (is_in_sync and key in self._shard.growing)
+        return not (is_in_line and key in self._shard.growing)
 
     def swept(self, short: Iterable[str]) -> None:
         """Clears `lacks_room` after a full comparison, unless a journaled partition is `short` of copies."""

@@ -177,7 +177,7 @@ class AntiEntropy:
         lacked, missing = 0, set[str]()
         by_replica: dict[str, list[str]] = {}
         async for part in Steps(self._shard.scheduler, "repair", chunks(keys)):
-            add_by_replica(self._shard.node_id, self._ownership, part, by_replica)
+            add_by_replica(self._shard, self._ownership, part, by_replica)
         self._check(term)
         for node_id, own in by_replica.items():
             lacking = await self._transfer.lacking(node_id, own, term, are_used=are_read)

@@ -149,11 +149,11 @@ class Replica:
         return merging.merge_many(self._shard, self._discard_unacknowledged(changes))
 
     def _merge_group(self, changes: list[Change], sender: str) -> list[int]:
-        """Merges changes that have the same `GroupMark`, or none. An in-sync replica stores all or none."""
-        mark, in_sync = changes[0].group, self._ownership.holders(changes[0].key).in_sync
-        if mark is None or self._node_id not in in_sync:
+        """Merges changes that have the same `GroupMark`, or none. A replica in line stores all or none."""
+        mark, holders = changes[0].group, self._ownership.holders(changes[0].key)
+        if mark is None or self._node_id not in holders.in_line:
             return self._merge(changes)
-        if self._node_id != in_sync[-1]:
+        if self._node_id in holders.in_sync[:-1]:
             keys = [change.key for change in changes]
             self._shard.unconfirmed.receive(sender, mark.version, keys, mark.confirmed_below)
         changes = transactions.resolved(self._shard, changes)

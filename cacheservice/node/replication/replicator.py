@@ -22,10 +22,10 @@ from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.operations import ABSENCE, CHECK, NO_BASE, NOT_APPLIED, Change, GroupMark, bytes_in
 from cacheservice.node.rebalancing.hints import Hints
 from cacheservice.node.rebalancing.large_copies import LargeCopies
+from cacheservice.node.rebalancing.missed_keys import MissedKeys
 from cacheservice.node.rebalancing.pacer import Pacer
 from cacheservice.node.rebalancing.refusals import Refusals
 from cacheservice.node.replication.forked_writes import ForkedWrites
-from cacheservice.node.replication.missed_keys import MissedKeys
 from cacheservice.node.replication.schedule import Schedule
 from cacheservice.node.shard import merging
 from cacheservice.node.shard.disk.disk import NOT_DURABLE

@@ -8,13 +8,17 @@ See cluster/reservations.py.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from itertools import chain
+from typing import Final
 
 from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.ownership import Holders, Ownership
 from cacheservice.node.rebalancing.hints import Hints
 from cacheservice.node.shard.shard import Shard
 from cacheservice.util.steps import chunks
+
+FREED_PER_STEP: Final = 2_000
 
 
 class MissedKeys:
@@ -36,7 +40,7 @@ class MissedKeys:
         return self.keys.has_gap or key in self.keys
 
     @property
-    def has_gap(self) -> bool:
+    def ends_reservation(self) -> bool:
         """Whether an absentee has missed changes that are not listed."""
         return self.keys.has_gap and self._ownership.configuration.reservation is not None
 
@@ -50,14 +54,25 @@ class MissedKeys:
         current = self._ownership.configuration
         reservation = current.reservation
         if reservation is None and not current.is_partial:
-            self.keys.clear()
+            self.clear()
         if reservation is None or not current.is_lagging:
             self._rest, self.undelivered = iter(()), []
         elif current.handoff != before.handoff or current.records != before.records:
-            # A snapshot lacks the results for retries.
-            retried = list(self._shard.completions.histories) if reservation.is_shared else []
+            # Absentees that return also get the results for retries, which are in no snapshot.
+            retried = list(self._shard.completions.histories) if reservation.is_replicated else []
             self._rest = chunks(chain(self.keys, retried))
             self.delivered(self.undelivered)
+
+    def clear(self) -> None:
+        """Forgets all keys, and frees them in steps, because there may be millions."""
+        self._free(self.keys.clear())
+
+    def _free(self, buckets: list[dict[str, None]]) -> None:
+        freed = 0
+        while buckets and freed < FREED_PER_STEP:
+            freed += len(buckets.pop())
+        if buckets:
+            self._shard.scheduler.call_soon("repair", partial(self._free, buckets))
 
     def is_due(self, key: str) -> bool:
         """Whether this node must have the key's state sent: to a returned absentee, or to new stand-ins."""
@@ -68,7 +83,7 @@ class MissedKeys:
         if holders.primary != self._shard.node_id and not reservation.lost:
             return False
         is_behind = holders.absentee in holders.replicas and holders.absentee not in holders.in_sync
-        return is_behind or not reservation.is_shared
+        return is_behind or not reservation.is_replicated
 
     def delivered(self, keys: list[str]) -> None:
         """Goes on to the next keys, if `keys` are still the `undelivered` ones."""
