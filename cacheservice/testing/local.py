@@ -19,6 +19,7 @@ TEST_SETTINGS: Mapping[str, Any] = {
     "node_id": "n1",
     "listen": "127.0.0.1:0",
     "drain_seconds": 0,
+    "restart_seconds": 0,
     "default_timeout_seconds": 60,
     "forward_timeout_seconds": 20,
     "replication_timeout_seconds": 20,
