@@ -88,6 +88,7 @@ class Router:
         self._shard = shard
         self._ownership = ownership
         self._agreement = agreement
+        self._lateness = agreement.lateness
         self._forward_timeout_ms = forward_timeout_ms
         self._same_zone = _nodes_in_zone_of(self.node_id, peers.view.ring)
 
@@ -266,12 +267,17 @@ class Router:
             return error
         return result
 
-    def record_attempt(self, count: int, timeout_ms: int = 0, failure: PeerUnreachable | None = None) -> None:
-        """Updates the statistics after forwarding `count` operations to a node, and reports a failure."""
+    def record_answer(self, node_id: str, count: int, is_read: bool) -> None:
+        """Records that a node has answered `count` forwarded operations. `is_read`: none of them writes."""
         self.stats.forwarded += count
-        if failure is not None:
-            self._peers.failed(failure, timeout_ms)
-            self.stats.failovers += count
+        if is_read:
+            self._lateness.answered_read(node_id)
+
+    def record_failure(self, failure: PeerUnreachable, count: int, is_read: bool, timeout_ms: int) -> None:
+        """Like `record_answer`, for an attempt that has failed."""
+        self.stats.forwarded += count
+        self.stats.failovers += count
+        self._peers.failed(failure, timeout_ms, is_read)
 
 
 def _implies_not_executed(budget: RequestBudget, operation: Operation, error: CacheServiceError) -> bool:

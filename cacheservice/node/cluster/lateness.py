@@ -27,6 +27,11 @@ class _Peer:
         self.late = 0
         self.missed = 0
         """The requests of this heartbeat: answered in time, answered late, and still unanswered."""
+        self.reads = 0
+        self.missed_reads = 0
+        """Forwarded reads count apart, so that those which are answered cannot hide late writes."""
+        self.holds_up_writes = False
+        """Whether the last verdict "late" was due to other requests than reads."""
         self.score = 0
         self.is_silent = False
         """Whether a request was missed since the last response."""
@@ -38,16 +43,22 @@ class _Peer:
         self.backoff_ms = 0
 
     def excuse(self) -> None:
-        self.timely = self.late = self.missed = self.late_for = self.score = 0
+        self.timely = self.late = self.missed = self.reads = self.missed_reads = self.late_for = (
+            self.score
+        ) = 0
 
     def end_tick(self) -> None:
-        if self.timely or self.late or self.missed:
-            self.late_for = HELD_TICKS if 3 * (self.late + self.missed) > self.timely else 0
+        misses_reads = 3 * self.missed_reads > self.reads + self.timely
+        if self.timely or self.late or self.missed or misses_reads:
+            self.holds_up_writes = 3 * (self.late + self.missed) > self.timely
+            self.late_for = HELD_TICKS if self.holds_up_writes or misses_reads else 0
             self.is_silent = not (self.timely or self.late)
+        elif self.reads and not self.holds_up_writes:
+            self.late_for = 0
         self.score = min(max(self.score + (1 if self.late_for else -1), 0), LATE_TICKS)
         self.late_for = max(0, self.late_for - 1)
         self.warming_for = max(0, self.warming_for - 1)
-        self.timely = self.late = self.missed = 0
+        self.timely = self.late = self.missed = self.reads = self.missed_reads = 0
 
     def accuse(self, now: int) -> None:
         is_relapse = self.backoff_ms > 0 and now < self.accused_until + MAX_BACKOFF_MS
@@ -70,11 +81,17 @@ class Lateness:
             peer.late += int(is_late)
             peer.timely += int(not is_late)
 
-    def missed(self, node_id: str) -> None:
+    def answered_read(self, node_id: str) -> None:
+        peer = self._peers.get(node_id)
+        if peer is not None:
+            peer.reads += 1
+
+    def missed(self, node_id: str, is_read: bool = False) -> None:
         """Records that a request has failed, or is overdue."""
         peer = self._peers.get(node_id)
         if peer is not None:
-            peer.missed += 1
+            peer.missed += int(not is_read)
+            peer.missed_reads += int(is_read)
 
     def excuse_all(self) -> None:
         """Forgets the recent requests. Nodes that wait for one that stands still seem late too."""

@@ -117,15 +117,27 @@ class RequestBudget:
 
 MIN_FAILURE_WAIT_MS = 200
 """A timeout shorter than this does not count as a failure of the peer, which may only have been busy."""
+LATE_PERCENT = 30
+"""Share of the replication timeout after which a response counts as late; see lateness.py."""
+
+
+def failure_wait_ms(replication_timeout_ms: int) -> int:
+    """Returns the time that a peer must have had for a request before its silence counts against it."""
+    return max(MIN_FAILURE_WAIT_MS, replication_timeout_ms * LATE_PERCENT // 100)
 
 
 class Peers:
     """The current view, and the nodes that do not respond."""
 
     def __init__(
-        self, node_id: str, view: ClusterView, probe: Callable[[str], None], suspect: Callable[[str], None]
+        self,
+        node_id: str,
+        view: ClusterView,
+        probe: Callable[[str], None],
+        suspect: Callable[[str, bool], None],
+        min_wait_ms: int,
     ) -> None:
-        """`probe` makes gossip check a node, and `suspect` is `Agreement.suspect`."""
+        """`probe` makes gossip check a node, and `suspect` is `Agreement.suspect`. See `failed`."""
         self.node_id = node_id
         self.view = view
         self.unreachable: dict[str, bool] = {}
@@ -134,6 +146,7 @@ class Peers:
         """The last news from each voter, by node id and disk. `Agreement` maintains it."""
         self.probe = probe
         self._suspect = suspect
+        self._min_wait_ms = min_wait_ms
 
     def may_be_stalled(self, node_id: str) -> bool:
         """Whether a node that is missing may be back in a moment: it is not known to be dead."""
@@ -153,8 +166,11 @@ class Peers:
         ended = [each.has_ended for each in self.lifelines.values() if each.node_id == node_id]
         return bool(ended) and all(ended)
 
-    def failed(self, failure: PeerUnreachable, waited_ms: int) -> None:
-        """Reports a failed request to gossip and `Agreement`, unless its timeout was too short to count."""
-        if waited_ms >= MIN_FAILURE_WAIT_MS or not failure.maybe_executed:
+    def failed(self, failure: PeerUnreachable, waited_ms: int, is_read: bool = False) -> None:
+        """Reports a failed request to gossip and `Agreement`, unless the peer had less than `min_wait_ms`.
+
+        Any failure but a closed port may then be due to the caller's deadline. Heartbeats find the others.
+        """
+        if waited_ms >= self._min_wait_ms or failure.is_refused:
             self.probe(failure.node_id)
-            self._suspect(failure.node_id)
+            self._suspect(failure.node_id, is_read)

@@ -325,7 +325,6 @@ class Invalidations:
                 )
             except PeerUnreachable as failure:
                 self._peers.failed(failure, timeout_ms)
-                self._agreement.suspect(node_id)
                 unreachable[node_id] = failure.maybe_executed
                 return 0
             closed_at = max(closed_at, self._clock.now_ms() + within_ms)

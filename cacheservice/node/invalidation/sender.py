@@ -16,7 +16,6 @@ import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
 
-from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers
@@ -73,7 +72,6 @@ class RangeTombstoneSender:
         transport: Transport,
         peers: Peers,
         ownership: Ownership,
-        agreement: Agreement,
         on_gap: Callable[[], None],
     ) -> None:
         """Calls `on_gap` if a node will never get a range tombstone, so all entries must be compared."""
@@ -83,7 +81,6 @@ class RangeTombstoneSender:
         self._transport = transport
         self._peers = peers
         self._ownership = ownership
-        self._agreement = agreement
         self._on_gap = on_gap
         self._backlogs: dict[tuple[str, int], _Backlog] = {}
         """By node id and `MemberRecord.process`."""
@@ -218,5 +215,4 @@ class RangeTombstoneSender:
             return await self._transport.invalidate(node_id, tombstones, timeout_ms=timeout_ms)
         except PeerUnreachable as failure:
             self._peers.failed(failure, timeout_ms)
-            self._agreement.suspect(node_id)
             return None

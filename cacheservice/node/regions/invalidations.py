@@ -25,7 +25,7 @@ from cacheservice.errors import (
 )
 from cacheservice.keys import DATABASE_0_TAG
 from cacheservice.node.cluster.agreement import Agreement
-from cacheservice.node.cluster.peers import attempt_ms
+from cacheservice.node.cluster.peers import Peers, attempt_ms
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.invalidation.coordination import Invalidations
 from cacheservice.node.outbox_records import GAP, PREFIX, TAG, OutboxRecord
@@ -49,6 +49,7 @@ class RegionInvalidations:
         clock: Clock,
         outbox: Outbox,
         members: Members,
+        peers: Peers,
         agreement: Agreement,
         invalidations: Invalidations,
         refill: Callable[[str], None],
@@ -58,6 +59,7 @@ class RegionInvalidations:
         self._clock = clock
         self._outbox = outbox
         self._members = members
+        self._peers = peers
         self._agreement = agreement
         self._invalidations = invalidations
         self._refill = refill
@@ -86,7 +88,8 @@ class RegionInvalidations:
                 return InvalidationResult(removed, result.unreachable)
             except PeerUnreachable as failure:
                 if failure.node_id != self._members.node_id:
-                    self._agreement.suspect(failure.node_id)
+                    # An attempt gets at most half of the time, so it had no more than is left.
+                    self._peers.failed(failure, self._left_ms(deadline))
                 await self._agreement.changed(min(RETRY_MS, self._left_ms(deadline)))
             except CacheServiceError as error:
                 if error.metadata.get(INVALIDATION_KEY) == REFUSED:  # That is true only of the last pass.

@@ -88,7 +88,7 @@ class Regions(ClusterObserver):
         self._comparison = Comparison(shard, clock, outbox, members, links, invalidations, self._authority)
         self._warming = warming = Warming(shard, clock, outbox, members, links, config.warm_bytes_per_second)
         self._invalidations = RegionInvalidations(
-            shard, clock, outbox, members, agreement, invalidations, warming.begin
+            shard, clock, outbox, members, node.peers, agreement, invalidations, warming.begin
         )
         self._senders = [
             Sender(

@@ -16,7 +16,7 @@ from cacheservice.errors import CacheServiceError, NotOnDisk, NotReady, TooFewRe
 from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.in_flight import Delivery, InFlight
 from cacheservice.node.cluster.ownership import Ownership
-from cacheservice.node.cluster.peers import MIN_FAILURE_WAIT_MS, attempt_ms, timeout_for_size_ms
+from cacheservice.node.cluster.peers import LATE_PERCENT, attempt_ms, failure_wait_ms, timeout_for_size_ms
 from cacheservice.node.cluster.replies import PendingReply, reply_to
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.operations import ABSENCE, CHECK, NO_BASE, NOT_APPLIED, Change, GroupMark, bytes_in
@@ -37,8 +37,6 @@ from cacheservice.telemetry.latency import CALL_WAITS, REPLICAS
 
 TIMEOUTS_PER_REQUEST: Final = 4
 """Number of replication timeouts after which a request counts as lost, even if its node responds to pings."""
-LATE_PERCENT: Final = 30
-"""Share of the replication timeout after which a response counts as late; see cluster/lateness.py."""
 MIN_CHECK_MS: Final = 10
 """Minimum time between two searches for late writes."""
 MIN_AWAITED_BYTES: Final = 16 << 10
@@ -127,6 +125,7 @@ class Replicator:
         self._ownership = ownership
         self._agreement = agreement
         self._timeout_ms = timeout_ms
+        self._min_wait_ms = failure_wait_ms(timeout_ms)
         self._writes: dict[_Write, None] = {}
         self._resent: dict[tuple[str, str], PendingReply[list[int]]] = {}
         """By replica and key: the request that carries a large entry, because a delta had no base."""
@@ -145,7 +144,7 @@ class Replicator:
         Until then, it holds `charge` bytes of the window, and those of other keys that have to travel along.
         """
         now = self._clock.now_ms()
-        late_ms = max(MIN_FAILURE_WAIT_MS, attempt_ms(timeout_ms, self._timeout_ms))
+        late_ms = max(self._min_wait_ms, attempt_ms(timeout_ms, self._timeout_ms))
         write = _Write(changes, now, now + late_ms, now + timeout_ms * 9 // 10)
         write.is_listed = self.forked.is_listing
         write.takeover = takeover
