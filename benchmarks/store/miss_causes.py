@@ -24,6 +24,7 @@ from cacheservice.node.shard import reading, writing
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone
+from cacheservice.node.shard.unswept import Sweep
 from cacheservice.store import Store, cost_of_one
 
 CAUSES = ("expired", "evicted", "deleted", "invalidated_tag", "not_seen", "unknown")
@@ -85,6 +86,11 @@ def replay(keys: Sequence[str]) -> tuple[Counter[str], Counter[str]]:
     )
     causes = MissCauses(shard.store, clock)
     shard.observe(causes)
+
+    def record(key: str, tombstone: RangeTombstone) -> bool:
+        causes.invalidated(key, tombstone)
+        return True
+
     for step, key in enumerate(keys):
         clock.advance(step % REQUESTS_PER_MS == 0)
         while step % (50 * REQUESTS_PER_MS) == 0 and shard.store.maintain(clock.now_ms()):
@@ -100,9 +106,10 @@ def replay(keys: Sequence[str]) -> tuple[Counter[str], Counter[str]]:
         if random.random() < INVALIDATIONS:
             model.invalidate(tag, clock.now_ms())
             tombstone = RangeTombstone(RangeKind.TAG, tag, shard.next_version())
-            for removed in shard.store.invalidate_tag([tag], tombstone.version):
-                for each, _ in removed:
-                    causes.invalidated(each, tombstone)
+            sweep = Sweep([tombstone], record)
+            shard.unswept.begin(sweep)
+            list(shard.store.sweep_tags([tag]))
+            shard.unswept.end(sweep)
     counts = causes.by_namespace[""]
     counted = Counter({cause.name.lower(): counts.by_cause[cause] for cause in MissCause})
     return counted + Counter(unknown=counts.unattributed), model.misses

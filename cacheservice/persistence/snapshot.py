@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import chain, compress
+from itertools import compress
 from operator import not_
 from pathlib import Path
 from typing import TypeVar
@@ -490,8 +490,6 @@ async def capture(
 
     Fills `dictionaries` with each namespace's highest-ranked compression dictionary in use.
     """
-    # These precede the snapshot's journal and write intents, and the table may drop them before the end.
-    unswept = list(chain.from_iterable(shard.running_sweeps.values()))
     levels = [BlockBuilder(warmth) for warmth in range(OLDER + LEVELS)]
     since = (clock.wall_ms() - RECENT_MS) << LOGICAL_BITS
     namespaces = shard.namespaces
@@ -531,7 +529,7 @@ async def capture(
         shard, TOMBSTONES, shard.tombstones.keys(), partial(_tombstone_rows, shard)
     ):
         yield block
-    range_tombstones = [*unswept, *shard.range_tombstones]
+    range_tombstones = list(shard.range_tombstones)
     async for block in _deletions(
         shard, RANGE_TOMBSTONES, range_tombstones, partial(map, range_tombstone_row)
     ):

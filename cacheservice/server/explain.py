@@ -89,6 +89,7 @@ class Explainer:
             rules=_rules(self._settings.namespace(namespace)),
             ring_epoch=node.ring_epoch(),
         )
+        node.shard.sweep_key(key, now)  # Only its removal records why a hidden entry misses.
         packed = node.shard.store.peek(key, now)
         response.loads.CopyFrom(_loads(node.shard.leases, key, now, has_entry=packed is not None))
         if packed is not None:

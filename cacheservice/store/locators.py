@@ -58,7 +58,12 @@ class Locators:
                 place += _PREFIXES >> depth
                 tables.append(table)
                 fingerprints = append(fingerprints, locator & (1 << FINGERPRINT_BITS) - 1)
-        return find_all(tables, fingerprints)
+        keys, entries = find_all(tables, fingerprints)
+        is_invalid = self._stores[0].is_invalid  # The partitions of a store share it.
+        if is_invalid is None:
+            return keys, entries
+        rows = [row for row, key in enumerate(keys) if not is_invalid(key.decode(), entries[row])]
+        return [keys[row] for row in rows], [entries[row] for row in rows]
 
     def _table_at(self, place: i64) -> tuple[Table, i64]:
         segment = self._stores[place >> _PREFIX_BITS].segment_at(place & _PREFIXES - 1, _PREFIX_BITS)

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain
 
 from cacheservice.errors import ResourceExhausted
 from cacheservice.keys import namespace_of
 from cacheservice.store.segment import HASH_BITS
 from cacheservice.store.stats import Sample, Usage
-from cacheservice.store.store import FoundEntry, RemovedEntry, Store
+from cacheservice.store.store import FoundEntry, Store
 
 
 class PartitionedStore:
@@ -73,17 +73,13 @@ class PartitionedStore:
     def maintain(self, now: int) -> bool:
         return any(store.maintain(now) for store in self._stores)
 
-    def invalidate_tag(
-        self, tags: list[str], version: int, is_spared: Callable[[str], bool] | None = None
-    ) -> Iterator[list[RemovedEntry]]:
-        return chain.from_iterable(store.invalidate_tag(tags, version, is_spared) for store in self._stores)
+    def sweep_tags(self, tags: list[str]) -> Iterator[None]:
+        return chain.from_iterable(store.sweep_tags(tags) for store in self._stores)
 
-    def invalidate_prefix(
-        self, prefixes: list[str], version: int, is_spared: Callable[[str], bool] | None = None
-    ) -> Iterator[list[RemovedEntry]]:
+    def sweep_prefixes(self, prefixes: list[str]) -> Iterator[None]:
         for store in self._stores:
             if own := [each for each in prefixes if ":" not in each or self._part(each) is store]:
-                yield from store.invalidate_prefix(own, version, is_spared)
+                yield from store.sweep_prefixes(own)
 
     def scan(self, prefix: str, now: int, start: int = 0) -> Iterator[tuple[int, list[FoundEntry]]]:
         for base, store in self._from(start):

@@ -69,7 +69,7 @@ def _add_stripe(
     while place < end:
         segment = store.segment_at(place, _HASH_BITS)
         width = _HASHES >> segment.depth
-        for key, packed in segment.table.items_by_hash(stripe, _STRIPES, prefix):
+        for key, packed in store.valid(segment.table.items_by_hash(stripe, _STRIPES, prefix)):
             if width <= end - start or start <= _leading_bits(key) < end:
                 found.append((key, packed))
         place += width

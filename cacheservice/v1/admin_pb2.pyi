@@ -1390,7 +1390,7 @@ class FlushResponse(_message.Message):
     UNREACHABLE_FIELD_NUMBER: _builtins.int
     RING_EPOCH_FIELD_NUMBER: _builtins.int
     removed: _builtins.int
-    """Entries removed across the cluster, counted once each."""
+    """Entries removed across the cluster, counted once each. It can be too low, as for InvalidateTag."""
     ring_epoch: _builtins.int
     """The called node's ring epoch."""
     @_builtins.property

@@ -2890,7 +2890,7 @@ class WatchRequest(_message.Message):
     by_key: _builtins.bool
     """True: instead of invalidations by tag or prefix, the key of each entry that is invalidated, evicted or dropped,
     with version 0. An invalidation of all keys, or of over 1,000 watched ones on a node, is sent as the empty prefix.
-    Heartbeats come also between events.
+    So is one that a node confirms before it has found all entries. Heartbeats come also between events.
     """
     heartbeats_only: _builtins.bool
     """Meant for nodes. True: no prefixes mean no key, so there are only heartbeats and gaps."""
@@ -3141,7 +3141,8 @@ class InvalidateTagResponse(_message.Message):
     RING_EPOCH_FIELD_NUMBER: _builtins.int
     removed: _builtins.int
     """Entries removed across the cluster, counted once each, not once a replica. It leaves out those that a concurrent
-    request removed first, and can be too low while keys move between nodes.
+    request removed first. It can be too low while keys move between nodes, or if a node needs more than an eighth
+    of the deadline to find them all. None of them is served afterwards in any case.
     """
     ring_epoch: _builtins.int
     """The called node's ring epoch."""
@@ -3201,7 +3202,8 @@ class InvalidatePrefixResponse(_message.Message):
     RING_EPOCH_FIELD_NUMBER: _builtins.int
     removed: _builtins.int
     """Entries removed across the cluster, counted once each, not once a replica. It leaves out those that a concurrent
-    request removed first, and can be too low while keys move between nodes.
+    request removed first. It can be too low while keys move between nodes, or if a node needs more than an eighth
+    of the deadline to find them all. None of them is served afterwards in any case.
     """
     ring_epoch: _builtins.int
     """The called node's ring epoch."""

@@ -12,20 +12,20 @@ from typing import Any
 from unittest.mock import patch
 
 from cacheservice.__main__ import main
-from cacheservice.node.invalidation.coordination import Invalidations
+from cacheservice.node.invalidation.sweeper import Sweeper
 from cacheservice.node.shard.tombstones import RangeTombstone
 
-_remove = Invalidations._remove
+_begin = Sweeper.begin
 
 
-def _stop_and_remove(self: Invalidations, tombstones: list[RangeTombstone], *others: Any) -> Any:
+def _stop_and_begin(self: Sweeper, tombstones: list[RangeTombstone], *others: Any) -> Any:
     if tombstones[0].pattern.endswith(".stall"):
         with suppress(FileNotFoundError):
             Path(tombstones[0].pattern).unlink()
             signal.raise_signal(signal.SIGSTOP)
-    return _remove(self, tombstones, *others)
+    return _begin(self, tombstones, *others)
 
 
 if __name__ == "__main__":
-    with patch.object(Invalidations, "_remove", _stop_and_remove):
+    with patch.object(Sweeper, "begin", _stop_and_begin):
         main()

@@ -151,7 +151,7 @@ def test_an_edit_does_not_escape_a_sweep_whose_range_tombstone_was_evicted() -> 
         )
         task = asyncio.create_task(applying)
         await asyncio.sleep(0)
-        assert node.shard.holds(KEY)
+        assert node.shard.store.peek(KEY, -1)
         writing.apply(node.shard, Touch(KEY, 60_000))
         await task
         assert not node.shard.holds(KEY)

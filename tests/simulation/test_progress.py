@@ -37,9 +37,9 @@ def overload(monkeypatch: pytest.MonkeyPatch) -> None:
     remove, invalidate = Sweeps.remove, SimNode.invalidate
     lost: set[tuple[str, RangeTombstone]] = set()
 
-    async def remove_slowly(*arguments: Any) -> object:
+    async def remove_slowly(*arguments: Any) -> None:
         await asyncio.sleep(SWEEP_SECONDS)
-        return await remove(*arguments)
+        await remove(*arguments)
 
     async def lose_some(
         host: SimNode, node_id: str, tombstones: Sequence[RangeTombstone], *, timeout_ms: int

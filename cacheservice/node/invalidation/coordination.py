@@ -1,8 +1,8 @@
 """Invalidates entries by tag or prefix on all nodes, even while entries move between them.
 
 An invalidation becomes a range tombstone: a version above every write acknowledged before. Each node records
-it, removes its matching entries up to that version, and rejects older ones that were still in flight.
-See sender.py for how it reaches them.
+it, hides its matching entries up to that version, and rejects older ones that were still in flight.
+See sender.py for how it reaches them, and sweeper.py for how they free the memory.
 """
 
 from __future__ import annotations
@@ -36,6 +36,7 @@ from cacheservice.node.deferred import Deferred
 from cacheservice.node.invalidation.batcher import BatchResult, Invalidation, InvalidationBatcher
 from cacheservice.node.invalidation.flusher import Flusher
 from cacheservice.node.invalidation.sender import RangeTombstoneSender
+from cacheservice.node.invalidation.sweeper import Sweeper
 from cacheservice.node.observer import ClusterObserver
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
@@ -50,16 +51,17 @@ from cacheservice.node.shard.tombstones import (
     RangeTombstone,
     covered_policies,
     plain_kind,
-    spares,
 )
+from cacheservice.node.shard.unswept import Sweep
 from cacheservice.store.prefixes import Prefixes
 
 MAX_COORDINATED = 2_000
 """A node begins no invalidation for an account while it coordinates this many of its tags and prefixes."""
 MAX_SYNC_MS = 10_000
 """Limits the wait for the disk after a peer has sent range tombstones. Normally, it times out first."""
-CONCURRENT_SWEEPS = 32
-"""Sweeps that one request runs at a time. They wait for the scheduler together, which is slow under load."""
+SWEEP_WAIT_DIVISOR = 4
+"""A node waits for its sweeps for this part of a request's timeout, which is half of the caller's time."""
+SWEEPS_PER_STEP = 32
 _DURABLE_KINDS = {RangeKind.TAG: RangeKind.DURABLE_TAG, RangeKind.PREFIX: RangeKind.DURABLE_PREFIX}
 
 
@@ -128,7 +130,8 @@ class Invalidations:
         forward_timeout_ms: int,
     ) -> None:
         self.sender = sender
-        self.flusher = Flusher(shard, clock, ownership, agreement, self._remove)
+        self._sweeper = Sweeper(shard, sweeps, ownership.is_primary)
+        self.flusher = Flusher(shard, clock, ownership, agreement, self._sweeper.begin)
         self.observer = ClusterObserver()
         self._forward_timeout_ms = forward_timeout_ms
         self._ownership = ownership
@@ -141,8 +144,6 @@ class Invalidations:
         self._transport = transport
         self._peers = peers
         self._unawaited_sync: asyncio.Future[str] | None = None
-        self._replaced_versions: dict[asyncio.Task[Counter[str]], dict[RangeTombstone, int]] = {}
-        """For each running sweep, the versions that its range tombstones have replaced in the table."""
         self._admissions: defaultdict[str, _Admission] = defaultdict(_Admission)
         self._batcher = InvalidationBatcher(self._invalidate_batch, clock)
 
@@ -185,7 +186,7 @@ class Invalidations:
         ]
         for tombstone in repeated:
             self.record(tombstone)
-            self._remove([tombstone])
+            self._sweeper.begin([tombstone])
         return repeated
 
     def invalidate(
@@ -246,6 +247,7 @@ class Invalidations:
     async def _invalidate(self, asked: Invalidation) -> InvalidationResult:
         admission = self._admissions[self._shard.account()]
         with before_any_effect():
+            self._sweeper.check_room(is_from_peer=False)
             await admission.enter(len(asked.patterns), asked.timeout_ms // 2)
         try:
             return await self._batcher.invalidate(asked, self._batch_group(asked.kind, asked.patterns))
@@ -354,15 +356,21 @@ class Invalidations:
         # That is so if the announcement has expired or missed a member, because an edit may have escaped.
         tombstones, unreachable = announcement.tombstones, announcement.unreachable
         covered = self._require_available(tombstones)
-        replaced = self._add(tombstones)
+        self._add(tombstones)
         left_ms = deadline - self._clock.now_ms()
         durable = self._shard.disk.wait_for_range_tombstones(tombstones, max(1, left_ms))
         others = [node_id for node_id in self.sender.processes() if node_id not in unreachable]
-        sweep, fail_at = self._remove(tombstones, replaced), max(give_up_at, announcement.closed_at)
-        remote = await self._send(others, tombstones, deadline, fail_at)
+        sweep, fail_at = self._sweeper.begin(tombstones), max(give_up_at, announcement.closed_at)
+        publish_at = self._clock.now_ms() + left_ms // 2 // SWEEP_WAIT_DIVISOR
+        try:
+            remote = await self._send(others, tombstones, deadline, fail_at)
+        except BaseException:
+            self._sweeper.publish_now([sweep])
+            raise
         is_open = self._clock.now_ms() < announcement.open_until
         is_complete = is_open and self._has_reached_all(announcement, remote)
-        applied = {self._node_id: await self._applied(await sweep, tombstones, durable), **remote}
+        await self._sweeper.publish([sweep], publish_at - self._clock.now_ms())
+        applied = {self._node_id: await self._applied(sweep.removed, tombstones, durable), **remote}
         if any(each.is_unsaved for each in applied.values()):
             saved = {node_id for node_id, each in applied.items() if not each.is_unsaved}
             await self._save_version(tombstones[0].version, saved, fail_at)
@@ -524,58 +532,37 @@ class Invalidations:
         self._shard.source_versions.announcements.add(tombstones, version, within_ms, self._shard.account())
         return version
 
-    async def apply(self, tombstones: Sequence[RangeTombstone]) -> Applied:
-        """Applies tag and prefix invalidations from another node.
+    async def apply(self, tombstones: Sequence[RangeTombstone], timeout_ms: int = MAX_SYNC_MS) -> Applied:
+        """Applies tag and prefix invalidations from another node, which waits for `timeout_ms`.
 
-        Raises NotReady for a version that this node's clock cannot follow, and for a slow disk.
+        Raises NotReady for a version that this node's clock cannot follow, a slow disk, or too many sweeps.
         """
-        removed: Counter[str] = Counter()
-        durable, has_known = None, False
-        sweeps: list[asyncio.Future[Counter[str]]] = []
+        self._sweeper.check_room(is_from_peer=True)
+        durable = None
+        sweeps: list[Sweep] = []
         for _, group in groupby(tombstones, lambda tombstone: (tombstone.kind, tombstone.version)):
             together = list(group)
             if new := self._add(together):
-                sweeps.append(self._remove(list(new), new))
+                sweeps.append(self._sweeper.begin(new))
+                if len(sweeps) % SWEEPS_PER_STEP == 0:
+                    await self._shard.scheduler.pause("repair")
             elif together[0].version > self._shard.latest_version:
                 raise NotReady("this node's clock is too far behind to apply the invalidation")
             # A known range tombstone may still be on its way to the disk.
             durable = self._shard.disk.wait_for_range_tombstones(together, MAX_SYNC_MS) or durable
-            has_known |= len(new) < len(together)
-            if len(sweeps) == CONCURRENT_SWEEPS:
-                removed.update(await sweeps.pop(0))
+        # Clients may also still have copies of its entries.
+        running = filter(None, map(self._shard.unswept.sweep_of, tombstones))
+        await self._sweeper.publish([*sweeps, *running], timeout_ms // SWEEP_WAIT_DIVISOR)
+        removed: Counter[str] = Counter()
         for sweep in sweeps:
-            removed.update(await sweep)
-        # Ordinary reads do not check range tombstones, so even a known one holds only after a sweep.
-        if has_known and (needed := self._first_sweeps(tombstones)):
-            await asyncio.wait(needed)
+            removed.update(sweep.removed)
         return await self._applied(removed, tombstones, durable)
 
-    def _add(self, tombstones: list[RangeTombstone]) -> dict[RangeTombstone, int]:
-        """Records range tombstones. Returns the new ones, each with the version that it replaces, or 0."""
-        new = {}
-        for tombstone in tombstones:
-            replaced = self._shard.range_tombstones.version(tombstone.kind, tombstone.pattern)
-            if self._shard.add_range_tombstone(tombstone):
-                new[tombstone] = replaced
-        self.sender.keep_for_absentees(list(new))
+    def _add(self, tombstones: list[RangeTombstone]) -> list[RangeTombstone]:
+        """Records range tombstones, and returns the new ones."""
+        new = [each for each in tombstones if self._shard.add_range_tombstone(each)]
+        self.sender.keep_for_absentees(new)
         return new
-
-    def _first_sweeps(self, tombstones: Sequence[RangeTombstone]) -> set[asyncio.Task[Counter[str]]]:
-        """Returns the running sweeps that were the first to cover one of the range tombstones.
-
-        That is its own sweep, or that of a later one which overtook it. Further sweeps of its pattern do
-        not count: while clients keep invalidating it, one may always be running.
-        """
-        versions: defaultdict[tuple[RangeKind, str], list[int]] = defaultdict(list)
-        for kind, pattern, version in tombstones:
-            versions[kind, pattern].append(version)
-        return {
-            sweep
-            for sweep, replaced in self._replaced_versions.items()
-            for each, before in replaced.items()
-            for version in versions.get((each.kind, each.pattern), ())
-            if before < version <= each.version
-        }
 
     async def _applied(
         self, removed: Counter[str], tombstones: Sequence[RangeTombstone], durable: Deferred[str] | None
@@ -599,49 +586,6 @@ class Invalidations:
     def is_syncing(self) -> bool:
         """Whether the disk still lacks range tombstones that it received while excluded or starting."""
         return self._unawaited_sync is not None and not self._unawaited_sync.done()
-
-    def _remove(
-        self, tombstones: list[RangeTombstone], replaced: dict[RangeTombstone, int] | None = None
-    ) -> asyncio.Future[Counter[str]]:
-        """Removes the entries of range tombstones of one kind and version, even if the caller is cancelled.
-
-        The range tombstones are already recorded, so nobody would remove the entries later.
-        `replaced` is the result of `_add`. Without it, the sweep is the first for all earlier versions.
-        """
-        if not self._sweeps.may_cover_any(tombstones[0].kind, [each.pattern for each in tombstones]):
-            self._publish(tombstones)
-            done = asyncio.get_running_loop().create_future()
-            done.set_result(Counter())
-            return done
-        sweep = asyncio.create_task(self._sweep(tombstones))
-        self._shard.running_sweeps[sweep] = tombstones
-        sweep.add_done_callback(self._shard.running_sweeps.pop)
-        self._replaced_versions[sweep] = dict.fromkeys(tombstones, 0) if replaced is None else replaced
-        sweep.add_done_callback(self._replaced_versions.pop)
-        return asyncio.shield(sweep)
-
-    async def _sweep(self, tombstones: list[RangeTombstone]) -> Counter[str]:
-        kind = tombstones[0].kind
-
-        def on_removed(key: str, tombstone: RangeTombstone) -> bool:
-            self._shard.observer.invalidated(key, tombstone)
-            if plain_kind(kind) is RangeKind.TAG:  # A request for a lease names no tags.
-                self._shard.settling.changed(key)
-            return self._ownership.is_primary(key)
-
-        def is_spared(key: str) -> bool:
-            return spares(kind, key, self._shard.namespaces)
-
-        plain = plain_kind(kind)
-        try:
-            return await self._sweeps.remove(tombstones, on_removed, None if kind is plain else is_spared)
-        finally:
-            self._publish(tombstones)
-
-    def _publish(self, tombstones: list[RangeTombstone]) -> None:
-        """Tells the change feed that the entries of the range tombstones are gone."""
-        for kind, pattern, version in tombstones:
-            self._shard.changes.invalidated(RangeTombstone(plain_kind(kind), pattern, version))
 
     async def propagate(self, timeout_ms: int) -> None:
         """Sends range tombstones to the nodes that lack them. Must be called often."""

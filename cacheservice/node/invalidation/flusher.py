@@ -114,8 +114,7 @@ class Flusher:
     @property
     def is_behind(self) -> bool:
         """Whether this node has learned of a flush late, and may still hold entries that others removed."""
-        sweeps = self._shard.running_sweeps.values()
-        return self._has_overdue or any(tombstones[0].kind in FLUSHED_KINDS.values() for tombstones in sweeps)
+        return self._has_overdue
 
     def remaining_ms(self) -> list[int]:
         """Returns the time that each flush in progress will still take."""

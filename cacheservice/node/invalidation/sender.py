@@ -156,7 +156,7 @@ class RangeTombstoneSender:
                     self._queue(peer, tombstones)
 
     async def send_backlogs(self, timeout_ms: int) -> None:
-        """Sends the reachable nodes what is queued, or first what is due. One task must call it often."""
+        """Sends the reachable nodes what is queued. One task must call it often."""
         self._update_peers()
         waiting = [peer for peer, backlog in self._backlogs.items() if backlog.tombstones]
         await asyncio.gather(*(self._drain(peer[0], self._backlogs[peer], timeout_ms) for peer in waiting))
@@ -192,9 +192,7 @@ class RangeTombstoneSender:
 
     async def _drain(self, node_id: str, backlog: _Backlog, timeout_ms: int) -> None:
         for _ in range(0, len(backlog.tombstones), TOMBSTONES_PER_REQUEST):
-            # Newer ones than are due would start new sweeps, on which every retry could time out.
-            count = min(backlog.due or TOMBSTONES_PER_REQUEST, TOMBSTONES_PER_REQUEST)
-            batch = list(islice(backlog.tombstones, count))
+            batch = list(islice(backlog.tombstones, TOMBSTONES_PER_REQUEST))
             # A node that has stepped aside may have written its snapshot already.
             if node_id in self._peers.unreachable or node_id in self._ownership.configuration.away:
                 return

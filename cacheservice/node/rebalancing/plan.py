@@ -199,7 +199,6 @@ def _block_of(shard: Shard, keys: list[str], others: list[str]) -> tuple[EntryBl
     found: list[str] = []
     entries: list[Packed] = []
     for key in keys:
-        _sweep(shard, key, now)
         packed = shard.store.peek(key, now)
         if packed is None or _needs_change(shard, key, packed):
             others.append(key)
@@ -222,15 +221,9 @@ def _needs_change(shard: Shard, key: str, packed: bytes) -> bool:
     )
 
 
-def _sweep(shard: Shard, key: str, now: int) -> None:
-    if shard.running_sweeps:  # The receiver may have evicted the range tombstone already.
-        shard.sweep_key(key, now)
-
-
 def changes_of(shard: Shard, keys: Iterable[str], large: list[Change]) -> Iterator[Change]:
     """Yields the entries or tombstones of the keys. Collections too large for a batch go to `large`."""
     for key in keys:
-        _sweep(shard, key, shard.clock.now_ms())
         change = shard.change(key)
         if change is None:
             continue

@@ -15,7 +15,7 @@ class ChangeListener(Protocol):
         """Reports that a client or another node has written or deleted a key."""
 
     def invalidated(self, tombstone: RangeTombstone) -> None:
-        """Reports that the entries with a tag or prefix have been removed."""
+        """Reports that the entries with a tag or prefix have been removed, or hidden."""
 
 
 class ChangeFeed:
@@ -26,6 +26,12 @@ class ChangeFeed:
         """Append a listener to subscribe, and remove it to unsubscribe."""
         self.on_removal: list[Callable[[str], None]] = []
         """Likewise, for the key of each entry that is evicted, invalidated or dropped."""
+        self.on_hidden: list[Callable[[list[RangeTombstone]], None]] = []
+        """Likewise, for invalidations whose keys `on_removal` will not all get. `invalidated` follows."""
+
+    def hidden(self, tombstones: list[RangeTombstone]) -> None:
+        for notify in self.on_hidden:
+            notify(tombstones)
 
     def key_changed(self, key: str, version: int) -> None:
         for listener in self.listeners:

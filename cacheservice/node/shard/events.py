@@ -183,6 +183,7 @@ class Events:
         self._by_key: dict[Backlog, int] = {}
         """The watchers that get removed keys instead of invalidations, with their number in this sweep."""
         self._on_removal: Callable[[str], None] = self._removed
+        self._on_hidden: Callable[[list[RangeTombstone]], None] = self._hidden
         self._budget = shard.budgets.add_held("watchers", MAX_WATCHER_BYTES)
         self._backlogs = shard.budgets.add_held("watch events", MAX_BACKLOG_BYTES)
         self._queued: dict[str, BacklogAccount] = {}
@@ -231,6 +232,7 @@ class Events:
     def _listen(self) -> None:
         _include(self._shard.changes.listeners, self, any(self._watchers))
         _include(self._shard.changes.on_removal, self._on_removal, bool(self._by_key))
+        _include(self._shard.changes.on_hidden, self._on_hidden, bool(self._by_key))
 
     def alive(self) -> Notification:
         """Returns a heartbeat, which confirms that all events up to now have been reported."""
@@ -244,11 +246,11 @@ class Events:
                 backlog.add(gap)
 
     def invalidated(self, tombstone: RangeTombstone) -> None:
-        """Reports an invalidation. Must be called when everything that it covers has been removed."""
+        """Reports an invalidation. Must be called once nothing that it covers can be read."""
         kind, pattern, version = tombstone
         notification = self._notification(ChangeEvent(kind, pattern, version))
         for prefixes, backlogs in self._watchers.items():
-            is_covered = any(kind is RangeKind.TAG or _overlap(prefix, pattern) for prefix in prefixes)
+            is_covered = may_cover(tombstone, prefixes)
             for backlog in backlogs:
                 if backlog in self._by_key:
                     if not pattern or self._by_key[backlog] > MAX_SWEPT:
@@ -257,12 +259,20 @@ class Events:
                 elif is_covered:
                     backlog.add(notification)
 
+    def _hidden(self, tombstones: list[RangeTombstone]) -> None:
+        """Counts the unknown keys of these invalidations as too many to report."""
+        for prefixes, backlogs in self._watchers.items():
+            if any(may_cover(each, prefixes) for each in tombstones):
+                for backlog in backlogs:
+                    if backlog in self._by_key:
+                        self._by_key[backlog] = MAX_SWEPT + 1
+
     def _removed(self, key: str) -> None:
         for prefixes, backlogs in self._watchers.items():
             if key.startswith(prefixes):
                 for backlog in backlogs:
                     if backlog in self._by_key:
-                        self._by_key[backlog] += 1 if self._shard.running_sweeps else 0
+                        self._by_key[backlog] += 1 if self._shard.unswept.unpublished else 0
                         if self._by_key[backlog] <= MAX_SWEPT:
                             backlog.add(self._notification(ChangeEvent(None, key, 0)))
 
@@ -290,6 +300,11 @@ def _include(items: list[Any], item: object, is_wanted: bool) -> None:
         items.remove(item)
     if is_wanted:
         items.append(item)
+
+
+def may_cover(tombstone: RangeTombstone, prefixes: tuple[str, ...]) -> bool:
+    """Whether an invalidation by TAG or PREFIX may cover a key with one of the prefixes."""
+    return any(tombstone.kind is RangeKind.TAG or _overlap(each, tombstone.pattern) for each in prefixes)
 
 
 def _overlap(one: str, other: str) -> bool:

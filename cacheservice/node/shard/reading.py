@@ -60,8 +60,8 @@ _HIT: Final = int(GetOutcome.HIT)
 def get(shard: Shard, operation: Get) -> GetResult:
     """Reads one entry, and grants its lease if that is wanted and due."""
     now = shard.clock.now_ms()
-    if operation.in_loader:
-        shard.sweep_key(operation.key, now, is_for_loader=True)
+    if operation.in_loader or operation.ticket:
+        shard.sweep_key(operation.key, now, is_for_loader=operation.in_loader)
     if operation.ticket:
         return _poll(shard, operation, now)
     packed = shard.store.get(operation.key, now)

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import Callable, Iterator
-from contextvars import copy_context
 from heapq import heappush, heapreplace
 from typing import NamedTuple
 
@@ -15,10 +13,11 @@ from cacheservice.node.collections.stored import start_of
 from cacheservice.node.shard.compression import Compression, size_of
 from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone, plain_kind
 from cacheservice.store import PartitionedStore, Store, Usage, dead_before
+from cacheservice.store.bounds import TAG_LOOKUPS_PER_STEP
 from cacheservice.store.entry import contents_bytes, is_collection, value_start
 from cacheservice.store.prefixes import Prefixes
-from cacheservice.store.store import RemovedEntry
 from cacheservice.util.scheduler import Scheduler
+from cacheservice.util.steps import chunks
 
 MAX_NAMESPACES = 1_000
 OTHERS = "*"
@@ -29,6 +28,8 @@ FEW_TAGGED = 200
 """Number of entries up to which removing a tag's takes about as long as the calls between nodes."""
 FEW_IN_SAMPLE = 4
 """Likewise for a prefix and the walk through all keys, in matches among `Store.sample_keys`: 3 to 5 %."""
+LONE_SWEEPS = 32
+"""Number of sweeps by tag that run side by side. They would save nothing by sharing a walk."""
 _SIZES_PER_STEP = 128
 
 
@@ -42,33 +43,12 @@ class NamespaceSize(NamedTuple):
     """Bytes saved by compression."""
 
 
-class _Sweep:
-    """The arguments of one call of `Sweeps.remove`, and its result so far."""
+class _Lane(NamedTuple):
+    """Sweeps that may share a walk. Short ones keep to themselves, so that none waits for a long one."""
 
-    def __init__(
-        self,
-        tombstones: list[RangeTombstone],
-        counts: Callable[[str, RangeTombstone], bool],
-        is_spared: Callable[[str], bool] | None,
-    ) -> None:
-        self.by_pattern = {each.pattern: each for each in tombstones}
-        self.version = tombstones[0].version
-        self.are_tags = plain_kind(tombstones[0].kind) is RangeKind.TAG
-        self.prefixes = Prefixes([] if self.are_tags else list(self.by_pattern))
-        self.is_spared = is_spared
-        self.counted: Counter[str] = Counter()
-        self.context = copy_context()
-        """The caller's context, so that `counts` sees its caller in a shared walk too."""
-        self._counts = counts
-        self._first = tombstones[0].pattern
-
-    def count(self, removed: list[RemovedEntry]) -> None:
-        for key, tags in removed:
-            if self.are_tags:
-                pattern = next(filter(self.by_pattern.__contains__, tags), self._first)
-            else:
-                pattern = self.prefixes.shortest_of(key) or ""
-            self.counted[pattern] += self._counts(key, self.by_pattern[pattern])
+    are_tags: bool
+    is_short: bool
+    partition: str | None
 
 
 class Sweeps:
@@ -83,10 +63,11 @@ class Sweeps:
         self._scheduler = scheduler
         self._usage: Usage = {}
         self._counts_at = 0
-        self._walks: dict[str, asyncio.Task[None]] = {}
-        """By namespace, the latest shared walk that has not ended."""
-        self._waiting: dict[str, list[_Sweep]] = {}
-        """By namespace, the sweeps of that walk, until it begins."""
+        self._walks: dict[_Lane, asyncio.Task[None]] = {}
+        """The latest shared walk that has not ended."""
+        self._waiting: dict[_Lane, dict[str, None]] = {}
+        """The tags or prefixes of that walk, until it begins."""
+        self._lone_sweeps = 0
 
     def may_cover_any(self, kind: RangeKind, patterns: list[str]) -> bool:
         """Whether any entry may have one of the tags or prefixes. Only tags can be ruled out at once."""
@@ -102,64 +83,54 @@ class Sweeps:
     def _count_tagged(self, tags: list[str]) -> int:
         return sum(sum(map(part.tag_filter.count, tags)) for part in self._store.parts.values())
 
-    async def remove(
-        self,
-        tombstones: list[RangeTombstone],
-        counts: Callable[[str, RangeTombstone], bool],
-        is_spared: Callable[[str], bool] | None = None,
-    ) -> Counter[str]:
-        """Removes the entries that `tombstones` cover, which must all have one kind and version.
+    async def remove(self, tombstones: list[RangeTombstone]) -> None:
+        """Removes the entries that `Unswept` hides for `tombstones`, which must all have one kind.
 
-        Calls `counts` with each key and one range tombstone that covers it, and returns by pattern how often
-        that was true. By tag, it costs as much as the same number of deletions; by prefix, it also looks at
-        every key. Prefixes that cover few keys wait for their namespace's running walk, and share the next.
+        By tag, it costs as much as the same number of deletions; by prefix, it also looks at every key.
         """
-        sweep = _Sweep(tombstones, counts, is_spared)
-        patterns = list(sweep.by_pattern)
-        namespace, colon, _ = sweep.prefixes.common.partition(":")
-        # Only short sweeps share a walk, so that none waits for a long one.
-        if not sweep.are_tags and colon and self.covers_few(RangeKind.PREFIX, patterns):
-            if namespace not in self._waiting:
-                self._waiting[namespace] = []
-                self._walks[namespace] = asyncio.create_task(
-                    self._walk(namespace, self._walks.get(namespace))
-                )
-            self._waiting[namespace].append(sweep)
-            await asyncio.shield(self._walks[namespace])
-        else:
-            await self._scheduler.pause("invalidation")
-            if sweep.are_tags:
-                await self._run(sweep, self._store.invalidate_tag(patterns, sweep.version, is_spared))
-            else:
-                await self._run(sweep, self._store.invalidate_prefix(patterns, sweep.version, is_spared))
-        return sweep.counted
+        kind, patterns = plain_kind(tombstones[0].kind), [each.pattern for each in tombstones]
+        if kind is RangeKind.TAG and self._lone_sweeps < LONE_SWEEPS:
+            self._lone_sweeps += 1
+            try:
+                await self._run(self._store.sweep_tags(patterns))
+            finally:
+                self._lone_sweeps -= 1
+            return
+        await self._scheduler.pause("invalidation")
+        lane = self._lane_of(kind, patterns)
+        if lane not in self._waiting:
+            self._waiting[lane] = {}
+            self._walks[lane] = asyncio.create_task(self._walk(lane, self._walks.get(lane)))
+        self._waiting[lane].update(dict.fromkeys(patterns))
+        await asyncio.shield(self._walks[lane])
 
-    async def _walk(self, namespace: str, previous: asyncio.Task[None] | None) -> None:
-        """After the previous walk, looks at every key once for all sweeps that have arrived meanwhile.
+    def _lane_of(self, kind: RangeKind, patterns: list[str]) -> _Lane:
+        common = "" if kind is RangeKind.TAG else Prefixes(patterns).common
+        partition = self._store.part_of(common) if ":" in common else None
+        return _Lane(kind is RangeKind.TAG, self.covers_few(kind, patterns), partition)
+
+    async def _walk(self, lane: _Lane, previous: asyncio.Task[None] | None) -> None:
+        """After the previous walk, goes through the store for all sweeps that have arrived meanwhile.
 
         With a walk each, sweeps that arrive faster than they end would slow each other without limit.
         """
         if previous is not None:
             await asyncio.wait([previous])
         await self._scheduler.pause("invalidation")
-        sweeps = self._waiting.pop(namespace)
+        patterns = list(self._waiting.pop(lane))
         try:
-            wanted = Prefixes([pattern for each in sweeps for pattern in each.by_pattern])
-            part = self._store.parts[self._store.part_of(wanted.common)]
-            for found in part.keys_with(wanted.common):
-                if keys := wanted.select(found):
-                    for sweep in sweeps:
-                        if own := sweep.prefixes.select(keys):
-                            await self._run(sweep, part.invalidate_keys(own, sweep.version, sweep.is_spared))
-                else:
-                    await self._scheduler.pause("invalidation")
+            if lane.are_tags:
+                for tags in chunks(patterns, TAG_LOOKUPS_PER_STEP):
+                    await self._run(self._store.sweep_tags(tags))
+            else:
+                await self._run(self._store.sweep_prefixes(patterns))
         finally:
-            if namespace not in self._waiting:
-                del self._walks[namespace]
+            if lane not in self._waiting:
+                del self._walks[lane]
 
-    async def _run(self, sweep: _Sweep, steps: Iterator[list[RemovedEntry]]) -> None:
-        for removed in steps:
-            sweep.context.run(sweep.count, removed)
+    async def _run(self, steps: Iterator[None]) -> None:
+        await self._scheduler.pause("invalidation")
+        for _ in steps:
             await self._scheduler.pause("invalidation")
 
     async def usage(self, limit: int) -> dict[str, NamespaceSize]:

@@ -6,7 +6,7 @@ drop expired ones. Those stay in force until the node's background work calls `e
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import NamedTuple
@@ -260,10 +260,10 @@ def _moment(ramp: Ramp, key: str) -> int:
 
 
 class Applied(NamedTuple):
-    """A node's confirmation that it has removed the entries of some range tombstones from its memory."""
+    """A node's confirmation that it no longer serves the entries of some range tombstones."""
 
     removed: Mapping[str, int]
-    """Number of removed entries whose primary is this node, by tag or prefix."""
+    """Number of entries removed so far whose primary is this node, by tag or prefix."""
     disk_error: str = ""
     """Set if its disk fails, and may still have covered entries with `journal = "write"`."""
     is_unsaved: bool = False
@@ -277,7 +277,7 @@ class InvalidationResult:
     """Result of an invalidation."""
 
     removed: int
-    """Removed entries, each counted only by its primary."""
+    """Removed entries, each counted only by its primary. Too low if a sweep has outlasted the call."""
     unreachable: tuple[str, ...]
     """Nodes that may still hold some entries; they get the range tombstone as soon as they respond."""
 
@@ -298,7 +298,7 @@ _KINDS_BY_MARK = {chr(kind): kind for kind in RangeKind}
 """A range tombstone's row is named by the mark of its kind, and its pattern."""
 
 
-def _group_of(kind: RangeKind, pattern: str) -> tuple[int, RangeKind]:
+def group_of(kind: RangeKind, pattern: str) -> tuple[int, RangeKind]:
     """Returns the length of a prefix, or -1 for a tag, with the kind."""
     return -1 if kind in _TAG_KINDS else len(pattern), kind
 
@@ -319,9 +319,9 @@ class RangeTombstones:
         clock: Clock,
         budgets: Budgets | None = None,
         namespaces: Namespaces | None = None,
-        sweeping: Collection[list[RangeTombstone]] = (),
+        unswept: Callable[[str, Sequence[str]], int] | None = None,
     ) -> None:
-        """`sweeping` is a live view of the range tombstones whose entries the store may still hold."""
+        """`unswept` is `Unswept.above`: a range tombstone holds during its sweep, even if it is dropped."""
         self._namespaces = namespaces or Namespaces()
         self._budgets = budgets or Budgets()
         self.forgotten = 0
@@ -338,10 +338,10 @@ class RangeTombstones:
         self.ramped_until = 0
         """Gradual flushes cover the keys whose moment is at or before this time. `Flusher` advances it."""
         self._clock = clock
-        self._sweeping = sweeping
+        self._unswept = unswept
         self._table = VersionTable(self._budgets, "fences", clock.now_ms(), RANGE_TOMBSTONE_MS, self._dropped)
         self._groups: dict[tuple[int, RangeKind], int] = {}
-        """The number of rows by `_group_of`, the shortest prefixes first.
+        """The number of rows by `group_of`, the shortest prefixes first.
 
         So the lookups for a key depend on its length and its tags, however many range tombstones there are.
         """
@@ -368,7 +368,7 @@ class RangeTombstones:
         if table.time(name) is None:
             if self._is_surplus(tombstone, now):
                 return True
-            group = _group_of(tombstone.kind, tombstone.pattern)
+            group = group_of(tombstone.kind, tombstone.pattern)
             if group not in self._groups:
                 self._groups = dict(sorted([*self._groups.items(), (group, 0)]))
             self._groups[group] += 1
@@ -378,10 +378,6 @@ class RangeTombstones:
         table.put(name, tombstone.version, now, self._budgets.accounts.of(tombstone.pattern))
         table.trim()
         return True
-
-    def version(self, kind: RangeKind, pattern: str) -> int:
-        """Returns the version that is recorded for exactly this tag or prefix, or 0."""
-        return self._table.version(chr(kind) + pattern)
 
     def _is_surplus(self, tombstone: RangeTombstone, now: int) -> bool:
         """Whether a range tombstone that is new here need not be stored, because the table is full.
@@ -405,11 +401,8 @@ class RangeTombstones:
             if self.matches(ramp.tombstone, key, tags) and _moment(ramp, key) <= self.ramped_until:
                 # The entries that last until the end have this source version; see `SourceVersions`.
                 highest = max(highest, ramp.tombstone.version - 1)
-        if self.forgotten:
-            for sweep in self._sweeping:
-                version = sweep[0].version
-                if highest < version <= self.forgotten and any(self.matches(one, key, tags) for one in sweep):
-                    highest = version
+        if self.forgotten and self._unswept is not None:
+            highest = max(highest, self._unswept(key, tags))
         key_length = len(key)
         for length, kind in self._groups:
             if length > key_length:
@@ -519,7 +512,7 @@ class RangeTombstones:
                 self._doubted_until[scope] = max(self._doubted_until.get(scope, time), time + DOUBT_MS)
                 for each in self._names_of(kind, pattern):
                     self._doubted_names.add(each, self._clock.now_ms())
-        group = _group_of(kind, pattern)
+        group = group_of(kind, pattern)
         self._groups[group] -= 1
         if not self._groups[group]:
             del self._groups[group]

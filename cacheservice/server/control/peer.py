@@ -194,7 +194,9 @@ class PeerServicer:
         decode.batch_size("range_tombstones", request.invalidate.range_tombstones)
         tombstones = list(map(peer_codec.range_tombstone_from_proto, request.invalidate.range_tombstones))
         CALLER.set(request.invalidate.caller)
-        applied = await self._node.invalidations.apply(tombstones)
+        applied = await self._node.invalidations.apply(
+            tombstones, request.timeout_ms or self._default_timeout_ms
+        )
         fields = applied._asdict()
         return _Response(invalidate=peer_pb2.InvalidateResponse(removed_by=fields.pop("removed"), **fields))
 

@@ -11,11 +11,12 @@ from itertools import islice
 
 from cacheservice.node.budgets import UNRESTRICTED, BudgetedTable, text_bytes
 from cacheservice.node.node import Node
-from cacheservice.node.shard.events import PREFIX_BYTES, REFERENCE_BYTES
-from cacheservice.node.shard.tombstones import RangeTombstone
+from cacheservice.node.shard.events import MAX_SWEPT, PREFIX_BYTES, REFERENCE_BYTES, may_cover
+from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone
 from cacheservice.server.codecs.watch import MAX_PREFIXES
 from cacheservice.server.tracking.feed import ClusterFeed
 from cacheservice.server.watch import Watches
+from cacheservice.store.prefixes import Prefixes
 from cacheservice.v1.cache_pb2 import WatchRequest
 
 MAX_TABLE_BYTES = 64 << 20
@@ -96,6 +97,7 @@ class Tracker:
         if not self._readers:
             self._node.shard.changes.listeners.append(self)
             self._node.shard.changes.on_removal.append(self.key_changed)
+            self._node.shard.changes.on_hidden.append(self._hidden)
             self._node.shard.recall_before_evictions(self._recall)
         reader.id = self._free_ids.popleft() if self._free_ids else chr(len(self._readers))
         self._readers[reader.id] = reader
@@ -112,6 +114,7 @@ class Tracker:
         if not self._readers:
             self._node.shard.changes.listeners.remove(self)
             self._node.shard.changes.on_removal.remove(self.key_changed)
+            self._node.shard.changes.on_hidden.remove(self._hidden)
             self._node.shard.recall_before_evictions(None)
             self._schedule()
 
@@ -146,6 +149,21 @@ class Tracker:
     def invalidated(self, tombstone: RangeTombstone) -> None:
         if not tombstone.pattern:  # Any other has been reported key by key.
             self._flush([reader for reader in self._readers.values() if reader.is_direct])
+
+    def _hidden(self, tombstones: list[RangeTombstone]) -> None:
+        """Drops the copies of entries that a sweep has not reached. Feeds tell the indirect readers."""
+        prefixes = [each.pattern for each in tombstones if each.kind is RangeKind.PREFIX]
+        wanted = Prefixes(prefixes)
+        near = (key for key in (self._table.rows if prefixes else ()) if key.startswith(wanted.common))
+        keys = list(islice((key for key in near if wanted.shortest_of(key) is not None), MAX_SWEPT + 1))
+        if len(keys) <= MAX_SWEPT:
+            for key in keys:
+                self.key_changed(key)
+            tombstones = [each for each in tombstones if each.kind is RangeKind.TAG]
+        direct = [reader for reader in self._readers.values() if reader.is_direct]
+        scopes = {reader.prefixes for reader in direct}
+        covered = {scope for scope in scopes if any(may_cover(each, scope) for each in tombstones)}
+        self._flush([reader for reader in direct if reader.prefixes in covered])
 
     def _recall(self, key: str) -> bool:
         """Drops the key's copies, if it has any. A client that still uses its copy then reads it again."""

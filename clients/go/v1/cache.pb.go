@@ -5452,7 +5452,7 @@ type WatchRequest struct {
 	Caller string `protobuf:"bytes,3,opt,name=caller,proto3" json:"caller,omitempty"`
 	// True: instead of invalidations by tag or prefix, the key of each entry that is invalidated, evicted or dropped,
 	// with version 0. An invalidation of all keys, or of over 1,000 watched ones on a node, is sent as the empty prefix.
-	// Heartbeats come also between events.
+	// So is one that a node confirms before it has found all entries. Heartbeats come also between events.
 	ByKey bool `protobuf:"varint,4,opt,name=by_key,json=byKey,proto3" json:"by_key,omitempty"`
 	// Meant for nodes. True: no prefixes mean no key, so there are only heartbeats and gaps.
 	HeartbeatsOnly bool `protobuf:"varint,5,opt,name=heartbeats_only,json=heartbeatsOnly,proto3" json:"heartbeats_only,omitempty"`
@@ -5967,7 +5967,8 @@ func (x *InvalidateTagRequest) GetOverSeconds() float64 {
 type InvalidateTagResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Entries removed across the cluster, counted once each, not once a replica. It leaves out those that a concurrent
-	// request removed first, and can be too low while keys move between nodes.
+	// request removed first. It can be too low while keys move between nodes, or if a node needs more than an eighth
+	// of the deadline to find them all. None of them is served afterwards in any case.
 	Removed uint64 `protobuf:"varint,1,opt,name=removed,proto3" json:"removed,omitempty"`
 	// Nodes that could not be reached; they are notified when they are back.
 	Unreachable []string `protobuf:"bytes,2,rep,name=unreachable,proto3" json:"unreachable,omitempty"`
@@ -6087,7 +6088,8 @@ func (x *InvalidatePrefixRequest) GetOverSeconds() float64 {
 type InvalidatePrefixResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Entries removed across the cluster, counted once each, not once a replica. It leaves out those that a concurrent
-	// request removed first, and can be too low while keys move between nodes.
+	// request removed first. It can be too low while keys move between nodes, or if a node needs more than an eighth
+	// of the deadline to find them all. None of them is served afterwards in any case.
 	Removed uint64 `protobuf:"varint,1,opt,name=removed,proto3" json:"removed,omitempty"`
 	// Nodes that could not be reached; they are notified when they are back.
 	Unreachable []string `protobuf:"bytes,2,rep,name=unreachable,proto3" json:"unreachable,omitempty"`

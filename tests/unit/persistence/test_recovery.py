@@ -237,7 +237,7 @@ def test_a_node_waits_for_a_majority_and_one_owner_of_each_key(before: str, back
     assert missing_nodes(last, set(back)) == list(awaited)
 
 
-async def test_a_snapshot_has_the_range_tombstone_of_a_running_sweep_although_it_is_forgotten(
+async def test_a_snapshot_lacks_the_entries_of_a_running_sweep_whose_range_tombstone_is_forgotten(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     clock = ManualClock(NOW)

@@ -8,6 +8,7 @@ import pytest
 
 from cacheservice.store import FACTORS, Entry, Store, pack
 from cacheservice.store.curve import MAX_SAMPLED
+from tests.unit.store.sweeping import invalidate_tag
 
 ENTRY = pack(Entry(bytes(100), 1, 0))
 
@@ -89,7 +90,7 @@ def test_a_removed_entry_leaves_the_sample(gone: str) -> None:
         case "expired":
             now = 5_000
         case _:
-            assert sum(map(len, store.invalidate_tag(["t"], 2**64 - 1))) == len(keys)
+            assert sum(map(len, invalidate_tag(store, ["t"], 2**64 - 1))) == len(keys)
     assert store.get_many(keys, now) == [None] * len(keys)
     assert store.curve.estimate(2.0, 0.0) == 0.0
     assert [size.hits for size in store.curve._miniatures.values()] == [0, 0, 0]

@@ -6,6 +6,7 @@ import pytest
 
 from cacheservice.errors import EntryTooLarge
 from cacheservice.store import Entry, PartitionedStore, Store, pack
+from tests.unit.store.sweeping import invalidate_prefix, invalidate_tag
 
 KiB = 1024
 
@@ -64,15 +65,15 @@ def test_invalidation_reaches_every_part(store: PartitionedStore) -> None:
     for key in ("user:1", "session:1", "x"):
         store.set(key, packed(tags=("t",)))
     store.set("user:2", packed())
-    assert sum(map(len, store.invalidate_tag(["t"], LATEST))) == 3
+    assert sum(map(len, invalidate_tag(store, ["t"], LATEST))) == 3
     assert sorted(store) == ["user:2"]
 
 
 def test_a_prefix_with_its_namespace_looks_at_one_part(store: PartitionedStore) -> None:
     for key in ("user:10", "user:11", "user:20", "user", "session:1"):
         store.set(key, packed())
-    assert [len(keys) for keys in store.invalidate_prefix(["user:1"], LATEST)] == [2]
-    assert sum(map(len, store.invalidate_prefix(["us"], LATEST))) == 2
+    assert [len(keys) for keys in invalidate_prefix(store, ["user:1"], LATEST)] == [2]
+    assert sum(map(len, invalidate_prefix(store, ["us"], LATEST))) == 2
     assert sorted(store) == ["session:1"]
 
 

@@ -28,6 +28,7 @@ from cacheservice.store.slots import MAX_SLOTS
 from cacheservice.store.table import LONGEST_KEY_BYTES
 from tests.unit.store.books import SMALL_SEGMENT, check_books, places
 from tests.unit.store.naive import key_at
+from tests.unit.store.sweeping import invalidate_prefix, invalidate_tag
 
 PLAIN = pack(Entry(b"", 1, 0))
 
@@ -196,7 +197,7 @@ def test_compacting_changes_nothing(policy: str) -> None:
     assert {key: store.peek(key, 0) for key in store} == held
     check_books(store)
     maintain(store, 6_000)
-    assert sum(map(len, store.invalidate_tag(["red"], 1))) == len(held) - store.stats.expired_unseen > 0
+    assert sum(map(len, invalidate_tag(store, ["red"], 1))) == len(held) - store.stats.expired_unseen > 0
     assert store.bytes == len(store) == 0
 
 
@@ -413,7 +414,7 @@ def test_keys_whose_hashes_begin_alike_are_found_all_the_same(
     assert [key for _, step in store.scan("", 0) for _, key, _ in step] == [ends[0], *crowd, ends[1]]
     depths = [segment.depth for _, segment in places(store)]
     assert (min(depths), max(depths)) == (1, 10)
-    assert sum(map(len, store.invalidate_tag(["all"], 1))) == 18
+    assert sum(map(len, invalidate_tag(store, ["all"], 1))) == 18
     check_books(store)
 
 
@@ -471,7 +472,7 @@ def test_an_invalidation_finds_what_was_there_when_it_began_although_segments_sp
     segments = len(list(places(store)))
     removed = 0
     others = count()
-    for step in store.invalidate_tag(["red"], 1) if by == "tag" else store.invalidate_prefix(["p:"], 1):
+    for step in invalidate_tag(store, ["red"], 1) if by == "tag" else invalidate_prefix(store, ["p:"], 1):
         removed += len(step)
         for number in islice(others, 2 * len(step)):
             store.set(f"q:{number}", PLAIN)
@@ -529,7 +530,7 @@ def test_a_pass_finds_each_entry_once_although_segments_merge(kind: str, steps: 
         "scan": ([key for _, key, _ in found] for _, found in store.scan("", 0)),
         "walk": ([key for key, _ in found] for _, found in store.walk()),
         "ranked_keys": store.ranked_keys(),
-        "invalidation": ([key for key, _ in found] for found in store.invalidate_prefix(["p:"], 1)),
+        "invalidation": ([key for key, _ in found] for found in invalidate_prefix(store, ["p:"], 1)),
     }
     first = list(islice(passes[kind], steps))
     maintain(store, 0)
@@ -589,9 +590,9 @@ def test_the_steps_of_an_invalidation_by_tag_are_bounded_by_work_and_not_by_segm
     store = Store(1 << 30)
     for number in range(1_000):
         store.set(f"p:{number}", pack(Entry(b"", 1, 0, tags=("red", str(number)))))
-    assert list(map(len, store.invalidate_tag(["1"], 1))) == [1]
-    assert len(list(store.invalidate_tag(["2"] * TAG_LOOKUPS_PER_STEP, 0))) >= len(list(places(store))) > 1
-    assert max(map(len, store.invalidate_tag(["red"], 1))) == REMOVALS_PER_STEP
+    assert list(map(len, invalidate_tag(store, ["1"], 1))) == [1]
+    assert len(list(invalidate_tag(store, ["2"] * TAG_LOOKUPS_PER_STEP, 0))) >= len(list(places(store))) > 1
+    assert max(map(len, invalidate_tag(store, ["red"], 1))) == REMOVALS_PER_STEP
     assert not len(store)
 
 
@@ -604,8 +605,8 @@ def test_a_step_removes_few_large_entries(by: str) -> None:
     steps: dict[str, Iterator[object]] = {
         "expiry": iter(lambda: store.maintain(TICK_MS), False),
         "eviction": iter(lambda: store.maintain(0), False),
-        "tag": store.invalidate_tag(["red"], 1),
-        "prefix": store.invalidate_prefix(["p:"], 1),
+        "tag": invalidate_tag(store, ["red"], 1),
+        "prefix": invalidate_prefix(store, ["p:"], 1),
     }
     assert [len(store) for _ in steps[by]][:5] == [8, 6, 4, 2, 0]
 
@@ -684,7 +685,7 @@ def test_a_step_of_an_invalidation_by_prefix_or_a_scan_looks_at_one_segment(most
     ends = [end for end, _ in store.scan("p:", 0)]
     assert ends == sorted(set(ends))
     assert ends[-1] == 1 << HASH_BITS
-    assert max(map(len, store.invalidate_prefix(["p:"], 1))) <= most_in_a_segment
+    assert max(map(len, invalidate_prefix(store, ["p:"], 1))) <= most_in_a_segment
     assert list(store.scan("p:", 0, 1 << HASH_BITS)) == []
 
 

@@ -25,10 +25,11 @@ from cacheservice.store.entry import MAX_TIME, dead_at
 from cacheservice.store.expiry import TICK_MS
 from cacheservice.store.marks import TAKEN
 from cacheservice.store.segment import HASH_BITS, Segment
-from cacheservice.store.store import FoundEntry, RemovedEntry
+from cacheservice.store.store import FoundEntry
 from tests.effort import examples
 from tests.unit.store.books import SMALL_SEGMENT, check_books, places
 from tests.unit.store.naive import position_of
+from tests.unit.store.sweeping import RemovedEntry, invalidate_prefix, invalidate_tag
 
 LONG_MS = 32_000
 ALL_KEYS = [f"{kind}{number}" for kind in ("a:", "b:", "ключ", "🔑") for number in range(8)]
@@ -126,13 +127,13 @@ class StoreAgainstDict(RuleBasedStateMachine):
     def invalidate_tag(self, tag: str, age: int) -> None:
         version = max(0, self.version - age)
         tagged = {key for key in self._up_to(version) if tag in unpack(Packed(self.held()[key])).tags}
-        self._invalidate(self.store.invalidate_tag([tag], version), tagged)
+        self._invalidate(invalidate_tag(self.store, [tag], version), tagged)
 
     @rule(prefixes=st.lists(PREFIXES, max_size=4), age=st.integers(0, 5))
     def invalidate_prefix(self, prefixes: list[str], age: int) -> None:
         version = max(0, self.version - age)
         found = {key for key in self._up_to(version) if key.startswith(tuple(prefixes))}
-        self._invalidate(self.store.invalidate_prefix(prefixes, version), found)
+        self._invalidate(invalidate_prefix(self.store, prefixes, version), found)
 
     @rule(prefix=PREFIXES, page=st.integers(1, 5))
     def scan_by_pages(self, prefix: str, page: int) -> None:

@@ -16,6 +16,7 @@ from cacheservice.client import Client, JsonCodec, NearCache, Outcome, SyncClien
 from cacheservice.client.batching.batch import ReadBatch, VersionedReadBatch
 from cacheservice.client.batching.callers import MultiKeyCaller
 from cacheservice.client.batching.router import Router
+from cacheservice.node.shard.sweeps import Sweeps
 from cacheservice.ring import Ring, RingMember
 from cacheservice.testing import LocalCluster, wait_until
 from cacheservice.v1 import cache_pb2 as pb
@@ -308,6 +309,25 @@ async def test_a_copy_goes_with_its_entry_on_any_node(
             evict_entries(server, "near:")
         await other.invalidate_prefix("near:")
         await until(lambda: not len(copies_of(cache)))
+
+
+@pytest.mark.parametrize("by", ["tag", "prefix", "large prefix"])
+async def test_neither_copies_nor_scans_wait_for_a_long_sweep(
+    cluster: Cluster, routing: Routing, monkeypatch: pytest.MonkeyPatch, by: str
+) -> None:
+    monkeypatch.setattr(Sweeps, "remove", lambda *_: asyncio.Event().wait())
+    monkeypatch.setattr("cacheservice.node.invalidation.coordination.SWEEP_WAIT_DIVISOR", 10**9)
+    monkeypatch.setattr("cacheservice.server.tracking.tracker.MAX_SWEPT", int(by == "prefix"))
+    await cluster.start("n1")
+    cache, other = await cluster.near(routing), await cluster.client()
+    await other.set("near:1", b"1", tags=["t"])
+    await other.set("near:2", b"2")
+    await holding(cache, "near:1", "near:2")
+    await (other.invalidate_tag("t") if by == "tag" else other.invalidate_prefix("near:1"))
+    left = int(by == "prefix" and routing != "proxy")
+    await until(lambda: len(copies_of(cache)) == left)
+    assert [each.key async for each in other.scan()] == ["near:2"]
+    assert await cache.get("near:1") is None
 
 
 @pytest.mark.parametrize("resource", ["readers of keys", "tracking clients"])

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from typing import Any
 
 import pytest
@@ -183,9 +182,9 @@ async def test_many_invalidations_are_sent_in_bounded_batches(
 async def test_a_handoff_ends_although_sweeps_always_outlast_the_timeout(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, via: str, timeout_ms: int
 ) -> None:
-    async def remove_slowly(*arguments: Any) -> Counter[str]:
+    async def remove_slowly(*arguments: Any) -> None:
         await asyncio.sleep(4)
-        return await remove(*arguments)
+        await remove(*arguments)
 
     await invalidate(cluster, "n1", RangeKind.PREFIX, "")
     cluster.travel_ms["invalidate"] = 1
@@ -200,9 +199,9 @@ async def test_a_handoff_ends_although_sweeps_always_outlast_the_timeout(
         calls.append(asyncio.create_task(call))
     was_balanced = restarted.is_balanced
     lacking = [each for node in cluster.nodes.values() for each in node.invalidations.sender.lacking()]
-    await asyncio.gather(*calls, return_exceptions=True)
+    await asyncio.gather(*calls)
     assert lacking == []
-    assert was_balanced or timeout_ms < 4_000  # A node that fails all calls is excluded for a while.
+    assert was_balanced
     await asyncio.sleep(30)
     assert restarted.is_balanced
 
@@ -278,7 +277,7 @@ async def test_an_invalidation_completes_after_its_caller_is_cancelled(cluster: 
     while not len(cluster.nodes["n1"].shard.range_tombstones):
         await asyncio.sleep(0)
     caller.cancel()
-    while cluster.nodes["n1"].shard.running_sweeps:
+    while not cluster.nodes["n1"].shard.unswept.is_empty:
         await asyncio.sleep(0)
     assert caller.cancelled()
     assert len(cluster.nodes["n1"].shard.store) == 0
@@ -324,7 +323,7 @@ async def test_an_invalidation_holds_after_a_partition_that_outlasts_its_range_t
 
 
 @pytest.mark.parametrize("ahead", [0, 1], ids=["repeated", "overtaken"])
-async def test_a_known_range_tombstone_is_confirmed_only_after_a_sweep(cluster: Cluster, ahead: int) -> None:
+async def test_a_known_range_tombstone_is_confirmed_only_once_published(cluster: Cluster, ahead: int) -> None:
     node = cluster.nodes["n1"]
     tombstone = RangeTombstone(RangeKind.TAG, "t", node.shard.next_version())
     known = tombstone._replace(version=tombstone.version + ahead)
@@ -332,6 +331,7 @@ async def test_a_known_range_tombstone_is_confirmed_only_after_a_sweep(cluster: 
     await asyncio.sleep(0)
     await node.invalidations.apply([tombstone])
     assert not any(map(node.shard.holds, KEYS))
+    assert not node.shard.unswept.unpublished
     await first
 
 

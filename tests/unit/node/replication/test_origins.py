@@ -30,6 +30,7 @@ from cacheservice.store.account import MIN_HELD_BYTES
 from cacheservice.v1 import collections_pb2 as pb
 from tests.simulation.workload import transaction
 from tests.unit.node.cluster import RING, TIMEOUT_MS, Cluster
+from tests.unit.store.sweeping import invalidate_prefix
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
@@ -104,7 +105,7 @@ async def test_an_old_value_may_move_under_the_prefix_afterwards(cluster: Cluste
     await cluster.one("n1", transaction(f"RENAME b:{{k}} {KEY}"))
     for node in cluster.nodes.values():
         [tombstone] = node.shard.range_tombstones
-        assert not any(node.shard.store.invalidate_prefix(["a:"], tombstone.version))
+        assert not any(invalidate_prefix(node.shard.store, ["a:"], tombstone.version))
     assert len(cluster.holders(KEY)) == 2
 
 
@@ -114,7 +115,7 @@ async def test_a_range_tombstone_holds_before_its_sweep_arrives(cluster: Cluster
     tombstone = RangeTombstone(RangeKind.TAG, "t", shard.next_version())
     sweep = asyncio.create_task(cluster.nodes["n1"].invalidations.apply([tombstone]))
     await asyncio.sleep(0)
-    assert shard.holds(KEY)
+    assert shard.store.peek(KEY, -1)
     writing.apply(shard, Touch(KEY, RANGE_TOMBSTONE_MS))
     await sweep
     assert not shard.holds(KEY)

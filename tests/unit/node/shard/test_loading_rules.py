@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -25,6 +23,7 @@ from cacheservice.node.operations import (
 )
 from cacheservice.node.shard import leases, merging, reading
 from cacheservice.node.shard.tombstones import Ramp, RangeKind, RangeTombstone
+from cacheservice.node.shard.unswept import Sweep
 from cacheservice.server.codecs import collections as codec
 from cacheservice.v1.collections_pb2 import SetRemoveRequest
 from tests.unit.node.leasing import LEASE_MS, POLICY, RETRY_MS, Fixture
@@ -295,13 +294,11 @@ def test_a_loader_misses_the_value_of_a_load_from_before_a_flush(at: Fixture) ->
     assert reading.get(at.shard, inner).value == b"new"
 
 
-async def test_a_loader_misses_what_awaits_the_last_sweep_of_a_flush(at: Fixture) -> None:
+def test_a_loader_misses_what_awaits_the_last_sweep_of_a_flush(at: Fixture) -> None:
     at.set(tags=("t",))
     invalidate(at, "t", RangeKind.FLUSHED_TAG)
-    sweep = asyncio.create_task(asyncio.sleep(0, Counter[str]()))
-    at.shard.running_sweeps[sweep] = list(at.shard.range_tombstones)
-    assert [reading.get(at.shard, Get("a", in_loader=each)).value for each in (False, True)] == [b"v", b""]
-    await sweep
+    at.shard.unswept.begin(Sweep(list(at.shard.range_tombstones), lambda *_: True))
+    assert reading.get(at.shard, Get("a", in_loader=True)).value == b""
 
 
 @pytest.mark.parametrize("has_newcomer", [True, False])

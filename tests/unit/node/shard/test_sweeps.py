@@ -45,10 +45,10 @@ async def test_a_sweep_yields_to_other_tasks(store: Store, sweeps: Sweeps) -> No
             await asyncio.sleep(0)
 
     task = asyncio.create_task(other())
-    assert await sweeps.remove([RangeTombstone(RangeKind.TAG, "t1", 1)], lambda *_: True) == {"t1": 10_000}
-    assert await sweeps.remove([RangeTombstone(RangeKind.PREFIX, "key:", 1)], lambda *_: True) == {
-        "key:": 20_000
-    }
+    store.is_invalid = lambda *_: True
+    await sweeps.remove([RangeTombstone(RangeKind.TAG, "t1", 1)])
+    assert len(store) == 20_000
+    await sweeps.remove([RangeTombstone(RangeKind.PREFIX, "key:", 1)])
     task.cancel()
     assert turns > 10
     assert len(store) == 0
