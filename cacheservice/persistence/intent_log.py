@@ -277,6 +277,14 @@ class IntentLog:
         self._content.snapshot.saved()
         self._evicted_at_snapshot, self._has_gap = self._evicted_at_begin, self._has_gap_since_begin
 
+    @property
+    def needs_snapshot(self) -> bool:
+        """Whether a new snapshot would let more entries survive a crash."""
+        content = self._content
+        return self._has_gap or not (
+            content.snapshot.current.is_empty and isinstance(content.data, mmap.mmap)
+        )
+
     def begin_flush(self) -> None:
         self._content.journal.begin_save()
 

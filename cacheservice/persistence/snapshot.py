@@ -96,6 +96,8 @@ class SnapshotStats:
     """Whether the last attempt to write a snapshot has failed."""
     latest: SnapshotInfo | None = None
     """The latest snapshot, which may be of an earlier process."""
+    unchanged_at_ms: int = 0
+    """When that snapshot was last found to be up to date, in milliseconds since 1970; 0 if it never was."""
     passed_over: int = 0
     """Number of files and folders in data_dir that the node did not write or cannot use, and leaves alone."""
     journal: JournalStats = field(default_factory=JournalStats)
@@ -149,6 +151,11 @@ class Snapshots:
         self._is_complete = False
         """Whether the node has held all entries that it owns, so that a snapshot may replace earlier ones."""
         self._writing: asyncio.Task[SnapshotInfo] | None = None
+        self._saved_state: tuple[int, ...] | None = None
+        """`_state_of` the node when its last snapshot began; None if the next one is needed in any case.
+
+        That is so after a restore, whose files may hold more or less than it has stored.
+        """
         self._snapshot_requested = asyncio.Event()
         """Set to write a snapshot ahead of schedule."""
         self._max_journal_bytes = config.max_memory
@@ -336,23 +343,43 @@ class Snapshots:
         return VoteStorage(manifest.content.disk, save, decode(manifest.content.vote))
 
     async def run(self, node: Node) -> None:
-        """Writes snapshots on schedule; never returns."""
+        """Writes snapshots on schedule, unless nothing has changed; never returns."""
         pause = self._seconds
         while self._folder is not None and self._seconds:
             with suppress(TimeoutError):
                 async with asyncio.timeout(pause):
                     await self._snapshot_requested.wait()
+            if self._snapshot_requested.is_set():
+                self._saved_state = None
             self._snapshot_requested.clear()
             # A handoff waits for a failing journal, which may in turn need a snapshot to free space.
             is_urgent = self._is_member and self.stats.journal.is_failing
             self._is_complete |= is_urgent
             is_due = self._is_complete and (node.is_balanced or is_urgent) and not self.restorer.is_reading
             pause = self._seconds if is_due else UNSETTLED_PAUSE_SECONDS
-            if is_due:
+            if is_due and (is_urgent or not await self._keep_latest(node, self._folder)):
                 await self._write_or_log(node)
                 if self.stats.journal.is_failing:
                     pause = min(pause, FAILING_PAUSE_SECONDS)
         await asyncio.Event().wait()
+
+    async def _keep_latest(self, node: Node, folder: DataFolder) -> bool:
+        """Returns whether the latest snapshot is still up to date, and records the time if so."""
+        latest, intent_log, now = self.stats.latest, self.restorer.intent_log, SnapshotTime.of(self._clock)
+        if (
+            latest is None
+            or self._saved_state != _state_of(node)
+            or (intent_log and intent_log.needs_snapshot)
+        ):
+            return False
+        try:
+            await in_thread(latest.path.stat)
+            # After a reboot, only recorded time has certainly passed for the entries.
+            await in_thread(folder.save_time, now)
+        except OSError:
+            return not self._is_member  # Meanwhile, the node may have begun its final snapshot.
+        self.stats.unchanged_at_ms = now.wall_ms
+        return True
 
     async def write(self, node: Node) -> SnapshotInfo:
         """Writes a snapshot that includes all earlier writes, after waiting for any snapshot in progress.
@@ -430,6 +457,7 @@ class Snapshots:
             await asyncio.shield(self._journal.flush())  # Records that it drops now are in this snapshot.
         began = self._clock.now_ms()
         taken = SnapshotTime.of(self._clock)
+        state, self._saved_state = _state_of(node), None
         begun: list[SnapshotWriter] = []
         dictionaries: dict[str, Dictionary] = {}
         if intent_log:
@@ -467,6 +495,7 @@ class Snapshots:
             self._journal.snapshot_written()
             # Until then, a restore would leave out the journaled keys that were written last.
             await asyncio.shield(self._journal.flush())
+        self._saved_state, self.stats.unchanged_at_ms = state, 0
         self.stats.written += 1
         self.stats.is_failing = False
         self.stats.latest = SnapshotInfo(path, footer.entries, writer.size, footer.wall_ms)
@@ -475,6 +504,13 @@ class Snapshots:
             "wrote %d entries to %s, %d MiB in %.1f s", footer.entries, path, writer.size >> 20, seconds
         )
         return self.stats.latest
+
+
+def _state_of(node: Node) -> tuple[int, ...]:
+    """Returns a value that differs once an entry was stored or has gone, or a journal's gap can be closed."""
+    store = node.shard.store
+    sets = sum(part.stats.sets for part in store.parts.values())
+    return sets, len(store), node.agreement.recovered.has_journal_gap
 
 
 async def capture(

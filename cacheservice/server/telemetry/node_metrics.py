@@ -596,8 +596,8 @@ class NodeMetrics:
         series.gauge(
             "cacheservice.snapshot.time",
             "s",
-            "Start of the latest snapshot, also before a restart, in seconds since 1970; 0 for none.",
-            latest.wall_ms / 1_000 if latest else 0,
+            "When the latest snapshot was last known to be up to date, in seconds since 1970; 0 for none.",
+            (snapshots.unchanged_at_ms or latest.wall_ms) / 1_000 if latest else 0,
         )
         series.gauge(
             "cacheservice.snapshot.size",

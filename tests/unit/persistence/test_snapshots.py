@@ -232,11 +232,31 @@ async def test_a_full_disk_is_reported_and_costs_nothing_else(tmp_path: Path) ->
     await use(tmp_path, fill, write_on_a_full_disk)
 
 
-async def test_snapshots_are_written_on_schedule(tmp_path: Path) -> None:
-    async def wait(_: NodeServer, __: Client) -> None:
-        await until(lambda: len(files_in(tmp_path)) >= 2)
+@pytest.mark.parametrize("journal", ["none", "write"])
+async def test_snapshots_are_written_on_schedule_only_after_a_change(tmp_path: Path, journal: str) -> None:
+    async def work(server: NodeServer, client: Client) -> None:
+        stats = server._snapshots.stats
 
-    await use(tmp_path, wait, snapshot_seconds=0.05)
+        async def written_when_idle() -> int:
+            since_ms = time.time() * 1_000 + 1
+            await until(lambda: stats.unchanged_at_ms > since_ms)
+            return stats.written
+
+        changes: list[Callable[[], Awaitable[object]]] = [
+            lambda: client.set("key", b"1"),
+            lambda: client.set("key", b"2"),
+            lambda: client.delete("key"),
+            lambda: client.invalidate_tag("t"),
+            lambda: asyncio.to_thread(stats.latest.path.unlink),  # type: ignore[union-attr]
+        ]
+        for change in changes:
+            written = await written_when_idle()
+            await client.get("key")
+            assert await written_when_idle() == written
+            await change()
+            assert await written_when_idle() > written
+
+    await use(tmp_path, work, snapshot_seconds=0.02, journal=journal)
 
 
 @pytest.mark.slow
