@@ -104,3 +104,15 @@ def test_a_hanging_node_is_excluded_although_all_callers_are_hurried() -> None:
         stall.cancel()
 
     simulate(3, story)
+
+
+def test_an_invalidation_outlasts_a_hanging_node_within_one_attempt_of_a_client() -> None:
+    async def story(world: World) -> None:
+        host = world.nodes["n1"]
+        world.network.max_delay_ms = 1
+        stall = asyncio.create_task(world.stand_still(world.nodes["n3"], 10))
+        done = await host.spawn(host.node.invalidations.invalidate(RangeKind.TAG, "t", 500))
+        assert done.unreachable == ("n3",)
+        stall.cancel()
+
+    simulate(3, story)

@@ -107,7 +107,7 @@ def test_an_invalidation_outlives_the_node_that_made_it() -> None:
         await call(world, "n1", Set(key, b"old"))
         await asyncio.sleep(1)
         world.network.part([origin.address], [world.nodes["n1"].address])
-        await origin.node.invalidations.invalidate(RangeKind.PREFIX, key, 300)
+        await origin.node.invalidations.invalidate(RangeKind.PREFIX, key, 500)
         world.crash("n3")
         await asyncio.sleep(1)
         assert not (await call(world, "n1", Get(key))).value

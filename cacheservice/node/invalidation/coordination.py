@@ -326,7 +326,9 @@ class Invalidations:
                     timeout_ms=timeout_ms,
                 )
             except PeerUnreachable as failure:
-                self._peers.failed(failure, timeout_ms)
+                # This round gets a third of the caller's time, and other requests half. It counts as they
+                # would, so that a hanging node is excluded within one attempt of a client.
+                self._peers.failed(failure, timeout_ms * 3 // 2)
                 unreachable[node_id] = failure.maybe_executed
                 return 0
             closed_at = max(closed_at, self._clock.now_ms() + within_ms)
