@@ -64,3 +64,11 @@ TTL_FACTOR: Final = 10
 
 HANDSHAKE_SECONDS = 20.0
 """Time for the handshakes on a TCP connection, like gRPC's MIN_CONNECT_TIMEOUT. A second try is no faster."""
+
+BIG_KEYS_SECONDS: Final = 900.0
+"""Timeout of a search for big keys. It takes up to 4 s for a million entries, and 12 s on a busy node."""
+
+
+def big_keys_pause(search_seconds: float) -> float:
+    """Returns the seconds until a search for big keys is repeated, so that nodes are not always searching."""
+    return max(60.0, 10 * search_seconds)

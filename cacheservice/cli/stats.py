@@ -49,6 +49,7 @@ from cacheservice.client.cluster.placement import ring_of
 from cacheservice.errors import CacheServiceError
 from cacheservice.explain.advice import advise
 from cacheservice.explain.namespaces import merge_namespaces
+from cacheservice.limits import BIG_KEYS_SECONDS, big_keys_pause
 from cacheservice.ring import colocated_in
 from cacheservice.status import ClusterStatus
 from cacheservice.v1 import admin_pb2
@@ -95,9 +96,6 @@ _PART_COLUMNS = (
 
 _MAX_CURRENT_HOT_KEYS = 1_000
 """Maximum number of hot keys that a node reports by current request rate."""
-
-_BIG_KEYS_SECONDS = 60.0
-"""Timeout of a search for big keys, and the pause between the searches of `top`."""
 
 _MIB = 1024 * 1024
 _TOP_NODE_COLUMNS = (
@@ -479,7 +477,7 @@ def bigkeys(
     """
     request = admin_pb2.BigKeysRequest(limit=limit)
     found, failures = run(
-        query_all_nodes(target, lambda node: node.BigKeys(request, timeout=_BIG_KEYS_SECONDS))
+        query_all_nodes(target, lambda node: node.BigKeys(request, timeout=BIG_KEYS_SECONDS))
     )
     largest = merge_big_keys(found, limit)
     if json:
@@ -576,11 +574,10 @@ async def reports(targets: list[str], interval: float, limit: int) -> AsyncGener
         nonlocal big
         request = BigKeysRequest(limit=limit)
         while True:
-            found, _ = await nodes.ask(
-                topology, lambda node: node.BigKeys(request, timeout=_BIG_KEYS_SECONDS)
-            )
+            began = time.monotonic()
+            found, _ = await nodes.ask(topology, lambda node: node.BigKeys(request, timeout=BIG_KEYS_SECONDS))
             big = [(each.key, each.bytes) for each in merge_big_keys(found, limit)]
-            await asyncio.sleep(_BIG_KEYS_SECONDS)
+            await asyncio.sleep(big_keys_pause(time.monotonic() - began))
 
     async with open_client(targets) as client, AsyncExitStack() as stack:
         topology = await client.nodes.topology()

@@ -15,6 +15,7 @@ from google.protobuf.json_format import MessageToDict
 from cacheservice.errors import CacheServiceError
 from cacheservice.explain.advice import advise_on
 from cacheservice.explain.namespaces import CAUSES, NamespaceFigures, by_misses
+from cacheservice.limits import BIG_KEYS_SECONDS, big_keys_pause
 from cacheservice.membership import Member
 from cacheservice.node.node import Node
 from cacheservice.ring import Ring
@@ -31,8 +32,6 @@ FRESH_SECONDS: Final = 1.0
 """Time for which a report is cached."""
 STATS_TIMEOUT_SECONDS: Final = 2.0
 """Timeout of the request for one member's statistics, unless forward_timeout_seconds is longer."""
-SEARCH_SECONDS: Final = 60.0
-"""Interval and timeout of the search for big keys."""
 MAX_KEYS: Final = 10
 _JOB: Final = "status page"
 _LISTS: Final = ("parts", "namespaces", "callers", "slow_calls", "redis_refusals")
@@ -102,7 +101,7 @@ class ClusterReport:
         if self._shows_keys:
             report["big_keys"] = self._big_keys
             if monotonic() >= self._searches_at:
-                self._searches_at = monotonic() + SEARCH_SECONDS
+                self._searches_at = monotonic() + BIG_KEYS_SECONDS
                 self._searching = asyncio.create_task(
                     self._search([each for each in members if each.is_reachable])
                 )
@@ -179,9 +178,11 @@ class ClusterReport:
 
     async def _search(self, members: list[Member]) -> None:
         """Finds the keys with the largest values of all nodes."""
+        began = monotonic()
         by_key: dict[str, admin_pb2.BigKey] = {}
         for found in await asyncio.gather(*map(self._big_keys_of, members)):
             by_key.update((big.key, big) for big in found)
+        self._searches_at = monotonic() + big_keys_pause(monotonic() - began)
         largest = sorted(by_key.values(), key=lambda big: -big.bytes)[:MAX_KEYS]
         self._big_keys = [
             {"key": big.key, "bytes": big.bytes, "element_count": big.element_count} for big in largest
@@ -191,7 +192,7 @@ class ClusterReport:
         request = admin_pb2.BigKeysRequest(limit=MAX_KEYS)
         try:
             return list(
-                (await admin_of(self._channels, member).BigKeys(request, timeout=SEARCH_SECONDS)).keys
+                (await admin_of(self._channels, member).BigKeys(request, timeout=BIG_KEYS_SECONDS)).keys
             )
         except (CallFailed, CacheServiceError):
             return []

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
+from types import SimpleNamespace
 
 import pytest
 from typer.testing import CliRunner
 
 from cacheservice.cli.main import app
 from cacheservice.testing import LocalCluster
+from cacheservice.v1.admin_pb2 import BigKeysResponse
 from tests.documents import ROOT
 from tests.e2e.cli.nodes import local_cluster
 from tests.e2e.command_table import COMMANDS
@@ -101,3 +103,20 @@ def test_only_absent_nodes_can_be_forgotten() -> None:
     assert (absent.exit_code, absent.stdout) == (0, "no keys are waiting for missing nodes\n")
     assert member.exit_code == 1
     assert "cannot be forgotten: n1" in member.stderr
+
+
+def test_bigkeys_leaves_a_busy_node_the_time_for_twenty_million_entries(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    timeouts: list[float] = []
+
+    async def big_keys(_: object, *, timeout: float) -> BigKeysResponse:
+        timeouts.append(timeout)
+        return BigKeysResponse()
+
+    async def query(_: str, ask: Callable[[object], Awaitable[object]]) -> object:
+        return {"n1": await ask(SimpleNamespace(BigKeys=big_keys))}, {}
+
+    monkeypatch.setattr("cacheservice.cli.stats.query_all_nodes", query)
+    assert CliRunner().invoke(app, ["bigkeys"]).exit_code == 0
+    assert min(timeouts) > 20 * 12
