@@ -428,7 +428,9 @@ class Snapshots:
                     with suppress(OSError):
                         await asyncio.wrap_future(self._voting.submit(manifest.sync))
         except TimeoutError:
-            _log.error("there was no time for a final snapshot; the previous one is kept")
+            _log.error(
+                "there was no time for a final snapshot; the previous one is kept. Raise drain_seconds"
+            )
             # If the volume hangs, the cancellation never completes.
             with suppress(TimeoutError):
                 async with asyncio.timeout(CANCEL_SECONDS):

@@ -43,9 +43,8 @@ class _Peer:
         self.backoff_ms = 0
 
     def excuse(self) -> None:
-        self.timely = self.late = self.missed = self.reads = self.missed_reads = self.late_for = (
-            self.score
-        ) = 0
+        self.timely = self.late = self.missed = self.reads = self.missed_reads = 0
+        self.late_for = self.score = 0
 
     def end_tick(self) -> None:
         misses_reads = 3 * self.missed_reads > self.reads + self.timely

@@ -23,8 +23,11 @@ from cacheservice.store import source_version_of, tags_of
 
 TOMBSTONE_MS = 600_000
 """How long a deletion is remembered; longer than any replicated write can be in flight."""
-MAX_RETAINED_BYTES = 32 << 20
-"""Memory limit for the versions that are retained during a restore; see `Tombstones.retain`."""
+MAX_RETAINED_BYTES = 256 << 20
+"""Memory limit for the versions that are retained during a restore; see `Tombstones.retain`.
+
+A small node has less; see `Budgets.add_held`. More would hold up the node when their table grows.
+"""
 RETAINED_BYTES = 100
 """Approximate size of one retained version, without its key."""
 
