@@ -17,6 +17,7 @@ from cacheservice.node.shard.tombstones import RangeKind
 from cacheservice.server.status import facts_of
 from tests.simulation.absences import ITEMS, RESTART_SECONDS, RETAINED, Site, on_site
 from tests.simulation.marks import SEEDS, in_simulation
+from tests.simulation.restarts import read
 from tests.simulation.virtual_time import now
 
 pytestmark = pytest.mark.slow
@@ -99,6 +100,22 @@ def test_a_noeviction_write_is_refused_if_the_stand_in_has_no_room() -> None:
             await site.write(keys)
             site.crash("n2")
             assert not await site.lost(keys)
+
+    on_site(story)
+
+
+def test_a_deletion_by_pattern_covers_the_entries_that_only_an_absentee_has() -> None:
+    async def story(site: Site) -> None:
+        async with site.stopped("n3"):
+            site.crash("n2")
+            assert await site.lost()
+            await asyncio.sleep(1)
+            found: dict[str, str] = {}
+            listing, term = site.node("n1").listing, site.configuration.term
+            assert not await listing.fill(found.__setitem__, "item:", term, 0, 1_000, 1 << 20, bool)
+            await site.write(list(found), deletes=True)
+        await site.settle()
+        assert await read(site.host, ITEMS) == [None] * len(ITEMS)
 
     on_site(story)
 
