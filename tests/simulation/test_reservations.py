@@ -104,6 +104,25 @@ def test_a_noeviction_write_is_refused_if_the_stand_in_has_no_room() -> None:
     on_site(story)
 
 
+def test_a_former_stand_ins_results_for_retries_remove_no_entry() -> None:
+    async def story(site: Site) -> None:
+        async with site.stopped("n2"):
+            writes = [Set(key, b"new") for key in ITEMS]
+            for number, write in enumerate(writes):
+                write.request_id = 1 + number
+            await site.host.node.forwarder.execute(writes, timeout_ms=1_000)
+            site.allowed |= {key: {b"new"} for key in ITEMS}
+        await site.settle()
+        stand_in = site.node("n1").shard
+        assert not all(map(stand_in.holds, stand_in.completions.histories))
+        async with site.stopped("n3"):
+            site.crash("n2")
+        await site.settle()
+        assert not await site.lost()
+
+    on_site(story)
+
+
 def test_a_deletion_by_pattern_covers_the_entries_that_only_an_absentee_has() -> None:
     async def story(site: Site) -> None:
         async with site.stopped("n3"):

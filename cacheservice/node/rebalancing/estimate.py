@@ -233,7 +233,12 @@ class Estimator:
         )
         self.cluster = self._combined(now)
         self._has_entries |= entries > 0
-        if self._has_entries and (self._logged_at is None or now - self._logged_at >= LOG_MS):
+        is_brief = current.is_partial and now - self._began_at < LOG_MS
+        if (
+            self._has_entries
+            and not is_brief
+            and (self._logged_at is None or now - self._logged_at >= LOG_MS)
+        ):
             _log.info("handoff%s: %s", " began" if self._logged_at is None else "", describe(self.cluster))
             self._logged_at = now
 

@@ -407,6 +407,8 @@ class Handoff:
                 self._check(term)
                 for key in self._moving(part):
                     holders = self._ownership.holders(key)
+                    if holders.absentee and not (holders.in_sync or self._missed.may_have(key)):
+                        continue  # Its absence here must not remove the entry that the absentee has.
                     for target in holders.targets if holders.primary == self._node_id else ():
                         if target != self._node_id and target not in holders.in_sync:
                             by_node.setdefault(target, []).append(key)

@@ -65,8 +65,10 @@ class MissedKeys:
         if reservation is None or not current.is_lagging:
             self._rest, self.undelivered = iter(()), []
         elif current.handoff != before.handoff or current.records != before.records:
-            # Absentees that return also get the results for retries, which are in no snapshot.
-            retried = list(self._shard.completions.histories) if reservation.is_replicated else []
+            # Absentees that return also get the results for retries, which are in no snapshot. After a loss,
+            # the state that travels with them could be the absence of an entry that only the absentee has.
+            is_return = reservation.is_replicated and not reservation.lost
+            retried = list(self._shard.completions.histories) if is_return else []
             self._rest = chunks(chain(self.keys, retried))
             self.delivered(self.undelivered)
 

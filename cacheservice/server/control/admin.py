@@ -210,7 +210,9 @@ class AdminServicer:
         for _ in range(FORGET_ATTEMPTS):
             if await node.agreement.forget(node_ids):
                 awaited = node.ownership.configuration.awaited()
-                if forgotten := sorted(node_ids.intersection(before.awaited()).difference(awaited)):
+                if forgotten := sorted(
+                    node_ids.intersection([*before.awaited(), *before.away]).difference(awaited)
+                ):
                     _log.warning(
                         "`cacheservice forget` was run: no longer waiting for the data of %s",
                         ", ".join(forgotten),
