@@ -13,7 +13,7 @@ from cacheservice.testing import ProcessCluster
 from tests.e2e.load import Load, drain
 from tests.e2e.processes import PATIENT, settled
 
-BASELINE = "2f53c2b850b673bcd37d60c6b7bcc2b2b394c49d"
+BASELINE = "df8a0dbe870308a8104cffec7a9b6a49a89721fa"
 """The commit to upgrade from.
 
 Until 0.1.0 is tagged, a change of the peer protocol or of the files keeps no fallback: commit the change, and
