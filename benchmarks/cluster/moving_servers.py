@@ -78,7 +78,7 @@ class Mover(System):
         while (waited := time.monotonic() - began) < LIMIT_SECONDS:
             for process in self.running.values():
                 if process.poll() is not None:
-                    raise RuntimeError(f"a server has exited: {self.log(process.pid)}")
+                    raise RuntimeError(f"a server has exited with {process.poll()}: {self.log(process.pid)}")
             with suppress(redis.ConnectionError):
                 if is_done():
                     self.settled = self.clocks()
