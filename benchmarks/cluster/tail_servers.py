@@ -253,7 +253,8 @@ class Ours(Server):
 
     def _start_node(self, number: int) -> None:
         settings = {
-            "full": f"--data-dir data{number} --snapshot-seconds 0 --redis-scripts true --drain-seconds 900",
+            "full": f"--data-dir data{number} --snapshot-seconds 0 --redis-scripts true --drain-seconds 900"
+            " --restart-seconds 0",
             "journal": "--data-dir data --journal second",
             "dictionary": "--compression dictionary",
             "tls": "--tls-ca tls.crt --tls-cert tls.crt --tls-key tls.key",

@@ -206,7 +206,7 @@ class NodeProcess:
         self.process.wait()
 
     def stop(self) -> int:
-        """Shuts the node down with SIGTERM, so that it hands its entries over. Returns the exit code."""
+        """Shuts the node down with SIGTERM, so that it drains or steps aside. Returns the exit code."""
         self.resume()
         self.process.terminate()
         return self.wait()

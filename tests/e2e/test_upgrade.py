@@ -10,7 +10,7 @@ import pytest
 
 from cacheservice import SyncClient
 from cacheservice.testing import ProcessCluster
-from tests.e2e.load import Load, drain
+from tests.e2e.load import Load
 from tests.e2e.processes import PATIENT, settled
 
 BASELINE = "df8a0dbe870308a8104cffec7a9b6a49a89721fa"
@@ -87,7 +87,8 @@ async def test_a_rolling_update_and_its_rollback_are_not_noticed(tmp_path: Path,
     def update_and_roll_back() -> None:
         for source in (None, baseline):
             for node in cluster.running:
-                drain(node)
+                assert node.stop() == 0
+                assert "stepped aside" in node.log.read_text()
                 cluster.add(node.node_id, source=source)
             cluster.wait_converged()
             check(cluster, FILLED)
