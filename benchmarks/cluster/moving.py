@@ -8,7 +8,7 @@ the node that comes or goes. A row ends when the old owners have dropped what ha
 
     join     a fourth node starts
     drain    it gets SIGTERM
-    restart  one of three gets SIGTERM, and starts again; Valkey only saves and loads its file
+    restart  one of three drains, and starts again; Valkey only saves and loads its file
     crash    one of three gets SIGKILL, until each entry has two copies again; "copying" is the part of that
              after the node was declared dead
 

@@ -177,6 +177,7 @@ class Away(Mover):
 class OursAway(Away, OurMover):
     SERVERS = ((0,), (1,), (2,))
     snapshot_seconds = 0  # The snapshot that follows a handoff would be charged to the next row.
+    drains = False
 
     def memory(self) -> int:
         size = self.setting.value_bytes

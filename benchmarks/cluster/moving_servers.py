@@ -147,6 +147,7 @@ class Callers(Load):
 
 class OurMover(Mover, Ours):
     snapshot_seconds = LIMIT_SECONDS
+    drains = True
 
     def __init__(self, arguments: argparse.Namespace, folder: Path, port: int, build: Path) -> None:
         super().__init__(arguments, folder, port)
@@ -164,7 +165,7 @@ class OurMover(Mover, Ours):
     def start_server(self, number: int) -> None:
         flags = f"--max-memory {self.memory()} --data-dir data{self.port + number}"
         flags += f" --snapshot-seconds {self.snapshot_seconds}"
-        if number == FOURTH and "restart_seconds" in self.known_settings:
+        if self.drains and "restart_seconds" in self.known_settings:
             flags += " --restart-seconds 0"  # Otherwise it would step aside, and not drain.
         flags += f" --drain-seconds {LIMIT_SECONDS} --warmup-timeout-seconds {LIMIT_SECONDS}"
         # With equal seeds, all stores would have their keys in the same order, unlike in production.
