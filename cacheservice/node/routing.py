@@ -116,8 +116,10 @@ class Router:
             holders = self._ownership.holders(key)
             if self.node_id not in holders.in_sync or self._ownership.is_strict(key):
                 return False
-            if holders.primary != self.node_id and not self._shard.holds(key, min_version):
-                return False
+            if holders.primary != self.node_id:
+                if not self._shard.holds(key, min_version):
+                    return False
+                self._shard.has_replica_reads = True
         return self._ownership.is_serving() and not self._ownership.has_too_few_members
 
     def can_serve(self, read: Get) -> bool:

@@ -42,6 +42,7 @@ from cacheservice.resp import slices
 from cacheservice.resp.protocol import ARGUMENT_OVERHEAD, Encoded, Error, Reply, encode
 from cacheservice.resp.table import Command, lookup, names_in
 from cacheservice.ring import hash_tag
+from cacheservice.store.prefixes import Prefixes
 
 CPU_SECONDS = 0.3
 """CPU time after which a transaction is undone. Waiting for a busy processor does not count.
@@ -150,6 +151,8 @@ class Database:
         self.random: Random = keyspace.random
         self.messages: list[bytes] = []
         """Channels and messages in turns, which the front end publishes after the commit."""
+        self.scanned: list[str] = []
+        """The prefixes of the evictable keys that scripts have listed."""
         self.script_seconds = 0.0
         """CPU time of the transaction's scripts in Lua's process, for which the node waits."""
         self._message_bytes = 0
@@ -310,6 +313,16 @@ class Database:
     def edit(self, name: bytes, edit: Edit | None) -> None:
         if edit is not None:
             self.keyspace.edit(self.key(name), edit)
+
+    def follow_ups(self) -> list[bytes]:
+        """Returns what the front end must do after the commit: nothing, or a pair and then `messages`.
+
+        The pair is empty, or has the prefix that must be pruned and this node's id.
+        """
+        if not self.scanned:
+            return [b"", b"", *self.messages] if self.messages else []
+        prefix = Prefixes(self.scanned).common.encode()[:MAX_KEY_BYTES]
+        return [prefix, self.keyspace.node_id().encode(), *self.messages]
 
     def publish(self, channel: bytes, message: bytes) -> None:
         """Has a message published once the transaction has committed."""

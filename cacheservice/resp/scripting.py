@@ -251,6 +251,8 @@ class _Calls:
             )
         for end, found in self._keyspace.scan(prefix, start):
             yield end, self._matching(found, glob, kind)
+        if self._keyspace.evicts(prefix):
+            self._db.scanned.append(prefix)
 
     def _matching(self, found: list[tuple[int, str]], glob: Glob, kind: str) -> Iterator[tuple[int, bytes]]:
         for position, key in found:

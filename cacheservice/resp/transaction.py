@@ -78,7 +78,7 @@ class Request:
         reply = encode(database.call(self.commands[0]), self.version)
         database.count(self.commands[0])
         keyspace.check_size(len(reply))
-        return [reply, *database.messages]
+        return [reply, *database.follow_ups()]
 
     def _run_pipeline(self, keyspace: Keyspace) -> list[bytes]:
         """Runs the first commands, each with the outcome that it would have in a transaction of its own.
@@ -120,7 +120,7 @@ class Request:
             database.check_time()  # Within `call`, this error would undo only the one command.
             size += len(replies[-1])
             keyspace.check_size(size)
-        return replies + database.messages
+        return replies + database.follow_ups()
 
 
 def build(
@@ -135,7 +135,7 @@ def build(
 
     With `colocation`, keys that are not together raise CrossSlot. Their primary refuses them in any case.
 
-    Its response has each command's reply, encoded in RESP `version`, and then `Database.messages`. It is
+    Its response has each command's reply, encoded in RESP `version`, and then `Database.follow_ups`. It is
     empty if a `watched` key no longer has its `Keyspace.watch_state`. Without commands, it has these states,
     and then each key's `Keyspace.next_expiry_ms`. A reply may begin with `slices.UNFINISHED`.
 

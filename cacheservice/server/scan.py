@@ -2,19 +2,24 @@
 
 A scan is an export (export.py) of whole entries. Redis's cursor is an integer, too small for an export's page
 token, so SCAN visits the nodes one after the other instead. So does a scan with patterns.
+
+After the listing, both visit each member once more, to have it prune (node/replication/orphans.py).
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
+from typing import TypeVar
 
 from xxhash import xxh3_64_intdigest
 
-from cacheservice.errors import CacheServiceError, InvalidArgument, NotReady
+from cacheservice.errors import CacheServiceError, InvalidArgument, NotReady, OutcomeUnknown
 from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.export.entries import EntryPage
+from cacheservice.node.export.exporter import Cursor
 from cacheservice.node.node import Node
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.resp.glob import Glob
@@ -24,14 +29,23 @@ from cacheservice.server.export import PAGE_BYTES, from_primary, page_timeout_ms
 from cacheservice.server.peers.transport import GrpcTransport
 from cacheservice.v1.cache_pb2 import ScanRequest, ScanResponse
 
+T = TypeVar("T")
+
 MAX_PATTERNS = 4
+MAX_REPEATS = 2
+"""Number of times that the rpc starts over. After that, it reports that entries may be missing."""
 _CURSOR_DIGITS = 20
-_FINGERPRINTS = 1 << 20
+_FINGERPRINTS = 1 << 19
 """Number of values that the configuration's fingerprint in an integer cursor can have.
 
-A position takes 22 more bits, so a cursor stays below 2**53 while all nodes together have at most 2,048
-partitions in their stores.
+`is_pruning` and a position take 23 more bits, so a cursor stays below 2**53 while all nodes together have at
+most 2,048 partitions in their stores.
 """
+
+
+def is_pruning(cursor: int) -> bool:
+    """Whether all entries have been listed before an integer cursor."""
+    return cursor // _FINGERPRINTS % 2 == 1
 
 
 class ClusterScan:
@@ -52,16 +66,72 @@ class ClusterScan:
         deadline = began + timeout_ms * 4 // 5  # Leaves time to tell the caller why.
         if not request.page_token:
             await node.listing.configuration(deadline)
-            request.page_token = codec.scan_token_of(node.exporter.first_cursor(request.prefix))
-        while True:
-            cursor = codec.scan_cursor_of(request)
-            page = await from_primary(node, cursor, partial(self._page_of, request), deadline)
-            if page.entries or not page.next_page_token or node.now_ms() - began >= timeout_ms // 2:
+            request.page_token = self._first_token(request.prefix)
+        page, cursor = ScanResponse(), codec.scan_cursor_of(request)
+        while not (cursor.has_more and page.entries):
+            if cursor.has_more or not cursor.term:
+                page = await from_primary(node, cursor, partial(self._page_of, request), deadline)
+            else:
+                await self._prune_for(request, cursor, page, deadline)
+            if not page.next_page_token or node.now_ms() - began >= timeout_ms // 2:
                 break
             request.page_token = page.next_page_token
+            cursor = codec.scan_cursor_of(request)
         page.unreachable[:] = sorted({*page.unreachable, *node.lost_nodes()})
         page.ring_epoch = node.ring_epoch()
         return page
+
+    def _first_token(self, prefix: str, repeats: int = 0, missing: tuple[str, ...] = ()) -> str:
+        cursor = self._node.exporter.first_cursor(prefix)
+        cursor.term = self._node.ownership.term if self._node.orphans.may_exist(prefix) else 0
+        cursor.repeats, cursor.missing = repeats, missing
+        return codec.scan_token_of(cursor)
+
+    async def _prune_for(
+        self, request: ScanRequest, cursor: Cursor, page: ScanResponse, deadline: int
+    ) -> None:
+        """Does a round of pruning, and gives the page the token of what follows.
+
+        A node that has taken over keys after their page may have entries that were neither listed nor pruned.
+        """
+        node, page.next_page_token = self._node, ""
+        page.unreachable[:] = cursor.missing
+        following = await self._in_any_term(partial(self._prune_at, request, cursor.pruning), deadline)
+        if cursor.term != node.ownership.term and cursor.may_lack and not request.include_values:
+            if cursor.repeats < MAX_REPEATS:
+                page.next_page_token = self._first_token(request.prefix, cursor.repeats + 1, cursor.missing)
+            else:
+                page.unreachable.extend(node.ownership.configuration.missing_holders() or [node.node_id])
+        elif following is not None:
+            cursor.pruning = following
+            page.next_page_token = codec.scan_token_of(cursor)
+
+    async def prune(self, prefix: str, primary: str, timeout_ms: int) -> None:
+        """Prunes for a script that has listed colocated keys on `primary`. Each round has the timeout.
+
+        Raises OutcomeUnknown if that fails, or another node has taken over the keys.
+        """
+        node, request = self._node, ScanRequest(prefix=prefix)
+        place: tuple[str, int] | None = "", 0
+        with suppress(NotReady):
+            while place is not None:
+                prune = partial(self._prune_at, request, place)
+                place = await self._in_any_term(prune, node.now_ms() + timeout_ms)
+        if place is not None or node.ownership.primary_of(prefix) != primary:
+            raise OutcomeUnknown("the script has run, but may not have seen all keys, because a node failed")
+
+    async def _prune_at(
+        self, request: ScanRequest, place: tuple[str, int], configuration: Configuration, deadline: int
+    ) -> tuple[str, int] | None:
+        """Does a round at a member and position. Returns the next place; None after the last member."""
+        names = sorted(each for each in configuration.members if each >= place[0])
+        if not names:
+            return None
+        position = place[1] if names[0] == place[0] else 0
+        page = await self._visit(names[0], request, configuration.term, position, deadline, prunes=True)
+        if page.next_page_token:
+            return names[0], int(page.next_page_token)
+        return (names[1], 0) if names[1:] else None
 
     async def _page_of(self, request: ScanRequest, node_id: str, timeout_ms: int) -> ScanResponse:
         if node_id == self._node.node_id:
@@ -73,7 +143,11 @@ class ClusterScan:
     async def local_page(self, request: ScanRequest) -> ScanResponse:
         """Returns a page of this node's entries. Raises like `Exporter.fill`."""
         entries, cursor = self._empty_page(request), codec.scan_cursor_of(request)
-        await self._node.exporter.fill(cursor, entries)
+        node = self._node
+        node.orphans.record_scan(request.prefix)
+        await node.exporter.fill(cursor, entries)
+        await node.orphans.await_in_flight(request.prefix)
+        cursor.may_lack |= node.may_lack_entries
         response = ScanResponse()
         await self._scheduler.pause("scan")
         while encode.add_entries(response, entries):
@@ -114,7 +188,13 @@ class ClusterScan:
 
         Raises NotReady if a node neither responds nor is excluded in time.
         """
-        node, deadline = self._node, self._node.now_ms() + timeout_ms
+        return await self._in_any_term(
+            partial(self._page_in, cursor, request), self._node.now_ms() + timeout_ms
+        )
+
+    async def _in_any_term(self, work: Callable[[Configuration, int], Awaitable[T]], deadline: int) -> T:
+        """Returns `work(configuration, deadline)`, and repeats it after failures. Raises NotReady."""
+        node = self._node
         while True:
             try:
                 configuration = await node.listing.configuration(deadline)
@@ -125,43 +205,57 @@ class ClusterScan:
                     continue
                 raise
             try:
-                return await self._page_in(configuration, cursor, request, deadline)
+                return await work(configuration, deadline)
             except (PeerUnreachable, CacheServiceError):
                 if configuration.term == node.ownership.term and not await node.listing.wait(deadline):
                     raise NotReady("a node did not list its keys in time; try again") from None
 
     async def _page_in(
-        self, configuration: Configuration, cursor: int, request: ScanRequest, deadline: int
+        self, cursor: int, request: ScanRequest, configuration: Configuration, deadline: int
     ) -> ScanResponse:
-        """Fills a page from as many nodes as it takes. Each may take half of the time left."""
+        """Fills a page from as many nodes as it takes, for half of the time left."""
         names, term = sorted(configuration.members), configuration.term
         fingerprint = xxh3_64_intdigest(f"{term}:{configuration.first_version}".encode()) % _FINGERPRINTS or 1
         place = cursor // _FINGERPRINTS if cursor % _FINGERPRINTS == fingerprint else 0
-        position, index = divmod(place, len(names))
-        page = ScanResponse(ring_epoch=fingerprint)
-        while index < len(names) and len(page.entries) < request.page_size:
-            timeout_ms = max(1, min(self._page_timeout_ms, (deadline - self._node.now_ms()) // 2))
-            if names[index] == self._node.node_id:
-                part = await self.local_page_at(request, term, position, timeout_ms)
-            else:
-                part = await self._transport.scan(names[index], request, timeout_ms, term, position)
+        (position, index), phase = divmod(place // 2, len(names)), place % 2
+        phases = 2 if self._node.orphans.may_exist(request.prefix) else 1
+        page, until = ScanResponse(ring_epoch=fingerprint), (self._node.now_ms() + deadline) // 2
+        while phase < phases and (phase or len(page.entries) < request.page_size):
+            part = await self._visit(names[index], request, term, position, deadline, prunes=phase > 0)
             page.entries.extend(part.entries)
             page.unreachable.extend(part.unreachable)
-            if part.next_page_token:
-                position = int(part.next_page_token)
+            if not (position := int(part.next_page_token or 0)):
+                phase, index = divmod(phase * len(names) + index + 1, len(names))
+            if position or self._node.now_ms() >= until:
                 break
-            position, index = 0, index + 1
-        if index < len(names):
-            page.next_page_token = str((position * len(names) + index) * _FINGERPRINTS + fingerprint)
+        if phase < phases:
+            place = (position * len(names) + index) * 2 + phase
+            page.next_page_token = str(place * _FINGERPRINTS + fingerprint)
         return page
 
-    async def local_page_at(
-        self, request: ScanRequest, term: int, position: int, timeout_ms: int
+    async def _visit(
+        self, node_id: str, request: ScanRequest, term: int, position: int, deadline: int, *, prunes: bool
     ) -> ScanResponse:
-        """Returns a page of this node's entries in `term`. `next_page_token` is a position in decimal."""
+        """Calls `local_page_at` on a member, which may take half of the time left."""
+        timeout_ms = max(1, min(self._page_timeout_ms, (deadline - self._node.now_ms()) // 2))
+        if node_id == self._node.node_id:
+            return await self.local_page_at(request, term, position, timeout_ms, prunes=prunes)
+        return await self._transport.scan(node_id, request, timeout_ms, term, position, prunes=prunes)
+
+    async def local_page_at(
+        self, request: ScanRequest, term: int, position: int, timeout_ms: int, *, prunes: bool = False
+    ) -> ScanResponse:
+        """Returns a page of this node's entries in `term`. `next_page_token` is a position in decimal.
+
+        With `prunes`, it does a round of pruning instead.
+        """
         (prefix, rows), listing, page = decode.page_of_scan(request), self._node.listing, ScanResponse()
         await listing.configuration(self._node.now_ms() + timeout_ms // 2)
-        add = page.entries.add
+        orphans, add = self._node.orphans, page.entries.add
+        if prunes:
+            return ScanResponse(
+                next_page_token=str(await orphans.prune(prefix, term, position, timeout_ms) or "")
+            )
 
         def add_key(key: str, kind: str) -> None:
             add(key=key, collection="" if kind == "value" else kind)
@@ -169,7 +263,9 @@ class ClusterScan:
         if self._node.is_restoring and listing.is_primary_of_any(prefix):
             page.unreachable.append(self._node.node_id)
         matches = _matcher(request) if request.patterns else None
+        orphans.record_scan(prefix)
         position = await listing.fill(add_key, prefix, term, position, rows, self._max_bytes, matches)
+        await orphans.await_in_flight(prefix)
         page.next_page_token = str(position or "")
         return page
 

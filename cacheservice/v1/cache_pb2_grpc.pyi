@@ -144,6 +144,10 @@ class CacheServiceStub:
     entry that exists from the first page to the last appears exactly once, even if nodes fail or join; others at most
     once. Any node accepts any page token. Idempotent. UNAVAILABLE if a node neither responds nor is excluded in time;
     RESOURCE_EXHAUSTED while a node prepares 32 other scans. Repeat the call then.
+
+    To delete what a scan lists, leave out the values, and read to the last page; pages may be empty. By then, replicas
+    have dropped the entries that were evicted from their primaries. If nodes that have evicted fail or join meanwhile,
+    such a scan lists all entries again, at most twice.
     """
     Export: _grpc.UnaryUnaryMultiCallable[_cache_pb2.ExportRequest, _cache_pb2.ExportResponse]
     """Reads fresh entries by prefix and partition as columns, page by page. An entry that exists from the first page to
@@ -230,6 +234,10 @@ class CacheServiceAsyncStub(CacheServiceStub):
     entry that exists from the first page to the last appears exactly once, even if nodes fail or join; others at most
     once. Any node accepts any page token. Idempotent. UNAVAILABLE if a node neither responds nor is excluded in time;
     RESOURCE_EXHAUSTED while a node prepares 32 other scans. Repeat the call then.
+
+    To delete what a scan lists, leave out the values, and read to the last page; pages may be empty. By then, replicas
+    have dropped the entries that were evicted from their primaries. If nodes that have evicted fail or join meanwhile,
+    such a scan lists all entries again, at most twice.
     """
     Export: _aio.UnaryUnaryMultiCallable[_cache_pb2.ExportRequest, _cache_pb2.ExportResponse]  # type: ignore[assignment]
     """Reads fresh entries by prefix and partition as columns, page by page. An entry that exists from the first page to
@@ -409,6 +417,10 @@ class CacheServiceServicer(metaclass=_abc_1.ABCMeta):
         entry that exists from the first page to the last appears exactly once, even if nodes fail or join; others at most
         once. Any node accepts any page token. Idempotent. UNAVAILABLE if a node neither responds nor is excluded in time;
         RESOURCE_EXHAUSTED while a node prepares 32 other scans. Repeat the call then.
+
+        To delete what a scan lists, leave out the values, and read to the last page; pages may be empty. By then, replicas
+        have dropped the entries that were evicted from their primaries. If nodes that have evicted fail or join meanwhile,
+        such a scan lists all entries again, at most twice.
         """
 
     @_abc_1.abstractmethod

@@ -1723,6 +1723,11 @@ class ExportCursor(_message.Message):
     VERSION_FIELD_NUMBER: _builtins.int
     RANK_FIELD_NUMBER: _builtins.int
     SECTIONS_FIELD_NUMBER: _builtins.int
+    TERM_FIELD_NUMBER: _builtins.int
+    REPEATS_FIELD_NUMBER: _builtins.int
+    MAY_LACK_FIELD_NUMBER: _builtins.int
+    PRUNER_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
     export_id: _builtins.bytes
     """16 random bytes, by which nodes find their index for the export."""
     founded: _builtins.int
@@ -1739,6 +1744,16 @@ class ExportCursor(_message.Message):
     """The number of its elements so far."""
     sections: _builtins.int
     """A checksum of the colocated namespaces at the export's start, each of which is a section."""
+    term: _builtins.int
+    """For a scan: the term in which its present pass began. 0 if it reads only `key`."""
+    repeats: _builtins.int
+    """The number of times that the scan has started over."""
+    may_lack: _builtins.bool
+    """True if a node that has filled a page may have lacked entries that other nodes have."""
+    pruner: _builtins.str
+    """Once all ranges are read: the member that prunes next."""
+    position: _builtins.int
+    """The position in that member's store."""
     @_builtins.property
     def bounds(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """The start and end of up to 1,024 unread ranges, ascending: section (1 byte), ring position (8 bytes), key."""
@@ -1760,10 +1775,15 @@ class ExportCursor(_message.Message):
         version: _builtins.int = ...,
         rank: _builtins.int = ...,
         sections: _builtins.int = ...,
+        term: _builtins.int = ...,
+        repeats: _builtins.int = ...,
+        may_lack: _builtins.bool = ...,
+        pruner: _builtins.str = ...,
+        position: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bounds", b"bounds", "export_id", b"export_id", "founded", b"founded", "key", b"key", "lost_in", b"lost_in", "missing", b"missing", "rank", b"rank", "rows_per_second", b"rows_per_second", "sections", b"sections", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bounds", b"bounds", "export_id", b"export_id", "founded", b"founded", "key", b"key", "lost_in", b"lost_in", "may_lack", b"may_lack", "missing", b"missing", "position", b"position", "pruner", b"pruner", "rank", b"rank", "repeats", b"repeats", "rows_per_second", b"rows_per_second", "sections", b"sections", "term", b"term", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1778,10 +1798,13 @@ class ScanNodeRequest(_message.Message):
     SCAN_FIELD_NUMBER: _builtins.int
     TERM_FIELD_NUMBER: _builtins.int
     POSITION_FIELD_NUMBER: _builtins.int
+    PRUNES_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     """For Redis's integer cursor: the term in which the receiver must serve. Otherwise 0."""
     position: _builtins.int
     """With a term: where the page begins in the receiver's store. next_page_token is then a position in decimal."""
+    prunes: _builtins.bool
+    """With a term: the receiver lists nothing, but drops its entries with the prefix that their primaries lack."""
     @_builtins.property
     def scan(self) -> _cache_pb2.ScanRequest:
         """Which page. It has a page_token unless there is a term."""
@@ -1792,10 +1815,11 @@ class ScanNodeRequest(_message.Message):
         scan: _cache_pb2.ScanRequest | None = ...,
         term: _builtins.int = ...,
         position: _builtins.int = ...,
+        prunes: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["scan", b"scan"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["position", b"position", "scan", b"scan", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["position", b"position", "prunes", b"prunes", "scan", b"scan", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -17,7 +17,6 @@ from cacheservice.node.shard.tombstones import RangeKind
 from cacheservice.server.status import facts_of
 from tests.simulation.absences import ITEMS, RESTART_SECONDS, RETAINED, Site, on_site
 from tests.simulation.marks import SEEDS, in_simulation
-from tests.simulation.restarts import read
 from tests.simulation.virtual_time import now
 
 pytestmark = pytest.mark.slow
@@ -119,22 +118,6 @@ def test_a_former_stand_ins_results_for_retries_remove_no_entry() -> None:
             site.crash("n2")
         await site.settle()
         assert not await site.lost()
-
-    on_site(story)
-
-
-def test_a_deletion_by_pattern_covers_the_entries_that_only_an_absentee_has() -> None:
-    async def story(site: Site) -> None:
-        async with site.stopped("n3"):
-            site.crash("n2")
-            assert await site.lost()
-            await asyncio.sleep(1)
-            found: dict[str, str] = {}
-            listing, term = site.node("n1").listing, site.configuration.term
-            assert not await listing.fill(found.__setitem__, "item:", term, 0, 1_000, 1 << 20, bool)
-            await site.write(list(found), deletes=True)
-        await site.settle()
-        assert await read(site.host, ITEMS) == [None] * len(ITEMS)
 
     on_site(story)
 

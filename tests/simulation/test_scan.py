@@ -11,12 +11,12 @@ import pytest
 from cacheservice.errors import NoOwnerReachable, Overloaded
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.export import exporter
-from cacheservice.node.node import Node
 from cacheservice.server.export import ClusterExport
 from cacheservice.server.peers.transport import GrpcTransport
 from cacheservice.server.scan import ClusterScan
 from cacheservice.v1.cache_pb2 import ExportRequest, ScanRequest, ScanResponse
 from tests.simulation.filled_cluster import KEYS, filled
+from tests.simulation.scans import scans_of
 from tests.simulation.virtual_time import run
 from tests.simulation.world import World
 
@@ -27,17 +27,6 @@ class Hanging:
     async def scan(self, node_id: str, _request: ScanRequest, timeout_ms: int) -> ScanResponse:
         await asyncio.sleep(timeout_ms / 1_000)
         raise PeerUnreachable(node_id, "hangs", maybe_executed=True)
-
-
-def scans_of(world: World, node: Node) -> ClusterScan:
-    class Transport:
-        async def scan(self, node_id: str, request: ScanRequest, timeout_ms: int) -> ScanResponse:
-            sender = world.nodes[node.node_id]
-            return await sender._call(
-                node_id, timeout_ms, lambda there: scans_of(world, there).local_page(request)
-            )
-
-    return ClusterScan(node, cast("GrpcTransport", Transport()), 1 << 20)
 
 
 async def page_after(world: World, before: ScanResponse | None = None) -> ScanResponse:

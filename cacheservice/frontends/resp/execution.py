@@ -78,11 +78,21 @@ async def run_commands(
             starts = range(1, len(args), SLICE_KEYS)
             return [await run_slices(context, ([args[0], *args[at : at + SLICE_KEYS]] for at in starts))]
         return await _run_split(context, Split(commands, context.database, context.gateway.colocation))
-    for at in range(len(commands), len(response), 2):
-        if at > len(commands):
-            await context.gateway.scheduler.pause("command")
-        await reply_to(context, [b"publish", response[at], response[at + 1]])
+    if len(response) > len(commands):
+        await _follow_up(context, *response[len(commands) :])
     return [Encoded(reply) for reply in response[: len(commands)]]
+
+
+async def _follow_up(context: CommandContext, scanned: bytes, primary: bytes, *messages: bytes) -> None:
+    """See `Database.follow_ups`."""
+    for at in range(0, len(messages), 2):
+        if at:
+            await context.gateway.scheduler.pause("command")
+        await reply_to(context, [b"publish", messages[at], messages[at + 1]])
+    if primary:
+        await resolve(
+            context.gateway.prune(context.caller, scanned.decode(errors="ignore"), primary.decode())
+        )
 
 
 async def run_slices(context: CommandContext, slices: Iterable[list[bytes]]) -> Reply:

@@ -16,6 +16,7 @@ from cacheservice.resp.protocol import ARGUMENT_OVERHEAD, OK, Encoded, Error, Re
 from cacheservice.resp.table import SYNTAX, integer, shown
 from cacheservice.server.codecs.decode import DEFAULT_PAGE_SIZE, MAX_PAGE_SIZE
 from cacheservice.server.gateway import RangeKind, resolve
+from cacheservice.server.scan import is_pruning
 from cacheservice.v1.cache_pb2 import ScanRequest, ScanResponse
 
 _ANY = Glob(b"*")
@@ -64,6 +65,8 @@ async def dbsize(conn: Connection, _args: list[bytes]) -> Reply:
         if page.ring_epoch != epoch:
             count, epoch = 0, page.ring_epoch
         count += len(await _names(conn, page, _ANY))
+        if is_pruning(int(page.next_page_token or 0)):
+            break
     return count
 
 

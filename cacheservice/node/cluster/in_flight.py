@@ -89,6 +89,11 @@ class InFlight:
             for key in keys:
                 by_key[key] = delivery
 
+    def carrying(self, matches: Callable[[str], bool]) -> list[Delivery]:
+        """Returns the latest deliveries of the values whose keys match."""
+        lanes = [by_key for each in self._latest.values() for by_key in each.values()]
+        return [delivery for by_key in lanes for key, delivery in by_key.items() if matches(key)]
+
     def close(self, delivery: Delivery) -> None:
         """Records that the delivery sends no more requests."""
         self.release(delivery)

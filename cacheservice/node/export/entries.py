@@ -108,14 +108,12 @@ class EntryPage:
 def own_keys(
     found: list[tuple[str, bytes]], ownership: Ownership, node_id: str, now: int
 ) -> list[tuple[str, str]]:
-    """Returns the key and kind of each fresh entry of which the node is the primary, and is in sync."""
+    """Returns the key and kind of each fresh entry of which the node is the primary."""
     keys: list[tuple[str, str]] = []
     dead = dead_before(now + 1)
     for key, stored in found:
-        if stored >= dead and (kind := fresh_kind(stored, now)):
-            holders = ownership.holders(key)
-            if holders.primary == node_id and holders.in_sync:
-                keys.append((key, kind))
+        if stored >= dead and (kind := fresh_kind(stored, now)) and ownership.holders(key).primary == node_id:
+            keys.append((key, kind))
     return keys
 
 

@@ -76,6 +76,13 @@ class Cursor:
     """A large collection to read before the ranges."""
     account: str = ""
     """The caller's account, which `Exporter.fill` sets. It is not in the token, which a caller can forge."""
+    term: int = 0
+    """For a scan, the term in which its present pass began; 0 if nothing is to be pruned."""
+    repeats: int = 0
+    may_lack: bool = False
+    """Whether `Node.may_lack_entries` held for any page of a scan."""
+    pruning: tuple[str, int] = ("", 0)
+    """The member that prunes next, and the position in its store; see replication/orphans.py."""
 
     @property
     def has_more(self) -> bool:
@@ -285,10 +292,10 @@ class Exporter:
             start, end = unread[0]
             holders, span_end = self._span_at(point_of(start))
             reached = min(end, bound_at(span_end))
+            if holders.primary and not holders.in_sync:
+                self._miss(cursor, _lost())
             if not holders.primary:
                 self._miss(cursor, NotReady(f"a range of keys cannot be exported: {holders.refusal}"))
-            elif not holders.in_sync:
-                self._miss(cursor, _lost())
             elif holders.primary != self._node_id:
                 if len(foreign) + len(unread) >= MAX_RANGES and reached < end:
                     break
@@ -300,6 +307,9 @@ class Exporter:
                     yield from self._build_steps(index)
                     continue
                 found, reached = index.entries_from(start, reached)
+                if not holders.in_sync:
+                    self._ownership.drop_stale([key.decode() for key in found])
+                    found = {key: stored for key, stored in found.items() if self._shard.holds(key.decode())}
                 if found:
                     reached = page.add(found, start, reached, self._clock.now_ms())
                     yield len(found)

@@ -49,13 +49,6 @@ class MissedKeys:
         if self._ownership.configuration.reservation is not None:
             self.keys.record_gap()
 
-    def scanned(self, prefix: str) -> None:
-        """Ends the reservation if a scan lacks entries that would return. Its caller may be deleting them."""
-        reservation = self._ownership.configuration.reservation
-        is_retained = ":" in prefix and self._shard.namespaces.of(prefix).is_retained
-        if reservation is not None and reservation.lost and not is_retained:
-            self.keys.record_gap()
-
     def term_began(self, before: Configuration) -> None:
         """Begins the delivery anew if the holders may have changed."""
         current = self._ownership.configuration

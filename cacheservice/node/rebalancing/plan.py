@@ -117,6 +117,32 @@ def add_by_replica(
                     by_replica.setdefault(replica, []).append(key)
 
 
+def add_by_holder(
+    node_id: str, ownership: Ownership, keys: Sequence[str], by_holder: dict[str, list[str]]
+) -> None:
+    """Adds the keys of which the node is a replica to the lists of their other up-to-date holders."""
+    for key in keys:
+        holders = ownership.holders(key)
+        if holders.primary != node_id:
+            for other in holders.in_sync:
+                if other != node_id:
+                    by_holder.setdefault(other, []).append(key)
+
+
+def add_by_primary(
+    node_id: str,
+    ownership: Ownership,
+    found: list[tuple[str, bytes]],
+    prefixes: tuple[str, ...],
+    by_primary: dict[str, dict[str, int]],
+) -> None:
+    """Adds the versions of the entries that have one of the prefixes, and another node as their primary."""
+    for key, packed in found:
+        primary = ownership.holders(key).primary
+        if primary and primary != node_id and key.startswith(prefixes):
+            by_primary.setdefault(primary, {})[key] = version_of(packed)
+
+
 def not_in_sync(node_id: str, ownership: Ownership, keys: list[str]) -> list[str]:
     """Returns the keys for which the node may have missed writes, or will.
 

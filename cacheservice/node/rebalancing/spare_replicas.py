@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 from cacheservice.node.shard.shard import Shard
 
 DROP_DIVISOR = 4
-"""Divisor for the share of a segment's spare replicas that is dropped at a time: the coldest quarter.
+"""Divisor for the share of a segment's spare replicas that one search takes: the coldest quarter.
 
 So all segments contribute equally.
 """
@@ -41,20 +42,27 @@ class SpareReplicas:
 
     def __init__(self, shard: Shard, is_spare: Callable[[str], bool]) -> None:
         self.dropped = 0
+        self.is_short = False
+        """Whether this node holds more than its usual keys, because nodes are missing."""
         self._shard = shard
         self._is_spare = is_spare
         self._positions: dict[str, int] = {}
         """By store partition: the position where the next search starts."""
         self._pauses: dict[str, int] = {}
         """By store partition: how many entries get no search, because spare replicas are rare."""
+        self._found: dict[str, list[str]] = {}
+        """By store partition: what the last search has left to drop, the coldest last."""
         self._is_moving = False
         self._running_out: set[str] = set()
         """Store partitions that have almost no spare replicas left; see RARE."""
+        for name, part in shard.store.parts.items():
+            part.shrink = partial(self._shrink, name)
 
     def term_began(self, *, is_moving: bool) -> None:
         """Resets the search state. `is_moving` is true while a node joins or leaves."""
         self._is_moving = is_moving
         self._pauses.clear()
+        self._found.clear()
         self._running_out.clear()
 
     def are_refused(self, key: str) -> bool:
@@ -67,28 +75,51 @@ class SpareReplicas:
     def make_room(self, key: str, size: int) -> None:
         """Drops spare replicas, if there are enough of them, until an entry of about `size` bytes fits."""
         store = self._shard.store
-        if store.has_room(key, size):
-            return
         namespace = store.part_of(key)
+        part = store.parts[namespace]
+        if size > part.limit + part.credit or self._drop_found(namespace, key, size):
+            return
         pause = self._pauses.get(namespace, 0) - size // BYTES_PER_ENTRY
         if pause > 0:
             self._pauses[namespace] = pause - 1
             return
-        before, scanned = self.dropped, 0
-        part = store.parts[namespace]
-        if size > part.limit + part.credit:
-            return
-        idle = 0
+        scanned = found = idle = 0
         for _ in range(MAX_SEGMENTS + size // BYTES_PER_SEGMENT):
-            dropped = self.dropped
-            scanned += self._drop_some(namespace)
-            idle = 0 if self.dropped > dropped else idle + 1
-            if store.has_room(key, size) or idle == MAX_SEGMENTS:
+            scanned += self._search(namespace)
+            found += len(self._found[namespace])
+            idle = 0 if self._found[namespace] else idle + 1
+            if self._drop_found(namespace, key, size) or idle == MAX_SEGMENTS:
                 break
-        self._pauses[namespace] = max(0, scanned // SCANNED_PER_ENTRY - (self.dropped - before))
+        self._pauses[namespace] = max(0, scanned // SCANNED_PER_ENTRY - found)
 
-    def _drop_some(self, namespace: str) -> int:
-        """Drops spare replicas from the partition's next segment; returns the number of entries examined."""
+    def _shrink(self, namespace: str) -> bool:
+        """Does one step for a partition whose limit has fallen. Returns False if it has to evict instead.
+
+        Second copies fill all free memory. Whatever needs some for a moment would otherwise cost only copies.
+        """
+        if not self.is_short:
+            return False
+        before = self.dropped
+        if not self._found.get(namespace):
+            self._search(namespace)
+        self._drop_found(namespace, f"{namespace}:", 0)
+        return self.dropped > before
+
+    def _drop_found(self, namespace: str, key: str, size: int) -> bool:
+        """Returns whether the entry fits.
+
+        During a handoff, it leaves room for writes, which would evict the entries that have just arrived.
+        At other times that would use up the second copies.
+        """
+        shard, found = self._shard, self._found.get(namespace)
+        while found and (self._is_moving or not shard.store.has_room(key, size)):
+            if shard.drop(found.pop()):
+                self.dropped += 1
+                shard.copies_dropped += 1
+        return shard.store.has_room(key, size)
+
+    def _search(self, namespace: str) -> int:
+        """Finds spare replicas in the partition's next segment; returns the number of entries examined."""
         part = self._shard.store.parts[namespace]
         position, found = next(part.ranked_keys_around(self._positions.get(namespace, 0)))
         self._positions[namespace] = position
@@ -100,7 +131,5 @@ class SpareReplicas:
             count = len(spare)
         hot = set(found[: len(found) // HOT_DIVISOR])
         coldest = [key for key in spare if key not in hot] or spare
-        dropped = sum([self._shard.drop(key) for key in coldest[::-1][:count]])
-        self.dropped += dropped
-        self._shard.copies_dropped += dropped
+        self._found[namespace] = coldest[-count:]
         return len(found)

@@ -125,16 +125,17 @@ class Transfer:
         self, node_id: str, keys: list[str], versions: list[int], term: int, *, are_used: bool = False
     ) -> list[str]:
         """Returns the keys of which the node has another version than that given, or none."""
-        held = await self._held(node_id, keys, term, are_used=are_used)
+        held = await self.held(node_id, keys, term, are_used=are_used)
         return list(compress(keys, map(ne, held, versions)))
 
     async def lacking(self, node_id: str, keys: Sequence[str], term: int, *, are_used: bool) -> list[str]:
         """Returns the keys of which the node has an older version, or none; see `Transport.held`."""
         versions = self._shard.versions(keys)
-        held = await self._held(node_id, keys, term, are_used=are_used)
+        held = await self.held(node_id, keys, term, are_used=are_used)
         return [key for key, ours, theirs in zip(keys, versions, held, strict=True) if theirs < ours]
 
-    async def _held(self, node_id: str, keys: Sequence[str], term: int, *, are_used: bool) -> list[int]:
+    async def held(self, node_id: str, keys: Sequence[str], term: int, *, are_used: bool) -> list[int]:
+        """Like `Transport.held`, for any number of keys."""
         held: list[int] = []
         for start in range(0, len(keys), KEYS_PER_COMPARISON):
             asked = keys[start : start + KEYS_PER_COMPARISON]

@@ -1,6 +1,6 @@
 """Restores the copies that replicas have dropped for lack of memory, and counts those that are still missing.
 
-Reads go to the primary alone, so a full replica evicts an entry however often it is read, and a handoff
+A read goes to one holder, so the others would evict an entry however often it is read, and a handoff
 between full nodes drops second copies. Without repair, the next crash would lose these entries.
 """
 
@@ -15,7 +15,7 @@ from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Change, contents_in
-from cacheservice.node.rebalancing.plan import add_by_replica, batches
+from cacheservice.node.rebalancing.plan import add_by_holder, add_by_replica, batches
 from cacheservice.node.rebalancing.refusals import Refusals
 from cacheservice.node.rebalancing.transfer import KEYS_PER_COMPARISON, Transfer
 from cacheservice.node.shard import merging
@@ -30,7 +30,7 @@ SWEPT_KEYS_PER_SECOND = 500
 """Average rate at which a node looks for missing copies of the other entries."""
 MAX_PAUSE_SECONDS = 60.0
 HOT_DIVISOR = 4
-"""Divisor for the share of the entries that count as read after a handoff: the hottest quarter."""
+"""Divisor for the share of the entries that count as read after a handoff."""
 
 
 class _Interrupted(Exception):
@@ -40,7 +40,7 @@ class _Interrupted(Exception):
 class AntiEntropy:
     """Compares this primary's entries with its replicas'. `run` must run in the background all the time.
 
-    It does nothing until some member has run out of memory.
+    It does nothing until some member has run out of memory, or this one is half full and read as a replica.
     """
 
     def __init__(
@@ -75,7 +75,7 @@ class AntiEntropy:
         """Leaves out the sweep after that handoff, because an earlier process has seen it."""
         self._swept_handoff = full_handoff
 
-    def _dropped(self) -> int:
+    def dropped(self) -> int:
         """Returns a number that changes whenever a member drops or refuses an entry for lack of memory."""
         return self._shard.dropped_for_room + sum(self._agreement.dropped_for_room.values())
 
@@ -83,9 +83,9 @@ class AntiEntropy:
         dropped, was_needed = 0, False
         while True:
             await asyncio.sleep(PAUSE_SECONDS)
-            is_needed = dropped != self._dropped() or any(self.under_replicated.values())
-            dropped = self._dropped()
-            if is_needed and was_needed:
+            is_needed = dropped != self.dropped() or any(self.under_replicated.values())
+            dropped = self.dropped()
+            if self._take_replica_reads() or (is_needed and was_needed):
                 with suppress(PeerUnreachable, _Interrupted):
                     await self.follow_reads()
             elif is_needed:  # These reads may be days old.
@@ -94,11 +94,17 @@ class AntiEntropy:
                         pass
             was_needed = is_needed
 
-    async def follow_reads(self) -> None:
-        """Tells the replicas which keys were read since the last call, and resends those that they lack.
+    def _take_replica_reads(self) -> bool:
+        """Whether primaries must learn of reads here. They must before their first eviction."""
+        shard = self._shard
+        has_reads, shard.has_replica_reads = shard.has_replica_reads, False
+        is_filling = any(part.evicts and 2 * part.bytes > part.limit for part in shard.store.parts.values())
+        return has_reads and (is_filling or self.dropped() > 0)
 
-        The resent entries take the place of the replicas' coldest ones. Raises PeerUnreachable or
-        _Interrupted.
+    async def follow_reads(self) -> None:
+        """Tells the other holders which keys were read since the last call, and resends what replicas lack.
+
+        Raises PeerUnreachable or _Interrupted.
         """
         term = self._ownership.term
         self._check(term)
@@ -110,18 +116,26 @@ class AntiEntropy:
                 if not keys:
                     continue
                 await self._repair(keys, term, are_read=True)
+                await self._report_as_replica(keys, term)
                 paced, evictions = len(keys) - (part.stats.evictions - evictions), part.stats.evictions
                 await asyncio.sleep(max(0, paced) / READ_KEYS_PER_SECOND)
+
+    async def _report_as_replica(self, keys: list[str], term: int) -> None:
+        by_holder: dict[str, list[str]] = {}
+        async for part in Steps(self._shard.scheduler, "repair", chunks(keys)):
+            add_by_holder(self._shard.node_id, self._ownership, part, by_holder)
+        for node_id, read in by_holder.items():
+            await self._transfer.held(node_id, read, term, are_used=True)
 
     async def _keep_sweeping(self) -> None:
         dropped, pause_until = 0, 0
         while True:
             await asyncio.sleep(PAUSE_SECONDS)
             handoff, now = self._ownership.configuration.full_handoff, self._shard.clock.now_ms()
-            has_moved = handoff != self._swept_handoff and self._dropped() > 0
+            has_moved = handoff != self._swept_handoff and self.dropped() > 0
             is_short = any(self.under_replicated.values()) or self._refusals.lacks_room
-            if has_moved or (now >= pause_until and (is_short or dropped != self._dropped())):
-                seen = self._dropped()
+            if has_moved or (now >= pause_until and (is_short or dropped != self.dropped())):
+                seen = self.dropped()
                 with suppress(PeerUnreachable, _Interrupted):
                     seconds = await self._sweep(has_moved=has_moved) / SWEPT_KEYS_PER_SECOND
                     pause_until = self._shard.clock.now_ms() + int(min(seconds, MAX_PAUSE_SECONDS) * 1_000)
@@ -134,7 +148,7 @@ class AntiEntropy:
         refusals = self._refusals.count
         is_thorough = has_moved or self._refusals.lacks_room or refusals != self._swept_refusals
         for name, part in parts.items():
-            hottest = (keys[: -(-len(keys) // HOT_DIVISOR)] for keys in part.ranked_keys())
+            hottest = map(self._hottest_and_newest, part.ranked_keys())
             async for keys in Steps(
                 self._shard.scheduler, "repair", _grouped(hottest) if has_moved and part.evicts else ()
             ):
@@ -143,6 +157,12 @@ class AntiEntropy:
         self._refusals.swept(name for name, count in self.under_replicated.items() if count)
         self._swept_refusals = refusals
         return seen
+
+    def _hottest_and_newest(self, ranked: list[str]) -> list[str]:
+        """Returns a quarter of each. What a handoff has brought outranks entries that were just written."""
+        count, versions = -(-len(ranked) // HOT_DIVISOR), self._shard.versions(ranked)
+        oldest = min(sorted(versions)[-count:], default=0)
+        return [key for rank, key in enumerate(ranked) if rank < count or versions[rank] >= oldest]
 
     async def _sweep_part(self, name: str, part: Store, term: int, *, is_thorough: bool) -> int:
         """Repairs a partition's segments until a replica is full. Returns the number of keys seen."""

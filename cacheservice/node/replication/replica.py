@@ -43,6 +43,7 @@ class Replica:
         spare_replicas: SpareReplicas,
         has_offers: Callable[[], bool],
         replicator: Replicator,
+        was_scanned: Callable[[str], bool],
     ) -> None:
         """`has_offers` tells whether this node has yet to offer its writes from a network partition."""
         self.fallback_keys = Hints(shard.budgets, "fallback keys")
@@ -59,6 +60,7 @@ class Replica:
         self._spare_replicas = spare_replicas
         self._has_offers = has_offers
         self._replicator = replicator
+        self._was_scanned = was_scanned
         self._refused_until = shard.clock.now_ms()
 
     @property
@@ -254,7 +256,7 @@ class Replica:
 
         With `if_room`, or if this node will not be the key's primary, an entry evicts only spare replicas.
         Its next primary also evicts colder entries; see colder.py.
-        Outside a handoff, it evicts nothing with `if_room`, and otherwise the coldest entries.
+        Outside a handoff, it evicts nothing with `if_room`, and otherwise spare replicas first.
         The store prepares for `sender_entries` entries.
         """
         self._agreement.admit(sender, term)
@@ -278,11 +280,11 @@ class Replica:
         return self._shard.disk.when_durable(keys, versions, timeout_ms, _reject_not_durable, is_handoff=True)
 
     def _overtaken(self, keys: list[str], sender: str) -> set[str]:
-        """Returns the keys that an absentee gives back, and that may have been written since it sent them."""
+        """Returns the keys that an absentee gives back, and that may have been written or scanned since."""
         ownership = self._ownership
-        written = (
-            filter(self._replicator.missed.may_have, keys) if ownership.configuration.reservation else ()
-        )
+        if not ownership.configuration.reservation:
+            return set()
+        written = [key for key in keys if self._replicator.missed.may_have(key) or self._was_scanned(key)]
         return {key for key in written if (held := ownership.holders(key)).absentee == sender != held.primary}
 
     def _needs_no_decision(self, block: EntryBlock) -> bool:
@@ -302,7 +304,7 @@ class Replica:
             if if_room and 0 in versions:
                 self._displace_for_small(changes, versions)
         else:  # Outside a handoff, only anti_entropy.py sends entries.
-            versions = self.restore_if_room(changes) if if_room else merging.merge_many(self._shard, changes)
+            versions = self.restore_if_room(changes) if if_room else self._restore_read(changes)
         if changes is not sent:  # The sender would never offer a confirmed entry again.
             versions = [
                 0 if changes[row].kind == ABSENCE != sent[row].kind else each
@@ -323,7 +325,7 @@ class Replica:
             evicts = self._may_evict_for_durable(key, is_drain=not current.is_in_target(sender))
 
         def make_room() -> None:
-            if current.is_moving:
+            if current.is_moving or (evicts and self._shard.part(key).evicts):
                 self._make_room(key, size, is_hot=evicts)
             if not evicts and self._may_displace(key):
                 displace_colder(self._shard, key, size, colder_below, self._ownership.is_primary)
@@ -389,6 +391,18 @@ class Replica:
             merging.accept_handoff(shard, change, if_room=not shard.holds(change.key), cold=True)
             for change in changes
         ]
+
+    def _restore_read(self, changes: Sequence[Change]) -> list[int]:
+        """Stores second copies of entries that are being read, in place of spare replicas.
+
+        Only where those are rare do they evict as writes do, or the next crash would lose all hot entries.
+        """
+        versions: list[int] = []
+        for change in changes:
+            self._make_room(change.key, change.size + contents_in((change,)), is_hot=True)
+            versions.append(merging.merge(self._shard, change))
+            self._shard.store.warm(change.key)
+        return versions
 
     def _has_room(self, changes: Sequence[Change]) -> bool:
         return self._fits([change.key for change in changes], bytes_in(changes) + contents_in(changes))

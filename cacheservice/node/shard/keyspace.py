@@ -257,6 +257,9 @@ class Keyspace:
         kind = self._kind_of(data, 0)
         self._stage(key, Item(kind, head, data) if kind else _MISSING)
 
+    def node_id(self) -> str:
+        return self._shard.node_id
+
     def account(self) -> str:
         """Returns the account of the transaction's caller."""
         return self._shard.account()

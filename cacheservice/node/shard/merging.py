@@ -111,9 +111,17 @@ def _has_range_tombstones(shard: Shard) -> bool:
 
 
 def accept_handoff(shard: Shard, change: Change, *, if_room: bool, cold: bool = False) -> int:
-    """Merges a change from a handoff, like `merge`. With `if_room`, returns 0 instead of evicting."""
+    """Merges a change from a handoff, like `merge`. With `if_room`, returns 0 instead of evicting.
+
+    A declined entry leaves no older one, unless it is journaled, and so is offered again.
+    """
     packed = change.packed if if_room and shard.part(change.key).evicts else None
     if packed is not None and not shard.store.has_room(change.key, len(packed) + contents_bytes(packed)):
+        if (
+            0 < shard.stored_version(change.key) < change.version
+            and not shard.namespaces.of(change.key).journal
+        ):
+            shard.drop(change.key)
         shard.outdate_on_disk(change.key)
         return 0
     return merge(shard, change, cold=cold)

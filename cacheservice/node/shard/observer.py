@@ -47,10 +47,9 @@ class ShardObserver(StoreObserver):
 
 
 class RemovalReporter(StoreObserver):
-    """Passes the removals of one partition of the store on to the shard's observer, feed and journal."""
+    """Passes the removals of one partition of the store on to the shard's observer, feed and disk."""
 
-    def __init__(self, observer: ShardObserver, changes: ChangeFeed, disk: Disk | None) -> None:
-        """`disk` is None unless the partition has keys with `journal = "write"`."""
+    def __init__(self, observer: ShardObserver, changes: ChangeFeed, disk: Disk) -> None:
         self._observer = observer
         self._changes = changes
         self._disk = disk
@@ -67,8 +66,7 @@ class RemovalReporter(StoreObserver):
         self._made_room(key, True)
 
     def _made_room(self, key: str, had_entry: bool) -> None:
-        if self._disk is not None and self._disk.on_evict is not None:
-            self._disk.on_evict(key)
+        self._disk.evicted(key)
         if had_entry and self._changes.on_removal:
             self.removed(key)
 

@@ -134,6 +134,9 @@ class OpenKeyspace(Keyspace):
         for end, found in store.scan(prefix, self.now, start):
             yield end, [(each[0], each[1]) for each in found]
 
+    def evicts(self, prefix: str) -> bool:
+        return self._shard.part(prefix).evicts
+
     def scan_order(self) -> int:
         """Returns a number that identifies the order of `scan`, which is that of this process's hashes."""
         return hash(":".join(["order", *self._shard.store.parts]))

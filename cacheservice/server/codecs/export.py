@@ -97,6 +97,8 @@ def _parse(data: bytes, prefix: str, shown: bytes | str) -> Cursor:
     history = token.founded, token.lost_in
     cursor = Cursor(token.export_id, prefix, history, unread, tuple(token.missing), token.rows_per_second)
     cursor.sections = token.sections
+    cursor.term, cursor.repeats, cursor.may_lack = token.term, token.repeats, token.may_lack
+    cursor.pruning = token.pruner, token.position
     if token.key:
         cursor.within = Within(decode.key_(token.key, "page_token"), token.version, token.rank)
     return cursor
@@ -119,12 +121,17 @@ def token_of(cursor: Cursor) -> bytes:
         key=key,
         version=version,
         rank=rank,
+        term=cursor.term,
+        repeats=cursor.repeats,
+        may_lack=cursor.may_lack,
+        pruner=cursor.pruning[0],
+        position=cursor.pruning[1],
     ).SerializeToString()
 
 
 def end_scan_page(response: pb.ScanResponse, entries: EntryPage, cursor: Cursor) -> None:
     """Completes a response that has all the entries of the page."""
-    response.next_page_token = scan_token_of(cursor) if cursor.has_more else ""
+    response.next_page_token = scan_token_of(cursor) if cursor.has_more or cursor.term else ""
     response.unreachable.extend(cursor.missing)
     if entries.piece is not None:
         response.entries[0].value = entries.piece_value
@@ -132,7 +139,7 @@ def end_scan_page(response: pb.ScanResponse, entries: EntryPage, cursor: Cursor)
     elif entries.without_values:
         for entry in response.entries:
             if entry.key in entries.without_values:
-                alone = replace(cursor, unread=deque(), missing=(), within=Within(entry.key, 0, 0))
+                alone = replace(cursor, unread=deque(), missing=(), within=Within(entry.key, 0, 0), term=0)
                 entry.pieces_token = scan_token_of(alone)
                 entry.ClearField("value")
 

@@ -208,7 +208,9 @@ class PeerServicer:
         scan, scans = request.scan, self._cluster_scan
         if scan.term:
             return _Response(
-                scan=await scans.local_page_at(scan.scan, scan.term, scan.position, request.timeout_ms)
+                scan=await scans.local_page_at(
+                    scan.scan, scan.term, scan.position, request.timeout_ms, prunes=scan.prunes
+                )
             )
         return _Response(scan=await scans.local_page(scan.scan))
 

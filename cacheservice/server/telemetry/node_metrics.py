@@ -474,6 +474,12 @@ class NodeMetrics:
             "Entries dropped because other nodes own and have them.",
             handoff.dropped_unowned,
         )
+        series.counter(
+            "cacheservice.scan.pruned",
+            "{entry}",
+            "Copies dropped after a scan, because their primaries had evicted them.",
+            node.orphans.dropped,
+        )
         series.gauge(
             "cacheservice.hint.pending",
             "{write}",

@@ -185,6 +185,16 @@ async def test_a_script_without_keys_lists_and_changes_its_colocated_database(da
         assert await redis("GET new") == b"2"
 
 
+async def test_a_deletion_by_a_script_covers_the_copies_that_the_primary_has_evicted() -> None:
+    async with redis_cluster(2, redis_scripts=True, namespaces={"@db1": {"colocate": True}}) as cluster:
+        redis, key = await cluster.connect("n1"), "@db1:p:1"
+        await redis.pipeline("SELECT 1", "MSET p:1 old p:2 old")
+        nodes = [each._node for each in cluster.servers.values()]
+        next(each for each in nodes if each.ownership.is_primary(key)).shard.part(key).evict(key)
+        assert await redis(["EVAL", "return redis.call('del', unpack(redis.call('keys', 'p:*')))", "0"]) == 1
+        assert not any(each.shard.holds(key) for each in nodes)
+
+
 async def test_a_script_that_one_node_has_run_is_known_to_all() -> None:
     async with redis_cluster(2, redis_scripts=True) as cluster:
         first, second = await cluster.connect("n1"), await cluster.connect("n2")

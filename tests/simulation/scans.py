@@ -1,0 +1,45 @@
+"""The servers' scans, over the simulated network."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable
+from typing import cast
+
+from cacheservice.node.node import Node
+from cacheservice.server.peers.transport import GrpcTransport
+from cacheservice.server.scan import ClusterScan
+from cacheservice.v1.cache_pb2 import ScanRequest, ScanResponse
+from tests.simulation.world import World
+
+LISTINGS = ("Scan", "pattern", "SCAN")
+
+
+def scans_of(world: World, node: Node) -> ClusterScan:
+    class Transport:
+        async def scan(
+            self, node_id: str, request: ScanRequest, timeout_ms: int, *place: int, prunes: bool = False
+        ) -> ScanResponse:
+            def answer(there: Node) -> Awaitable[ScanResponse]:
+                scans = scans_of(world, there)
+                if not place:
+                    return scans.local_page(request)
+                return scans.local_page_at(request, place[0], place[1], timeout_ms, prunes=prunes)
+
+            return await world.nodes[node.node_id]._call(node_id, timeout_ms, answer)
+
+    return ClusterScan(node, cast("GrpcTransport", Transport()), 1 << 20)
+
+
+async def pages(world: World, listing: str, prefix: str) -> AsyncIterator[list[str]]:
+    """Yields the keys of each page of one of the LISTINGS, through n1."""
+    scans = scans_of(world, world.nodes["n1"].node)
+    request = ScanRequest(prefix=prefix, page_size=30, patterns=["*"] * (listing == "pattern"))
+    while True:
+        if listing == "SCAN":
+            page = await scans.page_at(int(request.page_token or 0), request, 20_000)
+        else:
+            page = await scans.page(request, 20_000)
+        yield [entry.key for entry in page.entries]
+        request.page_token = page.next_page_token
+        if not request.page_token:
+            return
