@@ -179,13 +179,13 @@ class Handoff:
 
         That process may have stood in for another absentee. Those copies are dropped, since its list is gone.
         """
-        shard, placed = self._shard, saved.volatile
+        shard = self._shard
         if saved.reservation is not None and len(saved.reservation.absentees) > 1:
-            ring = shared_ring(placed.ring)
+            ring = shared_ring(saved.reservation.ring)
             async for _, keys in self._steps(shard.store.keys_from()):
                 for key in keys:
                     if not (
-                        self._node_id in ring.owners(key, placed.copies)
+                        self._node_id in ring.owners(key, ring.replication_factor)
                         or shard.namespaces.of(key).is_retained
                     ):
                         shard.drop_unowned(key)
