@@ -241,16 +241,20 @@ def copy(
     source: Annotated[str, typer.Option("--from", help=f"The source cluster: {_NODES}")],
     target: Annotated[str, typer.Option("--to", help=f"The target cluster: {_NODES}")],
     prefix: Annotated[str, typer.Option("--prefix", help="Copy only keys with this prefix.")] = "",
+    all_namespaces: Annotated[
+        bool, typer.Option("--all-namespaces", help="Also copy journaled, strict and noeviction namespaces.")
+    ] = False,
     rate: Annotated[int | None, RATE_OPTION] = None,
     resume: ResumeOption = None,
     json: Json = False,
 ) -> None:
     """Copy entries with their times to live and tags to another cluster, while both are in use.
 
-    A newer entry in the target is kept. The exit code is 1 if entries may be missing, or if it was stopped.
+    A newer entry in the target is kept. Journaled, strict and noeviction namespaces are skipped unless
+    --prefix names one. The exit code is 1 if entries may be missing, or if it was stopped.
     """
     sources, targets = split_targets(source, "--from"), split_targets(target, "--to")
-    file = None if resume is None else ResumeFile(resume, [source, target, prefix])
+    file = None if resume is None else ResumeFile(resume, [source, target, prefix, all_namespaces])
     position, tally = load_checkpoint(file)
 
     async def work() -> Copier:
@@ -259,7 +263,9 @@ def copy(
             open_client(targets, timeout=_CLIENT_TIMEOUT_SECONDS) as new,
         ):
             await _check_distinct_clusters(old, new)
-            copier = Copier(old, new, prefix, start=position, tally=tally, rate=rate)
+            copier = Copier(
+                old, new, prefix, start=position, tally=tally, rate=rate, all_namespaces=all_namespaces
+            )
             total = None if prefix else await _estimate_entries(old)
 
             def done() -> float:
@@ -308,11 +314,20 @@ def _print_copied(copier: Copier, seconds: float, as_json: bool) -> None:
     if as_json:
         missing = {reason: asdict(named) for reason, named in tally.left_out.items()}
         counts = {"copied": tally.imported, "kept": tally.kept, "missing": missing}
-        print_json({**counts, "unreachable": copier.unreachable, "seconds": round(seconds, 3)})
+        skipped = {"skipped": tally.not_selected, "skipped_namespaces": sorted(copier.skipped)}
+        print_json({**counts, **skipped, "unreachable": copier.unreachable, "seconds": round(seconds, 3)})
     else:
         print(
             f"copied {pluralize(tally.imported, 'entry', 'entries')} in {seconds:.1f} s,"
             f" {tally.kept:,} were up to date"
+        )
+    if tally.not_selected:
+        names = ", ".join(printable(name) or "keys without one" for name in sorted(copier.skipped))
+        print(
+            f"skipped {pluralize(tally.not_selected, 'entry', 'entries')} of journaled, strict or noeviction"
+            f" namespaces ({names or 'before --resume'}), because deleted ones would come back: stop their"
+            " writers, and copy them once, with --prefix NAME: or --all-namespaces",
+            file=sys.stderr,
         )
     for reason, named in tally.left_out.items():
         print(f"{named.count:,} not copied, such as {printable(named.example)}: {reason}", file=sys.stderr)

@@ -7,6 +7,9 @@ and readers wait for the copy instead of querying their database.
 If both clusters have a key, the younger entry wins; versions of different clusters are not comparable. The
 two ages are not read at the same instant, so the source is checked again shortly afterwards, and changed
 entries are copied again.
+
+A key that the target has deleted looks like one that was never copied, so a finished job would come back.
+Journaled, strict and noeviction namespaces of either cluster are therefore skipped, unless they are named.
 """
 
 from __future__ import annotations
@@ -20,8 +23,10 @@ from itertools import accumulate
 from typing import NamedTuple
 
 from cacheservice.client import Client
+from cacheservice.client.cluster.placement import is_among
 from cacheservice.client.pacer import Pacer, batch_size
 from cacheservice.errors import CacheServiceError, InvalidArgument, NotReady, ResourceExhausted, WrongKind
+from cacheservice.keys import namespace_of
 from cacheservice.tools.importers.retries import RETRIED, call_with_retries
 from cacheservice.tools.importers.source import Position
 from cacheservice.tools.importers.tally import KeyTally, reason_of
@@ -29,6 +34,7 @@ from cacheservice.tools.importers.uploads import upload
 from cacheservice.tools.importers.writer import release_leases, renewing
 from cacheservice.tools.listed_entries import write_of
 from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.v1.cluster_pb2 import KeySet
 from cacheservice.wire.status import from_status
 
 MAX_PAGE_ENTRIES = 500
@@ -39,6 +45,7 @@ RECHECK_SECONDS = 0.5
 """Initial delay before copied entries are checked for changes in the source. It doubles with each check."""
 MAX_CHECKS = 5
 """Maximum number of retries for an entry that changed, or whose write failed with a transient error."""
+MAX_SKIPPED_NAMES = 100
 
 _MIN_TTL_SECONDS = 0.001
 _TOKEN = "page_token"
@@ -106,17 +113,22 @@ class Copier:
         start: Position | None = None,
         tally: KeyTally | None = None,
         rate: float | None = None,
+        all_namespaces: bool = False,
     ) -> None:
         """`start` and `tally` resume an interrupted copy. `rate` limits the entries per second."""
         self.position = start or {_TOKEN: ""}
         self.tally = tally or KeyTally()
         self.unreachable: tuple[str, ...] = ()
         """Unreachable nodes of the source, whose entries may be missing from the copy."""
+        self.skipped: set[str] = set()
+        """Up to MAX_SKIPPED_NAMES namespaces whose entries this run has counted as `not_selected`."""
         self.is_stopped = False
         self.is_complete = False
         self._source = source
         self._target = target
         self._prefix = prefix
+        self._all_namespaces = all_namespaces
+        self._retained: list[KeySet] = []
         self._pacer = Pacer(rate)
         self._page_entries = batch_size(rate, MAX_PAGE_ENTRIES)
         self._slots = asyncio.Semaphore(MAX_PAGES_AT_A_TIME)
@@ -132,6 +144,11 @@ class Copier:
         If the source rejects `position`, the scan restarts, and entries already copied are counted again as
         kept. Raises CacheServiceError if a cluster is unavailable for a minute.
         """
+        if not self._all_namespaces:
+            self._retained = [
+                (await call_with_retries(each.nodes.topology)).retained_keys
+                for each in (self._source, self._target)
+            ]
         while True:
             try:
                 await self._run(on_page)
@@ -170,8 +187,12 @@ class Copier:
             listed = await self._list(position, count)
         return _Page(position, listed.next_page_token, dict.fromkeys(entry.key for entry in listed.entries))
 
+    def _skips(self, key: str) -> bool:
+        is_named = bool(self._prefix) and namespace_of(f"{self._prefix}:") == namespace_of(key)
+        return not is_named and any(is_among(key, each) for each in self._retained)
+
     async def _copy_page(self, page: _Page) -> None:
-        left = list(page.keys)
+        left = selected = [key for key in page.keys if not self._skips(key)]
         for check in range(MAX_CHECKS + 1):
             if not left:
                 return
@@ -179,7 +200,7 @@ class Copier:
                 await self._copy(left, page)
             await asyncio.sleep(RECHECK_SECONDS * 2**check)
             async with self._slots:
-                listed = await self._find(page.keys, page)
+                listed = await self._find(selected, page)
             left = [entry.key for entry in listed if page.needs_copy(entry)]
 
     async def _copy(self, keys: Sequence[str], page: _Page) -> None:
@@ -333,6 +354,10 @@ class Copier:
         return page
 
     def _count(self, page: _Page) -> None:
+        for key in filter(self._skips, page.keys):
+            self.tally.not_selected += 1
+            if len(self.skipped) < MAX_SKIPPED_NAMES:
+                self.skipped.add(namespace_of(key))
         for key, copy in page.copies.items():
             if copy.outcome == _COPIED:
                 self.tally.imported += 1

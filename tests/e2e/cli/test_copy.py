@@ -81,8 +81,24 @@ def test_a_counter_and_a_value_larger_than_a_page_are_copied(
     new.list("kept").push(b"a")
     figures = copy(flags)
     assert figures.pop("seconds") > 0
+    assert (figures.pop("skipped"), figures.pop("skipped_namespaces")) == (0, [])
     assert figures == {"copied": 2, "kept": 1, "missing": {}, "unreachable": []}
     assert (new.get("large"), new.incr("visits"), new.list("kept").range()) == (bytes(3_000_000), 6, [b"a"])
+
+
+@pytest.mark.parametrize("naming", ["--prefix=jobs:", "--all-namespaces"])
+def test_a_finished_job_does_not_come_back(naming: str, clusters: Clusters, old: SyncClient) -> None:
+    namespaces = {"jobs": {"policy": "noeviction", "share": 0.5}}
+    with local_cluster(1, namespaces=namespaces) as target, SyncClient(target.addresses, timeout=60) as new:
+        flags = ["copy", "--from", clusters[0].addresses[0], "--to", target.addresses[0]]
+        old.set("jobs:1", b"job")
+        copy(flags, naming)
+        assert new.delete("jobs:1")
+        old.set("page:1", b"page")
+        done = CliRunner().invoke(app, flags)
+        assert done.exit_code == 0
+        assert "skipped 1 entry of journaled, strict or noeviction namespaces (jobs)" in done.stderr
+        assert [entry.key for entry in new.scan()] == ["page:1"]
 
 
 def test_copy_takes_all_entries_with_the_prefix_and_no_others(

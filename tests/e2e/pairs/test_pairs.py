@@ -32,7 +32,7 @@ def backup_and_restore(site: Site) -> None:
 def copy(site: Site) -> None:
     with site.another() as target:
         clusters = ("--from", site.eu.addresses[0], "--to", target.eu.addresses[0])
-        site.command("copy", *clusters, "--prefix", PREFIX, targeted=False)
+        site.command("copy", *clusters, "--prefix", PREFIX, "--all-namespaces", targeted=False)
         target.holds(site.written)
 
 
