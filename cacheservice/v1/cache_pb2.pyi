@@ -2888,7 +2888,7 @@ class WatchRequest(_message.Message):
     Ignored from other callers.
     """
     by_key: _builtins.bool
-    """True: instead of invalidations by tag or prefix, the key of each entry that is invalidated, evicted or dropped,
+    """True: instead of invalidations by tag or prefix, the key of each expired, invalidated, evicted or dropped entry,
     with version 0. An invalidation of all keys, or of over 1,000 watched ones on a node, is sent as the empty prefix.
     So is one that a node confirms before it has found all entries. Heartbeats come also between events.
     """

@@ -232,7 +232,7 @@ class CacheServiceServicer(object):
 
     def Watch(self, request, context):
         """Streams invalidations of keys with the given prefixes: every change on a primary or replica,
-        except expiry and, without by_key, eviction. The first message is a heartbeat, and all later changes are sent. Ends with
+        but expiry and eviction only with by_key. The first message is a heartbeat, and all later changes are sent. Ends with
         UNAVAILABLE when the node drains; treat the time until the next stream as a gap.
 
         A node accepts 1,000 watchers, fewer with long prefixes. One application in the access file may use three

@@ -121,7 +121,7 @@ class CacheServiceStub:
     """
     Watch: _grpc.UnaryStreamMultiCallable[_cache_pb2.WatchRequest, _cache_pb2.WatchResponse]
     """Streams invalidations of keys with the given prefixes: every change on a primary or replica,
-    except expiry and, without by_key, eviction. The first message is a heartbeat, and all later changes are sent. Ends with
+    but expiry and eviction only with by_key. The first message is a heartbeat, and all later changes are sent. Ends with
     UNAVAILABLE when the node drains; treat the time until the next stream as a gap.
 
     A node accepts 1,000 watchers, fewer with long prefixes. One application in the access file may use three
@@ -211,7 +211,7 @@ class CacheServiceAsyncStub(CacheServiceStub):
     """
     Watch: _aio.UnaryStreamMultiCallable[_cache_pb2.WatchRequest, _cache_pb2.WatchResponse]  # type: ignore[assignment]
     """Streams invalidations of keys with the given prefixes: every change on a primary or replica,
-    except expiry and, without by_key, eviction. The first message is a heartbeat, and all later changes are sent. Ends with
+    but expiry and eviction only with by_key. The first message is a heartbeat, and all later changes are sent. Ends with
     UNAVAILABLE when the node drains; treat the time until the next stream as a gap.
 
     A node accepts 1,000 watchers, fewer with long prefixes. One application in the access file may use three
@@ -376,7 +376,7 @@ class CacheServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_cache_pb2.WatchResponse], _abc.AsyncIterator[_cache_pb2.WatchResponse]]:
         """Streams invalidations of keys with the given prefixes: every change on a primary or replica,
-        except expiry and, without by_key, eviction. The first message is a heartbeat, and all later changes are sent. Ends with
+        but expiry and eviction only with by_key. The first message is a heartbeat, and all later changes are sent. Ends with
         UNAVAILABLE when the node drains; treat the time until the next stream as a gap.
 
         A node accepts 1,000 watchers, fewer with long prefixes. One application in the access file may use three

@@ -1,7 +1,7 @@
 """Client-side caching: CLIENT TRACKING, on the node's Tracker.
 
 A key is registered before it is read, and `Connection.push` sends an invalidation after the replies in
-progress, so no change can slip in between. Expiry is not reported, so each read first looks up the
+progress, so no change can slip in between. Expiry is reported late, so each read first looks up the
 key's time to live. In any doubt the client is told to drop its copies.
 """
 
@@ -268,8 +268,7 @@ def _checked_prefixes(prefixes: list[bytes]) -> tuple[bytes, ...]:
 @command(
     "client|tracking",
     -3,
-    "No `NOLOOP`. `REDIRECT` needs a client of the same node and application. "
-    "Expiry invalidates only the keys that the connection has read.",
+    "No `NOLOOP`. `REDIRECT` needs a client of the same node and application.",
 )
 async def client_tracking(connection: Connection, args: list[bytes]) -> Reply:
     mode, given, redirect = _options(args[3:])

@@ -19,13 +19,15 @@ class ChangeListener(Protocol):
 
 
 class ChangeFeed:
-    """Passes the changes of one shard to any number of listeners. Expiry is not reported."""
+    """Passes the changes of one shard to any number of listeners."""
 
     def __init__(self) -> None:
         self.listeners: list[ChangeListener] = []
         """Append a listener to subscribe, and remove it to unsubscribe."""
         self.on_removal: list[Callable[[str], None]] = []
         """Likewise, for the key of each entry that is evicted, invalidated or dropped."""
+        self.on_expiry: list[Callable[[str], None]] = []
+        """Likewise, for the key of each entry that is removed because it has expired."""
         self.on_hidden: list[Callable[[list[RangeTombstone]], None]] = []
         """Likewise, for invalidations whose keys `on_removal` will not all get. `invalidated` follows."""
 

@@ -232,6 +232,7 @@ class Events:
     def _listen(self) -> None:
         _include(self._shard.changes.listeners, self, any(self._watchers))
         _include(self._shard.changes.on_removal, self._on_removal, bool(self._by_key))
+        _include(self._shard.changes.on_expiry, self._on_removal, bool(self._by_key))
         _include(self._shard.changes.on_hidden, self._on_hidden, bool(self._by_key))
 
     def alive(self) -> Notification:

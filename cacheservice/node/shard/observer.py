@@ -56,6 +56,8 @@ class RemovalReporter(StoreObserver):
 
     def expired(self, key: str, packed: bytes) -> None:
         self._observer.expired(key, packed)
+        for notify in self._changes.on_expiry:
+            notify(key)
 
     def evicted(self, key: str, packed: bytes | None) -> None:
         self._observer.evicted(key, packed)

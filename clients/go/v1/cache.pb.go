@@ -5450,7 +5450,7 @@ type WatchRequest struct {
 	// Only between nodes: the application for which the calling node watches, and which is charged for the stream.
 	// Ignored from other callers.
 	Caller string `protobuf:"bytes,3,opt,name=caller,proto3" json:"caller,omitempty"`
-	// True: instead of invalidations by tag or prefix, the key of each entry that is invalidated, evicted or dropped,
+	// True: instead of invalidations by tag or prefix, the key of each expired, invalidated, evicted or dropped entry,
 	// with version 0. An invalidation of all keys, or of over 1,000 watched ones on a node, is sent as the empty prefix.
 	// So is one that a node confirms before it has found all entries. Heartbeats come also between events.
 	ByKey bool `protobuf:"varint,4,opt,name=by_key,json=byKey,proto3" json:"by_key,omitempty"`

@@ -127,7 +127,7 @@ type CacheServiceClient interface {
 	// takes the loader for dead. Idempotent.
 	RenewLeases(ctx context.Context, in *RenewLeasesRequest, opts ...grpc.CallOption) (*RenewLeasesResponse, error)
 	// Streams invalidations of keys with the given prefixes: every change on a primary or replica,
-	// except expiry and, without by_key, eviction. The first message is a heartbeat, and all later changes are sent. Ends with
+	// but expiry and eviction only with by_key. The first message is a heartbeat, and all later changes are sent. Ends with
 	// UNAVAILABLE when the node drains; treat the time until the next stream as a gap.
 	//
 	// A node accepts 1,000 watchers, fewer with long prefixes. One application in the access file may use three
@@ -404,7 +404,7 @@ type CacheServiceServer interface {
 	// takes the loader for dead. Idempotent.
 	RenewLeases(context.Context, *RenewLeasesRequest) (*RenewLeasesResponse, error)
 	// Streams invalidations of keys with the given prefixes: every change on a primary or replica,
-	// except expiry and, without by_key, eviction. The first message is a heartbeat, and all later changes are sent. Ends with
+	// but expiry and eviction only with by_key. The first message is a heartbeat, and all later changes are sent. Ends with
 	// UNAVAILABLE when the node drains; treat the time until the next stream as a gap.
 	//
 	// A node accepts 1,000 watchers, fewer with long prefixes. One application in the access file may use three

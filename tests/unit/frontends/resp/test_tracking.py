@@ -123,6 +123,16 @@ async def test_a_broadcast_can_be_redirected_to_a_resp2_subscriber(
         pass
 
 
+async def test_a_broadcast_reports_expiry(cluster: RedisCluster, redis: RedisClient) -> None:
+    await redis("SET a v EX 3600")
+    listener = await tracked(cluster, "BCAST")
+    for server in cluster.servers.values():
+        node = node_of(server)
+        while node.shard.store.maintain(node.now_ms() + 3_700_000) or len(node.shard.store):
+            pass
+    assert await listener.receive() == invalidation("a")
+
+
 async def test_an_invalidation_reports_only_the_keys_that_it_removes(
     cluster: RedisCluster, redis: RedisClient
 ) -> None:
