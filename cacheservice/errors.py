@@ -233,7 +233,7 @@ class NamespaceFull(ResourceExhausted):
 
 
 class EntryTooLarge(ResourceExhausted):
-    """The entry would not fit even into an empty store."""
+    """The entry would not fit even into an empty store, or into its application's quota."""
 
     reason = "ENTRY_TOO_LARGE"
 

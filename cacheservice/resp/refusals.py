@@ -70,6 +70,7 @@ _REASONS: Final = [
         re.compile(r"at once, more than|too large for DUMP"),
         "use fewer elements in each command",
     ),
+    ("memory", re.compile(r"does not fit in the max_memory"), "raise the application's max_memory"),
     ("memory", re.compile(r"^OOM|does not fit in a store"), "raise max_memory, or the namespace's share"),
     ("regions", re.compile(r'regions = "local"'), 'set regions = "local" for the namespace'),
     ("unsupported", re.compile(r"not supported|not allowed|DUMP payload"), NO_REMEDY),

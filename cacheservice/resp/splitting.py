@@ -29,14 +29,14 @@ _BLIND_WRITES: Final = frozenset(
 
 def may_split(commands: list[list[bytes]]) -> bool:
     """Whether the commands only read, like MGET, or only write blindly, like MSET."""
-    return all(map(_is_blind, commands)) or not any(map(_may_write, commands))
+    return all(map(is_blind, commands)) or not any(map(_may_write, commands))
 
 
 def _may_write(args: list[bytes]) -> bool:
     return args[0].lower() == b"eval" or len(names_in(args, lookup(args).writes)) > 0
 
 
-def _is_blind(args: list[bytes]) -> bool:
+def is_blind(args: list[bytes]) -> bool:
     name = args[0].lower()
     if name == b"set":
         return not any(arg.lower() in (b"nx", b"xx", b"get", b"ifeq") for arg in args[3:])

@@ -47,6 +47,10 @@ class LFU(Generations):
             self._halve()
         return super().victim()
 
+    def second_chance(self, slot: int) -> bool:  # noqa: ARG002
+        self.victim()  # Ages the counts.
+        return False
+
     def copy(self, renumbering: Renumbering) -> Self:
         copy = super().copy(renumbering)
         copy._uses = self._uses * copy.count // self.count if self.count else self._uses

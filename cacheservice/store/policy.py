@@ -134,6 +134,10 @@ class EvictionPolicy(Queues):
         """Removes the slot that `victim` has returned."""
         self.remove(slot)
 
+    def second_chance(self, slot: int) -> bool:  # noqa: ARG002
+        """Does the work that `victim` would, for a slot that a quota has chosen. True if it should stay."""
+        return False
+
     def hottest(self) -> list[int]:
         """Returns all slots, roughly the most valuable first."""
         return self.last_to_first(0)

@@ -87,6 +87,15 @@ class S3FIFO(Generations):
         else:
             self._evicted_from_main(key_hash & FINGERPRINT)
 
+    def second_chance(self, slot: int) -> bool:
+        # It stays in the small queue, as in CLOCK: the main queue ages only while the store is full.
+        mark: int = self.marks[slot]
+        if mark <= SMALL:
+            return False
+        self.move_to_end(SMALL, slot)
+        self.marks[slot] = mark - 1
+        return True
+
     def hottest(self) -> list[int]:
         return super().hottest() + self.last_to_first(SMALL)
 

@@ -266,17 +266,25 @@ async def test_a_cancelled_call_leaves_no_lock(client: Adapter, key: str) -> Non
     await client("unlock", key=key)
 
 
-@pytest.mark.parametrize("size", [2_000, 9 << 20], ids=["for a value", "for a message"])
+@pytest.mark.parametrize(
+    "size",
+    [200_000, 400_000, 800_000, 2 << 20, 9 << 20],
+    ids=["for a share", "for a value", "for a batch", "for a message", "for the client"],
+)
 async def test_a_value_that_is_too_large_removes_the_old_one(adapter: Adapter, size: int) -> None:
-    limits: dict[str, Any] = {"max_value_bytes": 1_000, "max_message_bytes": 1 << 20}
-    namespaces = {"session": {"policy": "noeviction", "share": 0.5}}
+    limits: dict[str, Any] = {
+        "max_memory": 16 << 20,
+        "max_value_bytes": 300_000,
+        "max_message_bytes": 1 << 19,
+    }
+    namespaces = {"page": {"share": 0.01}, "session": {"policy": "noeviction", "share": 0.01}}
     async with (
         LocalCluster(1, namespaces=namespaces, **limits) as small,
         adapter.opened(small.addresses[0], compress_above=1 << 30),
     ):
         for key, condition, left in (
-            ("a", {}, None),
-            ("b", {"if_present": True}, "old"),
+            ("page:a", {}, None),
+            ("page:b", {"if_present": True}, "old"),
             ("session:1", {}, "old"),
         ):
             await adapter("set", key=key, value="old")

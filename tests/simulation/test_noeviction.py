@@ -168,6 +168,7 @@ def test_clients_keep_their_room_while_a_node_is_away(journal: JournalMode) -> N
         await world.drain(world.nodes["n3"])
         for step in range(40):
             if step == 10:
+                assert world.nodes["n1"].node.shard.quota_usage.takeover_factor == 1.5
                 world.start("n3")
             assert isinstance(await attempt(world, Set(keys[-1], VALUE)), SetResult)
             await call(world, "n1", Delete(keys[-1]))
@@ -176,6 +177,7 @@ def test_clients_keep_their_room_while_a_node_is_away(journal: JournalMode) -> N
         assert not single_copies(world, keys)
         assert not await missing(world, keys[:-12])
         assert all(each.node.shard.part("s:").takeover_factor == 1 for each in world.nodes.values())
+        assert all(each.node.shard.quota_usage.takeover_factor == 1 for each in world.nodes.values())
 
     simulate(story, journal, 0.2)
 

@@ -28,9 +28,17 @@ from cacheservice.frontends.resp.long_commands import finish_window, run_to_end
 from cacheservice.frontends.resp.many_keys import SLICED, Tally
 from cacheservice.frontends.resp.multi_state import MultiState
 from cacheservice.frontends.resp.output import Output
-from cacheservice.frontends.resp.oversized import discard, outdated_by_unread, outdated_names
+from cacheservice.frontends.resp.oversized import (
+    discard,
+    discard_before,
+    lacked_room,
+    outdated_by_unread,
+    outdated_names,
+    refuse,
+    replaced_names,
+)
 from cacheservice.frontends.resp.registry import LOCAL_NAMES, Handler, find_local
-from cacheservice.frontends.resp.requests import Request, request_of
+from cacheservice.frontends.resp.requests import WRITE, Request, request_of
 from cacheservice.frontends.resp.turns import TurnQueue
 from cacheservice.resp.protocol import CommandTooLarge, Encoded, Error, Parser, ProtocolError, Reply, encode
 from cacheservice.resp.slices import any_unfinished
@@ -431,10 +439,11 @@ class Connection(Client):
                 self.port.stats.dropped["protocol"] += 1
                 self._alone, self.tally = [b""], None
                 reply = Error(f"ERR Protocol error: {error}")
-                is_write = (
-                    isinstance(error, CommandTooLarge) and self.account is not None and not self.intercept
-                )
+                is_write = isinstance(error, CommandTooLarge) and self.account is not None
                 names = outdated_by_unread(*self._parser.unfinished()) if is_write else []
+                if names and self.intercept is not None:
+                    self.multi.overflow()
+                    names = [] if self.multi.outdated is None else self.multi.outdated + names
                 self._reply(discard(self, names, reply) if names else reply)
                 self.quit()
             return None
@@ -457,11 +466,16 @@ class Connection(Client):
         self._max_transactions = window.next_max_transactions()
         requests, replies = window.requests, window.take_replies()
         self._window, self.is_busy = window if window.requests else None, False
+        outdated: list[bytes] | None = None
         try:
             for row, reply in enumerate(replies):
                 if reply[0] == ord("-"):
                     self.count_refusal([requests[row].name], Encoded(reply))
-            if any_unfinished(replies):
+                    if requests[row].kind == WRITE and lacked_room(Encoded(reply)):
+                        outdated = (outdated or []) + replaced_names(requests[row].args)
+            if outdated:
+                self._reply(discard_before(self, outdated, partial(finish_window, self, requests, replies)))
+            elif any_unfinished(replies):
                 self._reply(finish_window(self, requests, replies))
             elif self.port.revise_misses is None or self.is_closed:
                 self._replies.extend(replies)
@@ -502,7 +516,7 @@ class Connection(Client):
             return self.intercept(self, args)
         if names := self._outdated_by(args):
             error = value_too_large(max(map(len, args)), self.port.max_value_bytes)
-            return discard(self, names, error_reply(error))
+            return refuse(self, names, error_reply(error))
         return self.execute(args)
 
     def _outdated_by(self, args: list[bytes]) -> list[bytes] | None:

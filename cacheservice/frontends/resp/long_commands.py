@@ -12,6 +12,7 @@ from typing import Final, Protocol
 from cacheservice.errors import CacheServiceError
 from cacheservice.frontends.resp.errors import error_reply
 from cacheservice.frontends.resp.execution import CommandContext, run_command
+from cacheservice.frontends.resp.oversized import discard, lacked_room, replaced_names
 from cacheservice.frontends.resp.requests import Request
 from cacheservice.resp.protocol import Encoded, Error, Reply, encode
 from cacheservice.resp.rows import ROWS_FOLLOW, CopiedRows
@@ -44,7 +45,12 @@ def run_to_end(connection: Receiver, args: list[bytes]) -> Reply:
 
 
 async def _run_and_finish(connection: Receiver, args: list[bytes]) -> Reply:
-    reply = await run_command(connection, args)
+    try:
+        reply = await run_command(connection, args)
+    except Error as error:
+        reply = error_reply(error)
+    if lacked_room(reply):
+        return await discard(connection, replaced_names(args), reply)
     if isinstance(reply, Encoded) and reply.data.startswith(UNFINISHED):
         return _Sender(connection, [reply.data], [args]).send()
     return reply

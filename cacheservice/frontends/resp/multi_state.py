@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from cacheservice.resp.protocol import Error
+from contextlib import suppress
+
+from cacheservice.frontends.resp.oversized import are_unconditional, replaced_names
+from cacheservice.resp.protocol import ARGUMENT_OVERHEAD, Error
 from cacheservice.rpc.server import ConnectionBudget
 
 
@@ -14,6 +17,8 @@ class MultiState:
         self.commands: list[list[bytes]] = []
         self.has_failed = False
         """Whether WATCH or a command to queue was refused, so that EXEC must fail."""
+        self.outdated: list[bytes] | None = None
+        """If it has only unconditional writes and became too large, the keys that it would have replaced."""
         self._budget = budget
         self._max_bytes = max_bytes
         self._bytes = 0
@@ -25,7 +30,27 @@ class MultiState:
         self._bytes += size
         self._budget.hold(size)
 
+    def overflow(self) -> None:
+        """Fails a transaction for its size, and keeps only the names for `outdated`."""
+        if not self.has_failed:
+            commands, is_watching = self.commands, bool(self.watched)
+            self.clear()
+            self.has_failed, self.outdated = True, None if is_watching else []
+            for args in commands:
+                self.skip(args)
+
+    def skip(self, args: list[bytes]) -> None:
+        """Notes a command of a transaction that has failed."""
+        if self.outdated is None or not are_unconditional([args]):
+            self.outdated = None
+            return
+        names = replaced_names(args)
+        with suppress(Error):
+            self.charge(sum(map(len, names)) + ARGUMENT_OVERHEAD * len(names))
+            self.outdated += names
+
     def clear(self) -> None:
+        self.outdated = None
         if self._bytes:
             self._budget.free(self._bytes)
         self.watched, self.commands, self.has_failed, self._bytes = {}, [], False, 0

@@ -7,8 +7,11 @@ So does a DEL of more keys than a transaction can have.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from itertools import repeat
 from typing import Final
 
+from cacheservice.frontends.resp import oversized
 from cacheservice.frontends.resp.connection import Connection
 from cacheservice.frontends.resp.execution import reply_to, run_commands, run_slices, versions_of
 from cacheservice.frontends.resp.long_commands import finish_array
@@ -90,9 +93,15 @@ def _enqueue_command(connection: Connection, args: list[bytes]) -> Reply:
         elif not state.has_failed:
             state.charge(sum(map(len, args)) + ARGUMENT_OVERHEAD * (len(args) + 1))
             state.commands.append(args)
-    except Error:
-        state.clear()
-        state.has_failed = True
+        else:
+            state.skip(args)
+    except Error as error:
+        if oversized.lacked_room(error):
+            state.overflow()
+            state.skip(args)
+        else:
+            state.clear()
+            state.has_failed = True
         raise
     return _QUEUED
 
@@ -110,7 +119,8 @@ async def exec_(connection: Connection, _: list[bytes]) -> Reply:
     state = connection.multi
     try:
         if state.has_failed:
-            raise Error("EXECABORT Transaction discarded because of previous errors.")
+            error = Error("EXECABORT Transaction discarded because of previous errors.")
+            return await oversized.discard(connection, state.outdated or [], error)
         return await _run(connection, _stages(state.commands), state.watched)
     finally:
         state.clear()
@@ -153,7 +163,7 @@ async def _run(connection: Connection, stages: list[list[list[bytes]]], watched:
     replies: list[Reply] = []
     room, has_run_keyless = connection.gateway.max_message_bytes, False
     for stage, part in zip(stages, parts, strict=True):
-        committed = await run_commands(connection, indivisible(part), watched) if part else []
+        committed = await _commit(connection, part, watched) if part else []
         if part and not committed:
             return NULL_ARRAY
         remaining = iter(committed)
@@ -171,6 +181,25 @@ async def _run(connection: Connection, stages: list[list[list[bytes]]], watched:
             replies.append(Encoded(encoded) if room >= 0 else _OMITTED)
             connection.count_refusal(args, reply if room >= 0 else _OMITTED)
     return finish_array(connection, replies)
+
+
+async def _commit(connection: Connection, part: list[list[bytes]], watched: dict[str, int]) -> list[Reply]:
+    try:
+        replies = await run_commands(connection, indivisible(part), watched)
+    except Error as error:
+        if not watched and oversized.lacked_room(error):
+            await _discard_outdated(connection, part, repeat(error))
+        raise
+    if not watched and any(map(oversized.lacked_room, replies)):
+        await _discard_outdated(connection, part, replies)
+    return replies
+
+
+async def _discard_outdated(
+    connection: Connection, part: list[list[bytes]], replies: Iterable[Reply]
+) -> None:
+    if oversized.are_unconditional(part):
+        await oversized.discard(connection, oversized.outdated_by_replies(part, replies), None)
 
 
 def _check_slices(

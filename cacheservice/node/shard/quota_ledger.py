@@ -38,6 +38,8 @@ class QuotaLedger:
     ) -> None:
         self.application = application
         self.max_bytes = max_bytes
+        self.limit = max_bytes
+        """The quota at present: above `max_bytes` while nodes are missing."""
         self.is_in_transaction = False
         """Whether `trim` must wait, because entries that are being moved may exist twice."""
         self._prefixes = prefixes
@@ -67,6 +69,12 @@ class QuotaLedger:
         for part, meter in self._meters.items():
             part.detach(meter)
 
+    def scale(self, takeover_factor: float) -> None:
+        limit = int(self.max_bytes * takeover_factor)
+        if limit < self.limit:
+            self._inherited = self.evictable
+        self.limit = limit
+
     @property
     def evictable(self) -> int:
         """Bytes in the partitions that evict."""
@@ -90,7 +98,7 @@ class QuotaLedger:
             return
         held = self.evictable
         self._inherited = min(self._inherited, held)
-        allowed = max(self._inherited, self.max_bytes - self.kept)
+        allowed = max(self._inherited, self.limit - self.kept)
         most = allowed + self.max_bytes // 4
         if held > most:
             victims = self._victims()
@@ -110,6 +118,8 @@ class QuotaLedger:
         """Returns the recent keys that have entries: the expired, then the coldest, the journaled last."""
         rows = [(key, part) for key, part in self._recent.items() if part.peek(key, -1) is not None]
         self._recent = OrderedDict(rows)
+        for key, part in rows:
+            part.second_chance(key)
         ranks: dict[str, float] = {}
         for each in self._meters:
             ranks.update(each.ranks([key for key, part in rows if part is each]))

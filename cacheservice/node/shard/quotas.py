@@ -6,6 +6,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from random import Random
 from typing import NamedTuple
 
 from cacheservice.clock import Clock
@@ -13,7 +14,8 @@ from cacheservice.errors import NamespaceFull, format_key
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.quota_ledger import QuotaLedger
 from cacheservice.store import PartitionedStore, Store
-from cacheservice.store.bounds import BYTES_PER_STEP, EVICTIONS_PER_STEP
+from cacheservice.store.bounds import BYTES_PER_STEP, EVICTIONS_PER_STEP, GRACE
+from cacheservice.store.segment import HASH_BITS
 from cacheservice.util.scheduler import Scheduler
 from cacheservice.util.steps import chunks
 
@@ -45,6 +47,13 @@ class QuotaUsage:
         """Bytes of unfinished uploads and exports, by account; see `Store.set_aside`."""
         self.ledgers: list[QuotaLedger] = []
         """One for each quota. The list is changed in place, because the shard shares it."""
+        self.takeover_factor = 1.0
+        """Factor by which quotas are raised, because this node holds the keys of missing ones."""
+
+    def scale(self, takeover_factor: float) -> None:
+        self.takeover_factor = takeover_factor
+        for ledger in self.ledgers:
+            ledger.scale(takeover_factor)
 
     def limit_of(self, account: str) -> int:
         """Returns the account's quota in bytes; 0 if it has none."""
@@ -54,14 +63,15 @@ class QuotaUsage:
         """Adds `size` bytes to the account's `set_aside`. A negative size releases them."""
         self.set_aside[account] = self.set_aside.get(account, 0) + size
 
-    def check_growth(self, key: str) -> None:
-        """Raises NamespaceFull if the key, whose namespace does not evict, is under an exhausted quota."""
+    def check_growth(self, key: str, growth: int, has_grace: bool) -> None:
+        """Like `Store.check_client_growth`, for the quotas of a key whose namespace does not evict."""
         for ledger in self.ledgers:
-            if ledger.covers(key) and ledger.kept >= ledger.max_bytes:
+            limit = int(ledger.limit * (1 + GRACE)) if has_grace else ledger.limit
+            if ledger.covers(key) and (ledger.kept + growth > limit or growth > ledger.max_bytes):
                 raise NamespaceFull(
-                    f"{format_key(key)} needs more memory, but {ledger.application} has {ledger.kept:,} "
-                    "bytes in namespaces that never evict: delete entries, or raise its max_memory in the "
-                    "access file",
+                    f"{format_key(key)} needs {growth:,} more bytes, but {ledger.application} has "
+                    f"{ledger.kept:,} in namespaces that never evict: delete entries, or raise its "
+                    "max_memory in the access file",
                     field="value",
                     bound=f"at most {ledger.max_bytes} bytes for the application",
                 )
@@ -86,7 +96,7 @@ def _no_quotas() -> Sequence[Quota]:
 class Quotas:
     """Keeps a ledger for each quota, and evicts the coldest entries beyond it in the background.
 
-    Where entries can be evicted, writes are not refused: that would leave outdated values in the cache. An
+    Where entries can be evicted, only a write that exceeds the whole quota is refused (room.py). An
     application's entries are evicted until they and its `QuotaUsage` fit. Strict entries are exempt.
     """
 
@@ -104,6 +114,7 @@ class Quotas:
         self._parts = list(store.parts.values())
         self._clock = clock
         self._evicted = evicted
+        self._random = Random(0)
         self._walks: dict[Quota, tuple[int, int]] = {}
         """When the latest eviction for each quota ended, and how long it took, in milliseconds."""
         self._ledgers: dict[Quota, QuotaLedger] = {}
@@ -138,32 +149,40 @@ class Quotas:
         for quota in quotas:
             if quota not in self._ledgers:
                 ledger = QuotaLedger(*quota, self._parts, self._evicted, usage.namespaces, self._clock)
+                ledger.scale(usage.takeover_factor)
                 self._ledgers[quota] = ledger
                 usage.ledgers.append(ledger)
                 yield from ledger.open()
 
     def _allowed(self, ledger: QuotaLedger) -> int:
         """Returns the bytes that the quota leaves for entries that can be evicted."""
-        return max(0, ledger.max_bytes - self._usage.set_aside.get(ledger.application, 0) - ledger.kept)
+        return max(0, ledger.limit - self._usage.set_aside.get(ledger.application, 0) - ledger.kept)
 
     def _evict(self, ledger: QuotaLedger, prefixes: tuple[str, ...]) -> Iterator[None]:
         """Evicts an equal fraction of the application's entries from each group, until the rest fits.
 
         A fraction of the bytes would take a large entry however hot it is. If the cold ones are small, the
-        next walk evicts more.
+        next walk evicts more. A walk begins and rounds at random: otherwise the same group would pay for
+        each small excess, in the end with its hottest entries.
         """
         held, allowed = ledger.evictable, self._allowed(ledger)
         seen = gone = effort = 0
-        for part in [each for each in self._parts if each.evicts]:
+        rounding = self._random.randrange(held)
+        parts = [each for each in self._parts if each.evicts]
+        self._random.shuffle(parts)
+        for part in parts:
             for keys in self._groups(part, prefixes):
                 yield
                 seen += len(keys)
-                while keys and seen - gone > seen * allowed // held:
+                while keys and seen - gone > (seen * allowed + rounding) // held:
                     if ledger.evictable <= self._allowed(ledger):
                         return
-                    if size := _size(part, key := keys.pop()):
-                        ledger.evict(part, key)
-                    gone += 1
+                    key, size = keys.pop(), 0
+                    is_alive = part.peek(key, self._clock.now_ms()) is not None
+                    if not (allowed and is_alive and part.second_chance(key)):
+                        gone += 1
+                        if size := _size(part, key):
+                            ledger.evict(part, key)
                     effort += max(size, BYTES_PER_STEP // EVICTIONS_PER_STEP)
                     if effort >= BYTES_PER_STEP:
                         effort = 0
@@ -172,7 +191,11 @@ class Quotas:
     def _groups(self, part: Store, prefixes: tuple[str, ...]) -> Iterator[list[str]]:
         """Yields the keys in groups, the hottest first and expired ones last. An empty one ends a step."""
         ranks: dict[str, float] = {}
-        for ranked in part.ranked_keys():
+        first_end = None
+        for end, ranked in part.ranked_keys_around(self._random.getrandbits(HASH_BITS)):
+            if end == first_end:
+                break
+            first_end = end if first_end is None else first_end
             for own in chunks([(place, key) for place, key in enumerate(ranked) if key.startswith(prefixes)]):
                 now = self._clock.now_ms()
                 for place, key in own:

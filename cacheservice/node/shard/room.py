@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from cacheservice.errors import NamespaceFull, Overloaded, format_key
+from cacheservice.errors import EntryTooLarge, NamespaceFull, Overloaded, format_key
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import (
     Packed,
@@ -15,6 +15,8 @@ from cacheservice.store.bounds import MIN_ENTRY_BYTES, ROOM_BYTES
 
 MAX_GROWING: Final = 1_000
 """Maximum length of `Shard.growing`. A key is needed there only while its write is in flight."""
+_SMALL_BYTES: Final = 64 * 1024
+"""Up to this size, only the store checks an entry against its partition: it could displace little."""
 _RECORD_KINDS: Final = frozenset(["hash", "set", "sorted_set", ""])
 
 
@@ -23,7 +25,39 @@ def check_write(shard: Shard, key: str, packed: Packed) -> None:
     grows_group = key in shard.unconfirmed.by_key and len(packed) > shard.stored_bytes(key)
     if grows_group and shard.unconfirmed.overflows({key: len(packed)}, shard.max_response_bytes):
         raise Overloaded("large transactions wait for replicas", resource="unconfirmed transactions")
+    if shard.quota_ledgers or len(packed) > _SMALL_BYTES:
+        _check_entry_size(shard, key, packed)
     check_headroom(shard, key, packed)
+
+
+def _check_entry_size(shard: Shard, key: str, packed: Packed) -> None:
+    """Raises EntryTooLarge if an entry grows so large that it would evict all others, and then be evicted.
+
+    Small entries, such as locks, are accepted even if a quota is full of what cannot be evicted.
+    """
+    part = shard.part(key)
+    if not part.evicts:
+        return
+    cost = part.cost(key, packed)
+    room, owner, setting = cost, "a store", "the namespace's share or max_memory"
+    if cost > part.limit and not shard.namespaces.of(key).is_compressed:
+        room = min(part.limit, part.max_bytes)
+    for quota in shard.quota_ledgers:
+        if cost > quota.max_bytes // 8 and quota.covers(key):
+            left = max(0, min(quota.max_bytes, quota.limit - quota.kept))
+            if left < room:
+                room, owner, setting = left, f"the max_memory of {quota.application}", "it in the access file"
+    if cost <= room:
+        return
+    current = part.peek(key, shard.clock.now_ms())
+    if current is None or cost > part.cost(key, shard.compression.decompress(current)):
+        shard.observer.refused(key)
+        raise EntryTooLarge(
+            f"an entry of {cost:,} bytes does not fit in {owner}, which has room for {room:,}: "
+            f"store less, or raise {setting}",
+            field="value",
+            bound=f"at most {room} bytes with key and overhead",
+        )
 
 
 def check_room(shard: Shard, entries: dict[str, Packed], written: Mapping[str, str]) -> None:
@@ -39,6 +73,10 @@ def check_room(shard: Shard, entries: dict[str, Packed], written: Mapping[str, s
     """
     if shard.quota_ledgers:
         check_quotas(shard, {key: memory_of(key, entries.get(key)) for key in written})
+    for key, packed in entries.items():
+        # `large.check_write` has checked those with contents.
+        if (shard.quota_ledgers or len(packed) > _SMALL_BYTES) and not contents_bytes(packed):
+            _check_entry_size(shard, key, packed)
     changes = [_growth(shard, key, entries.get(key)) for key in written] if shard.has_noeviction else []
     if min(changes, default=0) < 0 and sum(changes) <= ROOM_BYTES:
         for key in entries:
@@ -104,7 +142,7 @@ def check_headroom(shard: Shard, key: str, packed: Packed, pending: int = 0, has
                 field="value",
                 bound="at most what every replica has room for",
             )
-        shard.quota_usage.check_growth(key)
+        shard.quota_usage.check_growth(key, growth + pending, has_grace)
         shard.growing[key] = None
         if len(shard.growing) > MAX_GROWING:
             shard.growing.popitem(last=False)

@@ -314,13 +314,11 @@ export class Cache<T = unknown> {
     try {
       this.#values.bounded(value);
     } catch (error) {
-      // No node sees this write, so none would remove the value that it was to replace.
-      const removal = pb.DeleteRequest.create({ key, cause: pb.DeleteCause.TOO_LARGE });
-      const removed = conditions ? Promise.resolve() : this.#execute("delete", removal, Effect.Idempotent, scope);
-      return removed.then(() => Promise.reject(error));
+      return conditions ? Promise.reject(error) : this.#discard(key, error, scope);
     }
     if (!conditions && !options.tags) {
-      return this.core.router.submit(key, { kind: "set", value, ttlMs, staleMs }, Effect.Idempotent, scope);
+      const plain = { kind: "set", value, ttlMs, staleMs } as const;
+      return this.#replace(key, value, this.core.router.submit(key, plain, Effect.Idempotent, scope), scope);
     }
     const request = pb.SetRequest.create({
       key,
@@ -332,8 +330,24 @@ export class Cache<T = unknown> {
       ifPresent: ifPresent || undefined,
       ifVersion,
     });
-    const written = this.#execute("set", request, conditions ? Effect.Once : Effect.Idempotent, scope);
+    const sent = this.#execute("set", request, conditions ? Effect.Once : Effect.Idempotent, scope);
+    const written = conditions ? sent : this.#replace(key, value, sent, scope);
     return written.then(({ outcome, version }) => (outcome === pb.SetOutcome.STORED ? version : undefined));
+  }
+
+  /** Follows an unconditional write, whose message may be too large for a node to read. */
+  #replace<R>(key: string, value: Buffer, sent: Promise<R>, scope: Scope): Promise<R> {
+    if (value.length <= MIB) return sent;
+    return sent.catch((error?: CacheError) =>
+      error?.reason === "RESOURCE_EXHAUSTED" ? this.#discard(key, error, scope) : Promise.reject(error),
+    );
+  }
+
+  /** Removes the value that a write was to replace, since no node has seen it, and throws the write's error. */
+  async #discard(key: string, error: unknown, scope: Scope): Promise<never> {
+    const removal = pb.DeleteRequest.create({ key, cause: pb.DeleteCause.TOO_LARGE });
+    await this.#execute("delete", removal, Effect.Idempotent, scope);
+    throw error;
   }
 
   async #delete(key: string, ifVersion: bigint | undefined, scope: Scope): Promise<boolean> {

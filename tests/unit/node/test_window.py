@@ -16,6 +16,7 @@ import pytest
 from cacheservice.errors import (
     AnswerTooLarge,
     CacheServiceError,
+    EntryTooLarge,
     FailedPrecondition,
     NamespaceFull,
     OutcomeUnknown,
@@ -297,6 +298,19 @@ async def test_a_large_read_arrives_in_pieces_and_is_one_snapshot() -> None:
     [value] = set((await resolve(reading)).values)
     assert len(value) == SIZE
     assert [len(each.items) for each in cluster.requests if each.name == "forward"] == [12, 9, 6, 3, 12]
+
+
+@pytest.mark.parametrize("via", ["n1", "n3"])
+@pytest.mark.parametrize("kind", ["plain", "tagged", "conditional"])
+async def test_a_value_above_the_quota_removes_only_what_it_replaces(via: str, kind: str) -> None:
+    cluster = await start()
+    write = Set(VALUE, bytes(QUOTA.max_bytes))
+    write.tags, write.if_present = ("tag",) * (kind == "tagged"), kind == "conditional"
+    refused, _ = await cluster.execute(via, write, Set(f"{OWN}other", b""))
+    assert isinstance(refused, EntryTooLarge)
+    assert cluster.holders(VALUE) == ({"n1", "n2"} if write.if_present else set())
+    assert isinstance(await cluster.one(via, write), EntryTooLarge)
+    assert cluster.holders(f"{OWN}other") == {"n1", "n2"}
 
 
 async def test_a_transaction_cannot_store_more_than_the_quota() -> None:

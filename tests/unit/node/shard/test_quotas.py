@@ -42,6 +42,33 @@ def test_entries_in_use_are_not_evicted() -> None:
     assert set(store) == {"a:0000", "a:0009"}
 
 
+@pytest.mark.parametrize("policy", sorted(POLICIES.keys() - {"fifo"}))
+def test_popular_entries_stay_in_a_store_that_is_nearly_empty(policy: str) -> None:
+    store = Store(1 << 24, policy)
+    quota = Quota("shop", ("",), 30 * store.cost("a:0000", PACKED))
+    quotas = Quotas(store, ManualClock(), lambda: [quota], Counter())
+    list(quotas.enforce())
+    fill(store, "a:", 10)
+    popular = list(store)
+    for name in "bcdefg":
+        fill(store, f"{name}:", 10)
+        assert all(store.get_many(popular, 0))
+        list(quotas.enforce())
+    assert len(store) == 30
+
+
+def test_small_excesses_are_not_all_taken_from_one_segment() -> None:
+    store = Store(1 << 24)
+    fill(store, "a:", 2_500)
+    first = set(next(store.ranked_keys()))
+    quotas = Quotas(store, ManualClock(), lambda: [Quota("shop", ("",), 2_500 * COST)], Counter())
+    for number in range(10):
+        store.set(f"b:{number:04}", PACKED)
+        list(quotas.enforce())
+    assert len(store) == 2_500
+    assert len(first - set(store)) < 10
+
+
 def test_a_large_entry_in_use_outlasts_the_cold_ones_of_other_segments() -> None:
     store = Store(1 << 24)
     fill(store, "a:", 3_000)

@@ -10,7 +10,7 @@ from random import Random
 import pytest
 
 from cacheservice.clock import ManualClock
-from cacheservice.errors import NamespaceFull, Overloaded, ResourceExhausted
+from cacheservice.errors import EntryTooLarge, NamespaceFull, Overloaded, ResourceExhausted
 from cacheservice.node.budgets import Accounts
 from cacheservice.node.collections.encoding import LIST
 from cacheservice.node.collections.large import Large
@@ -112,7 +112,34 @@ def test_small_writes_are_refused_exactly_at_the_quota() -> None:
     with suppress(NamespaceFull):
         for number in range(1_000):
             writing.apply(site.shard, Set(f"jobs:blog:{number // 2}", bytes(700)))
-    assert QUOTA <= site.jobs.bytes < QUOTA + 1_000
+    assert QUOTA - 1_000 < site.jobs.bytes <= QUOTA
+
+
+@pytest.mark.parametrize(("prefix", "left"), [("blog:", 19), ("jobs:blog:", 28)])
+def test_a_quota_rises_while_nodes_are_missing(prefix: str, left: int) -> None:
+    site = Site()
+    site.shard.quota_usage.scale(1.5)
+    list(site.quotas.enforce())
+    with pytest.raises(ResourceExhausted):
+        writing.apply(site.shard, Set(prefix, bytes(QUOTA)))
+    site.fill(prefix, 28)
+    list(site.quotas.enforce())
+    assert site.count(prefix) == 28
+    site.shard.quota_usage.scale(1)
+    for _ in range(20):
+        list(site.quotas.enforce())
+    assert site.count(prefix) == left
+
+
+def test_a_value_must_fit_beside_what_cannot_be_evicted() -> None:
+    site = Site()
+    site.fill("jobs:blog:", 10)
+    list(site.quotas.enforce())
+    with pytest.raises(EntryTooLarge):
+        writing.apply(site.shard, Set("blog:report", bytes(QUOTA // 2)))
+    site.shard.memory.withhold(SIZE)
+    with pytest.raises(EntryTooLarge):
+        writing.apply(site.shard, Set("shop:report", bytes(site.cache.limit + 70_000)))
 
 
 def test_new_entries_do_not_pay_for_a_lowered_quota() -> None:
