@@ -135,7 +135,7 @@ class EvictionPolicy(Queues):
         self.remove(slot)
 
     def second_chance(self, slot: int) -> bool:  # noqa: ARG002
-        """Does the work that `victim` would, for a slot that a quota has chosen. True if it should stay."""
+        """Does the work that `victim` would, for a slot chosen by its rank. True if it should stay."""
         return False
 
     def hottest(self) -> list[int]:

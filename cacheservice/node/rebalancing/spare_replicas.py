@@ -99,11 +99,11 @@ class SpareReplicas:
         """
         if not self.is_short:
             return False
-        before = self.dropped
         if not self._found.get(namespace):
             self._search(namespace)
+        has_found = len(self._found[namespace]) > 0
         self._drop_found(namespace, f"{namespace}:", 0)
-        return self.dropped > before
+        return has_found
 
     def _drop_found(self, namespace: str, key: str, size: int) -> bool:
         """Returns whether the entry fits.
@@ -113,7 +113,8 @@ class SpareReplicas:
         """
         shard, found = self._shard, self._found.get(namespace)
         while found and (self._is_moving or not shard.store.has_room(key, size)):
-            if shard.drop(found.pop()):
+            victim = found.pop()
+            if (self._is_moving or not shard.part(victim).second_chance(victim)) and shard.drop(victim):
                 self.dropped += 1
                 shard.copies_dropped += 1
         return shard.store.has_room(key, size)

@@ -148,6 +148,10 @@ type CacheServiceClient interface {
 	// entry that exists from the first page to the last appears exactly once, even if nodes fail or join; others at most
 	// once. Any node accepts any page token. Idempotent. UNAVAILABLE if a node neither responds nor is excluded in time;
 	// RESOURCE_EXHAUSTED while a node prepares 32 other scans. Repeat the call then.
+	//
+	// To delete what a scan lists, leave out the values, and read to the last page; pages may be empty. By then, replicas
+	// have dropped the entries that were evicted from their primaries. If nodes that have evicted fail or join meanwhile,
+	// such a scan lists all entries again, at most twice.
 	Scan(ctx context.Context, in *ScanRequest, opts ...grpc.CallOption) (*ScanResponse, error)
 	// Reads fresh entries by prefix and partition as columns, page by page. An entry that exists from the first page to
 	// the last appears exactly once, even if nodes fail or join; others at most once. Any node accepts any page token.
@@ -425,6 +429,10 @@ type CacheServiceServer interface {
 	// entry that exists from the first page to the last appears exactly once, even if nodes fail or join; others at most
 	// once. Any node accepts any page token. Idempotent. UNAVAILABLE if a node neither responds nor is excluded in time;
 	// RESOURCE_EXHAUSTED while a node prepares 32 other scans. Repeat the call then.
+	//
+	// To delete what a scan lists, leave out the values, and read to the last page; pages may be empty. By then, replicas
+	// have dropped the entries that were evicted from their primaries. If nodes that have evicted fail or join meanwhile,
+	// such a scan lists all entries again, at most twice.
 	Scan(context.Context, *ScanRequest) (*ScanResponse, error)
 	// Reads fresh entries by prefix and partition as columns, page by page. An entry that exists from the first page to
 	// the last appears exactly once, even if nodes fail or join; others at most once. Any node accepts any page token.
