@@ -15,8 +15,7 @@ from cacheservice.resp.members import check_cursor
 from cacheservice.resp.protocol import ARGUMENT_OVERHEAD, OK, Encoded, Error, Reply, encode
 from cacheservice.resp.table import SYNTAX, integer, shown
 from cacheservice.server.codecs.decode import DEFAULT_PAGE_SIZE, MAX_PAGE_SIZE
-from cacheservice.server.gateway import RangeKind, resolve
-from cacheservice.server.scan import is_pruning
+from cacheservice.server.gateway import RangeKind, is_pruning, resolve
 from cacheservice.v1.cache_pb2 import ScanRequest, ScanResponse
 
 _ANY = Glob(b"*")

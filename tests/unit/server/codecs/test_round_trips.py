@@ -389,7 +389,8 @@ def test_a_page_token_keeps_the_fields_that_the_next_request_does_not_bring() ->
         return export.cursor_of(pb.ExportRequest(page_token=export.token_of(sent)))
 
     given = {"export_id": b"x" * exporter.ID_BYTES, "history": (3, 4), "within": Within._make(["k", 5, 6])}
-    unsent = {name for name, sent in variants(CURSOR, unread=deque(), **given) if trip(sent) != sent}
+    given |= {"unread": deque(), "pruning": ("n1", 7)}
+    unsent = {name for name, sent in variants(CURSOR, **given) if trip(sent) != sent}
     assert unsent == {"prefix", "allows_partial", "is_scan", "account"}
 
 
