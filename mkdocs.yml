@@ -154,5 +154,5 @@ nav:
       - Storms: benchmarks/storms.md
       - Cache stampedes: benchmarks/stampede.md
       - Hit ratio: benchmarks/hit-ratio.md
-      - Memory of an old node: benchmarks/memory.md
+      - Memory: benchmarks/memory.md
       - Snapshots: benchmarks/snapshots.md

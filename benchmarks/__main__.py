@@ -12,7 +12,7 @@ BENCHMARKS = {
     " speed",
     "client": "adapters builds frameworks go near_cache operations peers reconnects"
     " redis_protocol scripts stubs typescript",
-    "cluster": "abuse capacity failover fleet follow follow_backfill follow_migrations"
+    "cluster": "abuse capacity density failover fleet follow follow_backfill follow_migrations"
     " follow_race full_pods job_queues leaderboard leaderboard_faults"
     " membership moving production proxies regions sql strict tail transports",
     "persistence": "imports snapshots",

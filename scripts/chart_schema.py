@@ -29,7 +29,8 @@ CHOSEN_BY_CHART = frozenset(
             "region",
             "regions",
         ),
-        *("tls_cert", "tls_key", "tls_ca", "tls_server_name", "access_file", "max_memory", "data_dir"),
+        *("tls_cert", "tls_key", "tls_ca", "tls_server_name", "access_file", "data_dir"),
+        *("memory_limit", "max_memory"),
     }
 )
 """Settings that follow from the pod, or from other values."""
@@ -55,7 +56,7 @@ def chart_schema() -> dict[str, Any]:
         if name not in CHOSEN_BY_CHART | _NOT_IN_PODS
     }
     # The container's memory follows from both, so the templates have to understand them.
-    schema["properties"]["settings"]["properties"]["max_buffer_memory"] = schema["properties"]["maxMemory"]
+    schema["properties"]["settings"]["properties"]["max_buffer_memory"] = schema["properties"]["memory"]
     return schema
 
 

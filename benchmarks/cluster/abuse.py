@@ -1,7 +1,7 @@
 """What callers that ask too much of a node cost it, and a well-behaved client beside them.
 
     python -m benchmarks abuse [--seconds 20] [--max-memory 256MiB] [--limit 4GiB] [--nodes 1]
-        [--entries 100000] [--value-bytes 1000] [--only WORDS] [--source FOLDER]
+        [--entries 100000] [--value-bytes 1000] [--only WORDS] [--source FOLDER] [--pod] [--set VALUES]
 
 Each row has nodes of its own that hold some entries, and one kind of caller of `abusive_callers`, which calls
 the first of them. Printed are the largest size of a node's process beside what it may take (max_memory x 1.15
@@ -13,6 +13,9 @@ would be.
 The callers have the lowest priority, since they would have machines of their own.
 With `--source` the nodes are another checkout's, for instance an earlier one.
 The rows named "TLS" have sizes of their own, and heed only `--source`; see `memory_accounts`.
+
+With `--pod`, the nodes have the chart's production values, changed by `--set`, and are full. A row then shows
+only their peak resident size against the pod's limit. Of the rows with TLS, those of "a full pod" remain.
 """
 
 from __future__ import annotations
@@ -33,12 +36,13 @@ from pydantic import ByteSize, TypeAdapter
 
 from benchmarks.cluster.abusive_callers import CALLERS
 from benchmarks.cluster.abusive_redis_callers import REDIS_CALLERS
-from benchmarks.cluster.memory_accounts import ROWS, Site
+from benchmarks.cluster.memory_accounts import ROWS, Site, fill_up
 from benchmarks.cluster.overload import meets_goals
+from benchmarks.harness.pods import Pod, peak_bytes, production_pod
 from benchmarks.harness.servers import AS_IN_THE_IMAGE
 from benchmarks.harness.steady_load import print_table, until
 from benchmarks.harness.unavailable import BenchmarkImpossible
-from cacheservice import Client
+from cacheservice import Client, SyncClient
 from cacheservice.errors import CacheServiceError
 from cacheservice.server.config import Settings
 from cacheservice.testing import NodeProcess
@@ -64,8 +68,9 @@ to_bytes = TypeAdapter(ByteSize).validate_python
 class Served(NodeProcess):
     """A node that is pinned to its own cores, and whose memory use is monitored."""
 
-    def __init__(self, folder: Path, source: str, node_id: str, *flags: str) -> None:
-        super().__init__(folder, node_id, *flags, source=Path(source), variables=AS_IN_THE_IMAGE)
+    def __init__(self, folder: Path, source: str, node_id: str, *flags: str, pod: Pod | None = None) -> None:
+        variables = pod.variables if pod else AS_IN_THE_IMAGE
+        super().__init__(folder, node_id, *flags, source=Path(source), variables=variables)
         os.sched_setaffinity(self.process.pid, OF_NODES)
         self.largest = 0
         """The largest resident size sampled so far, in bytes."""
@@ -82,13 +87,16 @@ class Served(NodeProcess):
 
 
 @contextmanager
-def serving(options: argparse.Namespace, count: int, *more_flags: str) -> Iterator[list[Served]]:
+def serving(
+    options: argparse.Namespace, count: int, *more_flags: str, pod: Pod | None = None
+) -> Iterator[list[Served]]:
     nodes: list[Served] = []
     with TemporaryDirectory() as folder:
         try:
             for number in range(count):
-                flags = ("--max-memory", options.max_memory, "--seeds", nodes[0].address if nodes else "")
-                nodes.append(Served(Path(folder), options.source, f"n{number}", *flags, *more_flags))
+                own = ("--data-dir", f"{folder}/{number}") if pod else ("--max-memory", options.max_memory)
+                flags = (*own, "--seeds", nodes[0].address if nodes else "")
+                nodes.append(Served(Path(folder), options.source, f"n{number}", *flags, *more_flags, pod=pod))
                 nodes[-1].wait_ready()
             yield nodes
         finally:
@@ -221,6 +229,26 @@ async def measure(name: str, options: argparse.Namespace) -> dict[str, str]:
     }
 
 
+def measure_pod(name: str, options: argparse.Namespace) -> dict[str, str]:
+    async def abuse() -> int:
+        async with Client(nodes[0].address, timeout=TIMEOUT_SECONDS) as cache:
+            await Entries(options.entries, options.value_bytes).write(cache)
+            return (await beside(name, nodes, cache, options))[1]
+
+    pod = production_pod(Path(options.source), options.set)
+    with serving(options, options.nodes, "--redis-listen", "127.0.0.1:0", pod=pod) as nodes:
+        with SyncClient(nodes[0].address, timeout=TIMEOUT_SECONDS) as filler:
+            fill_up(filler, nodes, options.value_bytes)
+        failed = asyncio.run(abuse())
+        peak = max(max(node.largest, peak_bytes(node.process.pid)) for node in nodes)
+        return {
+            "largest size, MiB": f"{peak / MiB:,.0f}",
+            "allowed, MiB": f"{pod.limit / MiB:,.0f}",
+            "failed beside it": str(failed),
+            "verdict": "PASS" if peak <= pod.limit and all(node.is_running for node in nodes) else "FAIL",
+        }
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
@@ -233,15 +261,19 @@ def main() -> None:
     parser.add_argument("--value-bytes", type=int, default=1_000)
     parser.add_argument("--only", default="", help="rows whose name contains this")
     parser.add_argument("--source", default=str(Path.cwd()), help="the checkout whose nodes are served")
+    parser.add_argument("--pod", action="store_true", help="full nodes with the production values")
+    parser.add_argument("--set", default="", help="other values for the chart, such as memory=512Mi")
     options = parser.parse_args()
     for name, row in ROWS.items():
-        if options.only in name:
-            with Site(Path(options.source)) as site:
+        if options.only in name and ("a full pod" in name or not options.pod):
+            with Site(Path(options.source), options.set) as site:
                 print_table({name: row(site)})
     os.sched_setaffinity(0, OF_CALLERS)
     for name in CALLERS:
         if options.only in name:
-            print_table({name: asyncio.run(measure(name, options))})
+            print_table(
+                {name: measure_pod(name, options) if options.pod else asyncio.run(measure(name, options))}
+            )
 
 
 if __name__ == "__main__":

@@ -9,11 +9,11 @@ import resource
 import socket
 import ssl
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from functools import partial
-from itertools import count
+from itertools import count, islice
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from threading import Event
@@ -21,13 +21,14 @@ from threading import Event
 import grpc
 import redis
 
+from benchmarks.harness.pods import Pod, peak_bytes, production_pod
 from benchmarks.harness.production import HOST, Setting, Valkey, make_credentials
 from benchmarks.harness.servers import AS_IN_THE_IMAGE
 from benchmarks.harness.unavailable import BenchmarkImpossible
 from cacheservice import Client, SyncClient, Tls
-from cacheservice.cli.serve import process_bytes
 from cacheservice.errors import CacheServiceError
 from cacheservice.server.config import IDLE_CONNECTION_BYTES, MIN_BUFFER_BYTES, TLS_SESSION_BYTES, Settings
+from cacheservice.server.sizing import process_bytes
 from cacheservice.testing import NodeProcess
 from cacheservice.v1 import cache_pb2, cache_pb2_grpc
 
@@ -35,13 +36,6 @@ MiB = 1 << 20
 TIMEOUT = 60
 PAGE = os.urandom(100_000)
 FLOOD_SECONDS = 30
-PRODUCTION = """redis_scripts = true
-data_dir = "{folder}"
-[namespaces]
-"@db2" = {{journal = "write", share = 0.2}}
-"@db15" = {{journal = "write", share = 0.2, colocate = true, policy = "noeviction"}}
-"""
-"""The settings of the chart's values-production.yaml."""
 ACCESS = """[nodes]
 certificates = ["node"]
 [applications.shop]
@@ -64,12 +58,26 @@ def memory_of(pid: int, field: str = "VmRSS") -> int:
     return (int(sizes[field]) - int(sizes["RssFile"])) * 1024
 
 
+def fill_up(cache: SyncClient, nodes: Sequence[NodeProcess], value_bytes: int) -> None:
+    """Writes new keys until all nodes have evicted for them."""
+
+    def write(batch: int) -> None:
+        cache.set_many(dict.fromkeys([f"fill:{batch}:{n}" for n in range(step)], value))
+
+    value, step = os.urandom(value_bytes), min(1_000, 500_000 // value_bytes + 1)
+    before, batches = [node.stats() for node in nodes], count(nodes[0].stats().entries)
+    with ThreadPoolExecutor(2) as pool:
+        while any(node.stats().evictions == was.evictions for node, was in zip(nodes, before, strict=True)):
+            list(pool.map(write, islice(batches, 50)))
+
+
 class Site(ExitStack):
     """Nodes and their callers, which end with the context. Only the application "shop" has a quota."""
 
-    def __init__(self, source: Path) -> None:
+    def __init__(self, source: Path, values: str = "") -> None:
         super().__init__()
-        self.source = source
+        self.source, self._values = source, values
+        self._pod: Pod | None = None
         self.nodes: list[NodeProcess] = []
         self.folder = Path(self.enter_context(TemporaryDirectory()))
         make_credentials(self.folder)
@@ -81,12 +89,20 @@ class Site(ExitStack):
         folder = self.folder
         return Tls(ca=folder / "ca.crt", cert=folder / f"{name}.crt", key=folder / f"{name}.key")
 
-    def start(self, nodes: int, mib: int, config: str = "") -> None:
+    def start(self, nodes: int, mib: int) -> None:
         self._settings = Settings(max_memory=mib * MiB, max_connections=1)
-        (self.folder / "config.toml").write_text(config.format(folder=self.folder / "data"))
-        flags = f"--max-memory {mib}MiB --redis-listen {HOST}:0 --default-timeout-seconds {TIMEOUT}"
-        flags += f" --config {self.folder}/config.toml --access-file {self.folder}/access.toml"
-        options = {"tls": self.tls("node"), "source": self.source, "variables": AS_IN_THE_IMAGE}
+        self._start(nodes, f"--max-memory {mib}MiB", AS_IN_THE_IMAGE)
+
+    def start_full_pod(self, value_bytes: int) -> None:
+        """Starts one node with the production values, and fills it."""
+        self._pod = production_pod(self.source, self._values)
+        self._start(1, f"--data-dir {self.folder}/data", self._pod.variables)
+        fill_up(self.cache, self.nodes, value_bytes)
+
+    def _start(self, nodes: int, flags: str, variables: dict[str, str]) -> None:
+        flags += f" --redis-listen {HOST}:0 --default-timeout-seconds {TIMEOUT}"
+        flags += f" --access-file {self.folder}/access.toml"
+        options = {"tls": self.tls("node"), "source": self.source, "variables": variables}
         for number in range(nodes):
             seeds = ("--seeds", self.nodes[0].address if number else "")
             node = NodeProcess(self.folder, f"n{number}", *flags.split(), *seeds, **options)
@@ -112,16 +128,17 @@ class Site(ExitStack):
     def present(self, keys: list[str]) -> int:
         return sum(len(self.cache.get_many(keys[at : at + 100])) for at in range(0, len(keys), 100))
 
-    def connect_redis(self) -> None:
-        """Opens a connection that writes and reads PAGE, and is then idle."""
+    def connect_redis(self, page: bytes = PAGE) -> socket.socket:
+        """Opens a connection that writes and reads the page, and is then idle."""
         tcp = socket.create_connection((HOST, self.redis_port), TIMEOUT)
         tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         connection = self.enter_context(self._context.wrap_socket(tcp, server_hostname=HOST))
-        value = b"$%d\r\n%b\r\n" % (len(PAGE), PAGE)
+        value = b"$%d\r\n%b\r\n" % (len(page), page)
         connection.sendall(b"*3\r\n$3\r\nSET\r\n$4\r\npage\r\n%bGET page\r\n" % value)
         with connection.makefile("rb") as replies:
             if replies.readline() != b"+OK\r\n" or replies.read(len(value)) != value:
                 raise BenchmarkImpossible("a connection was refused")
+        return connection
 
     def connect_grpc(self) -> None:
         """The same on the gRPC port."""
@@ -134,8 +151,13 @@ class Site(ExitStack):
 
     def judge(self, figures: Row, is_good: bool, connections: int = 0) -> Row:
         """Adds the peak of the nodes' memory, its limit with so many connections, and the verdict."""
-        peak = max(memory_of(node.process.pid, "VmHWM") for node in self.nodes if node.is_running)
-        allowed = process_bytes(self._settings) + connections * (IDLE_CONNECTION_BYTES + TLS_SESSION_BYTES)
+        if self._pod is not None:
+            peak, allowed = peak_bytes(self.nodes[0].process.pid), self._pod.limit
+        else:
+            peak = max(memory_of(node.process.pid, "VmHWM") for node in self.nodes if node.is_running)
+            allowed = process_bytes(self._settings) + connections * (
+                IDLE_CONNECTION_BYTES + TLS_SESSION_BYTES
+            )
         return figures | {
             "largest size, MiB": f"{peak / MiB:,.0f}",
             "allowed, MiB": f"{allowed / MiB:,.0f}",
@@ -176,10 +198,10 @@ def one_idle_connection(site: Site) -> Row:
     return row | {"Valkey, kB": cost_of_each(valkey.pids[0], site.connect_redis)}
 
 
-def idle_connections(mib: int, config: str, number: int, site: Site) -> Row:
+def idle_connections(mib: int, number: int, site: Site) -> Row:
     """Only the last 500 are on the gRPC port, where a node ends idle connections after a minute."""
     allow_files(3 * number)
-    site.start(1, mib, config)
+    site.start(1, mib)
     entries = mib * MiB // 20_000
     before = site.present(site.fill("before", entries, 20_000))
     for connect in [site.connect_redis] * (number - 500) + [site.connect_grpc] * 500:
@@ -188,6 +210,49 @@ def idle_connections(mib: int, config: str, number: int, site: Site) -> Row:
     files = len(os.listdir(f"/proc/{site.nodes[0].process.pid}/fd"))
     kept = site.present(keys) / before
     return site.judge({"open files": f"{files:,}", "entries kept": f"{kept:.0%}"}, kept >= 0.9, number)
+
+
+def all_connections(value_bytes: int, site: Site) -> Row:
+    """Opens connections to the Redis port of a full pod until one is refused, and closes them again."""
+
+    def connect(_: int) -> None:
+        with suppress(BenchmarkImpossible, OSError):
+            while True:
+                connections.append(site.connect_redis(PAGE[:2_000]))
+
+    allow_files(15_000)
+    site.start_full_pod(value_bytes)
+    [node], connections = site.nodes, []
+    before, size, began = node.stats().entries, peak_bytes(node.process.pid), time.monotonic()
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(connect, range(8)))
+    figures = {"admitted": f"{len(connections):,} in {time.monotonic() - began:.0f} s"}
+    time.sleep(5)
+    kept = node.stats().entries / before
+    for connection in connections:
+        connection.close()
+    time.sleep(2)
+    fill_up(site.cache, site.nodes, value_bytes)
+    after = node.stats().entries / before
+    figures |= {"entries kept": f"{kept:.0%}", "entries afterwards": f"{after:.0%}"}
+    return site.judge(figures | {"size before, MiB": f"{size / MiB:,.0f}"}, kept >= 0.79 and after >= 0.95)
+
+
+def shares_return(site: Site) -> Row:
+    """Large sessions and jobs take their shares back from small entries, which are the slowest to evict."""
+    site.start_full_pod(100)
+    [node], client, value = site.nodes, site.redis(), os.urandom(MiB)
+    size, began, refused = peak_bytes(node.process.pid), time.monotonic(), 0
+    for part in node.stats().parts:
+        if part.policy == "noeviction":
+            client.select(int(part.namespace.removeprefix("@db")))
+            for number in range(int(0.73 * part.max_bytes / MiB)):
+                try:
+                    client.set(str(number), value)
+                except redis.ResponseError:
+                    refused += 1
+    figures = {"seconds": f"{time.monotonic() - began:.0f}", "refused": str(refused)}
+    return site.judge(figures | {"size before, MiB": f"{size / MiB:,.0f}"}, not refused)
 
 
 def touches(site: Site) -> Row:
@@ -271,8 +336,10 @@ def restart_amid_invalidations(site: Site) -> Row:
 
 ROWS: dict[str, Callable[[Site], Row]] = {
     "TLS: an idle connection that has moved 100 kB": one_idle_connection,
-    "TLS: 1,000 idle connections, 128 MiB": partial(idle_connections, 128, "", 1_000),
-    "TLS: 5,000 idle connections, production values": partial(idle_connections, 1_024, PRODUCTION, 5_000),
+    "TLS: 1,000 idle connections, 128 MiB": partial(idle_connections, 128, 1_000),
+    "TLS: a full pod of 100 B values admits all the clients it can": partial(all_connections, 100),
+    "TLS: a full pod of 2 kB values admits all the clients it can": partial(all_connections, 2_000),
+    "TLS: a full pod gets sessions and jobs": shares_return,
     "TLS: 200 touches of 1 MB": touches,
     "TLS: a large MGET is forwarded": forwarded_mget,
     "TLS: 40 copies with a quota of 4 MiB": copies,

@@ -26,8 +26,8 @@ import redis
 from benchmarks.harness import servers
 from benchmarks.store import churn_node
 from cacheservice import Client
-from cacheservice.cli.serve import process_bytes
 from cacheservice.server.config import Settings
+from cacheservice.server.sizing import process_bytes
 from cacheservice.testing import NodeProcess
 from cacheservice.tools.loadgen.zipf import zipf
 

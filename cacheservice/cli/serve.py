@@ -24,7 +24,6 @@ from cacheservice.cli.supervisor import Program, Supervisor
 from cacheservice.errors import NodeIdTaken
 from cacheservice.resp.lua.interpreter import MISSING_LUA, lupa_folder
 from cacheservice.server.config import (
-    MIN_BUFFER_BYTES,
     MIN_MEMORY,
     SIZES,
     TABLES,
@@ -34,21 +33,15 @@ from cacheservice.server.config import (
     default_of,
     description_of,
 )
-from cacheservice.server.process.memory import SLACK_BYTES, configure_allocator
+from cacheservice.server.process.memory import configure_allocator
 from cacheservice.server.process.stop_signals import ignore_stop_signals, on_stop_signal
 from cacheservice.server.running import serve as serve_node
+from cacheservice.server.sizing import KERNEL_FACTOR, max_memory_for_limit, process_bytes
 from cacheservice.util.address import join_address, split_address
 from cacheservice.util.setting_names import ENV_PREFIX, flag_of
 
 _log = logging.getLogger(__name__)
 
-ENTRIES_FACTOR = 1.15
-"""Upper bound of the resident memory for entries, as a multiple of max_memory (docs/operations/memory.md)."""
-LUA_BYTES = 96 * MiB
-"""Memory of the process that runs a worker's Lua scripts; see resp/lua/worker.py."""
-KERNEL_FACTOR = 1.1
-"""A container's memory use as a multiple of its process's: kernel socket buffers are charged to it, too."""
-_DEFAULT_BUFFERS = 1 / 8
 _UNLIMITED = 1 << 60
 """Memory limits of at least this size mean "unlimited": cgroup v1 reports nearly 2^63 if no limit is set."""
 
@@ -171,39 +164,24 @@ def machine_memory() -> int:
     return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGESIZE")
 
 
-def _fixed_bytes(settings: Settings) -> int:
-    """Returns the memory of each worker that does not depend on max_memory."""
-    scripts = LUA_BYTES if settings.redis_scripts else 0
-    return SLACK_BYTES + settings.all_connections_bytes + settings.region_bytes + scripts
-
-
-def process_bytes(settings: Settings) -> int:
-    """Returns an upper bound of the memory that the node uses, summed over its workers."""
-    worker = settings.model_copy(update={"max_memory": ByteSize(settings.max_memory // settings.workers)})
-    each = worker.max_memory * ENTRIES_FACTOR + worker.buffer_bytes + _fixed_bytes(settings)
-    return round(each * settings.workers)
-
-
-def max_memory_for_limit(settings: Settings, limit: int) -> int:
-    """The highest max_memory for a container with this limit, in whole MiB; 0 or less if there is none."""
-    rest = limit / KERNEL_FACTOR / settings.workers - _fixed_bytes(settings)
-    if settings.max_buffer_memory is not None:
-        each = (rest - settings.max_buffer_memory) / ENTRIES_FACTOR
-    else:
-        each = min((rest - MIN_BUFFER_BYTES) / ENTRIES_FACTOR, rest / (ENTRIES_FACTOR + _DEFAULT_BUFFERS))
-    return int(each * settings.workers // MiB * MiB)
-
-
 def resolve_max_memory(settings: Settings, limit: int | None, machine: int) -> tuple[Settings, str]:
-    """Returns the settings with their final max_memory, and a warning if it may be too high (else "").
+    """Returns the settings with their final memory_limit and max_memory, and a warning (else "").
 
-    An unset max_memory is derived from the container's `limit`. Raises MemoryTooSmall if the entries alone
-    would exceed `limit` or the `machine`'s memory, both in bytes.
+    The container's `limit` is the default of memory_limit, from which an unset max_memory is derived. Raises
+    MemoryTooSmall if the entries alone would exceed that or the `machine`'s memory, both in bytes.
     """
-    if "max_memory" not in settings.model_fields_set and limit is not None and limit < machine:
-        return _fit_to_container(settings, limit)
-    available = min(limit or machine, machine)
-    limit_name = "the container's memory limit" if available == limit else "the machine's memory"
+    available, limit_name = settings.memory_limit or machine, "memory_limit"
+    if limit is not None and limit < min(available, machine):
+        available, limit_name = limit, "the container's memory limit"
+        settings = settings.model_copy(update={"memory_limit": ByteSize(limit)})
+    if available > machine:
+        raise MemoryTooSmall(
+            f"memory_limit ({_mib(available)}) must be at most the machine's memory, which is {_mib(machine)}"
+        )
+    if settings.memory_limit is None:
+        limit_name = "the machine's memory"
+    elif "max_memory" not in settings.model_fields_set:
+        return _fit_to_limit(settings, available, limit_name)
     if settings.max_memory >= available:
         raise MemoryTooSmall(
             f"max_memory ({_mib(settings.max_memory)}) must be less than {limit_name}, "
@@ -219,23 +197,20 @@ def resolve_max_memory(settings: Settings, limit: int | None, machine: int) -> t
     )
 
 
-def _fit_to_container(settings: Settings, limit: int) -> tuple[Settings, str]:
-    """In a small container, the default of max_connections costs the entries at most half of their memory."""
-    fewest = settings.model_copy(update={"max_connections": settings.max_connections or 1})
+def _fit_to_limit(settings: Settings, limit: int, limit_name: str) -> tuple[Settings, str]:
+    """Under a small limit, the reserve for connections costs the entries at most half of their memory."""
+    fewest = settings.model_copy(update={"max_connections": 1})
     memory = max_memory_for_limit(fewest, limit)
     if memory < settings.workers * MIN_MEMORY:
         smallest = fewest.model_copy(update={"max_memory": settings.workers * MIN_MEMORY})
         least = _mib(round(process_bytes(smallest) * KERNEL_FACTOR))
-        raise MemoryTooSmall(f"the container's memory limit ({_mib(limit)}) must be at least {least}")
+        raise MemoryTooSmall(f"{limit_name} ({_mib(limit)}) must be at least {least}")
     safe = max_memory_for_limit(settings, limit)
     memory = max(safe, memory // 2 // MiB * MiB, settings.workers * MIN_MEMORY)
     chosen = settings.model_copy(update={"max_memory": ByteSize(memory)})
     if memory == safe:
         return chosen, ""
-    return chosen, (
-        f"{settings.connection_limit:,} connections on each port would exceed the container's memory limit: "
-        f"lower max_connections, or raise the limit of {_mib(limit)}"
-    )
+    return chosen, f"{limit_name} ({_mib(limit)}) leaves room for fewer connections than usual"
 
 
 def _mib(size: int) -> str:
@@ -327,6 +302,7 @@ def _worker_settings(settings: Settings, number: int) -> Settings:
             "redis_listen": settings.redis_listen and _offset_port(settings.redis_listen, number),
             "failure_domain": settings.failure_domain or settings.node_id,
             "max_memory": ByteSize(settings.max_memory // settings.workers),
+            "memory_limit": settings.memory_limit and ByteSize(settings.memory_limit // settings.workers),
             "workers": 1,
             "config": None,
         }

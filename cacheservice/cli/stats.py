@@ -358,7 +358,7 @@ def _part_row(node_id: str, part: admin_pb2.StorePart) -> tuple[str, ...]:
         node_id,
         part.namespace or "(shared)",
         part.policy,
-        f"{part.bytes / part.max_bytes:.0%}",
+        f"{part.bytes / max(part.max_bytes, part.limit_bytes):.0%}",
         format_hit_ratio(part.hits, part.misses),
         estimates.get(0.5, "-"),
         estimates.get(2.0, "-"),

@@ -68,7 +68,8 @@ def _on_ttl(figures: NamespaceFigures, parts: Sequence[StorePart], knows_values:
         return
     # Little's law: each remaining miss stores an entry that lives so much longer.
     growth = max(0.0, TTL_FACTOR * (1 - saved / figures.misses) - 1) * figures.bytes
-    needed = (sum(part.bytes for part in parts) + growth) / sum(part.max_bytes for part in parts)
+    room = sum(max(part.max_bytes, part.limit_bytes) for part in parts)
+    needed = (sum(part.bytes for part in parts) + growth) / room
     factor = max(1.0, math.ceil(10 * needed) / 10)
     subject = _share_of_misses(figures, unchanged * figures.causes["expired"])
     which = " of values that had not changed" if knows_values else ""

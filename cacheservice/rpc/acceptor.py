@@ -38,6 +38,9 @@ ADDRESS_UNAVAILABLE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 LOG_SECONDS = 10.0
 """Minimum time between two warnings that a connection was not accepted."""
 
+PORT_PART = 16
+"""One part in so many of a `ConnectionPool` is kept for each port, so that no other port locks it out."""
+
 Item = TypeVar("Item")
 
 
@@ -104,6 +107,29 @@ def _resolve(future: asyncio.Future[None]) -> None:
         future.set_result(None)
 
 
+class ConnectionPool:
+    """The number of clients for which the ports of a node have memory together."""
+
+    def __init__(self) -> None:
+        self.ports: list[Acceptor] = []
+        self.capacity = sys.maxsize
+
+    def resize(self, capacity: int) -> None:
+        """Sets the capacity. Call it regularly: a port does not notice that another has made room."""
+        self.capacity = capacity
+        for port in self.ports:
+            port.admit_waiting()
+
+    def limit_of(self, port: Acceptor) -> int:
+        """Returns how many clients the other ports leave to this one."""
+        kept = self.capacity // PORT_PART
+        others = sum(max(kept, each.count_admitted()) for each in self.ports if each is not port)
+        return max(kept, self.capacity - others)
+
+    def count_open(self) -> int:
+        return sum(port.count_open() for port in self.ports)
+
+
 class Acceptor(ABC):
     """The base of a server. `tls` returns the TLS context for each new connection; None means plaintext.
 
@@ -125,6 +151,22 @@ class Acceptor(ABC):
         self._listening: list[socket.socket] = []
         self._pauses: dict[socket.socket, asyncio.TimerHandle] = {}
         self._is_going_away = False
+        self._pool = ConnectionPool()
+
+    def share(self, pool: ConnectionPool) -> None:
+        """Makes the port admit only the clients for which the pool has room."""
+        self._pool = pool
+        pool.ports.append(self)
+
+    def count_open(self) -> int:
+        """Returns the number of connections that take memory, admitted or not."""
+        return len(self._handshakes)
+
+    def count_admitted(self) -> int:
+        return 0
+
+    def admit_waiting(self) -> None:  # noqa: B027
+        """Admits the connections beyond the limit for which there is room now, if the port keeps any."""
 
     def bind(self, host: str, port: int) -> int:
         """Listens at all addresses of the host, and returns the port; for port 0, any free one is chosen.
@@ -195,7 +237,7 @@ class Acceptor(ABC):
             for _ in range(1 if self._tls is None else TLS_ACCEPTS):
                 if not self._accept_connection(listening):
                     break
-                if len(self._handshakes) > self._max_handshakes():
+                if self._has_too_many_handshakes():
                     self._abandon(pop_oldest(self._handshakes))
                     break  # Otherwise a burst would displace all handshakes before any could end.
         except OSError as error:
@@ -203,6 +245,13 @@ class Acceptor(ABC):
             self._warn("cannot accept a connection: %s", error)
             loop.remove_reader(listening)
             self._pauses[listening] = loop.call_later(ACCEPT_PAUSE_SECONDS, self._listen, listening)
+
+    def _has_too_many_handshakes(self) -> bool:
+        count, pool = len(self._handshakes), self._pool
+        if count > self._max_handshakes():
+            return True
+        # Peers need a handshake too, so a full pool still allows some.
+        return count > TLS_ACCEPTS + pool.capacity // PORT_PART and pool.count_open() > pool.capacity
 
     def _accept_connection(self, listening: socket.socket) -> bool:
         """Accepts one connection and starts its handshake. Returns False if none is waiting."""

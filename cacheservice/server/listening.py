@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 from collections.abc import Callable
 
+from cacheservice.rpc.acceptor import ConnectionPool
 from cacheservice.rpc.builtin.server import BuiltinServer
 from cacheservice.rpc.grpcio import GrpcioServer
 from cacheservice.rpc.server import CallerAccounts, MemoryBudget, Server, ServerOptions
@@ -14,7 +15,7 @@ from cacheservice.util.address import split_address
 
 
 def rpc_servers(
-    settings: Settings, options: ServerOptions, budget: MemoryBudget, access: Access
+    settings: Settings, options: ServerOptions, budget: MemoryBudget, access: Access, pool: ConnectionPool
 ) -> tuple[Server, Server]:
     """Returns a node's gRPC servers: the main one, and the plaintext one for `health_listen`."""
     # Without an access file there is one account, and the builtin server's `budget` already limits its calls.
@@ -26,7 +27,7 @@ def rpc_servers(
     )
     if settings.transport == "grpcio":
         return GrpcioServer(options), GrpcioServer(plaintext)
-    return BuiltinServer(options, budget, settings.connection_limit), BuiltinServer(plaintext, budget)
+    return BuiltinServer(options, budget, settings.connection_limit, pool), BuiltinServer(plaintext, budget)
 
 
 def own_host() -> str:

@@ -4,6 +4,8 @@ MAX_EVICTIONS = 500
 """Maximum number of entries that one large write evicts: compiled, it takes a millisecond."""
 MAX_URGENT_EVICTIONS = 2_000
 """The same for a write that is refused unless it makes its own room; see MAX_OVERDRAFT."""
+MAX_RECLAIMING_EVICTIONS = 16_000
+"""The same for a write of megabytes that takes back lent memory, and so cannot be refused."""
 MIN_EVICTIONS = 4
 BYTES_PER_EVICTION = 48
 """A write may evict one additional entry for each multiple of this many bytes that it stores.

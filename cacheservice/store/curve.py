@@ -134,6 +134,11 @@ class HitRatioCurve:
         if self._miniatures[1.0].entries.count > MAX_SAMPLED:
             self._scale_rate(0.5)
 
+    def resize(self, max_bytes: int) -> None:
+        """Follows the size of a store that holds entries in lent memory."""
+        for factor, size in self._miniatures.items():
+            size.max_bytes = max_bytes * factor * self._rate
+
     def _scale_rate(self, factor: float) -> None:
         self._expected = self._expected_reads()
         self._rate *= factor

@@ -745,7 +745,7 @@ class StorePart(_message.Message):
     invalidated: _builtins.int
     """Entries removed by InvalidateTag and InvalidatePrefix."""
     limit_bytes: _builtins.int
-    """The current memory limit in bytes. It is below max_bytes while fragmentation keeps the process above its bound."""
+    """The current memory limit in bytes. It is max_bytes, plus unused shares of others, less what the node needs."""
     @_builtins.property
     def estimates(self) -> _containers.RepeatedCompositeFieldContainer[Global___MemoryEstimate]:
         """Estimated hit ratios with other amounts of memory, from a sample of the keys."""

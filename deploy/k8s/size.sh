@@ -1,27 +1,27 @@
 #!/bin/sh
-# Prints a kustomize component with everything that follows from max_memory:
+# Prints a kustomize component with everything that follows from a pod's memory:
 #
 #   deploy/k8s/size.sh 4GiB > my-overlay/size/kustomization.yaml
-#
-# Add the words "tls" and "redis" if the overlay has these components.
 #
 # kustomize cannot calculate. The rules are those of the Helm chart, whose
 # _helpers.tpl gives the reasons; a test compares the results.
 set -eu
 
-if ! echo "$*" | grep -Eqx '[1-9][0-9]{0,6}[MG]iB?( tls| redis)*'; then
-  echo "usage: $0 MAX_MEMORY [tls] [redis], in whole MiB or GiB, such as 512MiB or 4GiB" >&2
+if ! echo "$*" | grep -Eqx '[1-9][0-9]{0,6}[MG]iB?'; then
+  echo "usage: $0 MEMORY, in whole MiB or GiB, such as 512MiB or 4GiB" >&2
   exit 2
 fi
 mib=${1%[MG]i*}
 case $1 in *Gi*) mib=$((mib * 1024)) ;; esac
 
-# In thousandths of a MiB.
-case $* in *tls*) connections=300000 ;; *) connections=100000 ;; esac
-case $* in *redis*) connections=$((connections * 2)) ;; esac
-process=$((mib * 1150 + 64000 + connections + (mib > 512 ? mib * 125 : 64000)))
-container=$(((process * 11 + 639999) / 640000 * 64))
-drain=$(((mib + 19) / 20 * 10))
+if [ "$mib" -lt 143 ]; then
+  echo "MEMORY must be at least 143MiB, got $1" >&2
+  exit 2
+fi
+
+rest=$((mib * 10 / 11 - 64))
+entries=$((rest > 652 ? rest * 1000 / 1275 : (rest - 64) * 100 / 115))
+drain=$(((entries + 19) / 20 * 10))
 drain=$((drain < 30 ? 30 : drain > 3600 ? 3600 : drain))
 
 cat <<END
@@ -32,7 +32,7 @@ configMapGenerator:
   - name: cacheservice
     behavior: merge
     literals:
-      - CACHESERVICE_MAX_MEMORY=$1
+      - CACHESERVICE_MEMORY_LIMIT=${mib}Mi
       - CACHESERVICE_DRAIN_SECONDS=$drain
       - CACHESERVICE_WARMUP_TIMEOUT_SECONDS=$((drain > 200 ? drain * 3 : 600))
 patches:
@@ -49,7 +49,7 @@ patches:
               - name: cacheservice
                 resources:
                   requests:
-                    memory: ${container}Mi
+                    memory: ${mib}Mi
                   limits:
-                    memory: ${container}Mi
+                    memory: ${mib}Mi
 END

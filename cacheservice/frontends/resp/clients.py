@@ -6,6 +6,7 @@ client is disconnected, as with Redis's `maxmemory-clients`.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from random import SystemRandom
 from typing import Final
 
@@ -48,8 +49,12 @@ class Client:
 class Clients:
     """The open connections. At most `limit` are authenticated, and a small reserve of others may try to."""
 
-    def __init__(self, limit: int, budget: MemoryBudget, stats: RedisStats) -> None:
+    def __init__(
+        self, limit: int, budget: MemoryBudget, stats: RedisStats, affordable: Callable[[], int]
+    ) -> None:
+        """`affordable` returns the number of clients for which there is memory at present."""
         self.limit = limit
+        self._affordable = affordable
         self.budget = budget
         self.by_id: dict[int, Client] = {}
         self._stats = stats
@@ -62,9 +67,16 @@ class Clients:
         self._uploads: dict[str | None, dict[Client, None]] = {}
         """By account, the clients in the middle of a large command, in the order in which they began."""
 
+    def count_admitted(self) -> int:
+        return len(self.by_id) - len(self._anonymous)
+
+    def current_limit(self) -> int:
+        return min(self.limit, self._affordable())
+
     def room(self) -> int:
         """Returns how many connections may be waiting for admission."""
-        return self.limit - (len(self.by_id) - len(self._anonymous)) + 8 + self.limit // 16
+        limit = self.current_limit()
+        return max(0, limit - self.count_admitted()) + 8 + limit // 16
 
     def add(self, client: Client) -> None:
         client.id = self._last_id = self._last_id + 1
@@ -84,7 +96,7 @@ class Clients:
         if client.id not in self.by_id:
             return False
         own = self._admitted.setdefault(account, {})
-        if client.account is None and len(self.by_id) - len(self._anonymous) >= self.limit:
+        if client.account is None and self.count_admitted() >= self.current_limit():
             largest = max([held for name, held in self._admitted.items() if name], key=len, default=own)
             if len(largest) <= len(own) + 1:
                 self._stats.dropped["limit"] += 1

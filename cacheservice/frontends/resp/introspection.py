@@ -106,7 +106,7 @@ def _sections(connection: Connection) -> Mapping[str, Mapping[str, object]]:
         },
         "Clients": {
             "connected_clients": port.stats.connections,
-            "maxclients": port.clients.limit,
+            "maxclients": port.clients.current_limit(),
             "blocked_clients": connection.gateway.blocked_callers(),
         },
         "Memory": {

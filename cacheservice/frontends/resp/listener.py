@@ -53,7 +53,7 @@ class RedisListener(Acceptor):
         self._settings = settings
         self._stats = stats
         stats.refusals.local_names = LOCAL_NAMES
-        self.clients = Clients(settings.connection_limit, budget, stats)
+        self.clients = Clients(settings.connection_limit, budget, stats, lambda: self._pool.limit_of(self))
         self._open: dict[Connection, asyncio.Future[None]] = {}
 
     def serve(self, gateway: Gateway, databases: DatabaseSizes, script_cache: ScriptCache) -> None:
@@ -77,6 +77,12 @@ class RedisListener(Acceptor):
         for task in self.port.tasks:
             task.cancel()
         await asyncio.gather(*self.port.tasks, return_exceptions=True)
+
+    def count_open(self) -> int:
+        return super().count_open() + len(self._open)
+
+    def count_admitted(self) -> int:
+        return self.clients.count_admitted()
 
     async def _tick(self) -> None:
         while True:

@@ -129,8 +129,9 @@ class Pins:
         """Returns the key's partition, unless that never evicts and another one can evict enough."""
         partition, largest = self._shard.part(key), large.memory
         for part in [] if partition.evicts else list(self._shard.store.parts.values()):
-            if part.evicts and part.limit > largest:
-                partition, largest = part, part.limit
+            own = min(part.limit, part.max_bytes)  # A pin could not give lent memory back.
+            if part.evicts and own > largest:
+                partition, largest = part, own
         return partition
 
     def _schedule_update(self) -> None:

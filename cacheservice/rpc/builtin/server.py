@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from functools import partial
 
 from cacheservice.errors import CacheServiceError, Overloaded
+from cacheservice.rpc.acceptor import ConnectionPool
 from cacheservice.rpc.builtin.calls import Methods, admit
 from cacheservice.rpc.builtin.pipelines import Pipelines
 from cacheservice.rpc.http2.dispatch import ConnectionLimit
@@ -23,16 +24,26 @@ from cacheservice.rpc.server import (
 
 CONNECT_RETRY_MS = 1_000
 """Time after which a client should retry if the node has too many connections."""
+_NO_MEMORY = "as many clients are connected to this node as it has memory for (memory_limit)"
+
+
+def _too_many(reason: str) -> bytes:
+    return trailers(call_status(Overloaded(reason, retry_after_ms=str(CONNECT_RETRY_MS))))
 
 
 class BuiltinServer:
     """The default gRPC server. See rpc.server.Server for its methods.
 
-    All connections share the memory `budget`. Those beyond `max_connections` only reach priority services.
+    All connections share the memory `budget`. Those beyond `max_connections`, or for which the `pool` has no
+    room, only reach priority services.
     """
 
     def __init__(
-        self, options: ServerOptions, budget: MemoryBudget | None = None, max_connections: int | None = None
+        self,
+        options: ServerOptions,
+        budget: MemoryBudget | None = None,
+        max_connections: int | None = None,
+        pool: ConnectionPool | None = None,
     ) -> None:
         self._priority_paths = tuple(f"/{service}/" for service in options.priority_services)
         self._methods = Methods()
@@ -42,8 +53,9 @@ class BuiltinServer:
             tls = partial(options.certificates.server_context, options.client_certificates)
         if max_connections is not None:
             reason = f"{max_connections:,} clients are connected to this node already (max_connections)"
-            status = call_status(Overloaded(reason, retry_after_ms=str(CONNECT_RETRY_MS)))
-            limit = ConnectionLimit(max_connections, self._priority_paths, trailers(status))
+            limit = ConnectionLimit(
+                max_connections, self._priority_paths, _too_many(reason), _too_many(_NO_MEMORY)
+            )
         self._http2 = Server(
             self._methods.handlers,
             options.max_message_bytes,
@@ -55,6 +67,8 @@ class BuiltinServer:
             options.scheduler,
             options.refused_handshakes,
         )
+        if pool is not None:
+            self._http2.share(pool)
 
     def bind(self, host: str, port: int) -> int:
         return self._http2.bind(host, port)

@@ -41,11 +41,13 @@ class ConnectionLimit(NamedTuple):
     """Path prefixes of the methods that connections beyond the limit may call."""
     refusal: bytes
     """Encoded trailers for all other calls on connections beyond the limit."""
+    memory_refusal: bytes = b""
+    """The same if it is memory that the server lacks."""
 
 
-def reserve_of(limit: ConnectionLimit) -> int:
+def reserve_of(max_connections: int) -> int:
     """Returns how many connections beyond the limit are kept open for priority services."""
-    return 8 + limit.max_connections // 16
+    return 8 + max_connections // 16
 
 
 class CallDispatcher:
@@ -57,6 +59,8 @@ class CallDispatcher:
         self._handler_of = handlers.get
         self._limit = limit
         self._refusal = refusal
+        self.lacks_memory = False
+        """Why connections are beyond the limit."""
 
     def accept(self, stream: Stream, headers: dict[str, str]) -> None:
         """Sets the receiver of a stream that a client has opened, or ends the stream."""
@@ -76,7 +80,7 @@ class CallDispatcher:
             and self._limit is not None
             and not path.startswith(self._limit.priority_paths)
         ):
-            stream.refuse(self._limit.refusal)
+            stream.refuse(self._limit.memory_refusal if self.lacks_memory else self._limit.refusal)
         elif handler is None:
             _refuse(stream, UNIMPLEMENTED, f"there is no method {path[:200]}")
         elif encoding not in ("identity", "gzip"):

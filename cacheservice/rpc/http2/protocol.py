@@ -449,6 +449,10 @@ class Http2Protocol(asyncio.Protocol):
             return False
         if self._awaits_ping_ack and self._loop.time() - self._pinged_at >= IDLE_PING_TIMEOUT_SECONDS:
             return False
+        return self.is_idle()
+
+    def is_idle(self) -> bool:
+        """Whether the connection has no calls, but for those that watch the server's health."""
         return all(stream.headers.get(":path") == _HEALTH_WATCH for stream in self.connection.streams)
 
     def _ping_if_silent(self) -> None:

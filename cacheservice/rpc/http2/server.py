@@ -63,7 +63,8 @@ class Server(Acceptor):
         self._identified_by: dict[Http2Protocol, Stream] = {}
         self._by_account: defaultdict[str, dict[Http2Protocol, None]] = defaultdict(dict)
         """The connections within the limit by account, the oldest first."""
-        self._accept = CallDispatcher(handlers, limit, refusal).accept
+        self._dispatcher = CallDispatcher(handlers, limit, refusal)
+        self._accept = self._dispatcher.accept
         self._max_message_bytes = max_message_bytes
         self._shared_budget = shared_budget or MemoryBudget(soon=_next_turn)
         self._limit = limit
@@ -110,6 +111,16 @@ class Server(Acceptor):
         ending = [*(protocol.closed for protocol in protocols), *self._handshakes]
         await asyncio.gather(*ending, return_exceptions=True)
 
+    def count_open(self) -> int:
+        return super().count_open() + len(self._open)
+
+    def count_admitted(self) -> int:
+        return len(self._admitted)
+
+    def admit_waiting(self) -> None:
+        while self._over_limit and not self._is_full():
+            self._admit(next(iter(self._over_limit)))
+
     def _protocol(self) -> Http2Protocol:
         return Http2Protocol(
             self._max_message_bytes,
@@ -121,7 +132,10 @@ class Server(Acceptor):
         )
 
     def _is_full(self) -> bool:
-        return self._limit is not None and len(self._admitted) >= self._limit.max_connections
+        limit = self._limit
+        return limit is not None and len(self._admitted) >= min(
+            limit.max_connections, self._pool.limit_of(self)
+        )
 
     def _identify(self, protocol: Http2Protocol, stream: Stream) -> None:
         """Assigns a connection to its caller's account. One beyond the limit may then displace another."""
@@ -183,11 +197,18 @@ class Server(Acceptor):
         if limit is None or not self._is_full():
             self._admit(protocol)
             return
-        self._warn("%d clients are connected, which is the limit: others are refused", limit.max_connections)
+        self._warn("%d clients are connected, which is the limit: others are refused", len(self._admitted))
+        self._dispatcher.lacks_memory = len(self._admitted) < limit.max_connections
         protocol.connection.is_over_limit = True
         self._over_limit[protocol] = None
-        if len(self._over_limit) > reserve_of(limit):
+        reserve = reserve_of(len(self._admitted))
+        if len(self._over_limit) > self._room(limit):
             self._reject(next(filter(self._is_expendable, self._over_limit), protocol))
+        elif len(self._over_limit) > reserve:
+            # Only memory is short, which never turns away a peer, however many there are.
+            clients = [each for each in self._over_limit if self._is_expendable(each) or each.is_idle()]
+            if len(clients) > reserve:
+                self._reject(clients[0])
 
     def _reject(self, protocol: Http2Protocol) -> None:
         self._over_limit.pop(protocol, None)
@@ -201,11 +222,14 @@ class Server(Acceptor):
         self._open.discard(protocol)
         self._over_limit.pop(protocol, None)
         self._rejected.pop(protocol, None)
-        if self._vacate(protocol) and self._over_limit:
-            self._admit(next(iter(self._over_limit)))
+        if self._vacate(protocol):
+            self.admit_waiting()
         self._accounts.pop(protocol, None)
         self._identified_by.pop(protocol, None)
 
     def _max_handshakes(self) -> float:
-        limit = self._limit
-        return math.inf if limit is None else limit.max_connections - len(self._admitted) + reserve_of(limit)
+        return math.inf if self._limit is None else self._room(self._limit)
+
+    def _room(self, limit: ConnectionLimit) -> int:
+        """Returns how many connections may be open beside the admitted ones."""
+        return limit.max_connections - len(self._admitted) + reserve_of(limit.max_connections)

@@ -12,7 +12,7 @@ from typing import Final
 from cacheservice.clock import Clock
 from cacheservice.node.shard.compression import TrainingJob
 from cacheservice.node.shard.shard import Shard
-from cacheservice.server.process.memory import MemoryLimiter, NodeBuffers, resident_bytes
+from cacheservice.server.process.memory import ConnectionLoan, MemoryLimiter, NodeBuffers, resident_bytes
 from cacheservice.util.scheduler import Scheduler
 
 _log = logging.getLogger(__name__)
@@ -76,6 +76,12 @@ async def enforce_memory_limit(limiter: MemoryLimiter, buffers: NodeBuffers, sch
         is_busy = limiter.check(lambda: resident_bytes() - buffers.used, buffers.used)
         if not limiter.compact():
             await asyncio.sleep(_BUSY_SECONDS if is_busy else _IDLE_SECONDS)
+
+
+async def lend_to_connections(loan: ConnectionLoan) -> None:
+    while True:
+        loan.adjust()
+        await asyncio.sleep(_IDLE_SECONDS)
 
 
 class TrainingThread:

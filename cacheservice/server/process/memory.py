@@ -1,7 +1,7 @@
 """Keeps the resident memory of the whole process within its limit, including fragmentation.
 
 Memory has four separate budgets: max_memory, which the `MemoryAccount` divides, requests and responses in
-flight, connections, and the program (SLACK_BYTES). None may borrow from another.
+flight, connections, and the program (SLACK_BYTES). Only connections borrow, and only from evictable entries.
 """
 
 from __future__ import annotations
@@ -19,6 +19,8 @@ from functools import cache
 from itertools import chain, islice
 from pathlib import Path
 
+from cacheservice.node.budgets import Budgets
+from cacheservice.rpc.acceptor import ConnectionPool
 from cacheservice.rpc.server import MemoryBudget, refusing_budget
 from cacheservice.store.account import MemoryAccount
 from cacheservice.v1.admin_pb2 import Problem
@@ -135,6 +137,40 @@ class ConnectionMemory:
         self.bytes = max(self.bytes, min(self._max_bytes, self.count() * self._each_bytes))
 
 
+class ConnectionLoan:
+    """Lends the memory of evictable entries to connections beyond their `reserve` of bytes."""
+
+    def __init__(self, budgets: Budgets, pool: ConnectionPool, each_bytes: int, reserve: int) -> None:
+        self._account = budgets.memory
+        self._budget = budgets.add("connections", 0, budgets.memory.charge_connections)
+        self._pool = pool
+        self._each_bytes = each_bytes
+        self._reserve = reserve
+
+    def adjust(self) -> None:
+        """Borrows or returns memory, and tells the ports how many clients to admit. Call it regularly."""
+        budget = self._budget
+        budget.limit = self._account.connection_limit()
+        needed = max(0, self._pool.count_open() * self._each_bytes - self._reserve)
+        # Open connections keep their loan if the limit falls: their memory is in use either way.
+        available = max(budget.total, min(budget.limit, budget.total + self._account.next_loan()))
+        budget.resize(min(needed, available))
+        self._pool.resize((self._reserve + budget.limit) // self._each_bytes)
+
+    def warnings(self, node_id: str) -> list[Problem]:
+        """Says so if a port refuses clients for lack of memory. Redis's error cannot tell them that."""
+        pool = self._pool
+        if all(port.count_admitted() < pool.limit_of(port) for port in pool.ports):
+            return []
+        return [
+            Problem(
+                cause="no-memory-for-connections",
+                reason=f"{node_id} refuses new clients: it has memory for {pool.capacity:,} connections",
+                action="raise the pod's memory or memory_limit, or make the clients' pools smaller",
+            )
+        ]
+
+
 class NodeBuffers:
     """Memory limits for messages in flight. Clients cannot use the quarter that is reserved for nodes.
 
@@ -241,7 +277,7 @@ class MemoryLimiter:
         if not self._peak:
             self._unused = self._withheld + sum(max(0, part.limit - part.bytes) for part in parts) / total
         self._peak = max(self._peak, self._level)
-        evictable = sum(part.max_bytes for part in parts) / total
+        evictable = self._account.evictable_bytes() / total
         if self._level - MAX_GROWTH > evictable:
             return 0.0
         return min(evictable, self._unused + TRIAL + GAIN * (self._peak - self._level))
@@ -256,7 +292,7 @@ class MemoryLimiter:
             "entries": sum(part.bytes for part in account.parts),
             "tables and held state": account.tables + account.held,
             "buffers": in_flight,
-            f"about {connections.count():,} connections": connections.bytes,
+            f"about {connections.count():,} connections": connections.bytes + account.connections,
         }
         holders["the program and fragmentation"] = max(0, resident - sum(holders.values()))
         sizes = ", ".join(f"{size >> 20:,} MiB for {name}" for name, size in holders.items())

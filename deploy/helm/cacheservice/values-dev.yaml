@@ -1,5 +1,5 @@
 # One small pod, for kind, minikube and the like: helm install cache deploy/helm/cacheservice -f .../values-dev.yaml
-maxMemory: 64MiB
+memory: 256Mi
 settings:
   # Remove this if you add pods, or the loss of pod 0's volume can begin journaled keys anew.
   initial_pods: [0]

@@ -3,8 +3,8 @@
 #   kubectl scale statefulset/cacheservice --replicas 3
 # The number of pods is not in these values, so that no upgrade or rollback undoes what you or an autoscaler have set.
 
-# If you raise it, make persistence.size four times as large.
-maxMemory: 1GiB
+# Of each pod. If you raise it, raise persistence.size in proportion.
+memory: 2304Mi
 
 # The chart's access file lets applications use all keys, but not act as nodes or operators.
 # To give each application keys of its own, set tls.accessSecret (docs/operations/security.md).
@@ -13,7 +13,7 @@ tls:
 
 persistence:
   enabled: true
-  size: 4Gi
+  size: 6Gi
 
 # Kubernetes never moves a pod back, so a drained one waits for a machine instead of joining another pod for good.
 topologySpreadConstraints:

@@ -7,12 +7,15 @@ enabled: true
 # With volumes and journal=write or strict namespaces, a new release needs 3 or more, or settings.initial_pods.
 replicas: null
 
-# Memory for the entries of one pod, such as 512Mi or 4GiB. The container's memory limit and the handoff timeouts are
-# derived from it.
-maxMemory: 1GiB
+# The memory of one pod, such as 512Mi or 4Gi: its request and its limit. The node divides it among entries, buffers and
+# connections (docs/operations/memory.md). The handoff timeouts are derived from it.
+memory: 1664Mi
 
-# As in a container. Memory request and limit are derived from maxMemory unless you set them, in Mi or Gi; a limit that
-# is too low is refused. A node uses one core at most. A CPU limit would cost latency.
+# Instead of `memory`: the memory for entries alone. The pod then gets enough for these and for all of max_connections.
+maxMemory: null
+
+# As in a container. A memory limit here, in Mi or Gi, replaces `memory`, and so does a higher request.
+# A node uses one core at most. A CPU limit would cost latency.
 resources:
   requests:
     cpu: 500m
@@ -31,7 +34,7 @@ settings:
   # To refuse all calls instead, give a majority of the pods here (docs/operations/runbook.md).
   # min_members: 2
   # With persistence: how long the others keep the place of a pod that restarts; by default 120, and 60 for each GiB of
-  # maxMemory. With 0, a stopping pod hands over all its entries instead (docs/operations/restarts.md).
+  # max_memory. With 0, a stopping pod hands over all its entries instead (docs/operations/restarts.md).
   # restart_seconds: 300
   # Stampede protection for Redis clients, here or for a namespace (docs/reference/redis-protocol.md).
   # redis_load_wait_seconds: 0.5
@@ -46,10 +49,10 @@ settings:
 # (docs/operations/persistence.md, which also says how to turn this on for a release that exists).
 persistence:
   enabled: false
-  # Four times maxMemory: two snapshots, the next one, and a share of the volume that stays free. Like the class, it
+  # About 2.5 times `memory`: two snapshots, the next one, and a share of the volume that stays free. Like the class, it
   # counts when the volumes are created; an upgrade that changes it is refused.
   size: 4Gi
-  # Refuses a size below 2.5 times maxMemory, or 3.5 times with a journal. Turn it off if you have expanded the volume
+  # Refuses a size below 2.5 times max_memory, or 3.5 times with a journal. Turn it off if you have expanded the volume
   # claims of an existing release, whose `size` cannot change.
   checkSize: true
   # Empty for the cluster's default storage class.
@@ -179,7 +182,7 @@ redis:
   placement: ""
   # Databases that are colocated although the placement is `spread`. For the reverse, set settings.namespaces.@db1.colocate=false.
   colocatedDatabases: []
-  # Colocated databases for job queues. Each has a fifth of maxMemory to itself, and refuses writes instead of evicting jobs.
+  # Colocated databases for job queues. Each has a fifth of max_memory, and refuses writes instead of evicting jobs.
   # They inherit no default or maximum time to live.
   # To change that fraction, set settings.namespaces.@db15.share.
   queueDatabases: [15]
@@ -249,7 +252,7 @@ tests:
   enabled: false
 
 # Pause of a rolling update after each pod is ready, so that a pod that crashes at once stops the update. It need not
-# grow with maxMemory: a pod is ready only when it has its entries. Kubernetes 1.31.4 ignores it; 1.34.3 does not.
+# grow with `memory`: a pod is ready only when it has its entries. Kubernetes 1.31.4 ignores it; 1.34.3 does not.
 minReadySeconds: 10
 
 # Timing of the probes, as in a container. They call the gRPC health service.

@@ -13,7 +13,7 @@ configMapGenerator:
   - name: cacheservice
     envs: [settings.env]
 
-# max_memory, and the memory and times that follow from it: see ../size.sh.
+# The pod's memory, and the times that follow from it: see ../size.sh.
 components:
   - size
 

@@ -13,16 +13,19 @@ import pytest
 from pydantic import ByteSize
 
 from cacheservice.cli.serve import (
-    KERNEL_FACTOR,
     MemoryTooSmall,
     container_limit,
-    max_memory_for_limit,
-    process_bytes,
     resolve_max_memory,
 )
 from cacheservice.cli.settings import unknown_variables
 from cacheservice.resp.lua.worker import MAX_PROCESS_BYTES
 from cacheservice.server.config import MiB, Settings
+from cacheservice.server.sizing import (
+    KERNEL_FACTOR,
+    connection_reserve,
+    max_memory_for_limit,
+    process_bytes,
+)
 
 GiB = 1024 * MiB
 GROUPS = Path("/sys/fs/cgroup")
@@ -140,6 +143,22 @@ def test_each_worker_has_room_for_its_connections() -> None:
     assert process_bytes(many) - process_bytes(few) == 2 * 20 * MiB
 
 
+def test_memory_limit_is_divided_like_a_container_and_cannot_exceed_it() -> None:
+    asked = Settings(memory_limit=ByteSize(2 * GiB))
+    for limit, used in ((None, 2 * GiB), (4 * GiB, 2 * GiB), (GiB, GiB)):
+        assert resolve_max_memory(asked, limit, 64 * GiB) == resolve_max_memory(Settings(), used, 64 * GiB)
+    with pytest.raises(MemoryTooSmall, match=r"memory_limit .* at most the machine's memory"):
+        resolve_max_memory(asked, None, GiB)
+
+
+def test_connections_get_what_max_memory_leaves() -> None:
+    asked = Settings(max_connections=5_120)
+    derived, _ = resolve_max_memory(asked, 512 * MiB, 64 * GiB)
+    assert 1_000 <= connection_reserve(derived) // asked.idle_connection_bytes < 1_100
+    lower = derived.model_copy(update={"max_memory": 64 * MiB})
+    assert connection_reserve(lower) == connection_reserve(asked) == 100 * MiB
+
+
 def test_without_a_limit_the_default_stays() -> None:
     assert resolve_max_memory(Settings(), None, 64 * GiB) == (Settings(), "")
 
@@ -148,7 +167,7 @@ def test_a_container_without_room_for_entries_is_refused() -> None:
     with pytest.raises(MemoryTooSmall, match=r"limit \(100 MiB\) must be at least 143 MiB"):
         resolve_max_memory(Settings(), 100 * MiB, 64 * GiB)
     chosen, warning = resolve_max_memory(Settings(), 143 * MiB, 64 * GiB)
-    assert "lower max_connections" in warning
+    assert "fewer connections" in warning
     assert chosen.max_memory >= MiB
 
 
@@ -161,11 +180,11 @@ def test_more_than_there_is_is_refused_and_hardly_enough_is_reported() -> None:
     with pytest.raises(MemoryTooSmall, match="the machine's memory, which is 512 MiB"):
         resolve_max_memory(asked, None, 512 * MiB)
     same, warning = resolve_max_memory(asked, 1200 * MiB, 64 * GiB)
-    assert same == asked
-    enough = max_memory_for_limit(asked, 1200 * MiB)
+    assert same.max_memory == GiB
+    enough = max_memory_for_limit(same, 1200 * MiB)
     assert warning.endswith(f"is 1,200 MiB, which is enough for max_memory {enough // MiB} MiB")
     assert resolve_max_memory(Settings(max_memory=ByteSize(enough)), 1200 * MiB, 64 * GiB)[1] == ""
-    assert resolve_max_memory(asked, 1536 * MiB, 64 * GiB) == (asked, "")
+    assert resolve_max_memory(asked, 1536 * MiB, 64 * GiB)[1] == ""
 
 
 @pytest.fixture

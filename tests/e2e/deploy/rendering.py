@@ -15,6 +15,7 @@ from typing import Any
 import yaml
 from pydantic import ByteSize, TypeAdapter
 
+from cacheservice.cli.serve import resolve_max_memory
 from cacheservice.server.config import TABLES, Settings
 
 DEPLOY = Path(__file__).resolve().parents[3] / "deploy"
@@ -180,6 +181,7 @@ def settings(objects: Sequence[Object], **facts: str) -> Settings:
     for each in of_kind(objects, "ConfigMap") if chosen.pop("config", "") else ():
         for name, value in tomllib.loads(each["data"].get("settings.toml", "")).items():
             chosen[name] = json.dumps(value)
-    return Settings(
+    found = Settings(
         **{name: json.loads(value) if name in TABLES else value for name, value in chosen.items()}
     )
+    return resolve_max_memory(found, None, 1 << 50)[0]

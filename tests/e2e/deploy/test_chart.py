@@ -77,12 +77,12 @@ def test_the_chart_and_the_manifests_make_the_same(tool: Tool, overlay: str, arg
         assert made == by_kustomize[key], key
 
 
-@pytest.mark.parametrize("memory", ["1MiB", "300Mi", "4Gi", "40GiB"])
+@pytest.mark.parametrize("memory", ["143MiB", "300Mi", "4Gi", "40GiB"])
 def test_both_derive_the_same_from_one_number(tool: Tool, tmp_path: Path, memory: str) -> None:
     size = tmp_path / "size"
     size.mkdir()
     (size / "kustomization.yaml").write_bytes(subprocess.check_output([K8S / "size.sh", memory]))
-    by_helm = charted(tool, "--set", f"maxMemory={memory}")
+    by_helm = charted(tool, "--set", f"memory={memory}")
     assert compared(overlaid(tool, tmp_path, size)) == compared(by_helm)
 
 
@@ -108,7 +108,7 @@ def test_every_setting_is_a_value_or_follows_from_the_pod(tool: Tool) -> None:
     told = variables(charted(tool, "--set", f"{chosen},{regions},networkPolicy.enabled=false"))
     redis = "redis.enabled=true,redis.placement=spread"
     told |= variables(charted(tool, "--set", f"{redis},redis.passwordSecret.name=cache"))
-    assert {f"CACHESERVICE_{name.upper()}" for name in CHOSEN_BY_CHART} <= told.keys()
+    assert {f"CACHESERVICE_{name.upper()}" for name in CHOSEN_BY_CHART - {"max_memory"}} <= told.keys()
 
 
 @pytest.mark.parametrize(
@@ -116,6 +116,7 @@ def test_every_setting_is_a_value_or_follows_from_the_pod(tool: Tool) -> None:
     [
         ("maxMemroy=1GiB", "maxMemroy"),
         ("maxMemory=1G", "maxMemory"),
+        ("memory=142Mi", "memory must be at least 143Mi"),
         ("settings.polcy=lfu", "polcy"),
         ("settings.policy=mru", "policy"),
         ("settings.replication_factor=9", "replication_factor"),
@@ -137,13 +138,19 @@ def test_every_setting_is_a_value_or_follows_from_the_pod(tool: Tool) -> None:
         ("settings.ttl_jitter=1.5", "ttl_jitter"),
         ("settings.compression=true", "compression"),
         ("readinessProbe.enabled=false", "readinessProbe"),
-        ("resources.limits.memory=1.25Gi", "at least 1664Mi, got 1.25Gi"),
-        ("resources.limits.memory=2Gi,tls.enabled=true,settings.max_connections=10240", "at least 2176Mi"),
-        ("resources.limits.memory=1664Mi,settings.redis_scripts=true", "at least 1728Mi, got 1664Mi"),
+        ("maxMemory=1Gi,resources.limits.memory=1.25Gi", "at least 1664Mi, got 1.25Gi"),
+        (
+            "maxMemory=1Gi,resources.limits.memory=2Gi,tls.enabled=true,settings.max_connections=10240",
+            "at least 2176Mi",
+        ),
+        (
+            "maxMemory=1Gi,resources.limits.memory=1664Mi,settings.redis_scripts=true",
+            "at least 1728Mi, got 1664Mi",
+        ),
         ("settings.journal=second", "settings.journal=second needs a volume"),
         ("settings.namespaces.cart.journal=write", "cart.journal=write needs a volume"),
         ("persistence.enabled=true,maxMemory=2Gi", "at least 5120Mi, got 4Gi"),
-        ("persistence.enabled=true,persistence.size=3Gi,settings.consistency=strict", "at least 3584Mi"),
+        ("persistence.enabled=true,persistence.size=3Gi,settings.consistency=strict", "at least 3973Mi"),
         ("metrics.podMonitor.enabled=true,metrics.serviceMonitor.enabled=true", "counted twice"),
         ("metrics.podMonitor.enabled=true,metrics.enabled=false", "metrics.enabled=true"),
         ("metrics.prometheusRule.enabled=true", "metrics.job"),

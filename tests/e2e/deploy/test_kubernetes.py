@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from cacheservice.cli.serve import resolve_max_memory
 from cacheservice.server.auth.rules import Rules
 from cacheservice.server.config import MAX_CONNECTIONS, MiB, Settings
 from cacheservice.server.readiness import LIVENESS, READINESS
+from cacheservice.server.sizing import max_memory_for_limit
 from cacheservice.util.address import split_address
 from tests.e2e.deploy.rendering import (
     CHART,
@@ -151,10 +151,12 @@ def test_times_follow_from_the_memory(objects: list[Object]) -> None:
 
 
 def test_the_container_has_memory_for_all_that_a_node_may_take(objects: list[Object]) -> None:
-    """And not much more: by default a node in it would choose nearly the same max_memory."""
     resources = the_pod(objects)[1]["resources"]
     assert resources["requests"]["memory"] == resources["limits"]["memory"]
     limit = memory_limit(objects)
+    if settings(objects).memory_limit is not None:
+        assert settings(objects).memory_limit == limit
+        return
     tls_cert = variables(objects).get("CACHESERVICE_TLS_CERT")
     ports = {
         "tls_cert": tls_cert,
@@ -162,10 +164,12 @@ def test_the_container_has_memory_for_all_that_a_node_may_take(objects: list[Obj
         "max_connections": MAX_CONNECTIONS,
     }
     chosen = settings(objects).model_copy(update=ports)
-    assert resolve_max_memory(chosen, limit, 1 << 50) == (chosen, "")
-    unsized = Settings(max_buffer_memory=chosen.max_buffer_memory).model_copy(update=ports)
-    by_default, _ = resolve_max_memory(unsized, limit, 1 << 50)
-    assert chosen.max_memory <= by_default.max_memory <= chosen.max_memory + 64 * MiB
+    assert chosen.max_memory <= max_memory_for_limit(chosen, limit) <= chosen.max_memory + 64 * MiB
+
+
+def test_a_production_pod_caches_in_more_than_half_of_its_memory(tool: Tool) -> None:
+    objects = charted(tool, "--values", str(CHART / "values-production.yaml"))
+    assert 0.9 * settings(objects).max_memory > 0.55 * memory_limit(objects)
 
 
 def test_runs_as_nobody_in_particular(objects: list[Object]) -> None:

@@ -74,11 +74,11 @@ class Installation:
         return imported(container, maps) | {each["name"]: each.get("value", "") for each in container["env"]}
 
     def wait_for_memory(self, *sizes: str) -> None:
-        """Waits until the pods would start with these values of max_memory."""
+        """Waits until the pods would start with these values of memory_limit."""
 
         def found() -> tuple[str, ...]:
             return tuple(
-                self.variables(pod)["CACHESERVICE_MAX_MEMORY"] for pod in self.listed("pods").values()
+                self.variables(pod)["CACHESERVICE_MEMORY_LIMIT"] for pod in self.listed("pods").values()
             )
 
         wait_until(lambda: found() == sizes, f"the pods of {self._core} have {sizes}", SECONDS)
@@ -111,17 +111,18 @@ def old_pods_outlast_failed_upgrades(here: Installation, install: Command, roll_
     here.run(*install)
     here.scale(4)
     before = here.variables(here.listed("pods")[f"{NAME}-0"])
-    larger = (*install, "--set=maxMemory=4GiB,persistence.checkSize=false")
+    size = before["CACHESERVICE_MEMORY_LIMIT"]
+    larger = (*install, "--set=memory=4Gi,persistence.checkSize=false")
     # Kubernetes refuses the StatefulSet, and accepts all other objects.
     assert "Invalid value" in here.refused(*larger, "--set=podLabels.team=a b")
-    here.wait_for_memory(*["1GiB"] * 4)
+    here.wait_for_memory(*[size] * 4)
     here.run(*larger, f"--set=image.tag={MISSING_TAG}")
-    here.wait_for_memory(*["1GiB"] * 3, "4GiB")
+    here.wait_for_memory(*[size] * 3, "4096Mi")
     here.run(*here.kubectl, "delete", f"pod/{NAME}-0")
-    here.wait_for_memory(*["1GiB"] * 3, "4GiB")
+    here.wait_for_memory(*[size] * 3, "4096Mi")
     assert here.variables(here.listed("pods")[f"{NAME}-0"]) == before
     here.run(*roll_back)
-    here.wait_for_memory(*["1GiB"] * 4)
+    here.wait_for_memory(*[size] * 4)
     here.wait_for_pods(4)
     assert here.state() == (4, "lru")
 

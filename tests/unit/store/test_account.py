@@ -43,7 +43,7 @@ def test_each_byte_costs_a_byte_of_the_partitions_that_evict() -> None:
     account.charge_tables(-8 * MiB)
     account.charge_held(-4 * MiB)
     account.withhold(0)
-    kept.delete("k")
+    kept.set("k", value(45))
     assert (large.limit, small.limit) == (90 * MiB, 30 * MiB)
 
 
@@ -92,3 +92,38 @@ def test_held_state_fits_beside_full_tables_and_full_partitions(evicting: int, s
     account.charge_held(account.held_limit)
     excess = MIN_TABLE_BYTES + MIN_HELD_BYTES + cache.max_bytes * SMALLEST_SHARE
     assert cache.limit + kept.bytes + account.tables + account.held <= account.max_bytes + excess
+
+
+@pytest.mark.parametrize("evicts", [False, True])
+def test_an_unused_share_is_lent_and_its_owner_takes_it_back(evicts: bool) -> None:
+    """Without `maintain`, which a fast writer outruns."""
+    cache, owner = store(60), store(40, evicts=evicts)
+    MemoryAccount([cache, owner], cache)
+    for number in range(100):
+        cache.set(str(number), value(1))
+    assert len(cache) == 90
+    for number in range(3):
+        owner.set(str(number), value(10))
+        assert cache.bytes + owner.bytes <= 94 * MiB
+    assert (len(owner), cache.limit, owner.limit) == (3, 60 * MiB, 40 * MiB)
+    owner.delete("0")
+    assert cache.limit == 70 * MiB
+
+
+def test_connections_may_borrow_a_fifth_of_what_is_evictable() -> None:
+    cache, kept = store(70), store(40, evicts=False)
+    account = MemoryAccount([cache, kept])
+    account.charge_connections(account.connection_limit())
+    assert (cache.limit, kept.limit, account.connection_limit()) == (80 * MiB, 40 * MiB, 20 * MiB)
+    assert MemoryAccount([kept]).connection_limit() == 0
+
+
+def test_a_loan_waits_for_the_evictions_of_the_last() -> None:
+    account = MemoryAccount([cache := store(64)])
+    for number in range(64):
+        cache.set(str(number), value(1))
+    account.charge_connections(account.next_loan())
+    assert (cache.limit, account.next_loan()) == (60 * MiB, 0)
+    while cache.maintain(0):
+        pass
+    assert account.next_loan() == 4 * MiB

@@ -59,10 +59,10 @@
 {{- end -}}
 {{- if and $volume.enabled $volume.checkSize -}}
   {{- /* The newest snapshot and the next one must fit into snapshot_share. A journal grows up to max_memory. */ -}}
-  {{- $mib := include "cacheservice.mib" .Values.maxMemory | int -}}
+  {{- $mib := include "cacheservice.entriesMib" . | int -}}
   {{- $needed := divf 2 (.Values.settings.snapshot_share | default 0.8) | addf $journals | mulf $mib | ceil | int -}}
   {{- if lt (include "cacheservice.mib" $volume.size | int) $needed -}}
-    {{- fail (printf "persistence.size: maxMemory=%s needs at least %dMi, got %s. If you have expanded the existing volumes, set persistence.checkSize=false" .Values.maxMemory $needed $volume.size) -}}
+    {{- fail (printf "persistence.size: %dMi of entries need at least %dMi, got %s. If you have expanded the existing volumes, set persistence.checkSize=false" $mib $needed $volume.size) -}}
   {{- end -}}
 {{- end -}}
 {{- end -}}

@@ -64,8 +64,41 @@ app.kubernetes.io/part-of: {{ .Chart.Name }}
 {{- regexFind "^[0-9.]+" . | mulf $unit | int -}}
 {{- end -}}
 
+{{/* The memory of the program, of Lua and of the queues for other regions, in MiB. */}}
+{{- define "cacheservice.programMib" -}}
+{{- $mib := eq (get .Values.settings "redis_scripts" | toString) "true" | ternary 96 0 | add 64 -}}
+{{- if (.Values.regions).peers -}}
+{{- $queue := get .Values.settings "region_queue_bytes" | default "40MiB" | toString -}}
+{{- if not (regexMatch "^[0-9]+[MG]iB?$" $queue) }}{{ fail "settings.region_queue_bytes must be in MiB or GiB, such as 40MiB" }}{{ end -}}
+{{- $mib = include "cacheservice.mib" $queue | add $mib -}}
+{{- end -}}
+{{- $mib -}}
+{{- end -}}
+
+{{- define "cacheservice.limitMib" -}}
+{{- (include "cacheservice.resources" . | fromYaml).limits.memory | include "cacheservice.mib" -}}
+{{- end -}}
+
+{{/* maxMemory, or an upper bound of the max_memory that the node derives: it also deducts a reserve for connections. In MiB. */}}
+{{- define "cacheservice.entriesMib" -}}
+{{- if .Values.maxMemory -}}
+{{- include "cacheservice.mib" .Values.maxMemory -}}
+{{- else -}}
+{{- $limit := include "cacheservice.limitMib" . -}}
+{{- $program := include "cacheservice.programMib" . -}}
+{{- $rest := sub (div (mul $limit 10) 11) $program -}}
+{{- $given := get .Values.settings "max_buffer_memory" -}}
+{{- $buffers := $given | default "64Mi" | include "cacheservice.mib" -}}
+{{- $mib := div (mul (sub $rest $buffers) 100) 115 -}}
+{{- if lt $mib 1 -}}
+  {{- fail (printf "memory must be at least %dMi with these settings, got %sMi" (add $program $buffers 2 | mulf 1.1 | ceil | int) $limit) -}}
+{{- end -}}
+{{- empty $given | ternary (min $mib (div (mul $rest 1000) 1275)) $mib -}}
+{{- end -}}
+{{- end -}}
+
 {{/*
-The process's memory bound from docs/operations/memory.md (1.15 times max_memory, 64 MiB, and max_buffer_memory, which is an eighth of
+For maxMemory: the process's memory bound from docs/operations/memory.md (1.15 times max_memory, 64 MiB, and max_buffer_memory, which is an eighth of
 max_memory or 64 MiB by default; and more for connections, Lua and regions), and a tenth for kernel memory. In MiB, as a multiple of 64.
 */}}
 {{- define "cacheservice.containerMib" -}}
@@ -76,15 +109,7 @@ max_memory or 64 MiB by default; and more for connections, Lua and regions), and
 {{- end -}}
 {{- $connections := get .Values.settings "max_connections" | default 5120 | mulf (ternary 2 1 .Values.redis.enabled) -}}
 {{- $eachKib := ternary 60 20 .Values.tls.enabled | add (eq (get .Values.settings "transport" | toString) "grpcio" | ternary 60 0) -}}
-{{- $process := addf (mulf $mib 1.15) 64 $buffers (divf (mulf $connections $eachKib) 1024) -}}
-{{- if eq (get .Values.settings "redis_scripts" | toString) "true" -}}
-{{- $process = addf $process 96 -}}
-{{- end -}}
-{{- if (.Values.regions).peers -}}
-{{- $queue := get .Values.settings "region_queue_bytes" | default "40MiB" | toString -}}
-{{- if not (regexMatch "^[0-9]+[MG]iB?$" $queue) }}{{ fail "settings.region_queue_bytes must be in MiB or GiB, such as 40MiB" }}{{ end -}}
-{{- $process = include "cacheservice.mib" $queue | addf $process -}}
-{{- end -}}
+{{- $process := addf (mulf $mib 1.15) (include "cacheservice.programMib" .) $buffers (divf (mulf $connections $eachKib) 1024) -}}
 {{- mul 64 (divf (mulf $process 1.1) 64 | ceil | int) -}}
 {{- end -}}
 
@@ -93,7 +118,7 @@ Allows a full pod under load 2 MiB a second, a third of the rate at which an idl
 (docs/operations/kubernetes.md). In tens of seconds, from half a minute, which a busy machine may need, to an hour.
 */}}
 {{- define "cacheservice.drainSeconds" -}}
-{{- $full := max 30 (min 3600 (mul 10 (divf (include "cacheservice.mib" .Values.maxMemory) 20 | ceil | int))) -}}
+{{- $full := max 30 (min 3600 (mul 10 (divf (include "cacheservice.entriesMib" .) 20 | ceil | int))) -}}
 {{- hasKey .Values.settings "drain_seconds" | ternary (get .Values.settings "drain_seconds") $full | ceil | int -}}
 {{- end -}}
 
@@ -101,6 +126,7 @@ Allows a full pod under load 2 MiB a second, a third of the rate at which an idl
 {{- define "cacheservice.settings" -}}
 {{- $drain := include "cacheservice.drainSeconds" . | int -}}
 {{- $derived := dict "max_memory" .Values.maxMemory "drain_seconds" $drain "warmup_timeout_seconds" (max 600 (mul 3 $drain)) -}}
+{{- if not .Values.maxMemory }}{{ $_ := include "cacheservice.limitMib" . | printf "%sMi" | set $derived "memory_limit" }}{{ end -}}
 {{- if .Values.persistence.enabled }}{{ $_ := set $derived "data_dir" "/data" }}{{ end -}}
 {{- with (.Values.regions).name }}{{ $_ := set $derived "region" . }}{{ end -}}
 {{- if (.Values.regions).peers }}{{ $_ := include "cacheservice.peerRegions" . | fromYaml | set $derived "regions" }}{{ end -}}

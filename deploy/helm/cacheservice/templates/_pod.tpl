@@ -101,10 +101,11 @@ configMap: {name: {{ quote .configMapName }}, items: {{ $items }}}
 {{/* By default the memory request equals the limit, so that a full cache fits into the reserved memory. */}}
 {{- define "cacheservice.resources" -}}
 {{- $chosen := .Values.resources | default dict | deepCopy -}}
-{{- $needed := include "cacheservice.containerMib" . | int -}}
+{{- $needed := .Values.memory | default "" | include "cacheservice.mib" | int -}}
+{{- if .Values.maxMemory }}{{ $needed = include "cacheservice.containerMib" . | int }}{{ end -}}
 {{- $requested := dig "requests" "memory" "" $chosen | include "cacheservice.mib" | int -}}
 {{- $limit := dig "limits" "memory" (printf "%dMi" (max $needed $requested)) $chosen -}}
-{{- if lt (include "cacheservice.mib" $limit | int) $needed -}}
+{{- if and .Values.maxMemory (lt (include "cacheservice.mib" $limit | int) $needed) -}}
   {{- fail (printf "resources.limits.memory: maxMemory=%s needs at least %dMi, got %s. Lower maxMemory, or omit the limit" .Values.maxMemory $needed $limit) -}}
 {{- end -}}
 {{- merge $chosen (dict "requests" (dict "memory" $limit) "limits" (dict "memory" $limit)) | toYaml -}}

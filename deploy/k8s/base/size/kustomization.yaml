@@ -1,13 +1,13 @@
-# Made by deploy/k8s/size.sh 1GiB
+# Made by deploy/k8s/size.sh 1664Mi
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 configMapGenerator:
   - name: cacheservice
     behavior: merge
     literals:
-      - CACHESERVICE_MAX_MEMORY=1GiB
-      - CACHESERVICE_DRAIN_SECONDS=520
-      - CACHESERVICE_WARMUP_TIMEOUT_SECONDS=1560
+      - CACHESERVICE_MEMORY_LIMIT=1664Mi
+      - CACHESERVICE_DRAIN_SECONDS=570
+      - CACHESERVICE_WARMUP_TIMEOUT_SECONDS=1710
 patches:
   - patch: |
       apiVersion: apps/v1
@@ -17,7 +17,7 @@ patches:
       spec:
         template:
           spec:
-            terminationGracePeriodSeconds: 550
+            terminationGracePeriodSeconds: 600
             containers:
               - name: cacheservice
                 resources:

@@ -1,5 +1,4 @@
 # Port 6379, which speaks the Redis protocol (docs/reference/redis-protocol.md).
-# Its connections need memory: see ../../size.sh.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 

@@ -26,6 +26,6 @@ spec:
         accessModes: [ReadWriteOnce]
         resources:
           requests:
-            # Four times CACHESERVICE_MAX_MEMORY: two snapshots, the next one,
+            # About 2.5 times the pod's memory: two snapshots, the next one,
             # and a share of the volume that stays free.
             storage: 4Gi

@@ -2,7 +2,6 @@
 # that runs without TLS, see docs/operations/tls.md. With your own overlay:
 #   resources: [../production]
 #   components: [../../components/tls]
-# Its connections need more memory: see ../../size.sh.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 

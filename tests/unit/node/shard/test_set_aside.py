@@ -188,7 +188,7 @@ async def test_a_pin_costs_the_cache_what_has_changed(key: str) -> None:
     site.shard.store.delete(key)
     assert cost() == large.memory
     assert site.jobs.bytes == 0
-    assert large.memory + 10_000 * len(site.cache) < site.cache.bytes <= SIZE
+    assert large.memory + 10_000 * len(site.cache) < site.cache.bytes <= site.cache.limit
     site.clock.advance(EXPIRY_MS)
     assert cost() == site.shard.budgets.by_resource["pinned collections"].total == 0
 

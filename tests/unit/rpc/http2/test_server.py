@@ -387,12 +387,27 @@ async def test_a_connection_beyond_all_limits_is_told_of_its_rejection(stack: As
     clients = [await connected(stack, port) for _ in range(2)]
     clients[1].call()
     assert await clients[1].echoes()
-    clients += [await connected(stack, port) for _ in range(reserve_of(limit))]
+    clients += [await connected(stack, port) for _ in range(reserve_of(limit.max_connections))]
     assert (await clients[2].heard(FrameKind.GOAWAY))[4:8] == ErrorCode.ENHANCE_YOUR_CALM.to_bytes(4)
     assert await clients[2].is_closed()
     clients[-1].call()
     assert await clients[-1].echoes()
     assert await clients[1].echoes()
+
+
+async def test_lack_of_memory_rejects_idle_connections_but_no_peer(stack: AsyncExitStack) -> None:
+    made, pool = Echoes(limit=ConnectionLimit(100, (METHOD,), b"")), acceptor.ConnectionPool()
+    stack.push_async_callback(made.close)
+    made.share(pool)
+    pool.resize(1)
+    port, peers = made.listen(), []
+    for _ in range(2 * reserve_of(1)):
+        peers.append(await connected(stack, port))
+        peers[-1].call()
+        assert await peers[-1].echoes()
+    idle = [await connected(stack, port) for _ in range(reserve_of(1) + 1)]
+    assert await idle[0].heard(FrameKind.GOAWAY)
+    assert all([await peer.echoes() for peer in peers])
 
 
 async def test_a_rejected_connection_frees_its_place_only_once(
@@ -404,15 +419,15 @@ async def test_a_rejected_connection_frees_its_place_only_once(
     made = Echoes(limit=limit)
     stack.push_async_callback(made.close)
     port = made.listen()
-    most = limit.max_connections + reserve_of(limit) + server.MAX_REJECTED
+    most = limit.max_connections + reserve_of(limit.max_connections) + server.MAX_REJECTED
     clients = []
     for _ in range(2 * most):
         clients.append(await connected(stack, port))
         await clients[-1].heard(FrameKind.SETTINGS)
     await until(lambda: len(made._open) <= most)
     clients[0].writer.close()
-    await until(lambda: len(made._over_limit) < reserve_of(limit))
-    oldest = clients[-reserve_of(limit)]
+    await until(lambda: len(made._over_limit) < reserve_of(limit.max_connections))
+    oldest = clients[-reserve_of(limit.max_connections)]
     oldest.call()
     assert await oldest.echoes()
 

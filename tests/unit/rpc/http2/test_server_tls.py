@@ -70,7 +70,7 @@ async def test_handshakes_count_as_connections(
     made = Echoes(lambda: Certificates(tls).server_context(ssl.CERT_REQUIRED), limit)
     stack.push_async_callback(made.close)
     port = made.listen()
-    most = limit.max_connections + reserve_of(limit)
+    most = limit.max_connections + reserve_of(limit.max_connections)
     clients = [await connected(stack, port, b"") for _ in range(most + 2)]
     for client in clients[:2]:
         assert await client.is_closed()

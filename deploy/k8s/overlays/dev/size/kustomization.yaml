@@ -1,12 +1,12 @@
-# Made by deploy/k8s/size.sh 64MiB
+# Made by deploy/k8s/size.sh 256Mi
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 configMapGenerator:
   - name: cacheservice
     behavior: merge
     literals:
-      - CACHESERVICE_MAX_MEMORY=64MiB
-      - CACHESERVICE_DRAIN_SECONDS=40
+      - CACHESERVICE_MEMORY_LIMIT=256Mi
+      - CACHESERVICE_DRAIN_SECONDS=50
       - CACHESERVICE_WARMUP_TIMEOUT_SECONDS=600
 patches:
   - patch: |
@@ -17,11 +17,11 @@ patches:
       spec:
         template:
           spec:
-            terminationGracePeriodSeconds: 70
+            terminationGracePeriodSeconds: 80
             containers:
               - name: cacheservice
                 resources:
                   requests:
-                    memory: 384Mi
+                    memory: 256Mi
                   limits:
-                    memory: 384Mi
+                    memory: 256Mi
