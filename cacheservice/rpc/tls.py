@@ -53,6 +53,10 @@ def write_in_pieces(transport: Any, parts: list[bytes | memoryview]) -> None:
     transport.write(b"".join(piece))
 
 
+def _after_loss(_: Any) -> Any:
+    raise ssl.SSLError("the connection was lost")
+
+
 class TlsTransport:
     """One side of a TLS connection: a protocol to the TCP transport, and a transport to ours.
 
@@ -64,7 +68,7 @@ class TlsTransport:
         self.is_established = False
         buffers = _BUFFERS.setdefault(asyncio.get_running_loop(), (ssl.MemoryBIO(), ssl.MemoryBIO()))
         self._incoming, self._outgoing = buffers
-        self._tls = context.wrap_bio(self._incoming, self._outgoing, server_name is None, server_name)
+        self._tls: Any = context.wrap_bio(self._incoming, self._outgoing, server_name is None, server_name)
         # SSLObject's own methods only pass their arguments on, but are interpreted.
         native: Any = getattr(self._tls, "_sslobj", self._tls)
         self._read: Callable[[int], bytes] = native.read
@@ -208,7 +212,10 @@ class TlsTransport:
         self._is_closing = True
         if self._timer is not None:
             self._timer.cancel()
-        protocol, self._protocol = self._protocol, None  # So that no cycle keeps OpenSSL's state.
+        protocol, self._protocol = self._protocol, None
+        # A protocol in a cycle keeps this object until a full garbage collection. OpenSSL's state goes now.
+        self._tls = None
+        self._read, self._encrypt = _after_loss, _after_loss
         protocol.connection_lost(error or self._error)
 
     # What our protocol calls.
@@ -289,6 +296,8 @@ class TlsTransport:
         return int(self._tcp.get_write_buffer_size())
 
     def get_extra_info(self, name: str) -> Any:
+        if self._tls is None:
+            return self._tcp.get_extra_info(name)
         if name == "peercert":
             return self._tls.getpeercert()
         return self._tls.context if name == "sslcontext" else self._tcp.get_extra_info(name)

@@ -20,6 +20,7 @@ import uvloop
 from cacheservice.rpc import acceptor
 from cacheservice.rpc.http2.dispatch import ConnectionLimit, reserve_of
 from cacheservice.rpc.http2.server import Server
+from cacheservice.rpc.tls import TlsTransport
 from cacheservice.util.certificates import Certificates, Tls, names_in
 from cacheservice.util.scheduler import MAX_SLICE_NS, Scheduler
 from tests.certificates import Authority
@@ -234,3 +235,11 @@ async def test_a_client_that_has_left_gets_no_handshake(tls: Tls, stack: AsyncEx
     await until(lambda: len(made._handshakes) == 1)
     assert len(handshakes) == 1
     staying.writer.close()
+
+
+async def test_a_lost_transport_frees_its_session_while_a_protocol_still_holds_it() -> None:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    transport, used_by_session = TlsTransport(context), weakref.ref(context)
+    del context
+    transport.serve(asyncio.Protocol()).connection_lost(None)
+    assert used_by_session() is None
