@@ -34,6 +34,7 @@ TYPE_NAMES: Final = {
 """Redis's name for each `Keyspace.kind`."""
 NOT_ATOMIC: Final = "Atomic only for keys with one hash tag, or colocated ones."
 ONE_TAG: Final = "The keys must have one hash tag, or be colocated."
+RESTORING: Final = "LOADING keys cannot be listed while a node reads its snapshot; try again later"
 NO_SUCH_KEY: Final = "ERR no such key"
 BUSY_KEY: Final = "BUSYKEY Target key name already exists."
 _DUMP_HEADER: Final = re.compile(

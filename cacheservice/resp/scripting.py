@@ -12,7 +12,7 @@ from cacheservice.errors import CacheServiceError, format_key
 from cacheservice.node.shard.open_keyspace import OpenKeyspace
 from cacheservice.resp.database import Database, cross_slot, error_reply, how_to_colocate, name_of, prefix_of
 from cacheservice.resp.glob import Glob
-from cacheservice.resp.keys import TYPE_NAMES
+from cacheservice.resp.keys import RESTORING, TYPE_NAMES
 from cacheservice.resp.lua import interpreter
 from cacheservice.resp.lua.interpreter import Interpreter, outcome_of
 from cacheservice.resp.members import check_cursor
@@ -249,6 +249,8 @@ class _Calls:
             raise self._refuse(
                 f"CROSSSLOT KEYS and SCAN in a script need a colocated database; {how_to_colocate(number)}"
             )
+        if self._keyspace.is_restoring(prefix):
+            raise self._refuse(RESTORING)
         for end, found in self._keyspace.scan(prefix, start):
             yield end, self._matching(found, glob, kind)
         if self._keyspace.evicts(prefix):

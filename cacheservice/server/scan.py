@@ -38,14 +38,9 @@ _CURSOR_DIGITS = 20
 _FINGERPRINTS = 1 << 19
 """Number of values that the configuration's fingerprint in an integer cursor can have.
 
-`is_pruning` and a position take 23 more bits, so a cursor stays below 2**53 while all nodes together have at
+The phase and a position take 23 more bits, so a cursor stays below 2**53 while all nodes together have at
 most 2,048 partitions in their stores.
 """
-
-
-def is_pruning(cursor: int) -> bool:
-    """Whether all entries have been listed before an integer cursor."""
-    return cursor // _FINGERPRINTS % 2 == 1
 
 
 class ClusterScan:
@@ -144,7 +139,7 @@ class ClusterScan:
         """Returns a page of this node's entries. Raises like `Exporter.fill`."""
         entries, cursor = self._empty_page(request), codec.scan_cursor_of(request)
         node = self._node
-        node.orphans.record_scan(request.prefix)
+        node.orphans.before_page(request.prefix)
         await node.exporter.fill(cursor, entries)
         await node.orphans.await_in_flight(request.prefix)
         cursor.may_lack |= node.may_lack_entries
@@ -178,7 +173,9 @@ class ClusterScan:
         page.ring_epoch = node.ring_epoch()
         return page
 
-    async def page_at(self, cursor: int, request: ScanRequest, timeout_ms: int) -> ScanResponse:
+    async def page_at(
+        self, cursor: int, request: ScanRequest, timeout_ms: int, *, only_counts: bool = False
+    ) -> ScanResponse:
         """Returns the page at an integer cursor; 0 is the first. `next_page_token` is a cursor in decimal.
 
         A cursor has room only for a node, a position, and a fingerprint of the configuration. If
@@ -186,10 +183,11 @@ class ClusterScan:
         The fingerprint takes the place of `ring_epoch`. The entries are the fresh ones, and have only `key`
         and `collection`. They may be a few more than `page_size`.
 
-        Raises NotReady if a node neither responds nor is excluded in time.
+        Raises NotReady if a node neither responds nor is excluded in time, or while keys are refused.
+        With `only_counts`, nobody deletes the keys. So refused ones are left out, and nothing is pruned.
         """
         return await self._in_any_term(
-            partial(self._page_in, cursor, request), self._node.now_ms() + timeout_ms
+            partial(self._page_in, cursor, request, only_counts), self._node.now_ms() + timeout_ms
         )
 
     async def _in_any_term(self, work: Callable[[Configuration, int], Awaitable[T]], deadline: int) -> T:
@@ -211,14 +209,21 @@ class ClusterScan:
                     raise NotReady("a node did not list its keys in time; try again") from None
 
     async def _page_in(
-        self, cursor: int, request: ScanRequest, configuration: Configuration, deadline: int
+        self,
+        cursor: int,
+        request: ScanRequest,
+        only_counts: bool,
+        configuration: Configuration,
+        deadline: int,
     ) -> ScanResponse:
         """Fills a page from as many nodes as it takes, for half of the time left."""
         names, term = sorted(configuration.members), configuration.term
         fingerprint = xxh3_64_intdigest(f"{term}:{configuration.first_version}".encode()) % _FINGERPRINTS or 1
         place = cursor // _FINGERPRINTS if cursor % _FINGERPRINTS == fingerprint else 0
         (position, index), phase = divmod(place // 2, len(names)), place % 2
-        phases = 2 if self._node.orphans.may_exist(request.prefix) else 1
+        phases = 2 if self._node.orphans.may_exist(request.prefix) and not only_counts else 1
+        if not only_counts and self._node.listing.has_refused_keys(request.prefix):
+            raise NotReady("some keys have no primary")
         page, until = ScanResponse(ring_epoch=fingerprint), (self._node.now_ms() + deadline) // 2
         while phase < phases and (phase or len(page.entries) < request.page_size):
             part = await self._visit(names[index], request, term, position, deadline, prunes=phase > 0)
@@ -260,10 +265,10 @@ class ClusterScan:
         def add_key(key: str, kind: str) -> None:
             add(key=key, collection="" if kind == "value" else kind)
 
-        if self._node.is_restoring and listing.is_primary_of_any(prefix):
+        if self._node.shard.is_restoring(prefix) and listing.is_primary_of_any(prefix):
             page.unreachable.append(self._node.node_id)
         matches = _matcher(request) if request.patterns else None
-        orphans.record_scan(prefix)
+        orphans.before_page(prefix)
         position = await listing.fill(add_key, prefix, term, position, rows, self._max_bytes, matches)
         await orphans.await_in_flight(prefix)
         page.next_page_token = str(position or "")

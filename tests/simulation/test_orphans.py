@@ -15,10 +15,11 @@ from cacheservice.node.cluster.configuration import MAX_SCANNED, covering
 from cacheservice.node.operations import Delete, Get, GetOutcome, Set
 from cacheservice.node.shard.tombstones import RangeKind
 from cacheservice.node.tasks import resolve
+from cacheservice.v1.cache_pb2 import ScanRequest
 from tests.simulation import redis_commands
 from tests.simulation.absences import ITEMS, Site, on_site
 from tests.simulation.marks import SEEDS, in_simulation
-from tests.simulation.scans import LISTINGS, pages
+from tests.simulation.scans import LISTINGS, pages, scans_of
 from tests.simulation.scenarios import call, key_of, simulate
 from tests.simulation.virtual_time import run
 from tests.simulation.world import World
@@ -153,6 +154,38 @@ def test_a_deletion_covers_the_entries_that_only_an_absentee_has(listing: str, i
         site.allowed |= {key: {None} for key in PRICES}
         await site.settle()
         assert not await site.lost(PRICES + ITEMS)
+
+    on_site(story)
+
+
+@pytest.mark.parametrize("seconds", [3, 9])
+def test_a_deletion_covers_the_keys_whose_holders_are_both_away(seconds: int) -> None:
+    async def story(site: Site) -> None:
+        world = site.world
+        await site.write(PRICES)
+        async with site.stopped("n3"):
+            world.nodes["n1"].spawn(world.stand_still(world.nodes["n2"], seconds))
+            await site.until(lambda: not all(map(site.node("n1").ownership.primary_of, PRICES)))
+            await delete(site, "SCAN")
+            await asyncio.sleep(seconds)
+        site.allowed |= {key: {None} for key in PRICES}
+        await site.settle()
+        assert not await site.lost(PRICES + ITEMS)
+
+    on_site(story)
+
+
+def test_a_count_or_an_abandoned_scan_gives_up_no_entry_of_an_absentee() -> None:
+    async def story(site: Site) -> None:
+        async with site.stopped("n3"):
+            site.crash("n2")
+            assert await site.lost()
+            scans = scans_of(site.world, site.node("n1"))
+            counted = await scans.page_at(0, ScanRequest(page_size=1_000), 5_000, only_counts=True)
+            assert not counted.next_page_token
+            assert (await scans.page(ScanRequest(page_size=10), 5_000)).next_page_token
+        await site.settle()
+        assert not await site.lost()
 
     on_site(story)
 

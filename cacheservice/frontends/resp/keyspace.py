@@ -10,12 +10,12 @@ from cacheservice.frontends.resp.registry import command
 from cacheservice.limits import MAX_KEY_BYTES
 from cacheservice.resp.database import name_of, prefix_of
 from cacheservice.resp.glob import Glob
-from cacheservice.resp.keys import TYPE_NAMES
+from cacheservice.resp.keys import RESTORING, TYPE_NAMES
 from cacheservice.resp.members import check_cursor
 from cacheservice.resp.protocol import ARGUMENT_OVERHEAD, OK, Encoded, Error, Reply, encode
 from cacheservice.resp.table import SYNTAX, integer, shown
 from cacheservice.server.codecs.decode import DEFAULT_PAGE_SIZE, MAX_PAGE_SIZE
-from cacheservice.server.gateway import RangeKind, is_pruning, resolve
+from cacheservice.server.gateway import RangeKind, resolve
 from cacheservice.v1.cache_pb2 import ScanRequest, ScanResponse
 
 _ANY = Glob(b"*")
@@ -60,18 +60,16 @@ async def keys(conn: Connection, args: list[bytes]) -> Reply:
 @command("dbsize", 1, "Scans all keys of the database.")
 async def dbsize(conn: Connection, _args: list[bytes]) -> Reply:
     count, epoch = 0, 0
-    async for page in _pages(conn, _ANY):
+    async for page in _pages(conn, _ANY, only_counts=True):
         if page.ring_epoch != epoch:
             count, epoch = 0, page.ring_epoch
         count += len(await _names(conn, page, _ANY))
-        if is_pruning(int(page.next_page_token or 0)):
-            break
     return count
 
 
 @command("randomkey", 1, "Chooses among the first keys of a scan.")
 async def randomkey(conn: Connection, _args: list[bytes]) -> Reply:
-    async for page in _pages(conn, _ANY):
+    async for page in _pages(conn, _ANY, only_counts=True):
         if names := await _names(conn, page, _ANY):
             return random.choice(names)
     return None
@@ -90,17 +88,21 @@ async def flush(conn: Connection, args: list[bytes]) -> Reply:
     return OK
 
 
-async def _page(conn: Connection, glob: Glob, cursor: int, size: int) -> ScanResponse:
+async def _page(
+    conn: Connection, glob: Glob, cursor: int, size: int, *, only_counts: bool = False
+) -> ScanResponse:
     prefix = prefix_of(conn.database, glob.prefix).encode()[:MAX_KEY_BYTES].decode(errors="ignore")
-    return await resolve(
-        conn.gateway.scan(conn.caller, ScanRequest(prefix=prefix, page_size=size), None, cursor)
-    )
+    request = ScanRequest(prefix=prefix, page_size=size)
+    page: ScanResponse = await resolve(conn.gateway.scan(conn.caller, request, None, cursor, only_counts))
+    if page.unreachable and not only_counts:
+        raise Error(RESTORING)
+    return page
 
 
-async def _pages(conn: Connection, glob: Glob) -> AsyncIterator[ScanResponse]:
+async def _pages(conn: Connection, glob: Glob, *, only_counts: bool = False) -> AsyncIterator[ScanResponse]:
     cursor = "0"
     while cursor and not conn.is_closed:
-        page = await _page(conn, glob, int(cursor), MAX_PAGE_SIZE)
+        page = await _page(conn, glob, int(cursor), MAX_PAGE_SIZE, only_counts=only_counts)
         yield page
         cursor = page.next_page_token
 

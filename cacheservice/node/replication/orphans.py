@@ -63,8 +63,8 @@ class Orphans:
 
     def term_began(self) -> None:
         current, joined = self._ownership.configuration, self._ownership.joined
-        if not (current.is_lagging or current.reservation):
-            self.scanned = ()
+        is_needed = current.is_lagging or current.reservation or current.may_be_split
+        self.scanned = covering([*self.scanned, *current.scanned]) if is_needed else ()
         if joined and joined != self._joined:
             self.due, self._position, self._joined = current.scanned, 0, joined
 
@@ -72,14 +72,21 @@ class Orphans:
         """Whether entries with the prefix can be evicted."""
         return ":" not in prefix or self._shard.part(prefix).evicts
 
-    def record_scan(self, prefix: str) -> None:
-        """Call it before each page that this node lists."""
+    def before_page(self, prefix: str) -> None:
+        """Keeps a node that has returned from giving back entries behind the cursor of a scan."""
         current = self._ownership.configuration
-        if (current.reservation or not current.is_whole) and self.may_exist(prefix):
+        reserved = current.reservation
+        has_returned = reserved is not None and reserved.lost and len(current.away) < len(reserved.absentees)
+        if has_returned or (current.may_be_split and not self._ownership.is_minority):
+            self._record(prefix)
+
+    def _record(self, prefix: str) -> None:
+        current = self._ownership.configuration
+        if (current.reservation or current.may_be_split or not current.is_whole) and self.may_exist(prefix):
             self.scanned = covering([prefix, *self.scanned])
 
     def was_scanned(self, key: str) -> bool:
-        """Whether an absentee's entry of the key may have escaped a scan."""
+        """Whether a returning node's entry of the key may have escaped a scan."""
         return key.startswith(self.scanned) and self._shard.part(key).evicts
 
     async def await_in_flight(self, prefix: str) -> None:
@@ -96,7 +103,7 @@ class Orphans:
         Raises NotReady unless this node serves in `term`, and the primaries respond.
         """
         self._check(term)
-        self.record_scan(prefix)
+        self._record(prefix)
         return await self._prune((prefix,), term, position, timeout_ms)
 
     async def catch_up(self) -> None:

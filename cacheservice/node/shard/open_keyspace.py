@@ -134,6 +134,9 @@ class OpenKeyspace(Keyspace):
         for end, found in store.scan(prefix, self.now, start):
             yield end, [(each[0], each[1]) for each in found]
 
+    def is_restoring(self, prefix: str) -> bool:
+        return self._shard.is_restoring(prefix)
+
     def evicts(self, prefix: str) -> bool:
         return self._shard.part(prefix).evicts
 

@@ -195,6 +195,18 @@ async def test_a_deletion_by_a_script_covers_the_copies_that_the_primary_has_evi
         assert not any(each.shard.holds(key) for each in nodes)
 
 
+async def test_keys_are_counted_but_not_listed_while_a_snapshot_is_being_read() -> None:
+    async with redis_cluster(redis_scripts=True, namespaces={"@db1": {"colocate": True}}) as cluster:
+        redis, node = await cluster.connect(), cluster.servers["n1"]._node
+        await redis.pipeline("SELECT 1", "SET key 1")
+        node.serve_restored(0)
+        replies = await redis.pipeline("SCAN 0", "KEYS *", ["EVAL", "return redis.call('keys', '*')", "0"])
+        assert all(str(each).startswith("LOADING") for each in replies)
+        assert await redis("DBSIZE") == 1
+        node.end_restoring()
+        assert await redis("KEYS *") == [b"key"]
+
+
 async def test_a_script_that_one_node_has_run_is_known_to_all() -> None:
     async with redis_cluster(2, redis_scripts=True) as cluster:
         first, second = await cluster.connect("n1"), await cluster.connect("n2")
