@@ -315,9 +315,9 @@ class Database:
             self.keyspace.edit(self.key(name), edit)
 
     def follow_ups(self) -> list[bytes]:
-        """Returns what the front end must do after the commit: nothing, or a pair and then `messages`.
+        """Returns what the front end must do after the commit: nothing, or two items and then `messages`.
 
-        The pair is empty, or has the prefix that must be pruned and this node's id.
+        The two are the prefix to prune and this node's id, or both empty.
         """
         if not self.scanned:
             return [b"", b"", *self.messages] if self.messages else []

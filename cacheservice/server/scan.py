@@ -61,7 +61,7 @@ class ClusterScan:
         deadline = began + timeout_ms * 4 // 5  # Leaves time to tell the caller why.
         if not request.page_token:
             await node.listing.configuration(deadline)
-            request.page_token = self._first_token(request.prefix)
+            request.page_token = self._first_token(request)
         page, cursor = ScanResponse(), codec.scan_cursor_of(request)
         while not (cursor.has_more and page.entries):
             if cursor.has_more or not cursor.term:
@@ -76,9 +76,12 @@ class ClusterScan:
         page.ring_epoch = node.ring_epoch()
         return page
 
-    def _first_token(self, prefix: str, repeats: int = 0, missing: tuple[str, ...] = ()) -> str:
-        cursor = self._node.exporter.first_cursor(prefix)
-        cursor.term = self._node.ownership.term if self._node.orphans.may_exist(prefix) else 0
+    def _prunes(self, request: ScanRequest) -> bool:
+        return not request.read_only and self._node.orphans.may_exist(request.prefix)
+
+    def _first_token(self, request: ScanRequest, repeats: int = 0, missing: tuple[str, ...] = ()) -> str:
+        cursor = self._node.exporter.first_cursor(request.prefix)
+        cursor.term = self._node.ownership.term if self._prunes(request) else 0
         cursor.repeats, cursor.missing = repeats, missing
         return codec.scan_token_of(cursor)
 
@@ -92,9 +95,9 @@ class ClusterScan:
         node, page.next_page_token = self._node, ""
         page.unreachable[:] = cursor.missing
         following = await self._in_any_term(partial(self._prune_at, request, cursor.pruning), deadline)
-        if cursor.term != node.ownership.term and cursor.may_lack and not request.include_values:
+        if cursor.term != node.ownership.term and cursor.may_lack:
             if cursor.repeats < MAX_REPEATS:
-                page.next_page_token = self._first_token(request.prefix, cursor.repeats + 1, cursor.missing)
+                page.next_page_token = self._first_token(request, cursor.repeats + 1, cursor.missing)
             else:
                 page.unreachable.extend(node.ownership.configuration.missing_holders() or [node.node_id])
         elif following is not None:
@@ -139,7 +142,8 @@ class ClusterScan:
         """Returns a page of this node's entries. Raises like `Exporter.fill`."""
         entries, cursor = self._empty_page(request), codec.scan_cursor_of(request)
         node = self._node
-        node.orphans.before_page(request.prefix)
+        if not request.read_only:
+            node.orphans.before_page(request.prefix)
         await node.exporter.fill(cursor, entries)
         await node.orphans.await_in_flight(request.prefix)
         cursor.may_lack |= node.may_lack_entries
@@ -173,9 +177,7 @@ class ClusterScan:
         page.ring_epoch = node.ring_epoch()
         return page
 
-    async def page_at(
-        self, cursor: int, request: ScanRequest, timeout_ms: int, *, only_counts: bool = False
-    ) -> ScanResponse:
+    async def page_at(self, cursor: int, request: ScanRequest, timeout_ms: int) -> ScanResponse:
         """Returns the page at an integer cursor; 0 is the first. `next_page_token` is a cursor in decimal.
 
         A cursor has room only for a node, a position, and a fingerprint of the configuration. If
@@ -183,11 +185,11 @@ class ClusterScan:
         The fingerprint takes the place of `ring_epoch`. The entries are the fresh ones, and have only `key`
         and `collection`. They may be a few more than `page_size`.
 
-        Raises NotReady if a node neither responds nor is excluded in time, or while keys are refused.
-        With `only_counts`, nobody deletes the keys. So refused ones are left out, and nothing is pruned.
+        Raises NotReady if a node neither responds nor is excluded in time, or, unless the scan is
+        `read_only`, while keys are refused.
         """
         return await self._in_any_term(
-            partial(self._page_in, cursor, request, only_counts), self._node.now_ms() + timeout_ms
+            partial(self._page_in, cursor, request), self._node.now_ms() + timeout_ms
         )
 
     async def _in_any_term(self, work: Callable[[Configuration, int], Awaitable[T]], deadline: int) -> T:
@@ -212,7 +214,6 @@ class ClusterScan:
         self,
         cursor: int,
         request: ScanRequest,
-        only_counts: bool,
         configuration: Configuration,
         deadline: int,
     ) -> ScanResponse:
@@ -221,8 +222,8 @@ class ClusterScan:
         fingerprint = xxh3_64_intdigest(f"{term}:{configuration.first_version}".encode()) % _FINGERPRINTS or 1
         place = cursor // _FINGERPRINTS if cursor % _FINGERPRINTS == fingerprint else 0
         (position, index), phase = divmod(place // 2, len(names)), place % 2
-        phases = 2 if self._node.orphans.may_exist(request.prefix) and not only_counts else 1
-        if not only_counts and self._node.listing.has_refused_keys(request.prefix):
+        phases = 2 if self._prunes(request) else 1
+        if not request.read_only and self._node.listing.has_refused_keys(request.prefix):
             raise NotReady("some keys have no primary")
         page, until = ScanResponse(ring_epoch=fingerprint), (self._node.now_ms() + deadline) // 2
         while phase < phases and (phase or len(page.entries) < request.page_size):
@@ -268,7 +269,8 @@ class ClusterScan:
         if self._node.shard.is_restoring(prefix) and listing.is_primary_of_any(prefix):
             page.unreachable.append(self._node.node_id)
         matches = _matcher(request) if request.patterns else None
-        orphans.before_page(prefix)
+        if not request.read_only:
+            orphans.before_page(prefix)
         position = await listing.fill(add_key, prefix, term, position, rows, self._max_bytes, matches)
         await orphans.await_in_flight(prefix)
         page.next_page_token = str(position or "")

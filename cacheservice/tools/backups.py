@@ -106,7 +106,9 @@ class Backup:
         topology = await self._client.nodes.topology()
         header = Header(cluster_id=topology.cluster_id, prefix=self._prefix, began_ms=self._clock.wall_ms())
         writer = BackupWriter(self._file, header)
-        request = pb.ScanRequest(prefix=self._prefix, page_size=self._batch_size, include_values=True)
+        request = pb.ScanRequest(
+            prefix=self._prefix, page_size=self._batch_size, include_values=True, read_only=True
+        )
         while True:
             await self._pacer.wait(request.page_size)
             page, request.page_token = await self._complete_page(request)
@@ -122,7 +124,7 @@ class Backup:
         self.size = writer.size
 
     async def _add_pieces(self, writer: BackupWriter, token: str) -> None:
-        request = pb.ScanRequest(prefix=self._prefix, page_token=token, include_values=True)
+        request = pb.ScanRequest(prefix=self._prefix, page_token=token, include_values=True, read_only=True)
         while request.page_token:
             page, request.page_token = await self._complete_page(request)
             await asyncio.to_thread(writer.add, page)

@@ -3237,6 +3237,7 @@ class ScanRequest(_message.Message):
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     INCLUDE_VALUES_FIELD_NUMBER: _builtins.int
     PATTERNS_FIELD_NUMBER: _builtins.int
+    READ_ONLY_FIELD_NUMBER: _builtins.int
     prefix: _builtins.str
     """Only keys that start with this; empty means all."""
     page_size: _builtins.int
@@ -3245,6 +3246,8 @@ class ScanRequest(_message.Message):
     """next_page_token of the page before; empty for the first."""
     include_values: _builtins.bool
     """Send the values too."""
+    read_only: _builtins.bool
+    """True if the caller will delete nothing because of this scan, as in a backup. Replicas then drop no entries."""
     @_builtins.property
     def patterns(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Up to 4 glob patterns as in Redis, of up to 6,144 bytes each. With any, the scan finds what to delete in order to
@@ -3260,10 +3263,11 @@ class ScanRequest(_message.Message):
         page_token: _builtins.str = ...,
         include_values: _builtins.bool = ...,
         patterns: _abc.Iterable[_builtins.str] | None = ...,
+        read_only: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["include_values", b"include_values", "page_size", b"page_size", "page_token", b"page_token", "patterns", b"patterns", "prefix", b"prefix"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["include_values", b"include_values", "page_size", b"page_size", "page_token", b"page_token", "patterns", b"patterns", "prefix", b"prefix", "read_only", b"read_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

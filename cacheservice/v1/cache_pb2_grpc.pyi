@@ -141,13 +141,13 @@ class CacheServiceStub:
     """Removes every entry whose key starts with the prefix, on all nodes. Idempotent. Fails like InvalidateTag."""
     Scan: _grpc.UnaryUnaryMultiCallable[_cache_pb2.ScanRequest, _cache_pb2.ScanResponse]
     """Lists entries by prefix, page by page, including stale and negative ones. Unless `unreachable` names a node, an
-    entry that exists from the first page to the last appears exactly once, even if nodes fail or join; others at most
-    once. Any node accepts any page token. Idempotent. UNAVAILABLE if a node neither responds nor is excluded in time;
+    entry that exists from the first page to the last appears, even if nodes fail or join. No entry repeats, except as
+    below. Any node accepts any page token. Idempotent. UNAVAILABLE if a node neither responds nor is excluded in time;
     RESOURCE_EXHAUSTED while a node prepares 32 other scans. Repeat the call then.
 
-    To delete what a scan lists, leave out the values, and read to the last page; pages may be empty. By then, replicas
+    To delete what a scan lists, read to the last page; pages may be empty. By then, replicas
     have dropped the entries that were evicted from their primaries. If nodes that have evicted fail or join meanwhile,
-    such a scan lists all entries again, at most twice.
+    the scan lists all entries again, at most twice, unless it is read_only.
     """
     Export: _grpc.UnaryUnaryMultiCallable[_cache_pb2.ExportRequest, _cache_pb2.ExportResponse]
     """Reads fresh entries by prefix and partition as columns, page by page. An entry that exists from the first page to
@@ -231,13 +231,13 @@ class CacheServiceAsyncStub(CacheServiceStub):
     """Removes every entry whose key starts with the prefix, on all nodes. Idempotent. Fails like InvalidateTag."""
     Scan: _aio.UnaryUnaryMultiCallable[_cache_pb2.ScanRequest, _cache_pb2.ScanResponse]  # type: ignore[assignment]
     """Lists entries by prefix, page by page, including stale and negative ones. Unless `unreachable` names a node, an
-    entry that exists from the first page to the last appears exactly once, even if nodes fail or join; others at most
-    once. Any node accepts any page token. Idempotent. UNAVAILABLE if a node neither responds nor is excluded in time;
+    entry that exists from the first page to the last appears, even if nodes fail or join. No entry repeats, except as
+    below. Any node accepts any page token. Idempotent. UNAVAILABLE if a node neither responds nor is excluded in time;
     RESOURCE_EXHAUSTED while a node prepares 32 other scans. Repeat the call then.
 
-    To delete what a scan lists, leave out the values, and read to the last page; pages may be empty. By then, replicas
+    To delete what a scan lists, read to the last page; pages may be empty. By then, replicas
     have dropped the entries that were evicted from their primaries. If nodes that have evicted fail or join meanwhile,
-    such a scan lists all entries again, at most twice.
+    the scan lists all entries again, at most twice, unless it is read_only.
     """
     Export: _aio.UnaryUnaryMultiCallable[_cache_pb2.ExportRequest, _cache_pb2.ExportResponse]  # type: ignore[assignment]
     """Reads fresh entries by prefix and partition as columns, page by page. An entry that exists from the first page to
@@ -414,13 +414,13 @@ class CacheServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_cache_pb2.ScanResponse, _abc.Awaitable[_cache_pb2.ScanResponse]]:
         """Lists entries by prefix, page by page, including stale and negative ones. Unless `unreachable` names a node, an
-        entry that exists from the first page to the last appears exactly once, even if nodes fail or join; others at most
-        once. Any node accepts any page token. Idempotent. UNAVAILABLE if a node neither responds nor is excluded in time;
+        entry that exists from the first page to the last appears, even if nodes fail or join. No entry repeats, except as
+        below. Any node accepts any page token. Idempotent. UNAVAILABLE if a node neither responds nor is excluded in time;
         RESOURCE_EXHAUSTED while a node prepares 32 other scans. Repeat the call then.
 
-        To delete what a scan lists, leave out the values, and read to the last page; pages may be empty. By then, replicas
+        To delete what a scan lists, read to the last page; pages may be empty. By then, replicas
         have dropped the entries that were evicted from their primaries. If nodes that have evicted fail or join meanwhile,
-        such a scan lists all entries again, at most twice.
+        the scan lists all entries again, at most twice, unless it is read_only.
         """
 
     @_abc_1.abstractmethod

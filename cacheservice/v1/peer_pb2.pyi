@@ -1745,7 +1745,7 @@ class ExportCursor(_message.Message):
     sections: _builtins.int
     """A checksum of the colocated namespaces at the export's start, each of which is a section."""
     term: _builtins.int
-    """For a scan: the term in which its present pass began. 0 if it reads only `key`."""
+    """For a scan: the term in which its present pass began. 0 if it prunes nothing."""
     repeats: _builtins.int
     """The number of times that the scan has started over."""
     may_lack: _builtins.bool

@@ -175,14 +175,16 @@ def test_a_deletion_covers_the_keys_whose_holders_are_both_away(seconds: int) ->
     on_site(story)
 
 
-def test_a_count_or_an_abandoned_scan_gives_up_no_entry_of_an_absentee() -> None:
+def test_a_read_only_or_an_abandoned_scan_gives_up_no_entry_of_an_absentee() -> None:
     async def story(site: Site) -> None:
         async with site.stopped("n3"):
             site.crash("n2")
             assert await site.lost()
             scans = scans_of(site.world, site.node("n1"))
-            counted = await scans.page_at(0, ScanRequest(page_size=1_000), 5_000, only_counts=True)
+            counted = await scans.page_at(0, ScanRequest(page_size=1_000, read_only=True), 5_000)
             assert not counted.next_page_token
+            backup = ScanRequest(page_size=1_000, read_only=True)
+            assert not (await scans.page(backup, 5_000)).next_page_token
             assert (await scans.page(ScanRequest(page_size=10), 5_000)).next_page_token
         await site.settle()
         assert not await site.lost()

@@ -60,7 +60,7 @@ async def keys(conn: Connection, args: list[bytes]) -> Reply:
 @command("dbsize", 1, "Scans all keys of the database.")
 async def dbsize(conn: Connection, _args: list[bytes]) -> Reply:
     count, epoch = 0, 0
-    async for page in _pages(conn, _ANY, only_counts=True):
+    async for page in _pages(conn, _ANY, read_only=True):
         if page.ring_epoch != epoch:
             count, epoch = 0, page.ring_epoch
         count += len(await _names(conn, page, _ANY))
@@ -69,7 +69,7 @@ async def dbsize(conn: Connection, _args: list[bytes]) -> Reply:
 
 @command("randomkey", 1, "Chooses among the first keys of a scan.")
 async def randomkey(conn: Connection, _args: list[bytes]) -> Reply:
-    async for page in _pages(conn, _ANY, only_counts=True):
+    async for page in _pages(conn, _ANY, read_only=True):
         if names := await _names(conn, page, _ANY):
             return random.choice(names)
     return None
@@ -89,20 +89,20 @@ async def flush(conn: Connection, args: list[bytes]) -> Reply:
 
 
 async def _page(
-    conn: Connection, glob: Glob, cursor: int, size: int, *, only_counts: bool = False
+    conn: Connection, glob: Glob, cursor: int, size: int, *, read_only: bool = False
 ) -> ScanResponse:
     prefix = prefix_of(conn.database, glob.prefix).encode()[:MAX_KEY_BYTES].decode(errors="ignore")
-    request = ScanRequest(prefix=prefix, page_size=size)
-    page: ScanResponse = await resolve(conn.gateway.scan(conn.caller, request, None, cursor, only_counts))
-    if page.unreachable and not only_counts:
+    request = ScanRequest(prefix=prefix, page_size=size, read_only=read_only)
+    page: ScanResponse = await resolve(conn.gateway.scan(conn.caller, request, None, cursor))
+    if page.unreachable and not read_only:
         raise Error(RESTORING)
     return page
 
 
-async def _pages(conn: Connection, glob: Glob, *, only_counts: bool = False) -> AsyncIterator[ScanResponse]:
+async def _pages(conn: Connection, glob: Glob, *, read_only: bool = False) -> AsyncIterator[ScanResponse]:
     cursor = "0"
     while cursor and not conn.is_closed:
-        page = await _page(conn, glob, int(cursor), MAX_PAGE_SIZE, only_counts=only_counts)
+        page = await _page(conn, glob, int(cursor), MAX_PAGE_SIZE, read_only=read_only)
         yield page
         cursor = page.next_page_token
 

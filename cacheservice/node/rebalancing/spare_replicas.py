@@ -95,7 +95,7 @@ class SpareReplicas:
     def _shrink(self, namespace: str) -> bool:
         """Does one step for a partition whose limit has fallen. Returns False if it has to evict instead.
 
-        Second copies fill all free memory. Whatever needs some for a moment would otherwise cost only copies.
+        Second copies fill all free memory. Whatever needs some for a moment would otherwise lose entries.
         """
         if not self.is_short:
             return False
@@ -106,10 +106,10 @@ class SpareReplicas:
         return has_found
 
     def _drop_found(self, namespace: str, key: str, size: int) -> bool:
-        """Returns whether the entry fits.
+        """Drops found replicas until the entry fits, and returns whether it does.
 
-        During a handoff, it leaves room for writes, which would evict the entries that have just arrived.
-        At other times that would use up the second copies.
+        During a handoff, it drops them all, or writes would evict the entries that have just arrived.
+        At other times, writes would use up the second copies that way.
         """
         shard, found = self._shard, self._found.get(namespace)
         while found and (self._is_moving or not shard.store.has_room(key, size)):

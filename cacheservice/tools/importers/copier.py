@@ -266,7 +266,7 @@ class Copier:
             yield page.entries[0].value
 
     async def _piece(self, token: str) -> pb.ScanResponse:
-        request = pb.ScanRequest(prefix=self._prefix, page_token=token, include_values=True)
+        request = pb.ScanRequest(prefix=self._prefix, page_token=token, include_values=True, read_only=True)
         return await self._scan(request)
 
     async def _find(
@@ -339,7 +339,11 @@ class Copier:
 
     async def _list(self, position: str, size: int, *, with_values: bool = False) -> pb.ScanResponse:
         request = pb.ScanRequest(
-            prefix=self._prefix, page_size=size, page_token=position, include_values=with_values
+            prefix=self._prefix,
+            page_size=size,
+            page_token=position,
+            include_values=with_values,
+            read_only=True,
         )
         try:
             return await self._scan(request)

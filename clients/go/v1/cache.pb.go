@@ -6164,7 +6164,9 @@ type ScanRequest struct {
 	// Up to 4 glob patterns as in Redis, of up to 6,144 bytes each. With any, the scan finds what to delete in order to
 	// invalidate them: the keys with `prefix` that match one as a whole, and have an entry or are being loaded. Entries
 	// then have only `key`, may repeat, and may be more than page_size. Not with include_values.
-	Patterns      []string `protobuf:"bytes,5,rep,name=patterns,proto3" json:"patterns,omitempty"`
+	Patterns []string `protobuf:"bytes,5,rep,name=patterns,proto3" json:"patterns,omitempty"`
+	// True if the caller will delete nothing because of this scan, as in a backup. Replicas then drop no entries.
+	ReadOnly      bool `protobuf:"varint,6,opt,name=read_only,json=readOnly,proto3" json:"read_only,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -6232,6 +6234,13 @@ func (x *ScanRequest) GetPatterns() []string {
 		return x.Patterns
 	}
 	return nil
+}
+
+func (x *ScanRequest) GetReadOnly() bool {
+	if x != nil {
+		return x.ReadOnly
+	}
+	return false
 }
 
 // One entry as the store holds it.
@@ -7746,14 +7755,15 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\aremoved\x18\x01 \x01(\x04R\aremoved\x12 \n" +
 	"\vunreachable\x18\x02 \x03(\tR\vunreachable\x12\x1d\n" +
 	"\n" +
-	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\xa4\x01\n" +
+	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\xc1\x01\n" +
 	"\vScanRequest\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12\x1b\n" +
 	"\tpage_size\x18\x02 \x01(\rR\bpageSize\x12\x1d\n" +
 	"\n" +
 	"page_token\x18\x03 \x01(\tR\tpageToken\x12%\n" +
 	"\x0einclude_values\x18\x04 \x01(\bR\rincludeValues\x12\x1a\n" +
-	"\bpatterns\x18\x05 \x03(\tR\bpatterns\"\xe9\x04\n" +
+	"\bpatterns\x18\x05 \x03(\tR\bpatterns\x12\x1b\n" +
+	"\tread_only\x18\x06 \x01(\bR\breadOnly\"\xe9\x04\n" +
 	"\tEntryInfo\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x1f\n" +
 	"\vvalue_bytes\x18\x02 \x01(\x04R\n" +

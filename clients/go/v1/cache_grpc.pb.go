@@ -145,13 +145,13 @@ type CacheServiceClient interface {
 	// Removes every entry whose key starts with the prefix, on all nodes. Idempotent. Fails like InvalidateTag.
 	InvalidatePrefix(ctx context.Context, in *InvalidatePrefixRequest, opts ...grpc.CallOption) (*InvalidatePrefixResponse, error)
 	// Lists entries by prefix, page by page, including stale and negative ones. Unless `unreachable` names a node, an
-	// entry that exists from the first page to the last appears exactly once, even if nodes fail or join; others at most
-	// once. Any node accepts any page token. Idempotent. UNAVAILABLE if a node neither responds nor is excluded in time;
+	// entry that exists from the first page to the last appears, even if nodes fail or join. No entry repeats, except as
+	// below. Any node accepts any page token. Idempotent. UNAVAILABLE if a node neither responds nor is excluded in time;
 	// RESOURCE_EXHAUSTED while a node prepares 32 other scans. Repeat the call then.
 	//
-	// To delete what a scan lists, leave out the values, and read to the last page; pages may be empty. By then, replicas
+	// To delete what a scan lists, read to the last page; pages may be empty. By then, replicas
 	// have dropped the entries that were evicted from their primaries. If nodes that have evicted fail or join meanwhile,
-	// such a scan lists all entries again, at most twice.
+	// the scan lists all entries again, at most twice, unless it is read_only.
 	Scan(ctx context.Context, in *ScanRequest, opts ...grpc.CallOption) (*ScanResponse, error)
 	// Reads fresh entries by prefix and partition as columns, page by page. An entry that exists from the first page to
 	// the last appears exactly once, even if nodes fail or join; others at most once. Any node accepts any page token.
@@ -426,13 +426,13 @@ type CacheServiceServer interface {
 	// Removes every entry whose key starts with the prefix, on all nodes. Idempotent. Fails like InvalidateTag.
 	InvalidatePrefix(context.Context, *InvalidatePrefixRequest) (*InvalidatePrefixResponse, error)
 	// Lists entries by prefix, page by page, including stale and negative ones. Unless `unreachable` names a node, an
-	// entry that exists from the first page to the last appears exactly once, even if nodes fail or join; others at most
-	// once. Any node accepts any page token. Idempotent. UNAVAILABLE if a node neither responds nor is excluded in time;
+	// entry that exists from the first page to the last appears, even if nodes fail or join. No entry repeats, except as
+	// below. Any node accepts any page token. Idempotent. UNAVAILABLE if a node neither responds nor is excluded in time;
 	// RESOURCE_EXHAUSTED while a node prepares 32 other scans. Repeat the call then.
 	//
-	// To delete what a scan lists, leave out the values, and read to the last page; pages may be empty. By then, replicas
+	// To delete what a scan lists, read to the last page; pages may be empty. By then, replicas
 	// have dropped the entries that were evicted from their primaries. If nodes that have evicted fail or join meanwhile,
-	// such a scan lists all entries again, at most twice.
+	// the scan lists all entries again, at most twice, unless it is read_only.
 	Scan(context.Context, *ScanRequest) (*ScanResponse, error)
 	// Reads fresh entries by prefix and partition as columns, page by page. An entry that exists from the first page to
 	// the last appears exactly once, even if nodes fail or join; others at most once. Any node accepts any page token.

@@ -597,6 +597,7 @@ export interface ScanRequest {
   pageToken: string;
   includeValues: boolean;
   patterns: string[];
+  readOnly: boolean;
 }
 
 export interface EntryInfo {
@@ -7590,7 +7591,7 @@ export const InvalidatePrefixResponse: MessageFns<InvalidatePrefixResponse> = {
 };
 
 function createBaseScanRequest(): ScanRequest {
-  return { prefix: "", pageSize: 0, pageToken: "", includeValues: false, patterns: [] };
+  return { prefix: "", pageSize: 0, pageToken: "", includeValues: false, patterns: [], readOnly: false };
 }
 
 export const ScanRequest: MessageFns<ScanRequest> = {
@@ -7609,6 +7610,9 @@ export const ScanRequest: MessageFns<ScanRequest> = {
     }
     for (const v of message.patterns) {
       writer.uint32(42).string(v!);
+    }
+    if (message.readOnly !== false) {
+      writer.uint32(48).bool(message.readOnly);
     }
     return writer;
   },
@@ -7666,6 +7670,14 @@ export const ScanRequest: MessageFns<ScanRequest> = {
             message.patterns.push(reader.string());
             continue;
           }
+          case 6: {
+            if (tag !== 48) {
+              break;
+            }
+
+            message.readOnly = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -7688,6 +7700,7 @@ export const ScanRequest: MessageFns<ScanRequest> = {
     message.pageToken = object.pageToken ?? "";
     message.includeValues = object.includeValues ?? false;
     message.patterns = object.patterns?.map((e) => e) || [];
+    message.readOnly = object.readOnly ?? false;
     return message;
   },
 };
