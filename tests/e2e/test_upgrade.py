@@ -13,7 +13,7 @@ from cacheservice.testing import ProcessCluster
 from tests.e2e.load import Load
 from tests.e2e.processes import PATIENT, settled
 
-BASELINE = "df8a0dbe870308a8104cffec7a9b6a49a89721fa"
+BASELINE = "157da05004e373d331864087a7fe201e3afb2feb"
 """The commit to upgrade from.
 
 Until 0.1.0 is tagged, a change of the peer protocol or of the files keeps no fallback: commit the change, and
