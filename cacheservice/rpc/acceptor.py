@@ -10,7 +10,7 @@ import ssl
 import sys
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from enum import IntEnum
 from functools import partial
@@ -40,6 +40,8 @@ LOG_SECONDS = 10.0
 
 PORT_PART = 16
 """One part in so many of a `ConnectionPool` is kept for each port, so that no other port locks it out."""
+WAITING_PART = 8
+"""So many sockets whose handshakes have not begun take the memory of one connection."""
 
 Item = TypeVar("Item")
 
@@ -152,6 +154,10 @@ class Acceptor(ABC):
         self._pauses: dict[socket.socket, asyncio.TimerHandle] = {}
         self._is_going_away = False
         self._pool = ConnectionPool()
+        self._begun: dict[asyncio.Task[None], None] = {}
+        """The handshakes that have a TLS session."""
+        self._of_peers: set[asyncio.Task[None]] = set()
+        """The handshakes whose callers claim to be nodes."""
 
     def share(self, pool: ConnectionPool) -> None:
         """Makes the port admit only the clients for which the pool has room."""
@@ -160,7 +166,7 @@ class Acceptor(ABC):
 
     def count_open(self) -> int:
         """Returns the number of connections that take memory, admitted or not."""
-        return len(self._handshakes)
+        return len(self._begun) + max(0, len(self._handshakes) - len(self._begun)) // WAITING_PART
 
     def count_admitted(self) -> int:
         return 0
@@ -237,8 +243,8 @@ class Acceptor(ABC):
             for _ in range(1 if self._tls is None else TLS_ACCEPTS):
                 if not self._accept_connection(listening):
                     break
-                if self._has_too_many_handshakes():
-                    self._abandon(pop_oldest(self._handshakes))
+                if len(self._handshakes) > self._max_handshakes() or self._lacks_memory():
+                    self._displace(self._handshakes)
                     break  # Otherwise a burst would displace all handshakes before any could end.
         except OSError as error:
             # For example, too many files are open.
@@ -246,10 +252,20 @@ class Acceptor(ABC):
             loop.remove_reader(listening)
             self._pauses[listening] = loop.call_later(ACCEPT_PAUSE_SECONDS, self._listen, listening)
 
-    def _has_too_many_handshakes(self) -> bool:
-        count, pool = len(self._handshakes), self._pool
-        if count > self._max_handshakes():
-            return True
+    def _displace(self, among: Iterable[asyncio.Task[None]]) -> None:
+        """Abandons the oldest of the handshakes. Anyone can claim to be a peer, so only half are spared."""
+        spared = self._of_peers if 2 * len(self._of_peers) <= len(self._handshakes) else set()
+        if oldest := next((each for each in among if each not in spared), None):
+            self._forget(oldest)
+            self._abandon(oldest)
+
+    def _forget(self, handshake: asyncio.Task[None]) -> None:
+        self._handshakes.pop(handshake, None)
+        self._begun.pop(handshake, None)
+        self._of_peers.discard(handshake)
+
+    def _lacks_memory(self) -> bool:
+        count, pool = Acceptor.count_open(self), self._pool
         # Peers need a handshake too, so a full pool still allows some.
         return count > TLS_ACCEPTS + pool.capacity // PORT_PART and pool.count_open() > pool.capacity
 
@@ -263,7 +279,7 @@ class Acceptor(ABC):
         accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         task = asyncio.create_task(self._handshake(accepted, str(caller[0])))
         self._handshakes[task] = None
-        task.add_done_callback(lambda _: self._handshakes.pop(task, None))
+        task.add_done_callback(self._forget)
         return True
 
     def _abandon(self, handshake: asyncio.Task[None]) -> None:
@@ -288,13 +304,19 @@ class Acceptor(ABC):
         self, accepted: socket.socket, context: Callable[[], ssl.SSLContext]
     ) -> TlsTransport:
         """Performs each step of a TLS handshake in its turn. Closes the socket if that fails."""
-        loop = asyncio.get_running_loop()
+        loop, task = asyncio.get_running_loop(), asyncio.current_task()
+        assert task is not None
         try:
             async with asyncio.timeout(HANDSHAKE_SECONDS):
                 await _readable(accepted)
                 is_peer = PEER_PROTOCOL.encode() in accepted.recv(HELLO_BYTES, socket.MSG_PEEK)
+                if is_peer:
+                    self._of_peers.add(task)
                 begin = partial(_begin_handshake, accepted, context)
                 tls, reply = await self._queue.run(Rank.PEER if is_peer else Rank.NEW, begin)
+            self._begun[task] = None
+            if self._lacks_memory():
+                self._displace(self._begun)
             async with asyncio.timeout(HANDSHAKE_SECONDS):
                 while True:
                     await loop.sock_sendall(accepted, reply)

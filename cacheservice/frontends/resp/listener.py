@@ -95,7 +95,7 @@ class RedisListener(Acceptor):
         return _Protocol(self.port, self._open)
 
     def _max_handshakes(self) -> float:
-        return self.clients.room()
+        return self.clients.room() + self.clients.limit - self.clients.current_limit()
 
 
 class _Protocol(asyncio.Protocol):

@@ -189,6 +189,24 @@ def client_hello(certificates: Certificates) -> bytes:
     return hello.read()
 
 
+async def test_a_burst_does_not_displace_the_handshake_of_a_peer(
+    encrypted: Any, tls: Tls, stack: AsyncExitStack
+) -> None:
+    (made, port), pool = encrypted, acceptor.ConnectionPool()
+    made.share(pool)
+    pool.resize(1)
+    await connected(stack, port, client_hello(Certificates(tls, is_node=True)))
+    await until(lambda: made._begun)
+    [peer], hello = made._begun, client_hello(Certificates(tls))
+    await connected(stack, port, hello)
+    await until(lambda: len(made._begun) == 2)
+    client = list(made._begun)[1]
+    for _ in range(acceptor.TLS_ACCEPTS):
+        await connected(stack, port, hello)
+    await until(client.done)
+    assert not peer.done()
+
+
 async def test_peers_go_first_and_then_the_newest(tls: Tls, stack: AsyncExitStack) -> None:
     certificates, scheduler = (
         Certificates(tls),
