@@ -47,11 +47,15 @@ def check_write(shard: Shard, key: str, large: Large, before: Large | None) -> N
     """Raises NamespaceFull or InvalidArgument unless a client may change the contents `before` to `large`."""
     room = shard.part(key).max_bytes - ENTRY_BYTES
     owner, setting = "its namespace", "the namespace's share or max_memory"
-    # room.py checks new collections, and namespaces that never evict. A move is refused too: the quota
+    # room.py checks namespaces that never evict. A move is refused too: the quota
     # would evict the whole collection for it.
-    for quota in shard.quota_ledgers if before is not None and shard.part(key).evicts else []:
-        if quota.max_bytes < room and quota.covers(key):
-            room, owner, setting = quota.max_bytes, quota.application, "its max_memory in the access file"
+    for quota in shard.quota_ledgers if shard.part(key).evicts else []:
+        if quota.largest_entry() < room and quota.covers(key):
+            room, owner, setting = (
+                quota.largest_entry(),
+                quota.application,
+                "its max_memory in the access file",
+            )
     if large.memory > room and (before is None or large.rows.size > before.rows.size):
         shard.observer.refused(key)
         raise NamespaceFull(

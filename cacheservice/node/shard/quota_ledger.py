@@ -69,6 +69,10 @@ class QuotaLedger:
         for part, meter in self._meters.items():
             part.detach(meter)
 
+    def largest_entry(self) -> int:
+        """Returns the size up to which an evictable entry fits. Small ones, such as locks, always do."""
+        return max(self.max_bytes // 8, min(self.max_bytes, self.limit - self.kept))
+
     def scale(self, takeover_factor: float) -> None:
         limit = int(self.max_bytes * takeover_factor)
         if limit < self.limit:

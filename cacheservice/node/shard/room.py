@@ -31,10 +31,7 @@ def check_write(shard: Shard, key: str, packed: Packed) -> None:
 
 
 def _check_entry_size(shard: Shard, key: str, packed: Packed) -> None:
-    """Raises EntryTooLarge if an entry grows so large that it would evict all others, and then be evicted.
-
-    Small entries, such as locks, are accepted even if a quota is full of what cannot be evicted.
-    """
+    """Raises EntryTooLarge if an entry grows so large that it would evict all others, and then be evicted."""
     part = shard.part(key)
     if not part.evicts:
         return
@@ -43,10 +40,8 @@ def _check_entry_size(shard: Shard, key: str, packed: Packed) -> None:
     if cost > part.limit and not shard.namespaces.of(key).is_compressed:
         room = min(part.limit, part.max_bytes)
     for quota in shard.quota_ledgers:
-        if cost > quota.max_bytes // 8 and quota.covers(key):
-            left = max(0, min(quota.max_bytes, quota.limit - quota.kept))
-            if left < room:
-                room, owner, setting = left, f"the max_memory of {quota.application}", "it in the access file"
+        if quota.covers(key) and (left := quota.largest_entry()) < room:
+            room, owner, setting = left, f"the max_memory of {quota.application}", "it in the access file"
     if cost <= room:
         return
     current = part.peek(key, shard.clock.now_ms())

@@ -17,11 +17,12 @@ from cacheservice.node.collections.large import Large
 from cacheservice.node.collections.tree import encode_row
 from cacheservice.node.export.pins import EXPIRY_MS, MAX_PINS, Pins
 from cacheservice.node.operations import Delete, Set, Upload
-from cacheservice.node.shard import uploads, writing
+from cacheservice.node.shard import transactions, uploads, writing
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.quotas import Quota, Quotas
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.staging import STAGED_MS
+from cacheservice.resp.transaction import build
 from cacheservice.store import Entry, PartitionedStore, Store, pack
 from cacheservice.tools.importers.packing import packed_list
 
@@ -137,6 +138,9 @@ def test_a_value_must_fit_beside_what_cannot_be_evicted() -> None:
     list(site.quotas.enforce())
     with pytest.raises(EntryTooLarge):
         writing.apply(site.shard, Set("blog:report", bytes(QUOTA // 2)))
+    push = build([[b"RPUSH", b"blog:list", *[bytes(QUOTA // 1_000)] * 500]], 2, 0)
+    transactions.execute(site.shard, site.clock, push, SIZE)
+    assert not site.shard.holds("blog:list")
     site.shard.memory.withhold(SIZE)
     with pytest.raises(EntryTooLarge):
         writing.apply(site.shard, Set("shop:report", bytes(site.cache.limit + 70_000)))
