@@ -110,6 +110,7 @@ class Pods(OurMover):
 
     def roll(self) -> None:
         for number, process in list(self.running.items()):
+            self.wait_for_handoff()  # After the writes, a node may still be catching up.
             with ThreadPoolExecutor(1) as pool:
                 stopping = pool.submit(self.stop, number)
                 while not stopping.done():

@@ -6,7 +6,7 @@ DeCandia et al., "Dynamo: Amazon's Highly Available Key-value Store", SOSP 2007.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from itertools import chain
+from itertools import chain, islice
 from typing import Final
 
 from cacheservice.node.budgets import UNRESTRICTED, Budgets, text_bytes
@@ -72,8 +72,16 @@ class Hints:
         return bucket is not None and key in bucket
 
     def __iter__(self) -> Iterator[str]:
-        """Yields once each key that is hinted throughout. Keys may be added and removed meanwhile."""
-        return chain.from_iterable(map(list, list(self._buckets.values())))
+        """Yields once each key that is hinted throughout. Keys may be added and removed meanwhile.
+
+        It yields no more keys than there are now, so that it ends however fast they are added.
+        """
+        buckets = list(self._buckets.values())
+        return chain.from_iterable(map(_oldest, buckets, [len(each) for each in buckets]))
 
     def __len__(self) -> int:
         return self._count
+
+
+def _oldest(bucket: dict[str, None], count: int) -> list[str]:
+    return list(islice(bucket, count))

@@ -43,3 +43,13 @@ def test_an_overflow_leaves_a_gap_until_the_hints_are_cleared() -> None:
     assert (sorted(hints), hints.dropped, hints.has_gap) == (["b", "d"], 1, True)
     hints.clear()
     assert (len(hints), hints.has_gap) == (0, False)
+
+
+def test_an_iteration_does_not_chase_the_keys_that_are_added_meanwhile() -> None:
+    hints, keys, seen = Hints(Budgets(), "hints"), [str(number) for number in range(2_000)], []
+    for key in keys:
+        hints.add(key)
+    for key in hints:
+        seen.append(key)
+        hints.add(f"after {key}")
+    assert sorted(seen) == sorted(keys)
