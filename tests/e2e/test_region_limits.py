@@ -31,6 +31,7 @@ policy = "fifo"
 max_value_bytes = "512KiB"
 max_message_bytes = "1MiB"
 namespaces.user.max_ttl_seconds = 600
+namespaces.local.share = 0.1
 """
 
 
@@ -113,11 +114,11 @@ def test_no_snapshot_brings_back_what_another_region_has_deleted(pair: Pair, tmp
         us_node.kill()
         us_node.restart()
         with Redis.from_url(us_node.redis_url) as restarted:
-            assert restarted.mget("user:1", "local") == [None, b"kept"]
+            assert restarted.mget("user:1", "local:1") == [None, b"kept"]
 
     wait_quiet(pair)
     with Redis.from_url(eu_node.redis_url) as eu, Redis.from_url(us_node.redis_url) as us:
-        us.mset({"user:1": "old", "local": "kept"})
+        us.mset({"user:1": "old", "local:1": "kept"})
         wait_until(lambda: eu.get("user:1"), "the value arrives")
         us_node.snapshot()
         backup = shutil.copy(max(folder.glob("*.snapshot")), tmp_path)

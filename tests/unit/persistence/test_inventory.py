@@ -404,11 +404,10 @@ async def test_files_stay_if_the_clock_is_too_far_behind_to_restore_them(
 
 @pytest.mark.slow
 async def test_restarts_of_a_full_cache_accumulate_no_files(tmp_path: Path) -> None:
-    """A journal of the last second also has the entries that were evicted, so it never fits."""
     counts = []
     for restart in range(4):
         async with life(tmp_path, journal="second", max_memory=1 << 20, snapshots_kept=1) as node:
-            assert bool(node.snapshots.stats.restored.left_out.total) == bool(restart)
+            assert bool(node.snapshots.stats.restored.entries) == bool(restart)
             await node.snapshot()
             for number in range(20):
                 await node.set(f"key:{restart}:{number}", 100_000)

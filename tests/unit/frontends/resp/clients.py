@@ -10,6 +10,7 @@ from typing import Any
 import hiredis
 
 from cacheservice.client import Client
+from cacheservice.node.node import Node
 from cacheservice.resp.protocol import encode
 from cacheservice.testing import LocalCluster
 
@@ -60,6 +61,9 @@ class RedisCluster(LocalCluster):
         streams = await asyncio.open_connection("127.0.0.1", self.servers[node_id].redis_port, **options)
         self.clients.append(RedisClient(*streams))
         return self.clients[-1]
+
+    def node(self, node_id: str) -> Node:
+        return self.servers[node_id]._node
 
     async def versions(self) -> dict[str, int]:
         """Returns the versions of the entries, which tell the order of their last writes."""

@@ -189,7 +189,7 @@ async def test_a_deletion_by_a_script_covers_the_copies_that_the_primary_has_evi
     async with redis_cluster(2, redis_scripts=True, namespaces={"@db1": {"colocate": True}}) as cluster:
         redis, key = await cluster.connect("n1"), "@db1:p:1"
         await redis.pipeline("SELECT 1", "MSET p:1 old p:2 old")
-        nodes = [each._node for each in cluster.servers.values()]
+        nodes = list(map(cluster.node, cluster.servers))
         next(each for each in nodes if each.ownership.is_primary(key)).shard.part(key).evict(key)
         assert await redis(["EVAL", "return redis.call('del', unpack(redis.call('keys', 'p:*')))", "0"]) == 1
         assert not any(each.shard.holds(key) for each in nodes)
@@ -197,7 +197,7 @@ async def test_a_deletion_by_a_script_covers_the_copies_that_the_primary_has_evi
 
 async def test_keys_are_counted_but_not_listed_while_a_snapshot_is_being_read() -> None:
     async with redis_cluster(redis_scripts=True, namespaces={"@db1": {"colocate": True}}) as cluster:
-        redis, node = await cluster.connect(), cluster.servers["n1"]._node
+        redis, node = await cluster.connect(), cluster.node("n1")
         await redis.pipeline("SELECT 1", "SET key 1")
         node.serve_restored(0)
         replies = await redis.pipeline("SCAN 0", "KEYS *", ["EVAL", "return redis.call('keys', '*')", "0"])
