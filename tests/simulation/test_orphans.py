@@ -92,6 +92,7 @@ def check(way: str, fault: str, nodes: int = 3, seed: int = 0, copies: int = 2) 
         if copies > 2:
             world.replication_factor = copies
             world.start("n8")
+            world.replication_factor = 2  # The highest counts. A node that returns must keep its own.
             await site.settle()
         handoff = site.configuration.full_handoff
         await evict_differently(site)
