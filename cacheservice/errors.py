@@ -34,6 +34,7 @@
     │   └── NotReady            the node is starting, stopping or cut off; another one can serve
     ├── DeadlineExceeded        the timeout has passed
     ├── LoadFailed              another caller failed to load the value; retry after retry_after_ms
+    │   └── OriginBusy          a limit on loads has kept the loader from running
     ├── Unimplemented           part of the API that this version does not support yet
     └── InternalError           a bug; the node's log has the details
 
@@ -314,6 +315,15 @@ class LoadFailed(CacheServiceError):
     """Another caller failed to load the value. Retry after `metadata["retry_after_ms"]`."""
 
     reason = "LOAD_FAILED"
+
+
+class OriginBusy(LoadFailed):
+    """The loader was not called, because of max_concurrent_loads, max_loads_per_second or the brake.
+
+    Do not query the database instead. A web server answers with status 503.
+    """
+
+    reason = "ORIGIN_BUSY"
 
 
 class Unimplemented(CacheServiceError):

@@ -54,7 +54,7 @@ def _loads(loads: ExplainedLoads) -> Iterator[str]:
         yield f"{subject} for {_duration(running[0])} so far"
     if loads.brake_limit:
         yield (
-            "loads of its namespace keep failing slowly, so the brake lets only"
+            "loads from its origin keep failing slowly, so the brake lets only"
             f" {loads.brake_limit:,} run at a time on its primary"
         )
     if loads.paused_seconds:

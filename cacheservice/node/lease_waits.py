@@ -135,18 +135,20 @@ class LeaseWaits:
         self.waiting += 1
         try:
             with self._budget.taken(account, WAITER_BYTES), WaitingFor(LOAD):
-                return await self._wait(
-                    read, self._clock.now_ms() + min(wait_ms, timeout_ms - MARGIN_MS), first
-                )
+                now = self._clock.now_ms()
+                deadline = now + min(wait_ms, timeout_ms - MARGIN_MS)
+                return await self._wait(read, deadline, now + timeout_ms, first)
         finally:
             self.waiting -= 1
 
-    async def _wait(self, read: Get, deadline: int, first: Result | None) -> Result | None:
+    async def _wait(
+        self, read: Get, deadline: int, call_deadline: int, first: Result | None
+    ) -> Result | None:
         latest = None
         while (left_ms := deadline - self._clock.now_ms()) > 0:
             poll = self._polls.get(_name_of(read))
             if poll is None:
-                return await self._poll(read, deadline, first)
+                return await self._poll(read, deadline, call_deadline, first)
             earlier_reads = poll.reads  # These may return a value that was removed before this caller came.
             try:
                 async with asyncio.timeout(left_ms / 1_000):
@@ -155,17 +157,19 @@ class LeaseWaits:
                 return poll.latest
             if isinstance(result, GetResult) and result.awaited_load in _WITHOUT_LEASE:
                 # Each caller that will load counts towards the load limit.
-                return (await self._execute([read], max(1, deadline - self._clock.now_ms()) + MARGIN_MS))[0]
+                return await self._read(read, call_deadline)
             if result is not None and poll.reads > earlier_reads:
                 return result
             latest = poll.latest
         return latest
 
-    async def _poll(self, read: Get, deadline: int, first: Result | None) -> Result | None:
+    async def _poll(
+        self, read: Get, deadline: int, call_deadline: int, first: Result | None
+    ) -> Result | None:
         poll = self._polls[_name_of(read)] = _Poll()
         shared = None
         try:
-            result = await self._until_loaded(read, deadline, poll, first)
+            result = await self._until_loaded(read, deadline, call_deadline, poll, first)
             if not (_goes_on(read, result) or (isinstance(result, GetResult) and result.lease)):
                 shared = result
             return result
@@ -174,21 +178,39 @@ class LeaseWaits:
             poll.done.set_result(shared)
 
     async def _until_loaded(
-        self, read: Get, deadline: int, poll: _Poll, first: Result | None
+        self, read: Get, deadline: int, call_deadline: int, poll: _Poll, first: Result | None
     ) -> Result | None:
         # Jitter: under a load limit, only one of several simultaneous polls would get a lease.
         self._polls_started += 1
         pause_ms = FIRST_POLL_MS * BACKOFF_FACTOR ** (self._polls_started * GOLDEN_RATIO % 1)
         while (left_ms := deadline - self._clock.now_ms()) > 0:
             if not await self._lease_ended(read, min(left_ms, LONGEST_SLEEP_MS)):
-                await asyncio.sleep(min(_pause_after(poll.latest or first, pause_ms), left_ms) / 1_000)
+                await self._pause(read.key, min(_pause_after(poll.latest or first, pause_ms), left_ms))
                 pause_ms = min(pause_ms * BACKOFF_FACTOR, MAX_POLL_MS)
             poll.reads += 1
-            [result] = await self._execute([read], max(1, left_ms) + MARGIN_MS)
+            result = await self._read(read, call_deadline)
             if not _goes_on(read, result):
                 return result
             poll.latest = result
         return poll.latest
+
+    async def _read(self, read: Get, call_deadline: int) -> Result:
+        """A read may outlast the wait. Its error would otherwise fail a call that still has time."""
+        return (await self._execute([read], max(MARGIN_MS, call_deadline - self._clock.now_ms())))[0]
+
+    async def _pause(self, key: str, pause_ms: float) -> None:
+        """Sleeps. If this node holds the key's load back, a place that becomes free may end the pause."""
+        if not self._shard.leases.is_held_back(key):
+            await asyncio.sleep(pause_ms / 1_000)
+            return
+        sleepers, woken = self._shard.leases.origins.of(key).sleepers, asyncio.Event()
+        sleepers[woken] = None
+        timer = asyncio.get_running_loop().call_later(pause_ms / 1_000, woken.set)
+        try:
+            await woken.wait()
+        finally:
+            timer.cancel()
+            sleepers.pop(woken, None)
 
     async def _lease_ended(self, read: Get, timeout_ms: int) -> bool:
         """Waits up to `timeout_ms` until a lease known here ends or expires; False if there is none."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from math import ceil
 from typing import Final
 
 from cacheservice.errors import Unavailable, format_key
@@ -108,7 +109,8 @@ class Explainer:
 def _loads(leases: Leases, key: str, now: int, *, has_entry: bool) -> pb.ExplainedLoads:
     running = [(now - began) / 1_000 for began in leases.running_since(key)]
     loads = pb.ExplainedLoads(running_seconds=running, lease_expired=not running and leases.is_held(key))
-    loads.brake_limit = leases.brakes.limit(namespace_of(key), now)
+    if (origin := leases.origins.of(key).rule).is_braking(now / 1_000):
+        loads.brake_limit = ceil(origin.limit(now / 1_000))
     if past := leases.unstored(key):
         loads.ended_seconds_ago = (now - past.ended_at) / 1_000
         loads.failures, loads.reason = past.failures, past.reason

@@ -124,6 +124,8 @@ def _policy(node: Settings, namespace: str) -> NamespacePolicy:
         lease_ms=round(settings.lease_seconds * 1_000),
         retry_ms=round(settings.retry_seconds * 1_000),
         slow_failure_ms=round(settings.slow_failure_seconds * 1_000),
+        origin=settings.origin,
+        max_concurrent_loads=settings.max_concurrent_loads,
         has_brake=settings.load_brake,
         max_loads_per_second=settings.max_loads_per_second,
         verify=settings.verify,

@@ -16,6 +16,10 @@ class Notifier:
         self._watchers: set[asyncio.Event] = set()
         self._closed = False
 
+    @property
+    def watchers(self) -> int:
+        return len(self._watchers)
+
     def changed(self) -> None:
         for watcher in self._watchers:
             watcher.set()

@@ -46,6 +46,7 @@ def facts_of(node: Node, starting: str | None = None, name_of: Callable[[str], s
     ownership, agreement = node.ownership, node.agreement
     own_disk = [node.node_id] if node.progress().has_failing_disk else []
     kept = {name: part for name, part in node.shard.store.parts.items() if not part.evicts}
+    origins, now = node.shard.leases.origins, node.now_ms() / 1_000
     return Facts(
         node.node_id,
         node.shard.namespaces.guarantees,
@@ -77,7 +78,9 @@ def facts_of(node: Node, starting: str | None = None, name_of: Callable[[str], s
             for name, at in node.misses.permanent_evicted_at.items()
             if node.now_ms() - at < EVICTED_HOURS * 3_600_000
         ),
-        braking=node.shard.leases.brakes.braking(node.now_ms()),
+        braking=origins.where(lambda origin: origin.rule.is_braking(now)),
+        at_limit=origins.where(lambda origin: origin.is_at_limit(now)),
+        piling_up=origins.where(lambda origin: origin.is_piling_up(now)),
     )
 
 

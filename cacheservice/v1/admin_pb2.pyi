@@ -401,6 +401,7 @@ class StatsResponse(_message.Message):
     RING_EPOCH_FIELD_NUMBER: _builtins.int
     DATABASES_FIELD_NUMBER: _builtins.int
     REDIS_REFUSALS_FIELD_NUMBER: _builtins.int
+    ORIGINS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """The node."""
     uptime_seconds: _builtins.float
@@ -458,7 +459,7 @@ class StatsResponse(_message.Message):
     waiting: _builtins.int
     """Callers that are waiting at this node for another caller's load."""
     loads_delayed: _builtins.int
-    """Loads that had to wait because of the brake or max_loads_per_second."""
+    """Loads that had to wait because of max_concurrent_loads, max_loads_per_second or the brake."""
     flushes: _builtins.int
     """Gradual flushes in progress. Each tag and each prefix counts as one."""
     flush_remaining_seconds: _builtins.float
@@ -504,6 +505,10 @@ class StatsResponse(_message.Message):
     def redis_refusals(self) -> _containers.RepeatedCompositeFieldContainer[Global___RedisRefusal]:
         """The commands that this node has refused since its start although Redis would accept them, the latest first."""
 
+    @_builtins.property
+    def origins(self) -> _containers.RepeatedCompositeFieldContainer[Global___OriginLoads]:
+        """The loads of the keys whose primary is this node, by origin."""
+
     def __init__(
         self,
         *,
@@ -546,14 +551,57 @@ class StatsResponse(_message.Message):
         ring_epoch: _builtins.int = ...,
         databases: _abc.Iterable[Global___RedisDatabase] | None = ...,
         redis_refusals: _abc.Iterable[Global___RedisRefusal] | None = ...,
+        origins: _abc.Iterable[Global___OriginLoads] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "callers", b"callers", "databases", b"databases", "deletes", b"deletes", "early_refreshes", b"early_refreshes", "entries", b"entries", "evictions", b"evictions", "evictions_by_namespace", b"evictions_by_namespace", "expirations", b"expirations", "failovers", b"failovers", "fills_refused", b"fills_refused", "flush_remaining_seconds", b"flush_remaining_seconds", "flushes", b"flushes", "forwarded", b"forwarded", "handed_off", b"handed_off", "hints", b"hints", "hits", b"hits", "leases_granted", b"leases_granted", "left_to_hand_off", b"left_to_hand_off", "let_go", b"let_go", "loads_delayed", b"loads_delayed", "loads_failed", b"loads_failed", "max_bytes", b"max_bytes", "misses", b"misses", "namespaces", b"namespaces", "node_id", b"node_id", "parts", b"parts", "policy", b"policy", "redis_refusals", b"redis_refusals", "refused", b"refused", "regions", b"regions", "replication_failures", b"replication_failures", "ring_epoch", b"ring_epoch", "sets", b"sets", "slow_calls", b"slow_calls", "tombstones", b"tombstones", "too_far_ahead", b"too_far_ahead", "uptime_seconds", b"uptime_seconds", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "callers", b"callers", "databases", b"databases", "deletes", b"deletes", "early_refreshes", b"early_refreshes", "entries", b"entries", "evictions", b"evictions", "evictions_by_namespace", b"evictions_by_namespace", "expirations", b"expirations", "failovers", b"failovers", "fills_refused", b"fills_refused", "flush_remaining_seconds", b"flush_remaining_seconds", "flushes", b"flushes", "forwarded", b"forwarded", "handed_off", b"handed_off", "hints", b"hints", "hits", b"hits", "leases_granted", b"leases_granted", "left_to_hand_off", b"left_to_hand_off", "let_go", b"let_go", "loads_delayed", b"loads_delayed", "loads_failed", b"loads_failed", "max_bytes", b"max_bytes", "misses", b"misses", "namespaces", b"namespaces", "node_id", b"node_id", "origins", b"origins", "parts", b"parts", "policy", b"policy", "redis_refusals", b"redis_refusals", "refused", b"refused", "regions", b"regions", "replication_failures", b"replication_failures", "ring_epoch", b"ring_epoch", "sets", b"sets", "slow_calls", b"slow_calls", "tombstones", b"tombstones", "too_far_ahead", b"too_far_ahead", "uptime_seconds", b"uptime_seconds", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___StatsResponse: _TypeAlias = StatsResponse  # noqa: Y015
+
+@_typing.final
+class OriginLoads(_message.Message):
+    """How many loads from one origin run at a time on one node. It remembers the last 1,440 minutes that had loads."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ORIGIN_FIELD_NUMBER: _builtins.int
+    RUNNING_FIELD_NUMBER: _builtins.int
+    USUAL_FIELD_NUMBER: _builtins.int
+    HIGHEST_FIELD_NUMBER: _builtins.int
+    SUGGESTED_FIELD_NUMBER: _builtins.int
+    MAX_CONCURRENT_LOADS_FIELD_NUMBER: _builtins.int
+    origin: _builtins.str
+    """The origin's name; empty for that of the top level."""
+    running: _builtins.int
+    """Loads that hold a place now."""
+    usual: _builtins.float
+    """The average in a busy minute (the 90th percentile), of loads that succeeded."""
+    highest: _builtins.int
+    """The highest number. Without a limit, it counts up to 1,024."""
+    suggested: _builtins.float
+    """This node's part of a generous max_concurrent_loads."""
+    max_concurrent_loads: _builtins.int
+    """The setting, for all nodes together; 0 for no limit."""
+    def __init__(
+        self,
+        *,
+        origin: _builtins.str = ...,
+        running: _builtins.int = ...,
+        usual: _builtins.float = ...,
+        highest: _builtins.int = ...,
+        suggested: _builtins.float = ...,
+        max_concurrent_loads: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["highest", b"highest", "max_concurrent_loads", b"max_concurrent_loads", "origin", b"origin", "running", b"running", "suggested", b"suggested", "usual", b"usual"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___OriginLoads: _TypeAlias = OriginLoads  # noqa: Y015
 
 @_typing.final
 class RedisRefusal(_message.Message):

@@ -81,7 +81,7 @@ class _AwaitedLoadEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_AwaitedLo
     AWAITED_LOAD_NOT_CACHEABLE: _AwaitedLoad.ValueType  # 3
     """A MISS: the value could not be passed on. Load it without a lease, once for the callers in this process."""
     AWAITED_LOAD_FAILED: _AwaitedLoad.ValueType  # 4
-    """A MISS: the load failed quickly. Run this caller's own loader, without a lease."""
+    """A MISS: the load failed quickly. Run this caller's own loader. Under max_concurrent_loads it gets a lease for that."""
 
 class AwaitedLoad(_AwaitedLoad, metaclass=_AwaitedLoadEnumTypeWrapper):
     """How a load has ended that began after the caller got its ticket, and left no entry."""
@@ -99,7 +99,7 @@ wants no collection proceeds as for NOT_CACHEABLE.
 AWAITED_LOAD_NOT_CACHEABLE: AwaitedLoad.ValueType  # 3
 """A MISS: the value could not be passed on. Load it without a lease, once for the callers in this process."""
 AWAITED_LOAD_FAILED: AwaitedLoad.ValueType  # 4
-"""A MISS: the load failed quickly. Run this caller's own loader, without a lease."""
+"""A MISS: the load failed quickly. Run this caller's own loader. Under max_concurrent_loads it gets a lease for that."""
 Global___AwaitedLoad: _TypeAlias = AwaitedLoad  # noqa: Y015
 
 class _ReadPreference:
@@ -469,6 +469,7 @@ class LeaseOptions(_message.Message):
     JOINS_QUERY_FIELD_NUMBER: _builtins.int
     UNBRAKED_FIELD_NUMBER: _builtins.int
     REFRESH_DUE_FIELD_NUMBER: _builtins.int
+    TOKENLESS_FIELD_NUMBER: _builtins.int
     wait_ms: _builtins.int
     """How long to wait for another caller's load, 0 to 60,000 milliseconds. The call's deadline must allow for it. A
     node with too many waiting callers responds at once.
@@ -487,9 +488,9 @@ class LeaseOptions(_message.Message):
     and `verify`.
     """
     exclusive: _builtins.bool
-    """True: the lease serves as a mutex. However long it is renewed, no other caller gets one. The brake ignores it."""
+    """True: the lease serves as a mutex. However long it is renewed, no other caller gets one. It needs no place."""
     query_id: _builtins.int
-    """Not 0: one query will load the keys of the reads with this id, so the brake and max_loads_per_second count them
+    """Not 0: one query will load the keys of the reads with this id, so the limits on loads count them
     as one load. Draw it at random for each query. BatchGet draws one if it is 0.
     """
     joins_query: _builtins.bool
@@ -497,9 +498,13 @@ class LeaseOptions(_message.Message):
     been counted, so this key is not held back.
     """
     unbraked: _builtins.bool
-    """True: the brake ignores this lease. That is for a caller that would not wait for it, or cannot report its end."""
+    """True: the load needs no place under max_concurrent_loads or the brake, as one inside a loader."""
     refresh_due: _builtins.bool
     """True: the caller has a copy, and has drawn its early refresh; see GetResponse.refresh_ms. The node does not draw again."""
+    tokenless: _builtins.bool
+    """True: the caller will store the value without the token, as a Redis client does. Any write of the key then frees
+    the load's place.
+    """
     def __init__(
         self,
         *,
@@ -512,10 +517,11 @@ class LeaseOptions(_message.Message):
         joins_query: _builtins.bool = ...,
         unbraked: _builtins.bool = ...,
         refresh_due: _builtins.bool = ...,
+        tokenless: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["exclusive", b"exclusive", "joins_query", b"joins_query", "query_id", b"query_id", "refresh_due", b"refresh_due", "short_first", b"short_first", "spares_origin", b"spares_origin", "unbraked", b"unbraked", "verifies", b"verifies", "wait_ms", b"wait_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["exclusive", b"exclusive", "joins_query", b"joins_query", "query_id", b"query_id", "refresh_due", b"refresh_due", "short_first", b"short_first", "spares_origin", b"spares_origin", "tokenless", b"tokenless", "unbraked", b"unbraked", "verifies", b"verifies", "wait_ms", b"wait_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -523,31 +529,35 @@ Global___LeaseOptions: _TypeAlias = LeaseOptions  # noqa: Y015
 
 @_typing.final
 class LoadFailure(_message.Message):
-    """Why no lease is granted yet: the key's last loads failed, or the namespace's load rate is exceeded."""
+    """Why no lease is granted yet: the key's last loads failed, or its origin is at a limit."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     ERROR_FIELD_NUMBER: _builtins.int
     RETRY_AFTER_MS_FIELD_NUMBER: _builtins.int
     MAY_WAIT_FIELD_NUMBER: _builtins.int
+    QUEUE_STANDS_FIELD_NUMBER: _builtins.int
     error: _builtins.str
     """The error that the loader passed to ReleaseLease."""
     retry_after_ms: _builtins.int
     """Milliseconds until the next caller is given the lease; 0 when that may be at once."""
     may_wait: _builtins.bool
-    """True: the load is held back by the namespace's brake or max_loads_per_second, and `error` says by which. Waiting
-    callers get leases in turn. retry_after_ms is the time after which to ask again.
+    """True: the load is held back by max_concurrent_loads, max_loads_per_second or the brake, and `error` says by which.
+    Waiting callers get leases in turn. retry_after_ms is the time after which to ask again.
     """
+    queue_stands: _builtins.bool
+    """True: the queue for a place is long and has lasted. A caller that holds a thread should fail instead of joining it."""
     def __init__(
         self,
         *,
         error: _builtins.str = ...,
         retry_after_ms: _builtins.int = ...,
         may_wait: _builtins.bool = ...,
+        queue_stands: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "may_wait", b"may_wait", "retry_after_ms", b"retry_after_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "may_wait", b"may_wait", "queue_stands", b"queue_stands", "retry_after_ms", b"retry_after_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -581,7 +591,7 @@ class GetRequest(_message.Message):
     """
     in_loader: _builtins.bool
     """True: a loader makes this read, to build another cached value. An entry that a gradual flush will remove is then
-    removed at once, and the primary serves the read. The brake ignores its lease.
+    removed at once, and the primary serves the read. Its load needs no place.
     """
     @_builtins.property
     def lease(self) -> Global___LeaseOptions:
@@ -956,8 +966,8 @@ class ReleaseLeaseRequest(_message.Message):
     waited_ms: _builtins.int
     """Milliseconds for which the loader has waited for other loads. They do not make a failure or a cancellation slow."""
     still_loading: _builtins.bool
-    """True: the loader was told to stop, but has not returned yet. The lease ends, and the load keeps its place under
-    the brake. Release it again, without this field, when the loader has returned.
+    """True: the loader was told to stop, but has not returned yet. The lease ends, and the load keeps its place at
+    its origin. Release it again, without this field, when the loader has returned.
     """
     @_builtins.property
     def verification(self) -> Global___Verification:
@@ -3764,7 +3774,7 @@ class ExplainedLoads(_message.Message):
     paused_seconds: _builtins.float
     """Seconds for which no further load may begin, because of the failures."""
     brake_limit: _builtins.int
-    """Not 0: the brake lets only this many loads of the key's namespace run at a time on its primary."""
+    """Not 0: the brake lets only this many loads of the key's origin run at a time on its primary."""
     @_builtins.property
     def running_seconds(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
         """Seconds since each load in progress began, the oldest first."""

@@ -227,8 +227,9 @@ class Topology(_message.Message):
     MEMBERS_FIELD_NUMBER: _builtins.int
     PROTECTED_KEYS_FIELD_NUMBER: _builtins.int
     LACKS_MAJORITY_FIELD_NUMBER: _builtins.int
-    UNBRAKED_KEYS_FIELD_NUMBER: _builtins.int
     RETAINED_KEYS_FIELD_NUMBER: _builtins.int
+    ORIGINS_FIELD_NUMBER: _builtins.int
+    LOADING_CLIENTS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     """The cluster's name; nodes of other clusters are refused."""
     ring_epoch: _builtins.int
@@ -245,6 +246,8 @@ class Topology(_message.Message):
     """Whether the node is without a majority of the nodes: it waits for one, or serves as a minority or as one half.
     Clients prefer the topology of a node that has one; see docs/reference/client-protocol.md.
     """
+    loading_clients: _builtins.int
+    """About how many clients load values through this node, rounded up; 0 if no origin has max_concurrent_loads."""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]:
         """Every member that the node knows, dead and left ones included, by node id."""
@@ -254,13 +257,15 @@ class Topology(_message.Message):
         """Tells which failed invalidations a client must repeat. If it is absent, any key may be protected."""
 
     @_builtins.property
-    def unbraked_keys(self) -> Global___KeySet:
-        """The keys with load_brake = false, whose loads a client does not brake while no node responds."""
-
-    @_builtins.property
     def retained_keys(self) -> Global___KeySet:
         """The keys of journaled, strict and noeviction namespaces. Their values may exist nowhere else, so a client reports
         a write that fails, and never makes up for it by a deletion.
+        """
+
+    @_builtins.property
+    def origins(self) -> _containers.RepeatedCompositeFieldContainer[Global___OriginSettings]:
+        """The limits that a client applies to its own loads while no node responds. The first origin has all namespaces
+        that no other names.
         """
 
     def __init__(
@@ -274,16 +279,53 @@ class Topology(_message.Message):
         members: _abc.Iterable[Global___Member] | None = ...,
         protected_keys: Global___ProtectedKeys | None = ...,
         lacks_majority: _builtins.bool = ...,
-        unbraked_keys: Global___KeySet | None = ...,
         retained_keys: Global___KeySet | None = ...,
+        origins: _abc.Iterable[Global___OriginSettings] | None = ...,
+        loading_clients: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["protected_keys", b"protected_keys", "retained_keys", b"retained_keys", "unbraked_keys", b"unbraked_keys"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["protected_keys", b"protected_keys", "retained_keys", b"retained_keys"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "lacks_majority", b"lacks_majority", "members", b"members", "node_id", b"node_id", "protected_keys", b"protected_keys", "replication_factor", b"replication_factor", "retained_keys", b"retained_keys", "ring_epoch", b"ring_epoch", "unbraked_keys", b"unbraked_keys", "virtual_nodes", b"virtual_nodes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "lacks_majority", b"lacks_majority", "loading_clients", b"loading_clients", "members", b"members", "node_id", b"node_id", "origins", b"origins", "protected_keys", b"protected_keys", "replication_factor", b"replication_factor", "retained_keys", b"retained_keys", "ring_epoch", b"ring_epoch", "virtual_nodes", b"virtual_nodes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Topology: _TypeAlias = Topology  # noqa: Y015
+
+@_typing.final
+class OriginSettings(_message.Message):
+    """The limits on the loads from one database or service behind the cache."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    NAMESPACES_FIELD_NUMBER: _builtins.int
+    MAX_CONCURRENT_LOADS_FIELD_NUMBER: _builtins.int
+    LOAD_BRAKE_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """Its name in the settings; empty for the origin of the top level."""
+    max_concurrent_loads: _builtins.int
+    """How many loads may run at a time, in all clients together; 0 for any number."""
+    load_brake: _builtins.bool
+    """Whether fewer may run while nearly all fail slowly."""
+    @_builtins.property
+    def namespaces(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The namespaces whose values come from it."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        namespaces: _abc.Iterable[_builtins.str] | None = ...,
+        max_concurrent_loads: _builtins.int = ...,
+        load_brake: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["load_brake", b"load_brake", "max_concurrent_loads", b"max_concurrent_loads", "name", b"name", "namespaces", b"namespaces"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___OriginSettings: _TypeAlias = OriginSettings  # noqa: Y015
 
 @_typing.final
 class KeySet(_message.Message):

@@ -34,6 +34,9 @@ class LoadHost(Protocol):
     `extra_seconds` adds to the client's timeout.
     """
 
+    holds_thread: bool
+    """Whether a caller that waits blocks its thread."""
+
     def read_leased(self, key: str) -> Awaitable[LeasedRead]:
         """Reads a key, and takes its lease if its value has to be loaded."""
 

@@ -88,9 +88,11 @@ class BlockingNodes(Nodes):
         if sides.loses_majority(self.placement, topology):
             self._start_search(topology, zone)
         elif topology.cluster_id == self.topology_seen.cluster_id or may_switch:
+            # While the workers of a server start, this client's share of the loads in an outage shrinks.
+            is_growing = topology.loading_clients > self.topology_seen.loading_clients
             with suppress(ValueError):
                 self._apply(topology, zone)
-                self._fetch_at = now + MAX_AGE_SECONDS
+                self._fetch_at = now + (MIN_AGE_SECONDS if is_growing else MAX_AGE_SECONDS)
 
     def _start_search(self, offered: Topology, zone: str | None) -> None:
         now = real_time()

@@ -2,6 +2,7 @@
 
 A GET that has missed asks for the key's lease. With the lease it returns nil, so the program loads the value,
 and its ordinary SET ends the lease. Without it, the GET returns a stale value, or waits for the new one.
+Under max_concurrent_loads, a GET that gets no place is answered with an error.
 
 A GET waits only while it is the sole command of its connection. Others may be those of callers that share the
 connection, and may include the awaited SET.
@@ -10,17 +11,19 @@ connection, and may include the awaited SET.
 from __future__ import annotations
 
 import asyncio
+from random import randrange
 from time import monotonic
 from typing import Any
 
-from cacheservice.errors import CacheServiceError
+from cacheservice.errors import CacheServiceError, OriginBusy, format_key
 from cacheservice.frontends.resp.connection import Connection, Port
 from cacheservice.frontends.resp.requests import GET, Request
-from cacheservice.resp.protocol import Encoded, Reply, encode
+from cacheservice.resp.protocol import Encoded, Error, Reply, encode
 from cacheservice.server.gateway import (
     BLANK_TICKET,
+    QUERY_SHIFT,
     TO_LOAD,
-    UNBRAKED,
+    TOKENLESS,
     BudgetedTable,
     Get,
     GetOutcome,
@@ -73,7 +76,7 @@ class StampedeGuard:
         connection.budget.hold(size)
         try:
             results = await self._read(connection, list(missed.values()), 0)
-            if len(requests) == 1 and results and _is_awaited(results[0]):
+            if len(requests) == 1 and results and _may_wait(results[0]):
                 results = await self._wait(connection, missed[0]) or results
         finally:
             connection.budget.free(size)
@@ -89,8 +92,9 @@ class StampedeGuard:
 
     async def _read(self, connection: Connection, keys: list[str], wait_ms: int) -> list[Result]:
         """Returns no results if the request is refused, so that the keys remain misses."""
-        # Each read has been counted. A program loads after any nil, so the brake could hold none back.
-        reads = [Get(key, lease=TO_LOAD | UNBRAKED, ticket=BLANK_TICKET) for key in keys]
+        # The misses of a pipeline are one load: the program handles them one after the other, or together.
+        lease = TO_LOAD | TOKENLESS | (randrange(1, 1 << 32) << QUERY_SHIFT if len(keys) > 1 else 0)
+        reads = [Get(key, lease=lease, ticket=BLANK_TICKET) for key in keys]  # They have been counted.
         timeout_ms = self._gateway.default_timeout_ms + wait_ms
         try:
             return await resolve(self._gateway.execute(connection.caller, reads, timeout_ms, wait_ms))
@@ -98,9 +102,8 @@ class StampedeGuard:
             return []
 
     async def _wait(self, connection: Connection, key: str) -> list[Result]:
-        client_id, until = self._exempt.rows.get(key, (_ANY_CLIENT, 0.0))
         interrupted = connection.next_input()
-        if interrupted.done() or (client_id in (_ANY_CLIENT, connection.id) and monotonic() < until):
+        if interrupted.done() or self._is_exempt(key, connection.id) or self._is_exempt(key, _ANY_CLIENT):
             return []
         wait_ms = self._gateway.load_wait_ms(connection.caller, key)
         read = self._port.spawn(self._read(connection, [key], wait_ms))
@@ -108,11 +111,11 @@ class StampedeGuard:
         await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
         if read.cancel():
             return []
-        if any(map(_is_awaited, read.result())):
+        if any(_may_wait(each) and not self._refusal(key, each) for each in read.result()):
             self._add_exemption(key, _ANY_CLIENT, PAUSE_SECONDS)
         return read.result()
 
-    def _value(self, connection: Connection, key: str, result: GetResult) -> bytes | None:
+    def _value(self, connection: Connection, key: str, result: GetResult) -> bytes | Error | None:
         counts = self._port.stats.protected_misses
         if result.lease is not None:
             # The loader may look again, as after taking a lock, and must not wait for itself.
@@ -120,14 +123,31 @@ class StampedeGuard:
             self._add_exemption(key, connection.id, wait_ms / 1_000)
             counts["load"] += 1
             return None
+        if (refusal := self._refusal(key, result)) and not self._is_exempt(key, connection.id):
+            counts["refused"] += 1
+            return refusal
         outcome = {GetOutcome.HIT: "fresh", GetOutcome.STALE: "stale"}.get(result.outcome)
         counts[outcome or "unprotected"] += 1
         return bytes(result.value) if outcome else None
+
+    def _refusal(self, key: str, result: Result) -> Error | None:
+        """Returns the error for a miss that gets no place under a stated limit. A nil would start a load."""
+        failure = result.load_failure if isinstance(result, GetResult) and result.is_held_back else None
+        if failure is None or not self._gateway.limits_loads(key):
+            return None
+        return Error(f"ERR {format_key(key)} must not be loaded now: {failure.error} ({OriginBusy.reason})")
+
+    def _is_exempt(self, key: str, client_id: int) -> bool:
+        exempt, until = self._exempt.rows.get(key, (_ANY_CLIENT, 0.0))
+        return exempt == client_id and monotonic() < until
 
     def _add_exemption(self, key: str, client_id: int, seconds: float) -> None:
         self._exempt.put(key, (client_id, monotonic() + seconds), key, EXEMPTION_BYTES + text_bytes(key))
         self._exempt.trim()
 
 
-def _is_awaited(result: Result) -> bool:
-    return isinstance(result, GetResult) and result.is_awaited
+def _may_wait(result: Result) -> bool:
+    """Most Redis callers hold a thread, and so do not join a standing queue."""
+    if not (isinstance(result, GetResult) and result.is_awaited):
+        return False
+    return result.load_failure is None or not result.load_failure.queue_stands

@@ -44,6 +44,8 @@ class Cause(StrEnum):
     EXCLUDED = "a-node-is-excluded"
     INVALIDATIONS = "invalidations-hold-up-a-node"
     BRAKING = "the-brake-limits-loads"
+    AT_LIMIT = "an-origin-is-at-its-limit"
+    PILING_UP = "loads-pile-up"
     NAMESPACE_FULL = "a-namespace-is-full"
     EVICTED = "a-database-has-lost-entries"
     NO_ROOM_FOR_COPIES = "replicas-have-no-room"
@@ -137,7 +139,11 @@ class Facts:
     evicted: frozenset[str] = frozenset()
     """The colocated namespaces whose entries without a time to live were evicted within EVICTED_HOURS."""
     braking: frozenset[str] = frozenset()
-    """The namespaces whose brake limits the loads here."""
+    """The origins whose brake limits the loads here."""
+    at_limit: frozenset[str] = frozenset()
+    """The origins whose queue for max_concurrent_loads has stood lately."""
+    piling_up: frozenset[str] = frozenset()
+    """The origins without a limit that have lately had far more slow loads at a time than usual."""
 
 
 def assess(facts: Facts) -> Availability:
@@ -360,12 +366,7 @@ def _warnings(facts: Facts, blamed: set[str], risks: Sequence[Problem]) -> Itera
     if excluded := in_ring - current.members - down - facts.failing_disks:
         yield _excluded(excluded, excluded & facts.slow_nodes)
     yield from _waiting(facts)
-    if facts.braking:
-        yield Problem(
-            Cause.BRAKING,
-            f"braking {_namespaces(facts.braking)}, because loads keep failing slowly",
-            "check whether the database is slow or down; the brake lifts itself a minute after it keeps up",
-        )
+    yield from _busy_origins(facts)
     yield from _short_of_memory(facts)
     if facts.node_id in in_ring:
         yield from _too_small(facts, absent, risks)
@@ -376,6 +377,31 @@ def _warnings(facts: Facts, blamed: set[str], risks: Sequence[Problem]) -> Itera
             if facts.node_id in view.active
             else f"{facts.node_id} has left the cluster",
             f"wait: {facts.node_id} can be stopped once it has left",
+        )
+
+
+def _busy_origins(facts: Facts) -> Iterator[Problem]:
+    def loads(origins: frozenset[str]) -> str:
+        names = format_names(name or "the default origin" for name in origins)
+        return "loads" if origins == {""} else f"loads from {names}"
+
+    if facts.braking:
+        yield Problem(
+            Cause.BRAKING,
+            f"braking {loads(facts.braking)}, because they keep failing slowly",
+            "check whether the database is slow or down; the brake lifts itself a minute after it keeps up",
+        )
+    if facts.at_limit:
+        yield Problem(
+            Cause.AT_LIMIT,
+            f"{loads(facts.at_limit)} have queued at max_concurrent_loads, so callers may be refused",
+            "wait if the cache is cold or the database is slow; if the database is idle, raise the limit",
+        )
+    if facts.piling_up:
+        yield Problem(
+            Cause.PILING_UP,
+            f"slow {loads(facts.piling_up)} have piled up, and nothing limits them",
+            "if the database suffers, set max_concurrent_loads; `cacheservice stats` suggests a number",
         )
 
 

@@ -20,7 +20,7 @@ docs/design/loading.md gives the reasons for these rules:
 2. Only two slow failures in a row pause a key, so that nobody may load it. An invalidation ends the pause.
 3. When a load is overdue, one more may begin. The first value wins.
 
-A load that is due may still be *held back*, by its namespace's brake (brakes.py) or rate (load_limits.py).
+A load that is due may still be *held back*, for a place at its origin (origins.py), or by load_limits.py.
 """
 
 from __future__ import annotations
@@ -32,7 +32,6 @@ from dataclasses import dataclass
 from random import Random
 from typing import Final
 
-from cacheservice.brake import BRAKING, Place
 from cacheservice.clock import Clock
 from cacheservice.limits import SHORT_LEASE_MS
 from cacheservice.node.budgets import BudgetedTable, Budgets, text_bytes
@@ -42,6 +41,7 @@ from cacheservice.node.operations import (
     JOINS_QUERY,
     QUERY_SHIFT,
     SHORT_FIRST,
+    TOKENLESS,
     UNBRAKED,
     AwaitedLoad,
     GetOutcome,
@@ -51,10 +51,11 @@ from cacheservice.node.operations import (
     Release,
     Value,
 )
-from cacheservice.node.shard.brakes import Brakes
 from cacheservice.node.shard.load_limits import LoadLimit
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
+from cacheservice.node.shard.origins import Origins
 from cacheservice.node.shard.tombstones import RangeTombstones
+from cacheservice.origin import Place
 
 MAX_FAILURE_BYTES = 4 << 20
 """Memory limit in bytes for each of the tables of unstored and of held-back loads."""
@@ -67,7 +68,7 @@ TEXT_BYTES = 80
 TOO_MANY_LOADS = "too many other values are being loaded (max_loads_per_second)"
 MIN_RETRY_MS: Final = 20
 MAX_RETRY_MS: Final = 1_000
-"""A caller that the brake holds back is told to ask again after about as long as its key has waited.
+"""A caller that gets no place is told to ask again after about as long as its key has waited.
 
 So free places mostly go to new callers, which still have the time to finish a load.
 """
@@ -112,7 +113,7 @@ class LeaseStats:
     failed: int = 0
     """Loads that failed, or did not finish before the lease expired."""
     delayed: int = 0
-    """Loads that the brake or the rate limit has held back."""
+    """Loads that were held back."""
     extra: int = 0
     """Leases granted because another load of the key was overdue."""
     not_cacheable: int = 0
@@ -129,6 +130,7 @@ class _Load:
         self.expires_at = expires_at
         self.overdue_at = overdue_at
         self.is_exclusive = False
+        self.is_tokenless = False
         self.is_inherited = False
         """Whether its caller had waited before it got the lease."""
         self.is_awaited = False
@@ -136,7 +138,7 @@ class _Load:
         self.is_void = False
         """Whether the key was deleted since. An invalidated tag or prefix shows only when the load ends."""
         self.place: Place | None = None
-        """Its place under the brake, until the loader has ended."""
+        """Its place at its origin, until the loader has ended."""
 
 
 class _KeyLoads:
@@ -211,10 +213,11 @@ class Leases:
     ) -> None:
         """`next_version` returns a version above all that were ever written here."""
         self.stats = LeaseStats()
-        self.brakes = Brakes(namespaces, budgets)
+        self.origins = Origins(namespaces, clock.now_ms() / 1_000)
         self.may_exist = False
         """False if no key has a lease or an unstored load, so that writes need not be reported."""
         self._clock = clock
+        self._namespaces = namespaces
         self._random = random
         self._next_version = next_version
         self._range_tombstones = range_tombstones
@@ -265,13 +268,10 @@ class Leases:
             each.is_awaited |= self._precedes(ticket, each.number)
         is_extra = len(running) >= MAX_VOID_LOADS or any(not load.is_void for load in running)
         if is_extra and not self._admits_extra(running, wanted, now):
-            return None
-        if delay := self._hold_back(key, wanted, limit, now):
+            return self._beside_queue(key, now) if wanted & TOKENLESS else None
+        if delay := self._hold_back(key, wanted, limit, ticket, has_entry, now):
             return delay
         load = self._begin_load(key, held, len(running), wanted, lease_ms, ticket, now)
-        if not wanted & _WITHOUT_PLACE:
-            load.place = self.brakes.begin(key, load.token, wanted >> QUERY_SHIFT, now)
-            _expect_until(load, load.expires_at)
         if is_extra:
             self._extra.append(load)
             self.stats.extra += 1
@@ -280,8 +280,8 @@ class Leases:
     def _begin_load(
         self, key: str, held: _KeyLoads, running: int, wanted: int, lease_ms: int, ticket: int, now: int
     ) -> _Load:
-        """Adds a load with a new token to those of the key, of which `running` have not expired."""
-        expired_at = held.loads[-1].expires_at if held.loads and not running else None
+        """Adds a load with a new token to those of the key. `running` others double its time to be overdue."""
+        expired_at = held.loads[-1].expires_at if held.loads and not held.running(now) else None
         # A loader that keeps its process from renewing causes one more load, and not one each second.
         is_short = wanted & SHORT_FIRST and (expired_at is None or expired_at + lease_ms < now)
         expires_at = now + (min(lease_ms, SHORT_LEASE_MS) if is_short else lease_ms)
@@ -297,7 +297,17 @@ class Leases:
             self.stats.failed += 1
         held.granted_at = now
         self.stats.granted += 1
+        self._give_place(key, load, wanted, lease_ms)
         return load
+
+    def _give_place(self, key: str, load: _Load, wanted: int, lease_ms: int) -> None:
+        origin, seconds = self.origins.of(key), lease_ms / 1_000
+        if wanted & TOKENLESS:
+            load.is_tokenless, seconds = True, origin.tokenless_seconds(self._namespaces.of(key))
+        if not wanted & _WITHOUT_PLACE:
+            load.place = origin.begin(key, load.token, wanted >> QUERY_SHIFT, load.began / 1_000, seconds)
+            _expect_until(load, None if load.is_tokenless else load.expires_at)
+        origin.rule.leave_queue(key)
 
     def _new_token(self) -> bytes:
         random = self._random.getrandbits(_TOKEN_RANDOM_BITS)
@@ -309,13 +319,25 @@ class Leases:
         self._extra = [load for load in self._extra if now < min(load.expires_at, load.overdue_at)]
         return len(self._extra) < MAX_EXTRA_LOADS
 
-    def _hold_back(self, key: str, wanted: int, limit: LoadLimit | None, now: int) -> LoadFailure | None:
+    def _beside_queue(self, key: str, now: int) -> LoadFailure | None:
+        """Marks a Redis caller's wait as held back while the queue stands: after a nil, it would load too."""
+        rule = self.origins.of(key).rule
+        stands = rule.queue_stands(now / 1_000)
+        return LoadFailure(rule.reason(now / 1_000), MIN_RETRY_MS, may_wait=True) if stands else None
+
+    def _hold_back(
+        self, key: str, wanted: int, limit: LoadLimit | None, ticket: int, has_entry: bool, now: int
+    ) -> LoadFailure | None:
         """Returns why a load has to wait; or else counts it towards `limit`."""
         query, since = wanted >> QUERY_SHIFT, self._delayed.rows.get(key, (now, now))[0]
-        if not (wanted & _WITHOUT_PLACE or self.brakes.admits(key, query, now)):
+        origin, seconds = self.origins.of(key), now / 1_000
+        if not (wanted & _WITHOUT_PLACE or origin.admits(query, seconds)):
             pause_ms = min(MIN_RETRY_MS + now - since, MAX_RETRY_MS)
-            may_wait = not self.brakes.is_futile(key, since, now)
-            failure = LoadFailure(BRAKING, self._random.randint(pause_ms // 2, pause_ms), may_wait)
+            # A caller that gets an old value does not queue.
+            is_new = not has_entry and (not ticket or key not in self._delayed.rows)
+            stands = origin.hold_back(key, query, is_new, seconds)
+            retry_ms = self._random.randint(pause_ms // 2, pause_ms)
+            failure = LoadFailure(origin.rule.reason(seconds), retry_ms, True, stands)
         elif limit is not None and not wanted & JOINS_QUERY and (wait_ms := limit.wait_ms(now, query)):
             failure = LoadFailure(TOO_MANY_LOADS, wait_ms, may_wait=True)
         else:
@@ -389,9 +411,14 @@ class Leases:
         decision = past.decision
         if isinstance(decision, LoadFailure):
             return GetResult(GetOutcome.MISS, load_failure=decision)
-        if delay := self._hold_back(key, wanted, limit, now):
+        if delay := self._hold_back(key, wanted, limit, ticket, False, now):
             return GetResult(GetOutcome.MISS, load_failure=delay, ticket=ticket)
-        return GetResult(GetOutcome.MISS, awaited_load=decision)
+        result, policy = GetResult(GetOutcome.MISS, awaited_load=decision), self._namespaces.of(key)
+        if policy.max_concurrent_loads:  # Without a lease, nobody would report the end of this load.
+            held = self._held.get(key) or _KeyLoads()
+            load = self._begin_load(key, held, 0, wanted, policy.lease_ms, ticket, now)
+            result.lease, result.ticket = Lease(load.token, policy.lease_ms), ticket
+        return result
 
     def next_change(self, key: str, ticket: int) -> tuple[asyncio.Event, int] | None:
         """Returns an event for the end of a load, and the milliseconds until one expires or is overdue.
@@ -412,14 +439,16 @@ class Leases:
     # Ending
 
     def loader_ended(self, key: str, token: bytes, has_returned: bool, waited_ms: int = 0) -> None:
-        """Frees a load's place under the brake. Call it before the lease ends, whatever became of that."""
-        load, place = self._find(key, token), self.brakes.place_of(key, token)
+        """Frees a load's place. Call it before the lease ends, whatever became of that."""
+        origin, load = self.origins.of(key), self._find(key, token)
+        place = origin.rule.places.get((key, token))
         if load is not None:  # Only its lease knows a load that is overdue.
             place, load.place = load.place, None
         if place is not None:
             now = self._clock.now_ms()
             took_ms = max(0, now - round(place.began * 1_000) - waited_ms)
-            self.brakes.end(key, token, took_ms, has_returned, now)
+            is_slow = took_ms >= self._namespaces.of(key).slow_failure_ms
+            origin.end(key, token, now / 1_000, took_ms / 1_000, has_returned, is_slow)
 
     def share(self, key: str, token: bytes, kind: AwaitedLoad, value: Value | None, is_refused: bool) -> None:
         """Keeps a loaded value for the callers that were waiting when its load began.
@@ -499,6 +528,11 @@ class Leases:
         A version below those of the leases ends nothing: it is only a copy of the entry that they refresh.
         """
         if version >= self.oldest_version(key):
+            held = self._held.get(key)
+            for load in [] if held is None else held.loads:
+                if load.is_tokenless:
+                    self.origins.of(key).count_tokenless((self._clock.now_ms() - load.began) / 1_000)
+                    self.loader_ended(key, load.token, True)
             self._forget(key)
             self._unstored.remove(key)
             self.may_exist = bool(self._held or self._unstored.rows)
@@ -521,6 +555,7 @@ class Leases:
                 self._forget(key)
                 self._unstored.remove(key)
                 self._shared.remove(key)
+        self.origins.keep_only(is_kept, self._clock.now_ms() / 1_000)
 
     def maintain(self) -> bool:
         """Drops some rows whose time is over; returns whether there may be more.
@@ -538,7 +573,7 @@ class Leases:
                 self._unstored.remove(key)
             elif delayed and delayed[key := next(iter(delayed))][1] + SHARED_MS <= now:
                 self._delayed.remove(key)
-            elif not self.brakes.drop_unused(now):
+            else:
                 return False
         return True
 
@@ -548,6 +583,12 @@ class Leases:
     def held(self) -> int:
         """Number of keys with a lease, including void and expired ones."""
         return len(self._held)
+
+    def has_place(self, key: str, token: bytes) -> bool:
+        return (key, token) in self.origins.of(key).rule.places
+
+    def is_held_back(self, key: str) -> bool:
+        return key in self._delayed.rows
 
     def leased_keys(self) -> list[str]:
         """Returns the keys for which `is_held` is true."""

@@ -100,6 +100,8 @@ def _poll(shard: Shard, operation: Get, now: int) -> GetResult:
         decided = leases.decision(key, ticket, operation.lease, shard.load_limits.of(key))
     if decided is not None:
         decided.served_by = shard.node_id
+        if decided.lease is not None and shard.settling.window_end(key, (), now) is not None:
+            decided.lease = Lease(decided.lease.token, decided.lease.lease_ms, recently_changed=True)
         return decided
     granted = failure or _lease(shard, key, packed, outcome, now, operation.lease, ticket)
     if packed is not None and (outcome is GetOutcome.STALE or isinstance(granted, LoadFailure)):
@@ -315,8 +317,9 @@ def _end_load(shard: Shard, operation: Release) -> bool:
     key, token, leases = operation.key, operation.lease_token, shard.leases
     reason = "the value is too large" if operation.too_large else operation.not_cacheable
     # An overdue load has no place to keep, and only its lease still knows it.
-    if not operation.still_loading or leases.brakes.place_of(key, token) is None:
-        leases.loader_ended(key, token, bool(reason) and not operation.error, operation.waited_ms)
+    if not operation.still_loading or not leases.has_place(key, token):
+        has_returned = (bool(reason) or operation.verification is not None) and not operation.error
+        leases.loader_ended(key, token, has_returned, operation.waited_ms)
     # A failed verification must not keep a load from being tried that is needed.
     if shard.verifier.has_granted(key, token) or not (operation.error or reason):
         return leases.release(key, token)

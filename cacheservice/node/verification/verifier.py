@@ -12,9 +12,8 @@ from enum import IntEnum
 from typing import Final
 
 from cacheservice.errors import format_key
-from cacheservice.keys import namespace_of
 from cacheservice.node.budgets import BudgetedTable, text_bytes
-from cacheservice.node.operations import SHORT_FIRST, UNBRAKED, Lease, Verification
+from cacheservice.node.operations import SHORT_FIRST, Lease, Verification
 from cacheservice.node.shard.load_limits import LoadLimits
 from cacheservice.node.shard.namespaces import NamespacePolicy
 from cacheservice.node.shard.observer import HitVerifier
@@ -165,7 +164,7 @@ class Verifier(HitVerifier):
 
     def _admits(self, limits: LoadLimits, key: str, now: int) -> bool:
         """Counts a load towards `limits`, unless it would exceed them, or take the place of a needed one."""
-        if self._shard.leases.brakes.limit(namespace_of(key), now):
+        if not self._shard.leases.origins.of(key).has_spare_place(now / 1_000):
             return False
         needed, own = self._shard.load_limits.of(key), limits.of(key)
         return (needed is None or needed.is_idle(now)) and (own is None or not own.wait_ms(now))
@@ -178,7 +177,7 @@ class Verifier(HitVerifier):
             return None
         lease_ms = shard.namespaces.of(key).lease_ms
         lease = shard.leases.take(
-            key, UNBRAKED | (SHORT_FIRST if short_first else 0), lease_ms, shard.load_limits.of(key), True
+            key, SHORT_FIRST if short_first else 0, lease_ms, shard.load_limits.of(key), True
         )
         if not isinstance(lease, Lease):
             return None

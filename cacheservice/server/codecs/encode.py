@@ -14,6 +14,7 @@ from cacheservice.node.operations import (
     REFRESH_DUE,
     SHORT_FIRST,
     TO_COPY,
+    TOKENLESS,
     UNBRAKED,
     VERIFIES,
     CollectionRead,
@@ -151,7 +152,10 @@ def fill_get(response: pb.GetResponse, result: GetResult, with_value: bool = Tru
 
 def load_failure(failure: LoadFailure) -> pb.LoadFailure:
     return pb.LoadFailure(
-        error=failure.error, retry_after_ms=failure.retry_after_ms, may_wait=failure.may_wait
+        error=failure.error,
+        retry_after_ms=failure.retry_after_ms,
+        may_wait=failure.may_wait,
+        queue_stands=failure.queue_stands,
     )
 
 
@@ -399,6 +403,8 @@ def _fill_get_request(request: pb.GetRequest, operation: Get) -> None:
             request.lease.exclusive = True
         if operation.lease & UNBRAKED:
             request.lease.unbraked = True
+        if operation.lease & TOKENLESS:
+            request.lease.tokenless = True
         if operation.lease & JOINS_QUERY:
             request.lease.joins_query = True
         if query_id := operation.lease >> QUERY_SHIFT:

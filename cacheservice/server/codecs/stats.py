@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from cacheservice.node.misses.causes import MissCounts
 from cacheservice.node.misses.removals import MissCause
+from cacheservice.node.shard.origins import Origins
 from cacheservice.node.verification.verifier import Verdict, VerifiedHits
 from cacheservice.store import FACTORS, Store
 from cacheservice.v1 import admin_pb2 as pb
@@ -55,3 +56,18 @@ def fill_verified(usage: pb.NamespaceUsage, hits: VerifiedHits, now: int) -> Non
             setattr(usage.verified, verdict.name.lower(), count)
     if hits.by_verdict[Verdict.STALE]:
         usage.verified.stale_seconds_ago = (now - hits.stale_at) / 1_000
+
+
+def origin_loads(origins: Origins, now: float) -> list[pb.OriginLoads]:
+    """`now` is in seconds."""
+    return [
+        pb.OriginLoads(
+            origin=name,
+            running=origin.rule.running(now),
+            usual=origin.concurrency.usual(now),
+            highest=origin.concurrency.highest(),
+            suggested=origin.concurrency.suggested(now),
+            max_concurrent_loads=origin.stated_limit,
+        )
+        for name, origin in origins.by_name.items()
+    ]

@@ -139,6 +139,7 @@ class AdminServicer:
             slow_calls=slow_calls,
             regions=self._regions(),
             redis_refusals=self._refusals(),
+            origins=stats_codec.origin_loads(self._node.shard.leases.origins, self._clock.now_ms() / 1_000),
             flushes=len(flushing_ms),
             flush_remaining_seconds=max(flushing_ms, default=0) / 1_000,
             ring_epoch=self._node.ring_epoch(),

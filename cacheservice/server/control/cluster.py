@@ -12,6 +12,7 @@ from cacheservice.rpc.server import Context
 from cacheservice.server.admission import Admission
 from cacheservice.server.codecs import gossip as gossip_codec
 from cacheservice.server.config import Settings
+from cacheservice.server.loading_clients import LoadingClients
 from cacheservice.server.notifier import Notifier
 from cacheservice.server.peers.gossip import Gossip
 from cacheservice.v1 import cluster_pb2 as pb
@@ -20,7 +21,9 @@ from cacheservice.v1 import cluster_pb2 as pb
 class ClusterServicer:
     """Serves the topology. Call `changed` after every membership change, and `close` before stopping."""
 
-    def __init__(self, node: Node, gossip: Gossip, settings: Settings, admission: Admission) -> None:
+    def __init__(
+        self, node: Node, gossip: Gossip, settings: Settings, admission: Admission, clients: LoadingClients
+    ) -> None:
         self._admission = admission
         self._node = node
         self._gossip = gossip
@@ -28,6 +31,19 @@ class ClusterServicer:
         self._notifier = Notifier()
         self.changed = node.agreement.on_majority_change = self._notifier.changed
         self.close = self._notifier.close
+        self._clients = clients
+        self._origins = [
+            pb.OriginSettings(
+                name=name,
+                namespaces=origin.namespaces if name else [],
+                max_concurrent_loads=origin.stated_limit,
+                load_brake=origin.rule.brake is not None,
+            )
+            for name, origin in node.shard.leases.origins.by_name.items()
+        ]
+        self._has_limit = any(origin.max_concurrent_loads for origin in self._origins)
+        if self._has_limit:
+            clients.on_change = self.changed
 
     async def Describe(self, request: pb.DescribeRequest, context: Context) -> pb.DescribeResponse:
         return pb.DescribeResponse(topology=self._topology(), ring_epoch=self._node.ring_epoch())
@@ -57,10 +73,15 @@ class ClusterServicer:
             protected_keys=pb.ProtectedKeys(
                 **self._keys_with(lambda policy: policy.guarantee is not Guarantee.VOLATILE)
             ),
-            unbraked_keys=pb.KeySet(**self._keys_with(lambda policy: not policy.has_brake)),
+            origins=self._origins,
+            loading_clients=self._loading_clients() if self._has_limit else 0,
             retained_keys=pb.KeySet(**self._keys_with(lambda policy: policy.is_retained)),
             lacks_majority=self._node.agreement.lacks_majority,
         )
+
+    def _loading_clients(self) -> int:
+        """A node that is the primary of no loaded key estimates them: each client watches a random node."""
+        return self._clients.announced or self._notifier.watchers * len(self._node.ring.members)
 
     def _keys_with(self, holds: Callable[[NamespacePolicy], bool]) -> dict[str, Any]:
         """Returns the fields that tell clients for which namespaces something holds."""

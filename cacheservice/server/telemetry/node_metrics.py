@@ -359,14 +359,27 @@ class NodeMetrics:
         series.counter(
             "cacheservice.load.delayed",
             "{load}",
-            "Loads that had to wait because of the brake or max_loads_per_second.",
+            "Loads that had to wait because of max_concurrent_loads, max_loads_per_second or the brake.",
             leases.stats.delayed,
+        )
+        origins, now = leases.origins, self._node.now_ms() / 1_000
+        series.gauge(
+            "cacheservice.load.running",
+            "{load}",
+            "Loads that hold a place at their origin.",
+            by("cacheservice.origin", {name: it.rule.running(now) for name, it in origins.by_name.items()}),
+        )
+        series.gauge(
+            "cacheservice.load.at_limit",
+            "{origin}",
+            "Origins whose queue for max_concurrent_loads has stood within the last minute.",
+            len(origins.where(lambda origin: origin.is_at_limit(now))),
         )
         series.gauge(
             "cacheservice.load.braking",
-            "{namespace}",
-            "Namespaces in which the brake lets fewer loads run at a time, because they keep failing slowly.",
-            len(leases.brakes.braking(self._node.now_ms())),
+            "{origin}",
+            "Origins whose brake lets fewer loads run at a time, because they keep failing slowly.",
+            len(origins.where(lambda origin: origin.rule.is_braking(now))),
         )
         series.counter(
             "cacheservice.load.provisional",

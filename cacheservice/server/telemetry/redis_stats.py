@@ -21,7 +21,7 @@ class RedisStats:
         self.commands: dict[bytes, int] = {b"unknown": 0}
         self.refusals = Refusals()
         self.invalidations = {"key": 0, "all": 0}
-        self.protected_misses = {"load": 0, "fresh": 0, "stale": 0, "unprotected": 0}
+        self.protected_misses = {"load": 0, "fresh": 0, "stale": 0, "unprotected": 0, "refused": 0}
         """Number of GETs that missed in a namespace with redis_load_wait_seconds, by outcome."""
         self._slow_calls = slow_calls
         self._durations = DurationHistograms(BOUNDARIES)

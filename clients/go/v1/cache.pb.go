@@ -78,7 +78,7 @@ const (
 	AwaitedLoad_AWAITED_LOAD_COLLECTION AwaitedLoad = 2
 	// A MISS: the value could not be passed on. Load it without a lease, once for the callers in this process.
 	AwaitedLoad_AWAITED_LOAD_NOT_CACHEABLE AwaitedLoad = 3
-	// A MISS: the load failed quickly. Run this caller's own loader, without a lease.
+	// A MISS: the load failed quickly. Run this caller's own loader. Under max_concurrent_loads it gets a lease for that.
 	AwaitedLoad_AWAITED_LOAD_FAILED AwaitedLoad = 4
 )
 
@@ -719,18 +719,21 @@ type LeaseOptions struct {
 	// True: the caller verifies hits. In a namespace with the setting verify, a HIT or ABSENT may then come with a lease
 	// and `verify`.
 	Verifies bool `protobuf:"varint,4,opt,name=verifies,proto3" json:"verifies,omitempty"`
-	// True: the lease serves as a mutex. However long it is renewed, no other caller gets one. The brake ignores it.
+	// True: the lease serves as a mutex. However long it is renewed, no other caller gets one. It needs no place.
 	Exclusive bool `protobuf:"varint,5,opt,name=exclusive,proto3" json:"exclusive,omitempty"`
-	// Not 0: one query will load the keys of the reads with this id, so the brake and max_loads_per_second count them
+	// Not 0: one query will load the keys of the reads with this id, so the limits on loads count them
 	// as one load. Draw it at random for each query. BatchGet draws one if it is 0.
 	QueryId uint32 `protobuf:"fixed32,6,opt,name=query_id,json=queryId,proto3" json:"query_id,omitempty"`
 	// True: the caller holds the lease of another key in this namespace, and will load both in one query. That load has
 	// been counted, so this key is not held back.
 	JoinsQuery bool `protobuf:"varint,7,opt,name=joins_query,json=joinsQuery,proto3" json:"joins_query,omitempty"`
-	// True: the brake ignores this lease. That is for a caller that would not wait for it, or cannot report its end.
+	// True: the load needs no place under max_concurrent_loads or the brake, as one inside a loader.
 	Unbraked bool `protobuf:"varint,8,opt,name=unbraked,proto3" json:"unbraked,omitempty"`
 	// True: the caller has a copy, and has drawn its early refresh; see GetResponse.refresh_ms. The node does not draw again.
-	RefreshDue    bool `protobuf:"varint,9,opt,name=refresh_due,json=refreshDue,proto3" json:"refresh_due,omitempty"`
+	RefreshDue bool `protobuf:"varint,9,opt,name=refresh_due,json=refreshDue,proto3" json:"refresh_due,omitempty"`
+	// True: the caller will store the value without the token, as a Redis client does. Any write of the key then frees
+	// the load's place.
+	Tokenless     bool `protobuf:"varint,10,opt,name=tokenless,proto3" json:"tokenless,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -828,16 +831,25 @@ func (x *LeaseOptions) GetRefreshDue() bool {
 	return false
 }
 
-// Why no lease is granted yet: the key's last loads failed, or the namespace's load rate is exceeded.
+func (x *LeaseOptions) GetTokenless() bool {
+	if x != nil {
+		return x.Tokenless
+	}
+	return false
+}
+
+// Why no lease is granted yet: the key's last loads failed, or its origin is at a limit.
 type LoadFailure struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The error that the loader passed to ReleaseLease.
 	Error string `protobuf:"bytes,1,opt,name=error,proto3" json:"error,omitempty"`
 	// Milliseconds until the next caller is given the lease; 0 when that may be at once.
 	RetryAfterMs uint32 `protobuf:"varint,2,opt,name=retry_after_ms,json=retryAfterMs,proto3" json:"retry_after_ms,omitempty"`
-	// True: the load is held back by the namespace's brake or max_loads_per_second, and `error` says by which. Waiting
-	// callers get leases in turn. retry_after_ms is the time after which to ask again.
-	MayWait       bool `protobuf:"varint,3,opt,name=may_wait,json=mayWait,proto3" json:"may_wait,omitempty"`
+	// True: the load is held back by max_concurrent_loads, max_loads_per_second or the brake, and `error` says by which.
+	// Waiting callers get leases in turn. retry_after_ms is the time after which to ask again.
+	MayWait bool `protobuf:"varint,3,opt,name=may_wait,json=mayWait,proto3" json:"may_wait,omitempty"`
+	// True: the queue for a place is long and has lasted. A caller that holds a thread should fail instead of joining it.
+	QueueStands   bool `protobuf:"varint,4,opt,name=queue_stands,json=queueStands,proto3" json:"queue_stands,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -893,6 +905,13 @@ func (x *LoadFailure) GetMayWait() bool {
 	return false
 }
 
+func (x *LoadFailure) GetQueueStands() bool {
+	if x != nil {
+		return x.QueueStands
+	}
+	return false
+}
+
 // Asks for one entry.
 type GetRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -911,7 +930,7 @@ type GetRequest struct {
 	// awaited_load. Such a read is not counted as a hit or miss.
 	Ticket uint64 `protobuf:"fixed64,5,opt,name=ticket,proto3" json:"ticket,omitempty"`
 	// True: a loader makes this read, to build another cached value. An entry that a gradual flush will remove is then
-	// removed at once, and the primary serves the read. The brake ignores its lease.
+	// removed at once, and the primary serves the read. Its load needs no place.
 	InLoader      bool `protobuf:"varint,6,opt,name=in_loader,json=inLoader,proto3" json:"in_loader,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1626,8 +1645,8 @@ type ReleaseLeaseRequest struct {
 	Tags []string `protobuf:"bytes,7,rep,name=tags,proto3" json:"tags,omitempty"`
 	// Milliseconds for which the loader has waited for other loads. They do not make a failure or a cancellation slow.
 	WaitedMs uint32 `protobuf:"varint,8,opt,name=waited_ms,json=waitedMs,proto3" json:"waited_ms,omitempty"`
-	// True: the loader was told to stop, but has not returned yet. The lease ends, and the load keeps its place under
-	// the brake. Release it again, without this field, when the loader has returned.
+	// True: the loader was told to stop, but has not returned yet. The lease ends, and the load keeps its place at
+	// its origin. Release it again, without this field, when the loader has returned.
 	StillLoading  bool `protobuf:"varint,9,opt,name=still_loading,json=stillLoading,proto3" json:"still_loading,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -7132,7 +7151,7 @@ type ExplainedLoads struct {
 	Reason string `protobuf:"bytes,5,opt,name=reason,proto3" json:"reason,omitempty"`
 	// Seconds for which no further load may begin, because of the failures.
 	PausedSeconds float64 `protobuf:"fixed64,6,opt,name=paused_seconds,json=pausedSeconds,proto3" json:"paused_seconds,omitempty"`
-	// Not 0: the brake lets only this many loads of the key's namespace run at a time on its primary.
+	// Not 0: the brake lets only this many loads of the key's origin run at a time on its primary.
 	BrakeLimit    uint32 `protobuf:"varint,7,opt,name=brake_limit,json=brakeLimit,proto3" json:"brake_limit,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -7294,7 +7313,7 @@ var File_cacheservice_v1_cache_proto protoreflect.FileDescriptor
 
 const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\n" +
-	"\x1bcacheservice/v1/cache.proto\x12\x0fcacheservice.v1\x1a!cacheservice/v1/collections.proto\x1a\x17google/rpc/status.proto\"\xa0\x02\n" +
+	"\x1bcacheservice/v1/cache.proto\x12\x0fcacheservice.v1\x1a!cacheservice/v1/collections.proto\x1a\x17google/rpc/status.proto\"\xbe\x02\n" +
 	"\fLeaseOptions\x12\x17\n" +
 	"\await_ms\x18\x01 \x01(\rR\x06waitMs\x12#\n" +
 	"\rspares_origin\x18\x02 \x01(\bR\fsparesOrigin\x12\x1f\n" +
@@ -7307,11 +7326,14 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"joinsQuery\x12\x1a\n" +
 	"\bunbraked\x18\b \x01(\bR\bunbraked\x12\x1f\n" +
 	"\vrefresh_due\x18\t \x01(\bR\n" +
-	"refreshDue\"d\n" +
+	"refreshDue\x12\x1c\n" +
+	"\ttokenless\x18\n" +
+	" \x01(\bR\ttokenless\"\x87\x01\n" +
 	"\vLoadFailure\x12\x14\n" +
 	"\x05error\x18\x01 \x01(\tR\x05error\x12$\n" +
 	"\x0eretry_after_ms\x18\x02 \x01(\rR\fretryAfterMs\x12\x19\n" +
-	"\bmay_wait\x18\x03 \x01(\bR\amayWait\"\x9d\x02\n" +
+	"\bmay_wait\x18\x03 \x01(\bR\amayWait\x12!\n" +
+	"\fqueue_stands\x18\x04 \x01(\bR\vqueueStands\"\x9d\x02\n" +
 	"\n" +
 	"GetRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x128\n" +

@@ -419,13 +419,16 @@ type Topology struct {
 	// Whether the node is without a majority of the nodes: it waits for one, or serves as a minority or as one half.
 	// Clients prefer the topology of a node that has one; see docs/reference/client-protocol.md.
 	LacksMajority bool `protobuf:"varint,8,opt,name=lacks_majority,json=lacksMajority,proto3" json:"lacks_majority,omitempty"`
-	// The keys with load_brake = false, whose loads a client does not brake while no node responds.
-	UnbrakedKeys *KeySet `protobuf:"bytes,9,opt,name=unbraked_keys,json=unbrakedKeys,proto3" json:"unbraked_keys,omitempty"`
 	// The keys of journaled, strict and noeviction namespaces. Their values may exist nowhere else, so a client reports
 	// a write that fails, and never makes up for it by a deletion.
-	RetainedKeys  *KeySet `protobuf:"bytes,10,opt,name=retained_keys,json=retainedKeys,proto3" json:"retained_keys,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	RetainedKeys *KeySet `protobuf:"bytes,10,opt,name=retained_keys,json=retainedKeys,proto3" json:"retained_keys,omitempty"`
+	// The limits that a client applies to its own loads while no node responds. The first origin has all namespaces
+	// that no other names.
+	Origins []*OriginSettings `protobuf:"bytes,11,rep,name=origins,proto3" json:"origins,omitempty"`
+	// About how many clients load values through this node, rounded up; 0 if no origin has max_concurrent_loads.
+	LoadingClients uint32 `protobuf:"varint,12,opt,name=loading_clients,json=loadingClients,proto3" json:"loading_clients,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *Topology) Reset() {
@@ -514,18 +517,98 @@ func (x *Topology) GetLacksMajority() bool {
 	return false
 }
 
-func (x *Topology) GetUnbrakedKeys() *KeySet {
-	if x != nil {
-		return x.UnbrakedKeys
-	}
-	return nil
-}
-
 func (x *Topology) GetRetainedKeys() *KeySet {
 	if x != nil {
 		return x.RetainedKeys
 	}
 	return nil
+}
+
+func (x *Topology) GetOrigins() []*OriginSettings {
+	if x != nil {
+		return x.Origins
+	}
+	return nil
+}
+
+func (x *Topology) GetLoadingClients() uint32 {
+	if x != nil {
+		return x.LoadingClients
+	}
+	return 0
+}
+
+// The limits on the loads from one database or service behind the cache.
+type OriginSettings struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Its name in the settings; empty for the origin of the top level.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// The namespaces whose values come from it.
+	Namespaces []string `protobuf:"bytes,2,rep,name=namespaces,proto3" json:"namespaces,omitempty"`
+	// How many loads may run at a time, in all clients together; 0 for any number.
+	MaxConcurrentLoads uint32 `protobuf:"varint,3,opt,name=max_concurrent_loads,json=maxConcurrentLoads,proto3" json:"max_concurrent_loads,omitempty"`
+	// Whether fewer may run while nearly all fail slowly.
+	LoadBrake     bool `protobuf:"varint,4,opt,name=load_brake,json=loadBrake,proto3" json:"load_brake,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *OriginSettings) Reset() {
+	*x = OriginSettings{}
+	mi := &file_cacheservice_v1_cluster_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *OriginSettings) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*OriginSettings) ProtoMessage() {}
+
+func (x *OriginSettings) ProtoReflect() protoreflect.Message {
+	mi := &file_cacheservice_v1_cluster_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use OriginSettings.ProtoReflect.Descriptor instead.
+func (*OriginSettings) Descriptor() ([]byte, []int) {
+	return file_cacheservice_v1_cluster_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *OriginSettings) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *OriginSettings) GetNamespaces() []string {
+	if x != nil {
+		return x.Namespaces
+	}
+	return nil
+}
+
+func (x *OriginSettings) GetMaxConcurrentLoads() uint32 {
+	if x != nil {
+		return x.MaxConcurrentLoads
+	}
+	return 0
+}
+
+func (x *OriginSettings) GetLoadBrake() bool {
+	if x != nil {
+		return x.LoadBrake
+	}
+	return false
 }
 
 // The keys of some namespaces.
@@ -541,7 +624,7 @@ type KeySet struct {
 
 func (x *KeySet) Reset() {
 	*x = KeySet{}
-	mi := &file_cacheservice_v1_cluster_proto_msgTypes[3]
+	mi := &file_cacheservice_v1_cluster_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -553,7 +636,7 @@ func (x *KeySet) String() string {
 func (*KeySet) ProtoMessage() {}
 
 func (x *KeySet) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cluster_proto_msgTypes[3]
+	mi := &file_cacheservice_v1_cluster_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -566,7 +649,7 @@ func (x *KeySet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeySet.ProtoReflect.Descriptor instead.
 func (*KeySet) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cluster_proto_rawDescGZIP(), []int{3}
+	return file_cacheservice_v1_cluster_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *KeySet) GetByDefault() bool {
@@ -596,7 +679,7 @@ type ProtectedKeys struct {
 
 func (x *ProtectedKeys) Reset() {
 	*x = ProtectedKeys{}
-	mi := &file_cacheservice_v1_cluster_proto_msgTypes[4]
+	mi := &file_cacheservice_v1_cluster_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -608,7 +691,7 @@ func (x *ProtectedKeys) String() string {
 func (*ProtectedKeys) ProtoMessage() {}
 
 func (x *ProtectedKeys) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cluster_proto_msgTypes[4]
+	mi := &file_cacheservice_v1_cluster_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -621,7 +704,7 @@ func (x *ProtectedKeys) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProtectedKeys.ProtoReflect.Descriptor instead.
 func (*ProtectedKeys) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cluster_proto_rawDescGZIP(), []int{4}
+	return file_cacheservice_v1_cluster_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *ProtectedKeys) GetByDefault() bool {
@@ -651,7 +734,7 @@ type DescribeResponse struct {
 
 func (x *DescribeResponse) Reset() {
 	*x = DescribeResponse{}
-	mi := &file_cacheservice_v1_cluster_proto_msgTypes[5]
+	mi := &file_cacheservice_v1_cluster_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -663,7 +746,7 @@ func (x *DescribeResponse) String() string {
 func (*DescribeResponse) ProtoMessage() {}
 
 func (x *DescribeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cluster_proto_msgTypes[5]
+	mi := &file_cacheservice_v1_cluster_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -676,7 +759,7 @@ func (x *DescribeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeResponse.ProtoReflect.Descriptor instead.
 func (*DescribeResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cluster_proto_rawDescGZIP(), []int{5}
+	return file_cacheservice_v1_cluster_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *DescribeResponse) GetTopology() *Topology {
@@ -702,7 +785,7 @@ type WatchTopologyRequest struct {
 
 func (x *WatchTopologyRequest) Reset() {
 	*x = WatchTopologyRequest{}
-	mi := &file_cacheservice_v1_cluster_proto_msgTypes[6]
+	mi := &file_cacheservice_v1_cluster_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -714,7 +797,7 @@ func (x *WatchTopologyRequest) String() string {
 func (*WatchTopologyRequest) ProtoMessage() {}
 
 func (x *WatchTopologyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cluster_proto_msgTypes[6]
+	mi := &file_cacheservice_v1_cluster_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -727,7 +810,7 @@ func (x *WatchTopologyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchTopologyRequest.ProtoReflect.Descriptor instead.
 func (*WatchTopologyRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cluster_proto_rawDescGZIP(), []int{6}
+	return file_cacheservice_v1_cluster_proto_rawDescGZIP(), []int{7}
 }
 
 // The view after a change, whole.
@@ -743,7 +826,7 @@ type WatchTopologyResponse struct {
 
 func (x *WatchTopologyResponse) Reset() {
 	*x = WatchTopologyResponse{}
-	mi := &file_cacheservice_v1_cluster_proto_msgTypes[7]
+	mi := &file_cacheservice_v1_cluster_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -755,7 +838,7 @@ func (x *WatchTopologyResponse) String() string {
 func (*WatchTopologyResponse) ProtoMessage() {}
 
 func (x *WatchTopologyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cluster_proto_msgTypes[7]
+	mi := &file_cacheservice_v1_cluster_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -768,7 +851,7 @@ func (x *WatchTopologyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchTopologyResponse.ProtoReflect.Descriptor instead.
 func (*WatchTopologyResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cluster_proto_rawDescGZIP(), []int{7}
+	return file_cacheservice_v1_cluster_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *WatchTopologyResponse) GetTopology() *Topology {
@@ -810,7 +893,7 @@ const file_cacheservice_v1_cluster_proto_rawDesc = "" +
 	"\bprotocol\x18\x0f \x01(\rR\bprotocol\x12\x1a\n" +
 	"\bsnapshot\x18\x10 \x01(\x04R\bsnapshot\x12'\n" +
 	"\x0fcandidate_since\x18\x12 \x01(\x04R\x0ecandidateSince\x12\x1c\n" +
-	"\tcolocated\x182 \x03(\tR\tcolocatedJ\x04\b\x11\x10\x12R\boutlived\"\xd2\x03\n" +
+	"\tcolocated\x182 \x03(\tR\tcolocatedJ\x04\b\x11\x10\x12R\boutlived\"\x8d\x04\n" +
 	"\bTopology\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1d\n" +
@@ -822,9 +905,19 @@ const file_cacheservice_v1_cluster_proto_rawDesc = "" +
 	"\amembers\x18\x06 \x03(\v2\x17.cacheservice.v1.MemberR\amembers\x12E\n" +
 	"\x0eprotected_keys\x18\a \x01(\v2\x1e.cacheservice.v1.ProtectedKeysR\rprotectedKeys\x12%\n" +
 	"\x0elacks_majority\x18\b \x01(\bR\rlacksMajority\x12<\n" +
-	"\runbraked_keys\x18\t \x01(\v2\x17.cacheservice.v1.KeySetR\funbrakedKeys\x12<\n" +
 	"\rretained_keys\x18\n" +
-	" \x01(\v2\x17.cacheservice.v1.KeySetR\fretainedKeys\"G\n" +
+	" \x01(\v2\x17.cacheservice.v1.KeySetR\fretainedKeys\x129\n" +
+	"\aorigins\x18\v \x03(\v2\x1f.cacheservice.v1.OriginSettingsR\aorigins\x12'\n" +
+	"\x0floading_clients\x18\f \x01(\rR\x0eloadingClientsJ\x04\b\t\x10\n" +
+	"R\runbraked_keys\"\x95\x01\n" +
+	"\x0eOriginSettings\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1e\n" +
+	"\n" +
+	"namespaces\x18\x02 \x03(\tR\n" +
+	"namespaces\x120\n" +
+	"\x14max_concurrent_loads\x18\x03 \x01(\rR\x12maxConcurrentLoads\x12\x1d\n" +
+	"\n" +
+	"load_brake\x18\x04 \x01(\bR\tloadBrake\"G\n" +
 	"\x06KeySet\x12\x1d\n" +
 	"\n" +
 	"by_default\x18\x01 \x01(\bR\tbyDefault\x12\x1e\n" +
@@ -879,32 +972,33 @@ func file_cacheservice_v1_cluster_proto_rawDescGZIP() []byte {
 }
 
 var file_cacheservice_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_cacheservice_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
+var file_cacheservice_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
 var file_cacheservice_v1_cluster_proto_goTypes = []any{
 	(MemberState)(0),              // 0: cacheservice.v1.MemberState
 	(MemberPhase)(0),              // 1: cacheservice.v1.MemberPhase
 	(*DescribeRequest)(nil),       // 2: cacheservice.v1.DescribeRequest
 	(*Member)(nil),                // 3: cacheservice.v1.Member
 	(*Topology)(nil),              // 4: cacheservice.v1.Topology
-	(*KeySet)(nil),                // 5: cacheservice.v1.KeySet
-	(*ProtectedKeys)(nil),         // 6: cacheservice.v1.ProtectedKeys
-	(*DescribeResponse)(nil),      // 7: cacheservice.v1.DescribeResponse
-	(*WatchTopologyRequest)(nil),  // 8: cacheservice.v1.WatchTopologyRequest
-	(*WatchTopologyResponse)(nil), // 9: cacheservice.v1.WatchTopologyResponse
+	(*OriginSettings)(nil),        // 5: cacheservice.v1.OriginSettings
+	(*KeySet)(nil),                // 6: cacheservice.v1.KeySet
+	(*ProtectedKeys)(nil),         // 7: cacheservice.v1.ProtectedKeys
+	(*DescribeResponse)(nil),      // 8: cacheservice.v1.DescribeResponse
+	(*WatchTopologyRequest)(nil),  // 9: cacheservice.v1.WatchTopologyRequest
+	(*WatchTopologyResponse)(nil), // 10: cacheservice.v1.WatchTopologyResponse
 }
 var file_cacheservice_v1_cluster_proto_depIdxs = []int32{
 	0,  // 0: cacheservice.v1.Member.state:type_name -> cacheservice.v1.MemberState
 	1,  // 1: cacheservice.v1.Member.phase:type_name -> cacheservice.v1.MemberPhase
 	3,  // 2: cacheservice.v1.Topology.members:type_name -> cacheservice.v1.Member
-	6,  // 3: cacheservice.v1.Topology.protected_keys:type_name -> cacheservice.v1.ProtectedKeys
-	5,  // 4: cacheservice.v1.Topology.unbraked_keys:type_name -> cacheservice.v1.KeySet
-	5,  // 5: cacheservice.v1.Topology.retained_keys:type_name -> cacheservice.v1.KeySet
+	7,  // 3: cacheservice.v1.Topology.protected_keys:type_name -> cacheservice.v1.ProtectedKeys
+	6,  // 4: cacheservice.v1.Topology.retained_keys:type_name -> cacheservice.v1.KeySet
+	5,  // 5: cacheservice.v1.Topology.origins:type_name -> cacheservice.v1.OriginSettings
 	4,  // 6: cacheservice.v1.DescribeResponse.topology:type_name -> cacheservice.v1.Topology
 	4,  // 7: cacheservice.v1.WatchTopologyResponse.topology:type_name -> cacheservice.v1.Topology
 	2,  // 8: cacheservice.v1.ClusterService.Describe:input_type -> cacheservice.v1.DescribeRequest
-	8,  // 9: cacheservice.v1.ClusterService.WatchTopology:input_type -> cacheservice.v1.WatchTopologyRequest
-	7,  // 10: cacheservice.v1.ClusterService.Describe:output_type -> cacheservice.v1.DescribeResponse
-	9,  // 11: cacheservice.v1.ClusterService.WatchTopology:output_type -> cacheservice.v1.WatchTopologyResponse
+	9,  // 9: cacheservice.v1.ClusterService.WatchTopology:input_type -> cacheservice.v1.WatchTopologyRequest
+	8,  // 10: cacheservice.v1.ClusterService.Describe:output_type -> cacheservice.v1.DescribeResponse
+	10, // 11: cacheservice.v1.ClusterService.WatchTopology:output_type -> cacheservice.v1.WatchTopologyResponse
 	10, // [10:12] is the sub-list for method output_type
 	8,  // [8:10] is the sub-list for method input_type
 	8,  // [8:8] is the sub-list for extension type_name
@@ -923,7 +1017,7 @@ func file_cacheservice_v1_cluster_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cacheservice_v1_cluster_proto_rawDesc), len(file_cacheservice_v1_cluster_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   8,
+			NumMessages:   9,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

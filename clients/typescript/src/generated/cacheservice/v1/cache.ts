@@ -124,12 +124,14 @@ export interface LeaseOptions {
   joinsQuery: boolean;
   unbraked: boolean;
   refreshDue: boolean;
+  tokenless: boolean;
 }
 
 export interface LoadFailure {
   error: string;
   retryAfterMs: number;
   mayWait: boolean;
+  queueStands: boolean;
 }
 
 export interface GetRequest {
@@ -719,6 +721,7 @@ function createBaseLeaseOptions(): LeaseOptions {
     joinsQuery: false,
     unbraked: false,
     refreshDue: false,
+    tokenless: false,
   };
 }
 
@@ -750,6 +753,9 @@ export const LeaseOptions: MessageFns<LeaseOptions> = {
     }
     if (message.refreshDue !== false) {
       writer.uint32(72).bool(message.refreshDue);
+    }
+    if (message.tokenless !== false) {
+      writer.uint32(80).bool(message.tokenless);
     }
     return writer;
   },
@@ -839,6 +845,14 @@ export const LeaseOptions: MessageFns<LeaseOptions> = {
             message.refreshDue = reader.bool();
             continue;
           }
+          case 10: {
+            if (tag !== 80) {
+              break;
+            }
+
+            message.tokenless = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -865,12 +879,13 @@ export const LeaseOptions: MessageFns<LeaseOptions> = {
     message.joinsQuery = object.joinsQuery ?? false;
     message.unbraked = object.unbraked ?? false;
     message.refreshDue = object.refreshDue ?? false;
+    message.tokenless = object.tokenless ?? false;
     return message;
   },
 };
 
 function createBaseLoadFailure(): LoadFailure {
-  return { error: "", retryAfterMs: 0, mayWait: false };
+  return { error: "", retryAfterMs: 0, mayWait: false, queueStands: false };
 }
 
 export const LoadFailure: MessageFns<LoadFailure> = {
@@ -883,6 +898,9 @@ export const LoadFailure: MessageFns<LoadFailure> = {
     }
     if (message.mayWait !== false) {
       writer.uint32(24).bool(message.mayWait);
+    }
+    if (message.queueStands !== false) {
+      writer.uint32(32).bool(message.queueStands);
     }
     return writer;
   },
@@ -924,6 +942,14 @@ export const LoadFailure: MessageFns<LoadFailure> = {
             message.mayWait = reader.bool();
             continue;
           }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.queueStands = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -944,6 +970,7 @@ export const LoadFailure: MessageFns<LoadFailure> = {
     message.error = object.error ?? "";
     message.retryAfterMs = object.retryAfterMs ?? 0;
     message.mayWait = object.mayWait ?? false;
+    message.queueStands = object.queueStands ?? false;
     return message;
   },
 };

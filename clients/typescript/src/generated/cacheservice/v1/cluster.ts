@@ -72,8 +72,16 @@ export interface Topology {
   members: Member[];
   protectedKeys: ProtectedKeys | undefined;
   lacksMajority: boolean;
-  unbrakedKeys: KeySet | undefined;
   retainedKeys: KeySet | undefined;
+  origins: OriginSettings[];
+  loadingClients: number;
+}
+
+export interface OriginSettings {
+  name: string;
+  namespaces: string[];
+  maxConcurrentLoads: number;
+  loadBrake: boolean;
 }
 
 export interface KeySet {
@@ -449,8 +457,9 @@ function createBaseTopology(): Topology {
     members: [],
     protectedKeys: undefined,
     lacksMajority: false,
-    unbrakedKeys: undefined,
     retainedKeys: undefined,
+    origins: [],
+    loadingClients: 0,
   };
 }
 
@@ -483,11 +492,14 @@ export const Topology: MessageFns<Topology> = {
     if (message.lacksMajority !== false) {
       writer.uint32(64).bool(message.lacksMajority);
     }
-    if (message.unbrakedKeys !== undefined) {
-      KeySet.encode(message.unbrakedKeys, writer.uint32(74).fork()).join();
-    }
     if (message.retainedKeys !== undefined) {
       KeySet.encode(message.retainedKeys, writer.uint32(82).fork()).join();
+    }
+    for (const v of message.origins) {
+      OriginSettings.encode(v!, writer.uint32(90).fork()).join();
+    }
+    if (message.loadingClients !== 0) {
+      writer.uint32(96).uint32(message.loadingClients);
     }
     return writer;
   },
@@ -569,20 +581,28 @@ export const Topology: MessageFns<Topology> = {
             message.lacksMajority = reader.bool();
             continue;
           }
-          case 9: {
-            if (tag !== 74) {
-              break;
-            }
-
-            message.unbrakedKeys = KeySet.decode(reader, reader.uint32());
-            continue;
-          }
           case 10: {
             if (tag !== 82) {
               break;
             }
 
             message.retainedKeys = KeySet.decode(reader, reader.uint32());
+            continue;
+          }
+          case 11: {
+            if (tag !== 90) {
+              break;
+            }
+
+            message.origins.push(OriginSettings.decode(reader, reader.uint32()));
+            continue;
+          }
+          case 12: {
+            if (tag !== 96) {
+              break;
+            }
+
+            message.loadingClients = reader.uint32();
             continue;
           }
         }
@@ -612,12 +632,102 @@ export const Topology: MessageFns<Topology> = {
       ? ProtectedKeys.fromPartial(object.protectedKeys)
       : undefined;
     message.lacksMajority = object.lacksMajority ?? false;
-    message.unbrakedKeys = (object.unbrakedKeys !== undefined && object.unbrakedKeys !== null)
-      ? KeySet.fromPartial(object.unbrakedKeys)
-      : undefined;
     message.retainedKeys = (object.retainedKeys !== undefined && object.retainedKeys !== null)
       ? KeySet.fromPartial(object.retainedKeys)
       : undefined;
+    message.origins = object.origins?.map((e) => OriginSettings.fromPartial(e)) || [];
+    message.loadingClients = object.loadingClients ?? 0;
+    return message;
+  },
+};
+
+function createBaseOriginSettings(): OriginSettings {
+  return { name: "", namespaces: [], maxConcurrentLoads: 0, loadBrake: false };
+}
+
+export const OriginSettings: MessageFns<OriginSettings> = {
+  encode(message: OriginSettings, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.name !== "") {
+      writer.uint32(10).string(message.name);
+    }
+    for (const v of message.namespaces) {
+      writer.uint32(18).string(v!);
+    }
+    if (message.maxConcurrentLoads !== 0) {
+      writer.uint32(24).uint32(message.maxConcurrentLoads);
+    }
+    if (message.loadBrake !== false) {
+      writer.uint32(32).bool(message.loadBrake);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): OriginSettings {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseOriginSettings();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.name = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.namespaces.push(reader.string());
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.maxConcurrentLoads = reader.uint32();
+            continue;
+          }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.loadBrake = reader.bool();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<OriginSettings>): OriginSettings {
+    return OriginSettings.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<OriginSettings>): OriginSettings {
+    const message = createBaseOriginSettings();
+    message.name = object.name ?? "";
+    message.namespaces = object.namespaces?.map((e) => e) || [];
+    message.maxConcurrentLoads = object.maxConcurrentLoads ?? 0;
+    message.loadBrake = object.loadBrake ?? false;
     return message;
   },
 };
