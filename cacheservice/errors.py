@@ -316,6 +316,11 @@ class LoadFailed(CacheServiceError):
 
     reason = "LOAD_FAILED"
 
+    @property
+    def retry_after(self) -> int:
+        """The time to wait in whole seconds, at least 1, as for the HTTP header Retry-After."""
+        return max(1, (int(self.metadata.get("retry_after_ms", 0)) + 999) // 1_000)
+
 
 class OriginBusy(LoadFailed):
     """The loader was not called, because of max_concurrent_loads, max_loads_per_second or the brake.

@@ -48,6 +48,7 @@ from cacheservice.cli.tables import FoldedTable, build_table, console_for_tables
 from cacheservice.client.cluster.placement import ring_of
 from cacheservice.errors import CacheServiceError
 from cacheservice.explain.advice import advise
+from cacheservice.explain.loads import concurrent_loads
 from cacheservice.explain.namespaces import merge_namespaces
 from cacheservice.limits import BIG_KEYS_SECONDS, big_keys_pause
 from cacheservice.ring import colocated_in
@@ -67,10 +68,20 @@ _UNITS = (("days", 86_400), ("h", 3_600), ("min", 60))
 _NAMESPACES_SHOWN = 10
 _CALLER_COLUMNS = ("caller", "hits", "misses", "hit ratio", "database time saved")
 _COLOCATED_COLUMNS = ("colocated", "primary", "replicas", "entries", "bytes", "of its memory", "of its reads")
+_LOAD_COLUMNS = ("origin", "concurrent loads", "usual", "highest", "max_concurrent_loads", "suggested")
 _REGION_COLUMNS = ("region", "node", "state", "lag, s", "queued", "sent", "received", "gaps")
 _SLOW_CALLS_PER_REASON = 5
 """Maximum number of slow calls that are shown for each reason."""
-_NON_COUNTER_FIELDS = ("node_id", "parts", "namespaces", "callers", "slow_calls", "regions", "redis_refusals")
+_NON_COUNTER_FIELDS = (
+    "node_id",
+    "parts",
+    "namespaces",
+    "callers",
+    "slow_calls",
+    "regions",
+    "redis_refusals",
+    "origins",
+)
 """Fields of StatsResponse that `stats` omits from its table of counters."""
 _NAMESPACE_COLUMNS = (
     "namespace",
@@ -149,6 +160,7 @@ def _print_stats(target: str, status: ClusterStatus, *, json: bool, counters: bo
                 "nodes": [_as_dict(response) for response in found],
                 "hit_ratio": _overall_hit_ratio(found),
                 "advice": [each._asdict() for each in advise(found)],
+                "concurrent_loads": [each._asdict() for each in concurrent_loads(found)],
                 **({"colocated": [each._asdict() for each in colocated]} if colocated else {}),
                 "silent": failures,
                 **status.as_json(),
@@ -157,6 +169,7 @@ def _print_stats(target: str, status: ClusterStatus, *, json: bool, counters: bo
     else:
         _print_summary(found)
         _print_usage(found)
+        _print_loads(found)
         _print_colocated(colocated)
         _print_regions(found)
         _print_refusals(found)
@@ -286,6 +299,16 @@ def _print_regions(found: Sequence[StatsResponse]) -> None:
         print_table(_REGION_COLUMNS, sorted(rows))
     for region, error in errors.items():
         print(f"region {region}: {error!r}")
+
+
+def _print_loads(found: Sequence[StatsResponse]) -> None:
+    rows = [
+        (name or "(default)", running, f"{usual:,.1f}", highest, limit or "not set", suggested)
+        for name, running, usual, highest, limit, suggested in concurrent_loads(found)
+    ]
+    if rows:
+        print()
+        print_table(_LOAD_COLUMNS, rows)
 
 
 def _print_refusals(found: Sequence[StatsResponse]) -> None:

@@ -38,13 +38,14 @@ from cacheservice.contrib.response_cache.policy import (
     path_tag,
 )
 from cacheservice.contrib.shared_client import SharedClient
+from cacheservice.errors import LoadFailed
 
 try:
     import fastapi
 except ModuleNotFoundError:
     fastapi = None  # type: ignore[assignment]
 
-__all__ = ["INCIDENTAL_HEADERS", "ResponseCache"]
+__all__ = ["INCIDENTAL_HEADERS", "ResponseCache", "origin_busy_handler"]
 
 Arguments = ParamSpec("Arguments")
 
@@ -53,6 +54,16 @@ _DEPENDENCIES: Final = "_cacheservice_response"
 """The parameter that `cached` adds to an endpoint, for the response on which dependencies set headers."""
 
 _decorated: WeakSet[Callable[..., Any]] = WeakSet()
+
+
+async def origin_busy_handler(_request: HTTPConnection, error: Exception) -> Response:
+    """Answers with status 503 and Retry-After: `app.add_exception_handler(OriginBusy, origin_busy_handler)`.
+
+    It is for routes that call cached functions. Those of a ResponseCache answer so by themselves.
+    """
+    if not isinstance(error, LoadFailed):
+        raise error
+    return Response("Service Unavailable", 503, {"Retry-After": str(error.retry_after)}, "text/plain")
 
 
 class ResponseCache:

@@ -83,8 +83,7 @@ async def test_a_large_write_is_refused_with_a_delay_while_others_take_all_memor
 
 async def test_leases_that_nobody_fills_leave_the_entries_their_room(tmp_path: Path) -> None:
     """Some 25 MiB of them, and then entries that take four fifths of the default memory."""
-    # To the brake, leases that expire are lost loads: it would hold back those after the first second.
-    flags = "--max-memory", "256MiB", "--lease-seconds", "1", "--load-brake", "false"
+    flags = "--max-memory", "256MiB", "--lease-seconds", "1"
     node = NodeProcess(tmp_path, "n1", *flags, *PATIENT)
     leases = 30_000
     batches, value = 210, Random(1).randbytes(10_000)

@@ -33,6 +33,7 @@ class Service:
         self._keys = keys
         self._deadline = deadline
         self._queries = 0
+        self.most_queries = 0
 
     async def serve(self, seconds: int) -> list[asyncio.Task[bool]]:
         """Starts requests for that long. Each returns whether it was served."""
@@ -72,6 +73,7 @@ class Service:
     async def _query(self) -> None:
         left = self.query_seconds
         self._queries += 1
+        self.most_queries = max(self.most_queries, self._queries)
         try:
             while left > 0:
                 await asyncio.sleep(STEP_SECONDS)
@@ -120,15 +122,38 @@ def test_a_cold_start_with_failovers_ends_only_with_the_brake(seed: int, has_bra
     assert served > 0.9 if has_brake else served < 0.2
 
 
+@pytest.mark.parametrize(
+    "seed", [1, *(pytest.param(seed, marks=pytest.mark.simulation) for seed in range(2, 21))]
+)
+def test_a_stated_limit_holds_through_failovers(seed: int) -> None:
+    async def story() -> None:
+        world = World(seed, 3, namespaces=Namespaces(NamespacePolicy(max_concurrent_loads=6)))
+        await world.until_whole(30)
+        service = Service(world, seed, keys=200, deadline=4)
+        requests = await service.serve(5)
+        assert service.most_queries == 6
+        for name in ("n1", "n2"):
+            world.crash(name)
+            requests += await service.serve(10)
+            world.start(name)
+            requests += await service.serve(10)
+        requests += await service.serve(15)
+        assert await share_served(requests, await service.serve(5)) > 0.95
+        assert service.most_queries <= 2 * 6  # A new primary does not know the running loads of its keys.
+        world.stop()
+
+    run(story())
+
+
 def test_nested_loads_that_are_not_marked_do_not_starve_their_namespace() -> None:
     async def story() -> float:
-        world = World(1, 1)
+        world = World(1, 1, namespaces=Namespaces(NamespacePolicy(has_brake=True)))
         await world.until_whole(30)
         service = Service(world, 1, keys=1_000_000, deadline=8)
         service.nests, service.query_seconds = True, 100
         requests = await service.serve(15)
         node = world.nodes["n1"].node
-        assert node.shard.leases.brakes.braking(node.now_ms()) == {"post"}
+        assert node.shard.leases.origins.of("post:").rule.is_braking(node.now_ms() / 1_000)
         service.query_seconds = 0
         requests += await service.serve(70)
         served = await share_served(requests, await service.serve(5))

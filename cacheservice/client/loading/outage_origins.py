@@ -57,6 +57,6 @@ def free_place(flight: Flight) -> None:
     origin.end(flight.tick, now, seconds, flight.has_returned, seconds >= SLOW_FAILURE_SECONDS)
     if origin.is_braking(now) and not was_braking:
         _log.warning(
-            "braking the origin of the namespace %s: the cache does not respond, and loads keep failing slowly",
+            "braking the origin of %s: the cache does not respond, and loads keep failing slowly",
             format_key(namespace_of(flight.key)),
         )

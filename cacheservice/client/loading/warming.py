@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice
 from typing import Any
 
+from cacheservice.client.loading.waiting import WAIT_SECONDS
 from cacheservice.client.pacer import Pacer
 from cacheservice.client.values.arguments import check_iterable
 from cacheservice.client.values.results import Warmed
@@ -20,6 +21,9 @@ MAX_ERRORS = 1_000
 
 class Warming:
     """The progress and rate limit of one `warm` call."""
+
+    wait = WAIT_SECONDS
+    """Warming is a job, so it asks to wait for a place at the origin."""
 
     def __init__(self, rate: float | None, on_progress: Callable[[Warmed], object] | None = None) -> None:
         """`rate` is the maximum number of loads a second; None for no limit.

@@ -37,6 +37,7 @@ from cacheservice.contrib.response_cache.stored_response import (
     private_reason,
     values_of,
 )
+from cacheservice.contrib.shared_client import stand_in
 from cacheservice.errors import LoadFailed
 from cacheservice.util.interruptions import raise_if_interrupted
 
@@ -222,19 +223,19 @@ class Exchange:
         """Gets the cached response or the lease. Waits while another request makes the response."""
         policy = lookup.policy
         key = policy.key(self.scope["path"], lookup.endpoint, lookup.requests)
-        if policy.cache.failed_writes.covers(key, lookup.options.tags):
-            self._status = _with_detail("fwd=miss", "an invalidation has not reached the cache yet")
-            return False
+        is_invalidated = policy.cache.failed_writes.covers(key, lookup.options.tags)
         try:
-            claim = await policy.cache.claim(key)
+            claim = await policy.cache.claim(stand_in(key) if is_invalidated else key)
         except _RouteFailed as failure:
             return self._use(lookup, failure.response, "fwd=miss; collapsed")
-        except LoadFailed:  # If all requests called the route now, the database would not recover.
-            status = _with_detail(
-                "fwd=miss; collapsed", "the route keeps failing, or a brake or quota holds it back"
-            )
-            return self._use(lookup, StoredResponse(503, [(b"content-length", b"0")], b"", False), status)
+        except LoadFailed as failure:  # If all requests called the route now, the database would not recover.
+            status = _with_detail("fwd=miss; collapsed", "the route keeps failing, or a limit holds it back")
+            headers = [(b"content-length", b"0"), (b"retry-after", b"%d" % failure.retry_after)]
+            return self._use(lookup, StoredResponse(503, headers, b"", False), status)
         lookup.load, lookup.is_outdated = claim.load, claim.is_outdated
+        if is_invalidated:
+            self._status = _with_detail("fwd=miss", "an invalidation has not reached the cache yet")
+            return False
         if claim.load is not None:
             self._status = "fwd=miss" if claim.load.current is None else "fwd=stale"
             return False

@@ -280,7 +280,7 @@ class Leases:
     def _begin_load(
         self, key: str, held: _KeyLoads, running: int, wanted: int, lease_ms: int, ticket: int, now: int
     ) -> _Load:
-        """Adds a load with a new token to those of the key. `running` others double its time to be overdue."""
+        """Adds a load with a new token to the key's. Each of `running` others doubles its time."""
         expired_at = held.loads[-1].expires_at if held.loads and not held.running(now) else None
         # A loader that keeps its process from renewing causes one more load, and not one each second.
         is_short = wanted & SHORT_FIRST and (expired_at is None or expired_at + lease_ms < now)
@@ -441,14 +441,14 @@ class Leases:
     def loader_ended(self, key: str, token: bytes, has_returned: bool, waited_ms: int = 0) -> None:
         """Frees a load's place. Call it before the lease ends, whatever became of that."""
         origin, load = self.origins.of(key), self._find(key, token)
-        place = origin.rule.places.get((key, token))
+        place = origin.rule.places.get(token)
         if load is not None:  # Only its lease knows a load that is overdue.
             place, load.place = load.place, None
         if place is not None:
             now = self._clock.now_ms()
             took_ms = max(0, now - round(place.began * 1_000) - waited_ms)
             is_slow = took_ms >= self._namespaces.of(key).slow_failure_ms
-            origin.end(key, token, now / 1_000, took_ms / 1_000, has_returned, is_slow)
+            origin.end(token, now / 1_000, took_ms / 1_000, has_returned, is_slow)
 
     def share(self, key: str, token: bytes, kind: AwaitedLoad, value: Value | None, is_refused: bool) -> None:
         """Keeps a loaded value for the callers that were waiting when its load began.
@@ -528,8 +528,7 @@ class Leases:
         A version below those of the leases ends nothing: it is only a copy of the entry that they refresh.
         """
         if version >= self.oldest_version(key):
-            held = self._held.get(key)
-            for load in [] if held is None else held.loads:
+            for load in self._loads_of(key):
                 if load.is_tokenless:
                     self.origins.of(key).count_tokenless((self._clock.now_ms() - load.began) / 1_000)
                     self.loader_ended(key, load.token, True)
@@ -552,10 +551,11 @@ class Leases:
         """Forgets the loads of all other keys, because another node may have been their primary."""
         for key in [*self._held, *self._unstored.rows, *self._shared.rows]:
             if not is_kept(key):
+                for load in self._loads_of(key):  # Their loaders may report to another node.
+                    self.origins.of(key).rule.free(load.token, self._clock.now_ms() / 1_000)
                 self._forget(key)
                 self._unstored.remove(key)
                 self._shared.remove(key)
-        self.origins.keep_only(is_kept, self._clock.now_ms() / 1_000)
 
     def maintain(self) -> bool:
         """Drops some rows whose time is over; returns whether there may be more.
@@ -585,7 +585,7 @@ class Leases:
         return len(self._held)
 
     def has_place(self, key: str, token: bytes) -> bool:
-        return (key, token) in self.origins.of(key).rule.places
+        return token in self.origins.of(key).rule.places
 
     def is_held_back(self, key: str) -> bool:
         return key in self._delayed.rows
@@ -626,6 +626,10 @@ class Leases:
         return self._unstored.rows.get(key)
 
     # The table
+
+    def _loads_of(self, key: str) -> list[_Load]:
+        held = self._held.get(key)
+        return [] if held is None else held.loads
 
     def _find(self, key: str, token: bytes) -> _Load | None:
         if held := self._held.get(key):

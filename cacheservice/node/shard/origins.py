@@ -22,7 +22,7 @@ _DECAY_PER_LOAD: Final = 0.95
 class NodeOrigin:
     """An origin as a primary sees it.
 
-    A place is named by the key and token of its lease, and outlasts the lease if the key is written.
+    A place is named by the token of its lease, and outlasts the lease if the key is written.
     """
 
     def __init__(self, policy: NamespacePolicy, now: float) -> None:
@@ -65,15 +65,13 @@ class NodeOrigin:
         if query and query == self._admitted_query:
             return None
         self._admitted_query = query
-        place = self.rule.begin((key, token), key, now, overdue_seconds)
+        place = self.rule.begin(token, key, now, overdue_seconds)
         self.concurrency.began(len(self.rule.places), now)
         self._inspect(now)
         return place
 
-    def end(
-        self, key: str, token: bytes, now: float, seconds: float, has_returned: bool, is_slow: bool
-    ) -> None:
-        self.rule.end((key, token), now, seconds, has_returned, is_slow)
+    def end(self, token: bytes, now: float, seconds: float, has_returned: bool, is_slow: bool) -> None:
+        self.rule.end(token, now, seconds, has_returned, is_slow)
         if has_returned:
             self.concurrency.succeeded(seconds)
         if self.sleepers:
@@ -117,13 +115,6 @@ class Origins:
 
     def of(self, key: str) -> NodeOrigin:
         return self.by_name[self._namespaces.of(key).origin]
-
-    def keep_only(self, is_kept: Callable[[str], bool], now: float) -> None:
-        """Frees the places of all other keys, whose loaders will report to another node."""
-        for origin in self.by_name.values():
-            for name in list(origin.rule.places):
-                if isinstance(name, tuple) and not is_kept(name[0]):
-                    origin.rule.free(name, now)
 
     def where(self, holds: Callable[[NodeOrigin], bool]) -> frozenset[str]:
         return frozenset([name for name, origin in self.by_name.items() if holds(origin)])

@@ -14,6 +14,7 @@ from google.protobuf.json_format import MessageToDict
 
 from cacheservice.errors import CacheServiceError
 from cacheservice.explain.advice import advise_on
+from cacheservice.explain.loads import concurrent_loads
 from cacheservice.explain.namespaces import CAUSES, NamespaceFigures, by_misses
 from cacheservice.limits import BIG_KEYS_SECONDS, big_keys_pause
 from cacheservice.membership import Member
@@ -96,6 +97,7 @@ class ClusterReport:
             "status": status,
             "causes": CAUSES,
             "advice": [each.text for each in advise_on(namespaces, stats)],
+            "concurrent_loads": [each._asdict() for each in concurrent_loads(stats)],
             "staleness": _staleness(namespaces),
         }
         if self._shows_keys:

@@ -39,6 +39,10 @@ redis:
 settings:
   # A new cluster becomes ready once these pods run.
   initial_pods: [0, 1, 2]
+  # How many loads your database bears at a time. Without it, a cold start can overload the database. `cacheservice stats`
+  # suggests a number. Callers beyond it may use expired values (docs/guides/protecting-the-database.md).
+  # max_concurrent_loads: 24
+  # stale_if_error_seconds: 3600
   # For Celery and most locks and rate limiters.
   redis_scripts: true
   namespaces:

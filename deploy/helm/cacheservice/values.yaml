@@ -30,6 +30,10 @@ resources:
 settings:
   policy: lru
   replication_factor: 2
+  # How many loads your database bears at a time. Without it, a cold start can overload the database. `cacheservice stats`
+  # suggests a number. Callers beyond it may use expired values (docs/guides/protecting-the-database.md).
+  # max_concurrent_loads: 24
+  # stale_if_error_seconds: 3600
   # Pods that are cut off from most others, or start without them, serve possibly outdated values after some seconds.
   # To refuse all calls instead, give a majority of the pods here (docs/operations/runbook.md).
   # min_members: 2

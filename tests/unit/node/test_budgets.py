@@ -235,9 +235,6 @@ def share(shard: Shard, key: str) -> None:
 
 FILLS: dict[str, Callable[[Shard, str], object]] = {
     "leases": lambda shard, key: shard.leases.take(key, TO_LOAD | UNBRAKED, 1_000),
-    "brakes": lambda shard, key: shard.leases.brakes.begin(
-        f"{key.replace(':', '-')}:", key[:16].encode(), 0, 0
-    ),
     "unstored loads": lambda shard, key: reading.release(
         shard, Release(key, take(shard, key), key[::-1], tags=(key + "t",))
     ),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -24,7 +25,8 @@ TOP_LEVEL: dict[str, Any] = {
     "early_refresh": 2,
     "verify": 0.5,
     "redis_nx_is_fill": True,
-    "load_brake": False,
+    "load_brake": True,
+    "max_concurrent_loads": 7,
 }
 
 
@@ -44,7 +46,7 @@ def test_a_default_value_overrides_too_also_in_a_worker() -> None:
     del own["ttl_jitter"]
     settings = settings_with(TOP_LEVEL, **own, share=0.5, regions="local")
     of_worker = Settings.model_validate_json(settings.model_dump_json(exclude_unset=True))
-    expected = namespaces_of(Settings(ttl_jitter=0.5)).default
+    expected = replace(namespaces_of(Settings(ttl_jitter=0.5)).default, origin="a")
     assert namespaces_of(settings).of("a:1") == namespaces_of(of_worker).of("a:1") == expected
 
 
@@ -110,3 +112,29 @@ def test_an_inherited_contradiction_is_refused(
 def test_checkpoints_of_followers_stay_in_their_region(namespaces: dict[str, Any]) -> None:
     settings = Settings.model_validate(REGIONS | {"namespaces": namespaces})
     assert mode_of(namespaces_of(settings), f"{FOLLOWER_NAMESPACE}:1") is RegionMode.LOCAL
+
+
+def test_namespaces_share_the_settings_of_their_origin() -> None:
+    given = {
+        "a": {"stale_seconds": 1},
+        "b": {"max_concurrent_loads": 3},
+        "c": {"origin": "api"},
+        "d": {"origin": "api", "max_concurrent_loads": 5},
+        "e": {"origin": "files"},
+    }
+    namespaces = namespaces_of(Settings.model_validate({"max_concurrent_loads": 9, "namespaces": given}))
+    found = [(each.origin, each.max_concurrent_loads) for each in map(namespaces.by_name.__getitem__, given)]
+    assert found == [("", 9), ("b", 3), ("api", 5), ("api", 5), ("files", 0)]
+
+
+@pytest.mark.parametrize(
+    ("given", "error"),
+    [
+        ({"a": {"load_brake": True}}, "set namespaces.a.origin too"),
+        ({name: {"origin": "x", "max_concurrent_loads": len(name)} for name in ("a", "bb")}, "got 1 and 2"),
+        ({f"n{number}": {"max_concurrent_loads": 1} for number in range(33)}, "at most 32 origins"),
+    ],
+)
+def test_unclear_origins_are_refused(given: dict[str, Any], error: str) -> None:
+    with pytest.raises(ValueError, match=error):
+        Settings.model_validate({"max_concurrent_loads": 9, "namespaces": given})

@@ -194,6 +194,15 @@ groups:
           description: The database behind the cache fails or is slow. Callers get stale values where that is allowed.
           runbook_url: docs/operations/runbook.md#loads-fail
 
+      - alert: CacheserviceOriginAtLimit
+        expr: max by (job) (cacheservice_load_at_limit{job=~".*cacheservice.*"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Loads keep queueing at max_concurrent_loads
+          description: Reads that miss wait or fail. The database is slow, or the limit is too low. `cacheservice status` names the origins.
+          runbook_url: docs/operations/runbook.md#an-origin-is-at-its-limit
+
       # A brake stays for a minute after it was last needed, so an ordinary cold start ends within this time.
       - alert: CacheserviceBraking
         expr: max by (job) (max_over_time(cacheservice_load_braking{job=~".*cacheservice.*"}[2m])) > 0
@@ -201,7 +210,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The brake limits loads, because they keep failing slowly
-          description: The database is overloaded or hangs, and reads that miss wait or fail. `cacheservice status` names the namespaces.
+          description: The database is overloaded or hangs, and reads that miss wait or fail. `cacheservice status` names the origins.
           runbook_url: docs/operations/runbook.md#the-brake-limits-loads
 
       # `increase` misses what a series begins with, and what a restarted process counted before its first scrape.

@@ -9,7 +9,7 @@ import pytest
 
 from cacheservice.client import SyncClient
 from cacheservice.client.loading import waiting as waits
-from cacheservice.errors import DeadlineExceeded, LoadFailed
+from cacheservice.errors import LoadFailed, OriginBusy
 from cacheservice.server.config import NamespaceSettings
 from tests.unit.client.conftest import Connect, Start
 from tests.unit.client.origin import Origin
@@ -94,11 +94,8 @@ async def test_a_caller_that_gets_no_turn_does_not_load(
     assert await cache.get_or_load("one:first", origin.load) == b"v"
     waiting = [client.get_or_load("one:second", origin.load, wait=wait) for client in (cache, cache, other)]
     for error in await asyncio.gather(*waiting, return_exceptions=True):
-        if wait is None:
-            assert isinstance(error, LoadFailed)
-            assert "too many other values are being loaded (max_loads_per_second)" in error.message
-        else:
-            assert isinstance(error, DeadlineExceeded)
+        assert isinstance(error, OriginBusy)
+        assert "too many other values are being loaded (max_loads_per_second)" in error.message
     assert origin.calls == [["one:first"]]
 
 

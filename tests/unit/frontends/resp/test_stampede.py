@@ -81,3 +81,16 @@ async def test_no_command_extends_an_entry_beyond_its_settle_window() -> None:
             assert all(copy and is_provisional(copy) for copy in copies)
         await client("SET lock v NX EX 9000")
         assert await client("TTL lock") in range(601, 9001)
+
+
+async def test_a_miss_without_a_place_waits_for_one_or_is_refused() -> None:
+    async with redis_cluster(
+        redis_load_wait_seconds=60, lease_seconds=600, max_concurrent_loads=1
+    ) as cluster:
+        loader, waiter, shared = [await cluster.connect() for _ in range(3)]
+        assert await loader.pipeline("GET a", "GET b") == [None, None]  # One load.
+        waiter.send("GET c")
+        await until_waiting(cluster, 1)
+        for reply in await shared.pipeline("GET d", "GET e"):
+            assert "(max_concurrent_loads) (ORIGIN_BUSY)" in str(reply)
+        assert [await loader("SET a v"), await waiter.receive()] == [b"OK", None]

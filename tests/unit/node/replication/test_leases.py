@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from cacheservice.errors import CacheServiceError
+from cacheservice.node.lease_waits import LeaseWaits
 from cacheservice.node.operations import (
     SHORT_FIRST,
     TO_LOAD,
@@ -194,3 +195,30 @@ async def test_after_a_takeover_a_protected_set_may_be_as_old_as_a_lease() -> No
     assert await stored(1.5) == [None, b"v", b"v"]
     await cluster.one("n1", Delete(KEY))
     assert await stored(1.6) == [b"v"] * 3
+
+
+async def test_a_waits_last_poll_has_the_calls_deadline(cluster: Cluster) -> None:
+    node, timeouts = cluster.nodes["n1"], []
+    await take(cluster)
+    miss = await cluster.read("n1", KEY, lease=True)
+
+    async def execute(_reads: list[Get], timeout_ms: int) -> list[Result]:
+        timeouts.append(timeout_ms)
+        return [miss]
+
+    waits = LeaseWaits(execute, node.shard, node.shard.clock, 8)
+    await waits.wait(Get(KEY, lease=True, ticket=miss.ticket), 1_000, 20_000)
+    assert min(timeouts) > 18_000
+
+
+async def test_a_free_place_wakes_a_waiting_caller() -> None:
+    cluster = await Cluster(namespaces=Namespaces(NamespacePolicy(max_concurrent_loads=3))).start()
+    other, node = key_owned_by("n2", "n1"), cluster.nodes["n2"]
+    lease = (await cluster.read("n2", other, lease=True)).lease
+    assert lease is not None
+    waiting = await begin_wait(cluster, "n2")
+    await asyncio.sleep(5)
+    writing.apply(node.shard, Release(other, lease.token))
+    released_at = node.now_ms()
+    await waiting
+    assert node.shard.leases.running_since(KEY) == [released_at]

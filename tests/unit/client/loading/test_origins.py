@@ -1,4 +1,4 @@
-"""What callers and operators see of the brake, and batches under both kinds of limits."""
+"""What callers and operators see of the limits on loads."""
 
 from __future__ import annotations
 
@@ -11,13 +11,14 @@ from typing import Any
 import pytest
 
 from cacheservice import Client
-from cacheservice.brake import BRAKING, WINDOW_LOADS
 from cacheservice.client.client import ClientHost
-from cacheservice.errors import DeadlineExceeded
+from cacheservice.errors import OriginBusy
 from cacheservice.explain.key import describe_key
-from cacheservice.testing import LocalCluster, free_port
+from cacheservice.explain.loads import concurrent_loads
+from cacheservice.origin import AT_LIMIT, BRAKING, WINDOW_LOADS
+from cacheservice.testing import LocalCluster
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.v1.admin_pb2 import StatusRequest
+from cacheservice.v1.admin_pb2 import StatsRequest, StatusRequest
 from cacheservice.v1.admin_pb2_grpc import AdminServiceStub
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from tests.steady_time import SteadyTime
@@ -31,7 +32,7 @@ PAGE = [f"post:{number}" for number in range(30)]
 
 
 async def lose_loads(cache: Client, time: SteadyTime) -> None:
-    """Leaves one place for the namespace "post"."""
+    """Leaves one place."""
     origin = Origin()
     origin.may_go_on.clear()
     loads = asyncio.gather(
@@ -47,14 +48,14 @@ async def lose_loads(cache: Client, time: SteadyTime) -> None:
 
 @pytest.fixture
 async def braked(connect: Connect, steady_time: SteadyTime) -> AsyncIterator[LocalCluster]:
-    async with LocalCluster(1, http_listen="127.0.0.1:0") as cluster:
+    async with LocalCluster(1, load_brake=True, http_listen="127.0.0.1:0") as cluster:
         await lose_loads(await connect(cluster.addresses), steady_time)
         yield cluster
 
 
 @pytest.fixture
 def client_time(steady_time: SteadyTime, monkeypatch: pytest.MonkeyPatch) -> SteadyTime:
-    for module in ("load", "outage_brakes", "waiting"):
+    for module in ("load", "outage_origins", "waiting"):
         monkeypatch.setattr(f"cacheservice.client.loading.{module}.real_time", steady_time.now)
     return steady_time
 
@@ -62,8 +63,16 @@ def client_time(steady_time: SteadyTime, monkeypatch: pytest.MonkeyPatch) -> Ste
 @pytest.fixture
 async def cut_off(connect: Connect, client_time: SteadyTime) -> Client:
     """A client that reaches no node, and brakes."""
-    cache = await connect(f"127.0.0.1:{free_port()}")
+    cache = await after_nodes_have_gone(connect, "direct", load_brake=True)
     await lose_loads(cache, client_time)
+    return cache
+
+
+async def after_nodes_have_gone(connect: Connect, routing: str, **settings: Any) -> Client:
+    async with LocalCluster(1, **settings) as cluster:
+        cache = await connect(cluster.addresses, routing=routing)
+        await cache.get_or_load("post:first", Origin().load)
+        await until(lambda: ClientHost(cache).known_topology().cluster_id)
     return cache
 
 
@@ -77,7 +86,7 @@ async def test_operators_are_told_of_the_brake(
     assert "cacheservice_load_braking 1" in (await fetch(server.http_port, "/metrics")).text
     steady_time.advance(1)
     status = await AdminServiceStub(channel).Status(StatusRequest())
-    assert status.warnings[0].reason == "braking the namespace post, because loads keep failing slowly"
+    assert status.warnings[0].reason == "braking loads, because they keep failing slowly"
 
 
 async def test_a_nested_load_that_is_not_marked_gets_the_overdue_place(
@@ -90,7 +99,7 @@ async def test_a_nested_load_that_is_not_marked_gets_the_overdue_place(
 
     async def outer(_: str) -> bytes | None:
         await cache.get_or_load("post:marked", origin.load, wait=0)
-        with pytest.raises(DeadlineExceeded, match=BRAKING):
+        with pytest.raises(OriginBusy, match=BRAKING):
             await unmarked(0)
         steady_time.advance(10)
         return await unmarked(None)
@@ -104,7 +113,7 @@ async def test_a_batch_takes_one_place_in_an_outage(cut_off: Client) -> None:
     first = asyncio.create_task(cut_off.get_or_load_many(PAGE[:10], origin.load_many))
     await origin.has_been_called(1)
     second = asyncio.create_task(cut_off.get_or_load_many(PAGE[10:], origin.load_many))
-    with pytest.raises(DeadlineExceeded, match=f"the cache does not respond, and {BRAKING}"):
+    with pytest.raises(OriginBusy, match=f"the cache does not respond, and {BRAKING}"):
         await cut_off.get_or_load("post:other", origin.load, wait=0.01)
     origin.may_go_on.set()
     await asyncio.gather(first, second)
@@ -143,18 +152,33 @@ async def test_a_stubs_batch_that_has_waited_gets_all_its_leases(stack: AsyncExi
         assert all(each.response.lease_token for each in found.results)
 
 
-async def test_a_client_behind_a_proxy_learns_that_the_brake_is_off(
-    connect: Connect, client_time: SteadyTime
-) -> None:
-    async with LocalCluster(1, namespaces={"post": {"load_brake": False}}) as cluster:
-        cache = await connect(cluster.addresses, routing="proxy")
-        await cache.get_or_load("post:first", Origin().load)
-        await until(lambda: ClientHost(cache).known_topology().cluster_id)
-    await lose_loads(cache, client_time)
+async def test_a_client_behind_a_proxy_learns_the_origins(connect: Connect) -> None:
+    cache = await after_nodes_have_gone(connect, "proxy", namespaces={"api": {"max_concurrent_loads": 1}})
     origin = Origin()
     origin.may_go_on.clear()
-    loads = asyncio.gather(*(cache.get_or_load(key, origin.load) for key in PAGE))
-    await origin.has_been_called(len(PAGE))
+    loads = asyncio.gather(*(cache.get_or_load(key, origin.load) for key in [*PAGE, "api:1"]))
+    await origin.has_been_called(len(PAGE) + 1)
+    with pytest.raises(OriginBusy) as refused:
+        await cache.get_or_load("api:2", origin.load, wait=0)
     origin.may_go_on.set()
     await loads
+    assert AT_LIMIT in refused.value.message
     assert cache.placement is None
+
+
+@pytest.mark.parametrize(("limit", "warning"), [(0, "have piled up"), (4, "have queued")])
+async def test_operators_are_told_of_the_setting(
+    stack: AsyncExitStack, steady_time: SteadyTime, limit: int, warning: str
+) -> None:
+    cluster = await stack.enter_async_context(LocalCluster(1, max_concurrent_loads=limit))
+    channel = await channel_to(stack, cluster.servers["n1"])
+    admin = AdminServiceStub(channel)
+    for _ in range(5):
+        for key in PAGE[:10]:
+            await CacheServiceStub(channel).Get(pb.GetRequest(key=key, lease=pb.LeaseOptions()))
+        steady_time.advance(0.6)
+        status = await admin.Status(StatusRequest())
+    assert warning in status.warnings[0].reason
+    assert "max_concurrent_loads" in str(status.warnings[0])
+    [loads] = concurrent_loads([await admin.Stats(StatsRequest())])
+    assert (loads.highest, loads.max_concurrent_loads, loads.suggested) == (limit or 10, limit, 10)

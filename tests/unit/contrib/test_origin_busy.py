@@ -1,0 +1,78 @@
+"""What the adapters do while their origin has no free place."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from threading import Event
+
+import httpx
+import pytest
+from django.conf import settings
+from django.http import HttpRequest, HttpResponse
+from fastapi import FastAPI
+
+from cacheservice.contrib import failed_writes
+from cacheservice.contrib.django import CacheServiceCache, OriginBusyMiddleware
+from cacheservice.contrib.fastapi import ResponseCache, origin_busy_handler
+from cacheservice.errors import OriginBusy
+from tests.unit.contrib.django_cache import cache_at
+from tests.unit.contrib.test_failed_writes import open_circuit
+
+
+@pytest.fixture(scope="module")
+def cache(node: str) -> Iterator[CacheServiceCache]:
+    """A cache whose only place is taken, and whose callers do not wait."""
+    cache, began, may_end = cache_at(node, namespace="single", wait=0), Event(), Event()
+
+    def load() -> None:
+        began.set()
+        may_end.wait()
+
+    with ThreadPoolExecutor() as threads:
+        threads.submit(cache.get_or_set, "slow", load)
+        began.wait()
+        yield cache
+        may_end.set()
+
+
+def test_django_answers_with_503(cache: CacheServiceCache) -> None:
+    if not settings.configured:
+        settings.configure()
+    with pytest.raises(OriginBusy, match="max_concurrent_loads") as refused:
+        cache.get_or_set("a", pytest.fail)
+    middleware = OriginBusyMiddleware(lambda _: HttpResponse())
+    response = middleware.process_exception(HttpRequest(), refused.value)
+    assert response is not None
+    assert (response.status_code, response["Retry-After"]) == (503, "1")
+    assert middleware.process_exception(HttpRequest(), KeyError()) is None
+
+
+def test_the_key_of_a_failed_write_needs_a_place_too(
+    cache: CacheServiceCache, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(failed_writes, "RETRY_SECONDS", 3_600)
+    with open_circuit(cache):
+        cache.delete("b")
+    with pytest.raises(OriginBusy):
+        cache.get_or_set("b", pytest.fail)
+
+
+@pytest.mark.parametrize("path", ["/route", "/function"])
+async def test_fastapi_answers_with_503(node: str, cache: CacheServiceCache, path: str) -> None:
+    app, responses = FastAPI(), ResponseCache(node, namespace="single", wait=0, timeout=10)
+    app.add_middleware(responses.middleware)
+    app.add_exception_handler(OriginBusy, origin_busy_handler)
+
+    @app.get("/route")
+    @responses.cached(ttl=60)
+    async def route() -> str:
+        return "loaded"
+
+    @app.get("/function")
+    async def function() -> None:
+        await cache.aget_or_set("c", "loaded")
+
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://shop") as browser:
+        response = await browser.get(path)
+    assert (response.status_code, response.headers["retry-after"]) == (503, "1")

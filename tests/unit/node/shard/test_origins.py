@@ -1,0 +1,284 @@
+"""The places of a shard's origins: who holds one, who waits for one, and what the brake counts."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+import pytest
+
+from cacheservice.node.operations import (
+    EXCLUSIVE,
+    JOINS_QUERY,
+    QUERY_SHIFT,
+    TO_LOAD,
+    TOKENLESS,
+    UNBRAKED,
+    AwaitedLoad,
+    Delete,
+    Get,
+    GetOutcome,
+    Operation,
+    Release,
+    Renew,
+    Set,
+)
+from cacheservice.node.shard import reading
+from cacheservice.node.shard.namespaces import Namespaces
+from cacheservice.node.shard.origins import Origins
+from cacheservice.origin import AT_LIMIT, BRAKING, LIFT_SECONDS, WINDOW_LOADS
+from cacheservice.ring import Ring, RingMember
+from tests.unit.node.leasing import LEASE_MS, POLICY, Fixture
+
+BRAKED = replace(POLICY, has_brake=True)
+End = Callable[[str, bytes], list[Operation]]
+KEYS = [f"post:{number}" for number in range(WINDOW_LOADS)]
+LOST: dict[str, End] = {
+    "timed out": lambda key, token: [Release(key, token, "timeout")],
+    "cancelled": lambda key, token: [Release(key, token)],
+    "ended after its caller": lambda key, token: [
+        Release(key, token, still_loading=True),
+        Release(key, token),
+    ],
+    "never heard of again": lambda *_: [],
+}
+NOT_LOST: dict[str, End] = {
+    "stored": lambda key, token: [Set(key, b"v", lease_token=token)],
+    "absent": lambda key, token: [Set(key, b"", absent=True, lease_token=token)],
+    "invalidated": lambda key, token: [Delete(key), Set(key, b"v", lease_token=token)],
+    "too large": lambda key, token: [Release(key, token, too_large=True)],
+    "refused by cache_if": lambda key, token: [Release(key, token, not_cacheable="no")],
+    "stored without the token": lambda key, _: [Set(key, b"v")],
+    "failed after waiting for others": lambda key, token: [Release(key, token, "404", waited_ms=1_900)],
+    "overdue, but renewed": lambda key, token: [Renew(key, token)],
+}
+
+
+def load_slowly(at: Fixture, end: End = LOST["cancelled"]) -> Fixture:
+    tokens = {key: at.token(key) for key in KEYS}
+    at.clock.advance(2_000)
+    for key, token in tokens.items():
+        for operation in end(key, token):
+            at.do(operation)
+    at.clock.advance(LEASE_MS - 2_000)
+    return at
+
+
+def admitted(at: Fixture, name: str = "post:new", flags: int = 0) -> int:
+    """Asks for the leases of ten missing keys, and returns how many are granted."""
+    keys = [f"{name}{number}" for number in range(10)]
+    return len(reading.get_many(at.shard, keys, lease=TO_LOAD | flags).leases)
+
+
+def limited(places: int) -> Fixture:
+    return Fixture(replace(POLICY, max_concurrent_loads=places, load_wait_ms=500))
+
+
+def finds_standing_queue(at: Fixture, key: str, ticket: int = 0) -> bool:
+    failure = at.read(key, ticket).load_failure
+    assert failure is not None
+    return failure.queue_stands
+
+
+@pytest.fixture(params=["stated", "braked"])
+def single(request: pytest.FixtureRequest) -> Fixture:
+    """A shard with one place."""
+    return limited(1) if request.param == "stated" else load_slowly(Fixture(BRAKED))
+
+
+@pytest.mark.parametrize("end", LOST)
+def test_lost_loads_engage_the_brake(end: str) -> None:
+    assert admitted(load_slowly(Fixture(BRAKED), LOST[end])) == 1
+
+
+@pytest.mark.parametrize("end", NOT_LOST)
+def test_other_slow_loads_set_no_limit(end: str) -> None:
+    assert admitted(load_slowly(Fixture(BRAKED), NOT_LOST[end])) == 10
+
+
+def test_by_default_nothing_is_held_back() -> None:
+    assert admitted(load_slowly(Fixture())) == 10
+
+
+@pytest.mark.parametrize("end", ["stored", "absent", "invalidated", "too large", "refused by cache_if"])
+def test_a_loader_that_returns_raises_the_brakes_limit(end: str) -> None:
+    at = load_slowly(Fixture(BRAKED))
+    for operation in NOT_LOST[end]("post:a", at.token("post:a")):
+        at.do(operation)
+    assert admitted(at) == 2
+
+
+def test_a_success_restores_twice_the_usual_concurrency() -> None:
+    at = Fixture(BRAKED)
+    for turn in range(4):  # Four at a time for 8 s, and then none for 3 s: about 2.9.
+        tokens = {key: at.token(key) for key in [f"usual:{turn}:{number}" for number in range(4)]}
+        at.clock.advance(2_000)
+        for key, token in tokens.items():
+            at.do(Set(key, b"v", lease_token=token))
+    at.set(lease_token=at.token())
+    token = load_slowly(at).token("post:a")
+    assert admitted(at) == 0
+    at.do(Set("post:a", b"v", lease_token=token))
+    assert admitted(at) == 6
+
+
+def test_a_caller_that_is_held_back_gets_the_old_value_or_the_reason(single: Fixture) -> None:
+    single.do(Set("post:old", b"old", ttl_ms=1, stale_if_error_ms=60_000))
+    single.clock.advance(1)
+    single.token("post:a")
+    old, missing = single.read("post:old"), single.read("post:b")
+    assert (old.outcome, old.value, old.lease) == (GetOutcome.STALE, b"old", None)
+    assert missing.is_held_back
+    assert missing.load_failure is not None
+    assert missing.load_failure.error in (AT_LIMIT, BRAKING)
+
+
+def test_a_queue_stands_once_it_is_long_and_has_lasted() -> None:
+    at = limited(2)
+    assert (admitted(at, "post:", 1 << QUERY_SHIFT), admitted(at, "user:", 2 << QUERY_SHIFT)) == (10, 10)
+    assert admitted(at, "tag:", 3 << QUERY_SHIFT) == 0  # One caller.
+    at.clock.advance(500)
+    assert [finds_standing_queue(at, "hot") for _ in range(3)] == [False, True, True]
+    assert at.read("post:0").load_failure is None  # It waits for its key's load.
+    at.clock.advance(1_250)
+    assert not finds_standing_queue(at, "after the others have left")
+
+
+def test_a_burst_is_no_standing_queue(single: Fixture) -> None:
+    for key in ("a", "b"):
+        token = single.token(key)
+        assert not any(finds_standing_queue(single, each) for each in KEYS)
+        single.do(Release(key, token))
+        single.clock.advance(2_000)
+
+
+def test_callers_that_load_after_a_quick_failure_need_places_too() -> None:
+    at = limited(2)
+    first, ticket = at.token(), at.read().ticket
+    at.release(first, "refused")
+    at.release(at.token(), "refused")
+    reads = [at.read("a", ticket) for _ in range(3)]
+    assert [each.awaited_load for each in reads] == [AwaitedLoad.FAILED, AwaitedLoad.FAILED, None]
+    assert [each.lease is not None for each in reads] == [True, True, False]
+
+
+def test_a_key_that_moves_to_another_node_frees_its_place(single: Fixture) -> None:
+    single.token()
+    single.shard.leases.keep_only(lambda _: False)
+    assert admitted(single) == 1
+
+
+def test_a_load_without_a_token_ends_with_a_write_or_when_none_is_expected() -> None:
+    at = limited(1)
+    assert admitted(at, "a", TOKENLESS) == 1
+    at.clock.advance(200)
+    at.do(Set("a0", b"v"))
+    assert admitted(at, "never written", TOKENLESS) == 1
+    at.clock.advance(790)
+    assert admitted(at) == 0
+    at.clock.advance(20)
+    assert admitted(at) == 1
+
+
+@pytest.mark.parametrize("event", ["left", "written", "deleted"])
+def test_a_place_is_held_until_its_loader_ends(single: Fixture, event: str) -> None:
+    key, token = "post:a", single.token("post:a")
+    events: dict[str, Operation] = {
+        "left": Release(key, token, still_loading=True),
+        "written": Set(key, b"v"),
+        "deleted": Delete(key),
+    }
+    single.do(events[event])
+    assert admitted(single) == 0
+    single.do(Release(key, token))
+    assert admitted(single) == 1
+
+
+def test_a_hung_loader_loses_its_place_when_it_is_overdue(single: Fixture) -> None:
+    token = single.token("post:a")
+    single.clock.advance(LEASE_MS - 1)
+    single.do(Renew("post:a", token))
+    assert admitted(single) == 0
+    single.clock.advance(1)
+    assert admitted(single) == 1
+
+
+@pytest.mark.parametrize("flag", [UNBRAKED, EXCLUSIVE, JOINS_QUERY])
+def test_exempt_leases_neither_take_a_place_nor_wait_for_one(single: Fixture, flag: int) -> None:
+    assert [admitted(single, "post:a", flag), admitted(single), admitted(single, "post:b", flag)] == [
+        10,
+        1,
+        10,
+    ]
+
+
+def test_a_query_is_admitted_whole_or_not_at_all(single: Fixture) -> None:
+    for at in (single, Fixture(replace(POLICY, max_loads_per_second=1))):
+        assert [admitted(at, f"post:{query}-", query << QUERY_SHIFT) for query in (1, 2)] == [10, 0]
+
+
+def test_a_lost_query_is_one_lost_load() -> None:
+    at = Fixture(BRAKED)
+    leases = {key: reading.get(at.shard, Get(key, lease=TO_LOAD | 7 << QUERY_SHIFT)).lease for key in KEYS}
+    at.clock.advance(2_000)
+    for key, lease in leases.items():
+        assert lease is not None
+        at.do(Release(key, lease.token, "timeout"))
+    assert admitted(at) == 10
+
+
+def test_an_unused_brake_is_lifted() -> None:
+    at = load_slowly(Fixture(BRAKED))
+    assert admitted(at) == 1
+    at.clock.advance(LIFT_SECONDS * 1_000 + LEASE_MS)
+    at.shard.leases.maintain()
+    assert at.shard.budgets.by_resource["delayed loads"].total == 0
+    assert admitted(at) == 10
+
+
+def shares(limit: int, weights: list[int], colocated: tuple[str, ...] = ()) -> list[float]:
+    members = [RingMember(f"n{n}", weight=it, colocated=colocated) for n, it in enumerate(weights)]
+    ring, found = Ring(members, 1), []
+    for member in members:
+        origins = Origins(Namespaces(replace(POLICY, max_concurrent_loads=limit)), 0)
+        origins.ring_changed(ring, member.node_id)
+        found.append(origins.of("a").rule.share)
+    return found
+
+
+@pytest.mark.parametrize("limit", [1, 4, 7, 200, 301])
+@pytest.mark.parametrize("weights", [[1], [1, 1, 1], [1, 100, 3], [1] * 200], ids=len)
+def test_the_nodes_shares_add_up_to_the_limit(limit: int, weights: list[int]) -> None:
+    found = shares(limit, weights)
+    assert sum(found) == pytest.approx(limit)
+    assert min(found) >= min(1, limit / len(weights))
+
+
+def test_whichever_node_serves_a_colocated_origin_has_its_whole_limit() -> None:
+    assert shares(6, [1, 1, 1], ("@db0",)) == [6, 6, 6]
+
+
+def test_a_part_of_a_place_is_a_part_of_the_time() -> None:
+    at, loads = limited(1), 0
+    at.shard.leases.origins.of("a").rule.share = 0.25
+    for number in range(400):
+        lease = at.read(f"k{number}").lease
+        at.clock.advance(100)
+        if lease is not None:
+            loads += 1
+            at.do(Set(f"k{number}", b"v", lease_token=lease.token))
+    assert 100 <= loads <= 106
+
+
+def test_a_storm_is_reported_and_does_not_become_usual() -> None:
+    at = Fixture(replace(POLICY, lease_ms=60_000))
+    origin, reports = at.shard.leases.origins.of("a"), []
+    for minute, count in enumerate([2] * 20 + [40, 2, 2]):
+        tokens = {key: at.token(key) for key in [f"{minute}:{number}" for number in range(count)]}
+        at.clock.advance(30_000)
+        reports.append(origin.is_piling_up(at.clock.now_ms() / 1_000))
+        for key, token in tokens.items():
+            at.do(Set(key, b"v", lease_token=token))
+        at.clock.advance(30_001)
+    assert reports == [False] * 20 + [True, False, False]
+    assert (origin.concurrency.usual(at.clock.now_ms() / 1_000), origin.concurrency.highest()) == (1, 40)
