@@ -212,7 +212,7 @@ async def test_a_waits_last_poll_has_the_calls_deadline(cluster: Cluster) -> Non
 
 
 async def test_a_free_place_wakes_a_waiting_caller() -> None:
-    cluster = await Cluster(namespaces=Namespaces(NamespacePolicy(max_concurrent_loads=3))).start()
+    cluster = await Cluster(namespaces=Namespaces(NamespacePolicy(max_concurrent_loads=4))).start()
     other, node = key_owned_by("n2", "n1"), cluster.nodes["n2"]
     lease = (await cluster.read("n2", other, lease=True)).lease
     assert lease is not None
