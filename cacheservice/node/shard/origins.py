@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from math import inf
 from typing import Final
 
@@ -119,19 +119,20 @@ class Origins:
     def where(self, holds: Callable[[NodeOrigin], bool]) -> frozenset[str]:
         return frozenset([name for name, origin in self.by_name.items() if holds(origin)])
 
-    def ring_changed(self, ring: Ring, node_id: str) -> None:
-        """Divides each stated limit among the primaries of its keys."""
+    def ring_changed(self, ring: Ring, node_id: str, active: Iterable[str] = ()) -> None:
+        """Divides each stated limit among its keys' primaries. `active` nodes may have left the ring."""
         for origin in self.by_name.values():
             if origin.stated_limit and ring.members:
-                origin.rule.share = _share(origin.stated_limit, _weights(origin.namespaces, ring), node_id)
+                weights = _weights(origin.namespaces, ring, active)
+                origin.rule.share = _share(origin.stated_limit, weights, node_id)
 
 
-def _weights(namespaces: list[str], ring: Ring) -> dict[str, int]:
+def _weights(namespaces: list[str], ring: Ring, active: Iterable[str]) -> dict[str, int]:
     """Returns the primaries of these namespaces' keys, with their weights."""
     prefixes = [f"{name}:" for name in namespaces]
     if all(colocated_in(each, ring.colocated) for each in prefixes):
         return {ring.owners(each, 1)[0]: 1 for each in prefixes}
-    return {member.node_id: member.weight for member in ring.members}
+    return dict.fromkeys(active, 1) | {member.node_id: member.weight for member in ring.members}
 
 
 def _share(limit: int, weights: dict[str, int], node_id: str) -> float:

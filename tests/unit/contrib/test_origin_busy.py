@@ -48,6 +48,10 @@ def test_django_answers_with_503(cache: CacheServiceCache) -> None:
     assert middleware.process_exception(HttpRequest(), KeyError()) is None
 
 
+def test_a_constant_default_needs_no_place(cache: CacheServiceCache) -> None:
+    assert (cache.get_or_set("visits", 0), cache.get("visits")) == (0, 0)
+
+
 def test_the_key_of_a_failed_write_needs_a_place_too(
     cache: CacheServiceCache, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -71,7 +75,7 @@ async def test_fastapi_answers_with_503(node: str, cache: CacheServiceCache, pat
 
     @app.get("/function")
     async def function() -> None:
-        await cache.aget_or_set("c", "loaded")
+        await cache.aget_or_set("c", list)
 
     async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://shop") as browser:
         response = await browser.get(path)

@@ -254,6 +254,13 @@ def test_the_nodes_shares_add_up_to_the_limit(limit: int, weights: list[int]) ->
     assert min(found) >= min(1, limit / len(weights))
 
 
+def test_a_node_that_drains_keeps_its_share() -> None:
+    origins = limited(6).shard.leases.origins
+    for name in "abc":
+        origins.ring_changed(Ring([RingMember("a"), RingMember("b")], 1), name, "abc")
+        assert origins.of("key").rule.share == 2
+
+
 def test_whichever_node_serves_a_colocated_origin_has_its_whole_limit() -> None:
     assert shares(6, [1, 1, 1], ("@db0",)) == [6, 6, 6]
 
