@@ -229,11 +229,11 @@ def test_a_default_may_ask_for_its_own_key(node: str, raise_errors: bool) -> Non
     cache = cache_at(node, f"recursive{raise_errors}", raise_errors=raise_errors)
 
     async def outer() -> Any:
-        return [await cache.aget_or_set("a", 1, 60)]
+        return [await cache.aget_or_set("a", lambda: 1, 60)]
 
     # As with Django's backends, the value that is added first stays.
     assert asyncio.run(cache.aget_or_set("a", outer, 60)) == 1
-    assert cache.get_or_set("b", lambda: [cache.get_or_set("b", 1, 60)], 60) == 1
+    assert cache.get_or_set("b", lambda: [cache.get_or_set("b", lambda: 1, 60)], 60) == 1
     assert cache.get_many(["a", "b"]) == {"a": 1, "b": 1}
 
 
@@ -258,8 +258,8 @@ async def test_get_or_set_does_not_wait_for_a_load_that_needs_its_thread(
     await begun.wait()
     try:
         with pytest.raises(DeadlineExceeded):  # Other threads do wait.
-            await asyncio.to_thread(cache.get_or_set, "k", "other", 60)
-        assert await blocking("blocking") == "blocking"
+            await asyncio.to_thread(cache.get_or_set, "k", list, 60)
+        assert await blocking(lambda: "blocking") == "blocking"
     finally:
         may_end.set()
     assert await first == "blocking"
@@ -284,7 +284,7 @@ def test_all_async_methods_in_several_loops(node: str) -> None:
         assert await cache.adelete("c")
         made = await asyncio.gather(*(cache.aget_or_set("d", make, 60) for _ in range(20)))
         assert made == ["made"] * 20
-        assert await cache.aget_or_set("unkept", "x", 0) == "x"
+        assert await cache.aget_or_set("unkept", lambda: "x", 0) == "x"
         assert await cache.aget("unkept") is None
         assert await cache.aincr_version("a") == 2
         await cache.aclear()
@@ -309,7 +309,7 @@ def test_a_value_that_cannot_be_read_is_made_again(node: str, caplog: pytest.Log
         client.set_many({"django:unreadable:1:a": b"\x80\xff", "django:unreadable:1:b": b"\x80\xff"})
     assert cache.get("a", "default") == "default"
     assert cache.get_many(["a", "b"]) == {}
-    assert cache.get_or_set("a", "new") == "new"
+    assert cache.get_or_set("a", lambda: "new") == "new"
     assert cache.get("a") == "new"
     assert "undecodable value" in caplog.text
 

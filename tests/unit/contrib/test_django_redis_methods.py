@@ -142,7 +142,7 @@ def test_reads_leave_a_lock_alone(make: Make, token: str | None, caplog: pytest.
     lock = cache.lock("k", timeout=600)
     assert lock.acquire(blocking=False, token=token)
     assert ("k" in cache, asyncio.run(cache.ahas_key("k")), cache.get("k")) == (True, True, None)
-    assert (cache.get_or_set("k", 5), asyncio.run(cache.aget_or_set("k", 6))) == (5, 6)
+    assert (cache.get_or_set("k", lambda: 5), asyncio.run(cache.aget_or_set("k", lambda: 6))) == (5, 6)
     lock.release()
     assert ("k" in cache, "undecodable" in caplog.text) == (False, False)
 

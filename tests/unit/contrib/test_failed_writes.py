@@ -71,8 +71,8 @@ def test_the_key_is_a_miss_until_it_is_deleted(node: str, name: str) -> None:
     [
         (lambda cache: cache.set("a", 3), None, 3),
         (lambda cache: cache.add("a", 3), True, 3),
-        (lambda cache: cache.get_or_set("a", 3), 3, 3),
-        (lambda cache: asyncio.run(cache.aget_or_set("a", 3)), 3, 3),
+        (lambda cache: cache.get_or_set("a", lambda: 3), 3, 3),
+        (lambda cache: asyncio.run(cache.aget_or_set("a", lambda: 3)), 3, 3),
         (lambda cache: cache.touch("a"), False, None),
         (lambda cache: cache.incr("a"), ValueError, None),
         (lambda cache: cache.incr_version("a"), ValueError, None),
