@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 
 from cacheservice.errors import NotReady
+from cacheservice.node.cluster.configuration import Absentee, Reservation
 from cacheservice.node.node import Node
 from cacheservice.node.operations import Change, Set
 from cacheservice.node.rebalancing.plan import MAX_BATCH_KEYS, MESSAGE_WEIGHT, batches
+from cacheservice.node.shard import writing
 from cacheservice.store import Entry
 from cacheservice.util.steps import KEYS_PER_STEP
 from tests.unit.node.cluster import RING, TIMEOUT_MS, Cluster
@@ -51,6 +54,21 @@ async def test_the_rest_of_a_batch_is_refused_in_another_term() -> None:
     with pytest.raises(NotReady):
         await batch
     assert len(node.shard.store) == KEYS_PER_STEP
+
+
+async def test_a_restarted_node_keeps_its_entries_by_the_reserved_ring() -> None:
+    node = (await Cluster(max_bytes=1 << 24).start("n1", "n2", "n3")).nodes["n1"]
+    before = node.ownership.configuration
+    own = {key for key in KEYS if "n1" in node.ownership.holders(key).targets}
+    writing.apply_plain(node.shard, [Set(key, b"v") for key in KEYS])
+    others = tuple(each for each in before.target if each.node_id != "n1")
+    after_loss = replace(
+        before,
+        placements={kind: replace(each, ring=others) for kind, each in before.placements.items()},
+        reservation=Reservation(before.term, before.target, dict.fromkeys(["n1", "n2"], Absentee(1, 1))),
+    )
+    await node.handoff.resume(after_loss)
+    assert set() < set(node.shard.store) == own < set(KEYS)
 
 
 def test_entries_that_cost_more_to_decode_make_smaller_batches() -> None:

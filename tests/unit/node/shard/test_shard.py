@@ -337,6 +337,16 @@ def test_a_handoff_is_accepted_if_there_is_room_or_it_may_evict() -> None:
     assert (at.value("c"), at.value("d")) == (None, bytes(5_000))
 
 
+@pytest.mark.parametrize(("lead", "left"), [(1, None), (0, b"held"), (-1, b"held")])
+def test_a_declined_copy_leaves_no_older_version(lead: int, left: bytes | None) -> None:
+    at = Fixture(max_bytes=10_000)
+    at.set("a", bytes(8_000))
+    at.set("b", b"held")
+    copy = Change.of("b", Entry(bytes(5_000), at.shard.version("b") + lead, 0))
+    assert merging.accept_handoff(at.shard, copy, if_room=True) == 0
+    assert (at.value("a"), at.value("b")) == (bytes(8_000), left)
+
+
 def test_a_change_under_a_range_tombstone_is_refused_and_removes_older_entries(at: Fixture) -> None:
     old = at.set("user:1").version
     assert at.shard.add_range_tombstone(RangeTombstone(RangeKind.TAG, "t", old + 10))
