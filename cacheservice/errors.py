@@ -47,6 +47,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, ClassVar
 
+TRANSACTION_SIZE = "a transaction's response and writes"
+"""The field of the error for a transaction that exceeds one message."""
 INVALIDATION_KEY = "invalidation"
 """The metadata key with the outcome of a failed attempt to invalidate. Without it, the outcome is unknown."""
 REFUSED = "refused"

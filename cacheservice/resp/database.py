@@ -11,9 +11,11 @@ from time import perf_counter, thread_time
 from typing import Final
 
 from cacheservice.errors import (
+    TRANSACTION_SIZE,
     CacheServiceError,
     CollectionTooLarge,
     DeadlineExceeded,
+    EntryTooLarge,
     InternalError,
     InvalidArgument,
     NamespaceFull,
@@ -39,7 +41,7 @@ from cacheservice.node.collections.stored import StoredCollection
 from cacheservice.node.shard.colocation import TOGETHER
 from cacheservice.node.shard.keyspace import Keyspace
 from cacheservice.resp import slices
-from cacheservice.resp.protocol import ARGUMENT_OVERHEAD, Encoded, Error, Reply, encode
+from cacheservice.resp.protocol import ARGUMENT_OVERHEAD, Encoded, Error, Reply, TooLarge, encode
 from cacheservice.resp.table import Command, lookup, names_in
 from cacheservice.ring import hash_tag
 from cacheservice.store.prefixes import Prefixes
@@ -133,9 +135,11 @@ def error_reply(error: CacheServiceError) -> Error:
         return Error(f"NOPERM {error.message}")
     if error.metadata.get("bound") == TOGETHER:
         return Error(f"{CROSS_SLOT}: {error.message}")
+    if error.metadata.get("field") == TRANSACTION_SIZE:
+        return TooLarge(f"ERR {error.message}")
     if isinstance(error, (Unavailable, DeadlineExceeded, InternalError)):
         return Error(f"ERR {error.message} ({error.reason})")  # Marks it as a failure, and no refusal.
-    return Error(f"{'OOM' if isinstance(error, NamespaceFull) else 'ERR'} {error.message}")
+    return Error(f"{'OOM' if isinstance(error, (NamespaceFull, EntryTooLarge)) else 'ERR'} {error.message}")
 
 
 class Database:

@@ -51,6 +51,10 @@ class Error(Exception):
         self.text = text
 
 
+class TooLarge(Error):
+    """A command or transaction exceeds a limit on its size."""
+
+
 class ProtocolError(Exception):
     """The input is not RESP, or exceeds a bound. The connection cannot continue."""
 
@@ -187,10 +191,6 @@ def format_double(number: float) -> bytes:
     return format(decimal, "f" if is_plain else "e").encode()
 
 
-class CommandTooLarge(ProtocolError):
-    """A command announces more than `Parser.max_bytes`, though Redis would take it."""
-
-
 class Parser:
     """Splits a stream into commands, in linear time however it is fragmented.
 
@@ -202,11 +202,19 @@ class Parser:
 
     A command with one of the lower-case names in `sliced` may have any length. Beyond MAX_BATCH arguments it
     is returned in *slices*, each of which is the name and the next arguments.
+
+    With `find_values`, a command that exceeds `max_bytes` only by its values is read to its end, and returned
+    *abridged*: with empty values, whose bytes are dropped as they arrive.
     """
 
     def __init__(
         self, max_bytes: int, on_pause: Callable[[], None] | None = None, sliced: Collection[bytes] = ()
     ) -> None:
+        self.find_values: Callable[[list[bytes]], slice] | None = None
+        """Returns the positions of a command's values, given its name and at least one argument."""
+        self.is_abridged = False
+        """Whether `next_command` has last returned an abridged command, which must not be executed."""
+        self._values: Collection[int] = ()
         self.is_paused = False
         self.is_slice = False
         """Whether `next_command` has last returned a slice."""
@@ -241,10 +249,6 @@ class Parser:
     def has_more_slices(self) -> bool:
         """Whether the slice that `next_command` has just returned is not the last."""
         return self._missing > 0
-
-    def unfinished(self) -> tuple[list[bytes], int]:
-        """Returns the arguments that were read of the current command, and how many it still lacks."""
-        return self._arguments, self._missing
 
     def feed(self, data: bytes) -> None:
         if not self._data and not self._later_bytes:
@@ -297,8 +301,9 @@ class Parser:
     def _fill_large(self, data: bytes) -> bytes:
         """Appends data to the large argument, and returns what follows that."""
         assert self._large is not None
-        size = self._large.write(data[: self._large_missing])
-        self._large_bytes += size
+        size = min(len(data), self._large_missing)
+        if not self._is_dropping():
+            self._large_bytes += self._large.write(data[:size])
         self._large_missing -= size
         return data[size:]
 
@@ -312,7 +317,7 @@ class Parser:
             count = self._length(1, limit, "invalid multibulk length")
             if count <= 0:
                 return None
-            self._missing, self.command_bytes = count, 0
+            self._missing, self.command_bytes, self.is_abridged = count, 0, False
             self.is_slice = count > MAX_BATCH + 1  # Until the name is known.
         arguments = self._arguments
         if self.is_slice and len(arguments) == 1:
@@ -326,11 +331,12 @@ class Parser:
             start = self._at
             if start < len(data) and data[start] != ord("$"):
                 raise ProtocolError(f"expected '$', got '{chr(data[start])}'")
-            size = self._length(
-                1, self.max_bytes - self.command_bytes - ARGUMENT_OVERHEAD, "invalid bulk length"
-            )
+            size = self._length(1, max(self.max_bytes, _MAX_LENGTH_IN_REDIS), "invalid bulk length")
             if size < 0:
                 return None
+            if self.command_bytes + size + ARGUMENT_OVERHEAD > self.max_bytes and not self._abridge(size):
+                self._at = start
+                raise ProtocolError("invalid bulk length: the command is too large")
             end = self._at + size
             if end + 2 > len(data):
                 if end - len(data) >= LARGE_ARGUMENT_BYTES:
@@ -341,7 +347,10 @@ class Parser:
             if data[end] != ord("\r") or data[end + 1] != ord("\n"):
                 self._at = start
                 raise ProtocolError("invalid CRLF in request")
-            if self._large is None:
+            if self._is_dropping():
+                arguments.append(b"")
+                size, self._large = 0, None
+            elif self._large is None:
                 arguments.append(data[self._at : end])
             else:
                 arguments.append(self._large.getvalue())  # This does not copy.
@@ -354,6 +363,21 @@ class Parser:
                 return arguments
         self._arguments = []
         return arguments
+
+    def _abridge(self, size: int) -> bool:
+        """Drops the command's values, if it may. Returns whether there is then room for the next argument."""
+        arguments = self._arguments
+        if self.find_values is not None and len(arguments) > 1 and not (self.is_abridged or self.is_slice):
+            positions = self.find_values(arguments)
+            values = arguments[positions]
+            arguments[positions] = [b""] * len(values)
+            self.command_bytes -= sum(map(len, values))
+            self.is_abridged, self._values = True, range(len(arguments) + self._missing)[positions]
+        return self.command_bytes + (0 if self._is_dropping() else size) + ARGUMENT_OVERHEAD <= self.max_bytes
+
+    def _is_dropping(self) -> bool:
+        """Whether the next argument is a value of an abridged command."""
+        return self.is_abridged and len(self._arguments) in self._values
 
     def _ends_slice(self) -> bool:
         count = len(self._arguments) - 1
@@ -372,7 +396,7 @@ class Parser:
             if byte == ord("\r") and data[at + 1] == ord("\n") and at > first:
                 if number > limit:
                     if number <= _MAX_LENGTH_IN_REDIS:
-                        raise CommandTooLarge(f"{problem}: the command is too large")
+                        raise ProtocolError(f"{problem}: the command is too large")
                     raise ProtocolError(problem)
                 self._at = at + 2
                 return number
@@ -394,7 +418,7 @@ class Parser:
             self._needs_newline = True
             return None
         words = _words(data[start:end].strip())
-        self._at, self.is_slice = end + 1, False
+        self._at, self.is_slice, self.is_abridged = end + 1, False, False
         self.command_bytes = end - start + len(words) * ARGUMENT_OVERHEAD
         return words
 

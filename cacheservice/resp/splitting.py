@@ -6,7 +6,7 @@ from typing import Final
 
 from cacheservice.node.shard.colocation import Colocation
 from cacheservice.resp.database import key_of, sought_key
-from cacheservice.resp.protocol import OK, Encoded, Error, Reply
+from cacheservice.resp.protocol import OK, Encoded, Reply, TooLarge
 from cacheservice.resp.strings import pair_count
 from cacheservice.resp.table import lookup, names_in
 from cacheservice.resp.transaction import DELETIONS, check_command_count
@@ -59,7 +59,9 @@ class Split:
         self._unplaced = [_part_count(args) for args in commands]
         self.part_count = sum(self._unplaced)
         if self.part_count > MAX_PARTS:
-            raise Error(f"ERR at most {MAX_PARTS} keys may have different hash tags, got {self.part_count}")
+            raise TooLarge(
+                f"ERR at most {MAX_PARTS} keys may have different hash tags, got {self.part_count}"
+            )
 
     def add_next(self) -> None:
         """Adds one part to `groups`. Call it `part_count` times. Raises Error."""

@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable
 from typing import Any, Final, TypeAlias, TypeVar
 
-from cacheservice.resp.protocol import Error, Reply
+from cacheservice.resp.protocol import Error, Reply, TooLarge
 
 Keys: TypeAlias = slice | Callable[[list[bytes]], list[bytes]]
 """Selects key names from a command's arguments, of which the command's name is the first."""
@@ -88,7 +88,7 @@ def check_arity(found: Command, args: list[bytes]) -> None:
 
 def check_length(args: list[bytes], limit: int) -> None:
     if len(args) > limit:
-        raise Error(f"ERR '{shown(args[0])}' must have at most {limit} arguments, got {len(args)}")
+        raise TooLarge(f"ERR '{shown(args[0])}' must have at most {limit} arguments, got {len(args)}")
 
 
 def names_in(args: list[bytes], keys: Keys) -> list[bytes]:

@@ -15,7 +15,7 @@ from cacheservice.node.shard.colocation import Colocation
 from cacheservice.node.shard.keyspace import Keyspace
 from cacheservice.resp import bitmaps, blocking, hashes, keys, lists, scripting, sets, sorted_sets, strings
 from cacheservice.resp.database import Database, cross_slot, key_of, prefix_of, sought_key
-from cacheservice.resp.protocol import Error, encode
+from cacheservice.resp.protocol import Error, TooLarge, encode
 from cacheservice.resp.slices import UNFINISHED
 from cacheservice.resp.table import lookup, names_in
 
@@ -145,7 +145,7 @@ def build(
     reads: dict[str, None] = dict.fromkeys(watched) if watched else {}
     writes: dict[str, None] = {}
     if len(commands) > 1 and sum([len(args) for args in commands]) > MAX_TOTAL_ARGUMENTS:
-        raise Error(f"ERR a transaction must have at most {MAX_TOTAL_ARGUMENTS} arguments")
+        raise TooLarge(f"ERR a transaction must have at most {MAX_TOTAL_ARGUMENTS} arguments")
     has_script = has_eval = False
     for args in commands:
         found = lookup(args)
@@ -183,7 +183,7 @@ def _undeclared_keys(
 
 def check_command_count(commands: list[list[bytes]]) -> None:
     if len(commands) > MAX_BATCH:
-        raise Error(f"ERR a transaction must have at most {MAX_BATCH} commands on keys that are together")
+        raise TooLarge(f"ERR a transaction must have at most {MAX_BATCH} commands on keys that are together")
 
 
 def _declare(declared: dict[str, None], database: int, names: list[bytes], must_fit: bool) -> None:
@@ -198,4 +198,4 @@ def _check_keys(declared: list[str], database: int, colocation: Colocation | Non
     if apart is not None:
         raise CrossSlot(cross_slot(database, declared[0], apart))
     if len(declared) > MAX_BATCH:
-        raise Error(f"ERR a transaction must have at most {MAX_BATCH} keys")
+        raise TooLarge(f"ERR a transaction must have at most {MAX_BATCH} keys")

@@ -291,3 +291,8 @@ async def test_a_value_that_is_too_large_removes_the_old_one(adapter: Adapter, s
             with pytest.raises(CallError):
                 await adapter("set", key=key, value="x" * size, **condition)
             assert await adapter("get", key=key) == left
+        values = {"page:a": "new", "page:b": "x" * size, "page:c": "new"}
+        await adapter("set_many", values=dict.fromkeys(values, "old"))
+        with pytest.raises(CallError):
+            await adapter("set_many", values=values)
+        assert [await adapter("get", key=key) for key in values] == ["new", None, "new"]

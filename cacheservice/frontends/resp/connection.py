@@ -31,8 +31,8 @@ from cacheservice.frontends.resp.output import Output
 from cacheservice.frontends.resp.oversized import (
     discard,
     discard_before,
+    find_values,
     lacked_room,
-    outdated_by_unread,
     outdated_names,
     refuse,
     replaced_names,
@@ -40,7 +40,7 @@ from cacheservice.frontends.resp.oversized import (
 from cacheservice.frontends.resp.registry import LOCAL_NAMES, Handler, find_local
 from cacheservice.frontends.resp.requests import WRITE, Request, request_of
 from cacheservice.frontends.resp.turns import TurnQueue
-from cacheservice.resp.protocol import CommandTooLarge, Encoded, Error, Parser, ProtocolError, Reply, encode
+from cacheservice.resp.protocol import Encoded, Error, Parser, ProtocolError, Reply, encode
 from cacheservice.resp.slices import any_unfinished
 from cacheservice.resp.table import COMMANDS
 from cacheservice.rpc.server import ConnectionBudget, internal_error
@@ -180,6 +180,7 @@ class Connection(Client):
         self.caller = self.gateway.authenticate(names, authorization, "redis")
         self._authorization = authorization
         self._parser.max_bytes = int(self.port.settings.max_message_bytes)
+        self._parser.find_values = find_values
         return True
 
     def _has_password(self, authorization: str) -> bool:
@@ -193,7 +194,7 @@ class Connection(Client):
         self.labels.pop("name", None)
         if not self.log_in(""):
             self.caller = Caller("", self.caller.certificate_names)
-            self._parser.max_bytes = UNAUTHENTICATED_BYTES
+            self._parser.max_bytes, self._parser.find_values = UNAUTHENTICATED_BYTES, None
             self.port.clients.await_login(self)
 
     def execute(self, args: list[bytes]) -> Reply:
@@ -395,6 +396,7 @@ class Connection(Client):
             if (
                 args is None
                 or self._parser.is_slice
+                or self._parser.is_abridged
                 or self.intercept is not None
                 or self.account is None
                 or not self.gateway.is_open()
@@ -438,13 +440,7 @@ class Connection(Client):
             if may_reply:  # Otherwise the parser raises it again after the earlier commands.
                 self.port.stats.dropped["protocol"] += 1
                 self._alone, self.tally = [b""], None
-                reply = Error(f"ERR Protocol error: {error}")
-                is_write = isinstance(error, CommandTooLarge) and self.account is not None
-                names = outdated_by_unread(*self._parser.unfinished()) if is_write else []
-                if names and self.intercept is not None:
-                    self.multi.overflow()
-                    names = [] if self.multi.outdated is None else self.multi.outdated + names
-                self._reply(discard(self, names, reply) if names else reply)
+                self._reply(Error(f"ERR Protocol error: {error}"))
                 self.quit()
             return None
 
@@ -503,7 +499,9 @@ class Connection(Client):
                 if self.intercept is not None or name == b"watch":
                     self.multi.has_failed = True  # The node may join before the rest of the transaction.
                 raise Error(LOADING)
-            if self.tracking is None:
+            if self._parser.is_abridged:
+                reply = self._refuse_abridged(args)
+            elif self.tracking is None:
                 reply = self._dispatch(args)
             else:
                 reply = self.tracking.run(args, partial(self._dispatch, args))
@@ -518,6 +516,14 @@ class Connection(Client):
             error = value_too_large(max(map(len, args)), self.port.max_value_bytes)
             return refuse(self, names, error_reply(error))
         return self.execute(args)
+
+    def _refuse_abridged(self, args: list[bytes]) -> Reply:
+        error = Error(f"ERR a command must be at most {self._parser.max_bytes} bytes (max_message_bytes)")
+        if self.intercept is None:
+            return discard(self, replaced_names(args), error)
+        if self.version == 3 or not self.subscriptions:  # Otherwise it is these that intercept, not MULTI.
+            self.multi.overflow(args)
+        return error
 
     def _outdated_by(self, args: list[bytes]) -> list[bytes] | None:
         limit = self.port.max_value_bytes

@@ -21,7 +21,7 @@ def error_reply(error: Exception) -> Error:
     because the write may have been applied.
     """
     if isinstance(error, Error):
-        return Error(error.text)  # Without the traceback, which holds the arguments.
+        return type(error)(error.text)  # Without the traceback, which holds the arguments.
     if isinstance(error, Unauthenticated):
         return Error(NO_AUTH)
     return node_error_reply(error if isinstance(error, CacheServiceError) else internal_error())

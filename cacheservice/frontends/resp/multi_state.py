@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 
 from cacheservice.frontends.resp.oversized import are_unconditional, replaced_names
-from cacheservice.resp.protocol import ARGUMENT_OVERHEAD, Error
+from cacheservice.resp.protocol import ARGUMENT_OVERHEAD, TooLarge
 from cacheservice.rpc.server import ConnectionBudget
 
 
@@ -24,13 +24,13 @@ class MultiState:
         self._bytes = 0
 
     def charge(self, size: int) -> None:
-        """Accounts for `size` more bytes. Raises Error beyond the limit."""
+        """Accounts for `size` more bytes. Raises TooLarge beyond the limit."""
         if self._bytes + size > self._max_bytes:
-            raise Error(f"ERR a transaction must be at most {self._max_bytes} bytes (max_message_bytes)")
+            raise TooLarge(f"ERR a transaction must be at most {self._max_bytes} bytes (max_message_bytes)")
         self._bytes += size
         self._budget.hold(size)
 
-    def overflow(self) -> None:
+    def overflow(self, refused: list[bytes]) -> None:
         """Fails a transaction for its size, and keeps only the names for `outdated`."""
         if not self.has_failed:
             commands, is_watching = self.commands, bool(self.watched)
@@ -38,6 +38,7 @@ class MultiState:
             self.has_failed, self.outdated = True, None if is_watching else []
             for args in commands:
                 self.skip(args)
+        self.skip(refused)
 
     def skip(self, args: list[bytes]) -> None:
         """Notes a command of a transaction that has failed."""
@@ -45,7 +46,7 @@ class MultiState:
             self.outdated = None
             return
         names = replaced_names(args)
-        with suppress(Error):
+        with suppress(TooLarge):
             self.charge(sum(map(len, names)) + ARGUMENT_OVERHEAD * len(names))
             self.outdated += names
 

@@ -6,7 +6,6 @@ Cache libraries log such an error and go on, and their readers would keep gettin
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Final
@@ -16,18 +15,24 @@ from cacheservice.frontends.resp.batches import MAX_WINDOW_KEYS
 from cacheservice.frontends.resp.execution import CommandContext, delete_names
 from cacheservice.frontends.resp.many_keys import DELETIONS
 from cacheservice.resp.database import sought_key
-from cacheservice.resp.protocol import Encoded, Error, Reply, encode
+from cacheservice.resp.protocol import Encoded, Error, Reply, TooLarge, encode
 from cacheservice.resp.splitting import is_blind
 from cacheservice.resp.strings import pair_count
 from cacheservice.server.gateway import DeleteCause
 
 _UNCONDITIONAL: Final = frozenset([b"ex", b"px", b"exat", b"pxat", b"keepttl", b"get"])
-_CUT_OFF: Final = frozenset([(b"set", 2, 1), (b"set", 2, 3), (b"setex", 3, 1), (b"psetex", 3, 1)])
-"""Commands by name, number of arguments before the value, and number of those from the value on."""
-_NO_ROOM: Final = re.compile(
-    rb"-(OOM |ERR (value|a transaction[\w' ]*) must (be|have) at most|ERR [\w, ]+ bytes does not fit)"
-)
-"""The errors of all limits on size. A reply may come from another node, already encoded."""
+
+
+def find_values(start: list[bytes]) -> slice:
+    """See `Parser.find_values`. The other arguments suffice for `replaced_names` and `are_unconditional`."""
+    name = start[0].lower()
+    if name == b"set":
+        return slice(2, 3)
+    if name == b"mset":
+        return slice(2, None, 2)
+    if name == b"msetex":
+        return slice(3, 2 + 2 * int(start[1][:10]) if start[1].isdigit() else 0, 2)
+    return slice(0) if name in (*DELETIONS, b"watch") else slice(2, None)
 
 
 def outdated_names(args: list[bytes], max_value_bytes: int) -> list[bytes]:
@@ -64,26 +69,26 @@ def are_unconditional(commands: list[list[bytes]]) -> bool:
 
 
 def lacked_room(reply: Reply) -> bool:
-    return isinstance(reply, (Error, Encoded)) and _NO_ROOM.match(encode(reply, 2)) is not None
+    """Whether a limit on size has refused a command. Of a primary's encoded error, only the code is known."""
+    if isinstance(reply, TooLarge):
+        return True
+    return isinstance(reply, (Error, Encoded)) and encode(reply, 2).startswith(b"-OOM ")
 
 
-def outdated_by_replies(commands: list[list[bytes]], replies: Iterable[Reply]) -> list[bytes]:
+def is_error(reply: Reply) -> bool:
+    return encode(reply, 2).startswith(b"-")
+
+
+def outdated_by_replies(
+    commands: list[list[bytes]], replies: Iterable[Reply], max_value_bytes: int
+) -> list[bytes]:
     """Returns the keys whose last replacement among the commands was refused for lack of room."""
     outdated: dict[bytes, bool] = {}
     for args, reply in zip(commands, replies, strict=False):
-        if (is_refused := lacked_room(reply)) or not encode(reply, 2).startswith(b"-"):
+        is_refused = is_error(reply)
+        if not is_refused or lacked_room(reply) or outdated_names(args, max_value_bytes):
             outdated.update(dict.fromkeys(replaced_names(args), is_refused))
     return [name for name, is_outdated in outdated.items() if is_outdated]
-
-
-def outdated_by_unread(args: list[bytes], missing: int) -> list[bytes]:
-    """Like `outdated_names`, for the beginning of a command whose next argument exceeds max_message_bytes.
-
-    Two arguments after the value of SET are taken for its time to live.
-    """
-    if args and args[0].lower() == b"mset":
-        return args[1::2] if (len(args) + missing) % 2 else []
-    return args[1:2] if args and (args[0].lower(), len(args), missing) in _CUT_OFF else []
 
 
 async def refuse(context: CommandContext, names: list[bytes], error: Reply) -> Reply:

@@ -29,6 +29,7 @@ from cacheservice.resp.protocol import (
     Error,
     Reply,
     Status,
+    TooLarge,
     encode,
 )
 from cacheservice.resp.scripting import SCRIPT_COMMANDS
@@ -83,7 +84,7 @@ def _enqueue_command(connection: Connection, args: list[bytes]) -> Reply:
         if name in _FORBIDDEN or name.endswith(b"subscribe"):
             raise Error(f"ERR Command '{found.name}' not allowed inside a transaction")
         if len(state.commands) >= MAX_QUEUED:
-            raise Error(f"ERR a transaction must have at most {MAX_QUEUED} commands")
+            raise TooLarge(f"ERR a transaction must have at most {MAX_QUEUED} commands")
         if not state.has_failed and connection.tally is not None:
             if connection.tally.reply is None:
                 state.commands.append(QueuedSlices(args))
@@ -95,13 +96,12 @@ def _enqueue_command(connection: Connection, args: list[bytes]) -> Reply:
             state.commands.append(args)
         else:
             state.skip(args)
-    except Error as error:
-        if oversized.lacked_room(error):
-            state.overflow()
-            state.skip(args)
-        else:
-            state.clear()
-            state.has_failed = True
+    except TooLarge:
+        state.overflow(args)
+        raise
+    except Error:
+        state.clear()
+        state.has_failed = True
         raise
     return _QUEUED
 
@@ -190,7 +190,7 @@ async def _commit(connection: Connection, part: list[list[bytes]], watched: dict
         if not watched and oversized.lacked_room(error):
             await _discard_outdated(connection, part, repeat(error))
         raise
-    if not watched and any(map(oversized.lacked_room, replies)):
+    if not watched and any(map(oversized.is_error, replies)):
         await _discard_outdated(connection, part, replies)
     return replies
 
@@ -199,7 +199,8 @@ async def _discard_outdated(
     connection: Connection, part: list[list[bytes]], replies: Iterable[Reply]
 ) -> None:
     if oversized.are_unconditional(part):
-        await oversized.discard(connection, oversized.outdated_by_replies(part, replies), None)
+        names = oversized.outdated_by_replies(part, replies, connection.port.max_value_bytes)
+        await oversized.discard(connection, names, None)
 
 
 def _check_slices(

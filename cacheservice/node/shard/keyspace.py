@@ -9,7 +9,13 @@ from typing import Final
 from xxhash import xxh3_64_intdigest
 
 from cacheservice.clock import Clock
-from cacheservice.errors import CollectionTooLarge, InvalidArgument, format_key, value_too_large
+from cacheservice.errors import (
+    TRANSACTION_SIZE,
+    CollectionTooLarge,
+    InvalidArgument,
+    format_key,
+    value_too_large,
+)
 from cacheservice.limits import MAX_ELEMENTS_AT_ONCE, MAX_TTL_SECONDS
 from cacheservice.node.collections.edit import Edit, Part, composed, edit_to
 from cacheservice.node.collections.encoding import (
@@ -386,4 +392,4 @@ class Keyspace:
 
 def transaction_too_large(size: int, max_bytes: int) -> InvalidArgument:
     bound = f"at most {max_bytes} bytes (max_message_bytes of the nodes)"
-    return InvalidArgument.of("a transaction's response and writes", bound, str(size))
+    return InvalidArgument.of(TRANSACTION_SIZE, bound, str(size))

@@ -79,6 +79,22 @@ def test_a_large_argument_is_counted_and_copied_once() -> None:
     assert parser.command_bytes > 1_000_000
 
 
+@pytest.mark.parametrize("step", [7, 10_000, 1 << 20])
+def test_the_values_of_a_command_beyond_the_limit_are_dropped_as_they_arrive(step: int) -> None:
+    parser, commands = Parser(512), []
+    parser.find_values = lambda _: slice(2, None, 2)
+    data = encode([b"mset", b"a", bytes(350), b"b", _LARGE, b"c", b"v"], 2) + encode([b"set", b"a", b"v"], 2)
+    for at in range(0, len(data), step):
+        parser.feed(data[at : at + step])
+        commands += [(each, parser.is_abridged) for each in iter(parser.next_command, None)]
+        assert parser.held_bytes() < 600
+    assert commands == [([b"mset", b"a", b"", b"b", b"", b"c", b""], True), ([b"set", b"a", b"v"], False)]
+    parser.feed(encode([b"mset", *[b"k" * 100, b"v"] * 4], 2))
+    for _ in range(2):
+        with pytest.raises(protocol.ProtocolError, match="too large"):
+            parser.next_command()
+
+
 def test_a_large_argument_must_end_with_crlf() -> None:
     parser = Parser(1 << 20)
     parser.feed(b"*1\r\n$%d\r\n" % len(_LARGE))
