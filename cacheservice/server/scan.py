@@ -30,6 +30,8 @@ from cacheservice.server.peers.transport import GrpcTransport
 from cacheservice.v1.cache_pb2 import ScanRequest, ScanResponse
 
 T = TypeVar("T")
+Place = tuple[str, int]
+"""A member, and a position in its store."""
 
 MAX_PATTERNS = 4
 MAX_REPEATS = 2
@@ -94,7 +96,7 @@ class ClusterScan:
         """
         node, page.next_page_token = self._node, ""
         page.unreachable[:] = cursor.missing
-        following = await self._in_any_term(partial(self._prune_at, request, cursor.pruning), deadline)
+        following = await self._prune_at(request, cursor.pruning, deadline)
         if cursor.term != node.ownership.term and cursor.may_lack:
             if cursor.repeats < MAX_REPEATS:
                 page.next_page_token = self._first_token(request, cursor.repeats + 1, cursor.missing)
@@ -110,26 +112,16 @@ class ClusterScan:
         Raises OutcomeUnknown if that fails, or another node has taken over the keys.
         """
         node, request = self._node, ScanRequest(prefix=prefix)
-        place: tuple[str, int] | None = "", 0
+        place: Place | None = "", 0
         with suppress(NotReady):
             while place is not None:
-                prune = partial(self._prune_at, request, place)
-                place = await self._in_any_term(prune, node.now_ms() + timeout_ms)
+                place = await self._prune_at(request, place, node.now_ms() + timeout_ms)
         if place is not None or node.ownership.primary_of(prefix) != primary:
             raise OutcomeUnknown("the script has run, but may not have seen all keys, because a node failed")
 
-    async def _prune_at(
-        self, request: ScanRequest, place: tuple[str, int], configuration: Configuration, deadline: int
-    ) -> tuple[str, int] | None:
-        """Does a round at a member and position. Returns the next place; None after the last member."""
-        names = sorted(each for each in configuration.members if each >= place[0])
-        if not names:
-            return None
-        position = place[1] if names[0] == place[0] else 0
-        page = await self._visit(names[0], request, configuration.term, position, deadline, prunes=True)
-        if page.next_page_token:
-            return names[0], int(page.next_page_token)
-        return (names[1], 0) if names[1:] else None
+    async def _prune_at(self, request: ScanRequest, place: Place, deadline: int) -> Place | None:
+        _, following = await self._in_any_term(partial(self._visit, request, place, prunes=True), deadline)
+        return following
 
     async def _page_of(self, request: ScanRequest, node_id: str, timeout_ms: int) -> ScanResponse:
         if node_id == self._node.node_id:
@@ -145,7 +137,8 @@ class ClusterScan:
         if not request.read_only:
             node.orphans.before_page(request.prefix)
         await node.exporter.fill(cursor, entries)
-        await node.orphans.await_in_flight(request.prefix)
+        if not request.read_only:
+            await node.orphans.await_in_flight(request.prefix)
         cursor.may_lack |= node.may_lack_entries
         response = ScanResponse()
         await self._scheduler.pause("scan")
@@ -222,31 +215,44 @@ class ClusterScan:
         fingerprint = xxh3_64_intdigest(f"{term}:{configuration.first_version}".encode()) % _FINGERPRINTS or 1
         place = cursor // _FINGERPRINTS if cursor % _FINGERPRINTS == fingerprint else 0
         (position, index), phase = divmod(place // 2, len(names)), place % 2
-        phases = 2 if self._prunes(request) else 1
+        name, phases = names[index], 2 if self._prunes(request) else 1
         if not request.read_only and self._node.listing.has_refused_keys(request.prefix):
             raise NotReady("some keys have no primary")
         page, until = ScanResponse(ring_epoch=fingerprint), (self._node.now_ms() + deadline) // 2
         while phase < phases and (phase or len(page.entries) < request.page_size):
-            part = await self._visit(names[index], request, term, position, deadline, prunes=phase > 0)
+            part, following = await self._visit(
+                request, (name, position), configuration, deadline, prunes=phase > 0
+            )
             page.entries.extend(part.entries)
             page.unreachable.extend(part.unreachable)
-            if not (position := int(part.next_page_token or 0)):
-                phase, index = divmod(phase * len(names) + index + 1, len(names))
+            name, position = following or (names[0], 0)
+            phase += following is None
             if position or self._node.now_ms() >= until:
                 break
         if phase < phases:
-            place = (position * len(names) + index) * 2 + phase
+            place = (position * len(names) + names.index(name)) * 2 + phase
             page.next_page_token = str(place * _FINGERPRINTS + fingerprint)
         return page
 
     async def _visit(
-        self, node_id: str, request: ScanRequest, term: int, position: int, deadline: int, *, prunes: bool
-    ) -> ScanResponse:
-        """Calls `local_page_at` on a member, which may take half of the time left."""
+        self, request: ScanRequest, place: Place, configuration: Configuration, deadline: int, *, prunes: bool
+    ) -> tuple[ScanResponse, Place | None]:
+        """Calls `local_page_at` on the first member from `place` on, which may take half of the time left.
+
+        Returns its page and the next place; None after the last member.
+        """
+        names = sorted(each for each in configuration.members if each >= place[0])
+        if not names:
+            return ScanResponse(), None
+        term, position = configuration.term, place[1] if names[0] == place[0] else 0
         timeout_ms = max(1, min(self._page_timeout_ms, (deadline - self._node.now_ms()) // 2))
-        if node_id == self._node.node_id:
-            return await self.local_page_at(request, term, position, timeout_ms, prunes=prunes)
-        return await self._transport.scan(node_id, request, timeout_ms, term, position, prunes=prunes)
+        if names[0] == self._node.node_id:
+            page = await self.local_page_at(request, term, position, timeout_ms, prunes=prunes)
+        else:
+            page = await self._transport.scan(names[0], request, timeout_ms, term, position, prunes=prunes)
+        if page.next_page_token:
+            return page, (names[0], int(page.next_page_token))
+        return page, (names[1], 0) if names[1:] else None
 
     async def local_page_at(
         self, request: ScanRequest, term: int, position: int, timeout_ms: int, *, prunes: bool = False
@@ -272,7 +278,8 @@ class ClusterScan:
         if not request.read_only:
             orphans.before_page(prefix)
         position = await listing.fill(add_key, prefix, term, position, rows, self._max_bytes, matches)
-        await orphans.await_in_flight(prefix)
+        if not request.read_only:
+            await orphans.await_in_flight(prefix)
         page.next_page_token = str(position or "")
         return page
 

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from itertools import product
 from typing import Any
 from unittest.mock import patch
 
 import pytest
 
+from cacheservice.errors import CacheServiceError
 from cacheservice.node.cluster.configuration import MAX_SCANNED, covering
 from cacheservice.node.operations import Delete, Get, GetOutcome, Set
 from cacheservice.node.shard.tombstones import RangeKind
@@ -20,7 +21,7 @@ from tests.simulation import redis_commands
 from tests.simulation.absences import ITEMS, Site, on_site
 from tests.simulation.marks import SEEDS, in_simulation
 from tests.simulation.scans import LISTINGS, pages, scans_of
-from tests.simulation.scenarios import call, key_of, simulate
+from tests.simulation.scenarios import call, heal, isolate, key_of, simulate
 from tests.simulation.virtual_time import run
 from tests.simulation.world import World
 
@@ -208,9 +209,31 @@ def test_a_scan_waits_for_a_copy_whose_entry_was_evicted_on_the_way() -> None:
             replica.shard.part(key).evict(key)
             await has_left.wait()
             primary.shard.part(key).evict(key)
+            scans, began = scans_of(world, primary), primary.now_ms()
+            await scans.page(ScanRequest(page_size=10, read_only=True), 5_000)
+            await scans.page_at(0, ScanRequest(page_size=10, read_only=True), 5_000)
+            assert primary.now_ms() - began < 500  # Virtual time: these do not wait.
             assert not any([keys async for keys in pages(world, "SCAN", "")])
             await asyncio.sleep(2)
         assert not replica.shard.holds(key)
+
+    simulate(3, story)
+
+
+def test_a_scan_that_began_without_a_majority_lists_the_entries_of_the_other_side() -> None:
+    async def story(world: World) -> None:
+        node = world.nodes["n1"].node
+        await node.forwarder.execute([Set(key, b"old") for key in PRICES], timeout_ms=1_000)
+        isolate(world, "n1")
+        for _ in range(60):  # A minority serves only if it has clients.
+            with suppress(CacheServiceError):
+                await resolve(node.coordinator.execute([Get("k")], 100, False))
+            await asyncio.sleep(1)
+        assert node.ownership.is_minority
+        scan = pages(world, "Scan", "price:")
+        listed = await anext(scan) + await anext(scan)
+        await heal(world)
+        assert {*listed, *[key async for keys in scan for key in keys]} == set(PRICES)
 
     simulate(3, story)
 
