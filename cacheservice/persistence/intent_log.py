@@ -312,12 +312,15 @@ class IntentLog:
                 changes.add_all()
 
     def _evicted(self) -> tuple[int, int]:
-        """Counts the evicted and unrestored entries: all, and those that may have `journal = "second"`."""
+        """Counts the entries that may be only in the snapshot, and only in the journal, without a mark.
+
+        For the journal every eviction counts, because it is attached later than this log.
+        """
         store, namespaces = self._shard.store, self._shard.namespaces
         keys = [f"{name}:" for name in ("", *namespaces.by_name)]
         journaled = {store.part_of(key) for key in keys if namespaces.of(key).journal is JournalMode.SECOND}
         return (
-            self._unrestored() + sum(part.stats.evictions for part in store.parts.values()),
+            self._unrestored() + self._shard.disk.unlogged_evictions,
             self._unrestored_at_start + sum(store.parts[name].stats.evictions for name in journaled),
         )
 
