@@ -43,27 +43,31 @@ def stored(shard: Shard, key: str) -> Large | None:
     return None if packed is None else large_in(packed)
 
 
-def check_write(shard: Shard, key: str, large: Large, before: Large | None) -> None:
-    """Raises NamespaceFull or InvalidArgument unless a client may change the contents `before` to `large`."""
-    room = shard.part(key).max_bytes - ENTRY_BYTES
-    owner, setting = "its namespace", "the namespace's share or max_memory"
+def check_memory(shard: Shard, key: str, memory: int) -> None:
+    """Raises NamespaceFull if a collection that takes so many bytes can never fit."""
+    room, application = shard.part(key).max_bytes - ENTRY_BYTES, ""
     # room.py checks namespaces that never evict. A move is refused too: the quota
     # would evict the whole collection for it.
-    for quota in shard.quota_ledgers if shard.part(key).evicts else []:
-        if quota.largest_entry() < room and quota.covers(key):
-            room, owner, setting = (
-                quota.largest_entry(),
-                quota.application,
-                "its max_memory in the access file",
-            )
-    if large.memory > room and (before is None or large.rows.size > before.rows.size):
+    if shard.part(key).evicts:
+        room, application = shard.quota_usage.room_for(key, room)
+    if memory > room:
         shard.observer.refused(key)
+        owner = application or "its namespace"
+        setting = (
+            "its max_memory in the access file" if application else "the namespace's share or max_memory"
+        )
         raise NamespaceFull(
-            f"{format_key(key)} would take {large.memory:,} bytes, more than {owner} has on a node "
+            f"{format_key(key)} would take {memory:,} bytes, more than {owner} has on a node "
             f"({room:,}): remove elements, or raise {setting}",
             field="value",
             bound=f"at most {room} bytes in the collection",
         )
+
+
+def check_write(shard: Shard, key: str, large: Large, before: Large | None) -> None:
+    """Raises NamespaceFull or InvalidArgument unless a client may change the contents `before` to `large`."""
+    if before is None or large.rows.size > before.rows.size:
+        check_memory(shard, key, large.memory)
     limit = max(shard.max_value_bytes, forms.MAX_PACKED_BYTES)
     if large.last is not None and len(large.last.splices) > limit:
         for _, _, rows in decode_splices(large.last.splices)[0]:

@@ -38,6 +38,8 @@ class QuotaLedger:
     ) -> None:
         self.application = application
         self.max_bytes = max_bytes
+        self.always_fits = max_bytes // 8
+        """The size up to which evictable entries, such as locks, are accepted however much is `kept`."""
         self.limit = max_bytes
         """The quota at present: above `max_bytes` while nodes are missing."""
         self.is_in_transaction = False
@@ -70,8 +72,8 @@ class QuotaLedger:
             part.detach(meter)
 
     def largest_entry(self) -> int:
-        """Returns the size up to which an evictable entry fits. Small ones, such as locks, always do."""
-        return max(self.max_bytes // 8, min(self.max_bytes, self.limit - self.kept))
+        """Returns the size up to which an evictable entry fits."""
+        return max(self.always_fits, min(self.max_bytes, self.limit - self.kept))
 
     def scale(self, takeover_factor: float) -> None:
         limit = int(self.max_bytes * takeover_factor)

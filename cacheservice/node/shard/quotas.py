@@ -63,6 +63,14 @@ class QuotaUsage:
         """Adds `size` bytes to the account's `set_aside`. A negative size releases them."""
         self.set_aside[account] = self.set_aside.get(account, 0) + size
 
+    def room_for(self, key: str, room: int) -> tuple[int, str]:
+        """Lowers the `room` for an evictable entry to its tightest quota. Also returns its owner, if any."""
+        application = ""
+        for ledger in self.ledgers:
+            if room > ledger.always_fits and ledger.covers(key) and (left := ledger.largest_entry()) < room:
+                room, application = left, ledger.application
+        return room, application
+
     def check_growth(self, key: str, growth: int, has_grace: bool) -> None:
         """Like `Store.check_client_growth`, for the quotas of a key whose namespace does not evict."""
         for ledger in self.ledgers:

@@ -35,18 +35,17 @@ def _check_entry_size(shard: Shard, key: str, packed: Packed) -> None:
     part = shard.part(key)
     if not part.evicts:
         return
-    cost = part.cost(key, packed)
-    room, owner, setting = cost, "a store", "the namespace's share or max_memory"
+    room = cost = part.cost(key, packed)
     if cost > part.limit and not shard.namespaces.of(key).is_compressed:
         room = min(part.limit, part.max_bytes)
-    for quota in shard.quota_ledgers:
-        if quota.covers(key) and (left := quota.largest_entry()) < room:
-            room, owner, setting = left, f"the max_memory of {quota.application}", "it in the access file"
+    room, application = shard.quota_usage.room_for(key, room)
     if cost <= room:
         return
     current = part.peek(key, shard.clock.now_ms())
     if current is None or cost > part.cost(key, shard.compression.decompress(current)):
         shard.observer.refused(key)
+        owner = f"the max_memory of {application}" if application else "a store"
+        setting = "it in the access file" if application else "the namespace's share or max_memory"
         raise EntryTooLarge(
             f"an entry of {cost:,} bytes does not fit in {owner}, which has room for {room:,}: "
             f"store less, or raise {setting}",

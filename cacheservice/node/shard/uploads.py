@@ -6,7 +6,7 @@ can be missing. The stored collection has the id among its request ids, for a re
 
 from __future__ import annotations
 
-from cacheservice.errors import CacheServiceError, NamespaceFull, format_key
+from cacheservice.errors import CacheServiceError
 from cacheservice.node.collections.edit import Edit, edit_to
 from cacheservice.node.collections.encoding import has_expiring_fields
 from cacheservice.node.collections.forms import fitted
@@ -40,8 +40,7 @@ def stage(shard: Shard, key: str, upload: Upload, piece: bytes) -> NotStored | N
     if staged is None and upload.pieces:
         return NotStored.UPLOAD_UNKNOWN
     try:
-        if upload.contents_bytes > shard.part(key).max_bytes:
-            raise _no_room(key, upload.contents_bytes)
+        large.check_memory(shard, key, upload.contents_bytes)
         if has_expiring_fields(piece, 0):
             shard.namespaces.check_expiring_fields(key)
         after = with_piece(Large(piece[0]) if staged is None else staged, piece)
@@ -71,10 +70,3 @@ def drop(shard: Shard, key: str, upload: Upload) -> None:
 
 def _sender(upload: Upload, pieces: int) -> str:
     return f"upload {upload.id.hex()} {pieces}"
-
-
-def _no_room(key: str, size: int) -> NamespaceFull:
-    return NamespaceFull(
-        f"{format_key(key)} takes at least {size:,} bytes, for which its namespace has no room on a node: "
-        "raise the namespace's share or max_memory"
-    )

@@ -116,18 +116,31 @@ async def test_a_refused_upload_leaves_nothing() -> None:
         cache = await client_of(stack, server)
         await cache.set("k", b"old")
         [piece] = packed_set([b"a"])
-        for error, pieces, size in (
-            (NamespaceFull, [piece], 20 << 20),
-            (WrongKind, [piece, *packed_list([b"a"])], 0),
-            (InvalidArgument, [piece[:-1]], 0),
-        ):
+        for error, pieces in (WrongKind, [piece, *packed_list([b"a"])]), (InvalidArgument, [piece[:-1]]):
             with pytest.raises(error):
-                await upload(cache, pb.SetRequest(key="k"), each_of(pieces), size)
+                await upload(cache, pb.SetRequest(key="k"), each_of(pieces), 0)
         refused = await upload(cache, pb.SetRequest(key="k", if_absent=True), each_of([piece]), 0)
         assert refused is not None
         assert refused.reason == pb.NOT_STORED_REASON_CONDITION
         assert await cache.get("k") == b"old"
         assert (await samples_of(server.http_port))["cacheservice_collection_staged_bytes", frozenset()] == 0
+
+
+async def test_an_unconditional_upload_that_can_never_fit_removes_an_evictable_value() -> None:
+    async with AsyncExitStack() as stack:
+        shares = {"page": {"share": 0.01}, "job": {"policy": "noeviction", "share": 0.01}}
+        server = await started(stack, max_memory="16MiB", max_value_bytes="1KiB", namespaces=shares)
+        cache = await client_of(stack, server)
+        for elements, announced in ([b"a"], 1 << 20), (NAMES * 3, 0), ([bytes(100_000)], 0):
+            for request, left in (
+                (pb.SetRequest(key="page:a"), None),
+                (pb.SetRequest(key="page:a", if_present=True), b"old"),
+                (pb.SetRequest(key="job:a"), b"old"),
+            ):
+                await cache.set(request.key, b"old")
+                with pytest.raises((NamespaceFull, InvalidArgument)):
+                    await upload(cache, request, each_of(packed_list(elements)), announced)
+                assert await cache.get(request.key) == left
 
 
 @pytest.mark.slow
