@@ -323,6 +323,8 @@ class ServerOptions(NamedTuple):
     """Runs the builtin server's TLS handshakes. By default, the server has its own."""
     refused_handshakes: RefusedHandshakes | None = None
     """Counts the TLS handshakes that fail. grpcio does not report those that it refuses itself."""
+    reserved_services: tuple[str, ...] = ()
+    """The services, beside those with priority, that a few connections beyond the limit may call."""
 
 
 class Server(Protocol):

@@ -53,9 +53,8 @@ class BuiltinServer:
             tls = partial(options.certificates.server_context, options.client_certificates)
         if max_connections is not None:
             reason = f"{max_connections:,} clients are connected to this node already (max_connections)"
-            limit = ConnectionLimit(
-                max_connections, self._priority_paths, _too_many(reason), _too_many(_NO_MEMORY)
-            )
+            paths = self._priority_paths + tuple(f"/{service}/" for service in options.reserved_services)
+            limit = ConnectionLimit(max_connections, paths, _too_many(reason), _too_many(_NO_MEMORY))
         self._http2 = Server(
             self._methods.handlers,
             options.max_message_bytes,

@@ -21,6 +21,8 @@ from cacheservice.errors import Overloaded
 from cacheservice.server.app import START_SECONDS, NodeServer
 from cacheservice.server.config import Settings
 from cacheservice.util.address import is_wildcard, split_address
+from cacheservice.v1.admin_pb2 import StatusRequest
+from cacheservice.v1.admin_pb2_grpc import AdminServiceStub
 from cacheservice.v1.cache_pb2 import GetRequest, SetRequest
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from tests.certificates import Authority, settings_of
@@ -69,7 +71,9 @@ async def test_alone_at_all_addresses_it_needs_no_other(start: Start) -> None:
     assert not is_wildcard(split_address(member.address)[0])
 
 
-async def test_beyond_max_connections_only_health_is_answered(start: Start, stack: AsyncExitStack) -> None:
+async def test_beyond_max_connections_only_probes_and_operators_are_answered(
+    start: Start, stack: AsyncExitStack
+) -> None:
     server = await start(max_connections=1)
     first = await connected(stack, server.port)
     assert await first.is_read()
@@ -77,6 +81,8 @@ async def test_beyond_max_connections_only_health_is_answered(start: Start, stac
     error = await failure(CacheServiceStub(channel).Get(GetRequest(key="k")))
     assert isinstance(from_rpc_error(error), Overloaded)
     assert "max_connections" in str(error.details())
+    admin: Any = AdminServiceStub(channel)
+    assert (await admin.Status(StatusRequest())).node_id
     health: Any = HealthStub(channel)
     assert (await health.Check(HealthCheckRequest())).status == HealthCheckResponse.SERVING
 
