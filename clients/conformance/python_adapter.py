@@ -83,6 +83,8 @@ class Operations:
 
     async def get_or_load(self, key: str, deadline: float | None = None, **options: Any) -> Any:
         call = _request_id.get()
+        if options.pop("deaf", False):  # No coroutine can miss the cancellation of its own task.
+            options["background"] = True
 
         async def load(_key: str) -> Any:
             loaded = self._loads[call] = asyncio.Future()

@@ -1,4 +1,4 @@
-"""The brake, and what else docs/guides/protecting-the-database.md promises.
+"""The limits on loads, and what else docs/guides/protecting-the-database.md promises.
 
 No client lets a test set its clock, so the scenarios that need time play in all languages at once.
 """
@@ -14,25 +14,30 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from cacheservice import Client
-from cacheservice.brake import BRAKING, LIFT_SECONDS, WINDOW_LOADS, WINDOW_SECONDS
-from cacheservice.client.loading.load import SLOW_FAILURE_SECONDS
-from cacheservice.errors import Overloaded
-from cacheservice.node.shard.brakes import Brakes
+from cacheservice import Client, SyncClient
+from cacheservice.errors import OriginBusy, Overloaded
+from cacheservice.node.shard.origins import NodeOrigin
+from cacheservice.origin import AT_LIMIT, BRAKING, LIFT_SECONDS, WINDOW_LOADS, WINDOW_SECONDS
 from cacheservice.server.admission import Admission
 from cacheservice.testing import LocalCluster, free_port
-from cacheservice.v1.cache_pb2 import ExplainRequest
+from cacheservice.v1.cache_pb2 import ExplainRequest, ReleaseLeaseRequest
+from cacheservice.v1.cluster_pb2 import DescribeRequest
 from clients.conformance.adapter import WAIT_SECONDS, Adapter, Call, CallError, polling
-from clients.conformance.stored import take_lease
+from clients.conformance.stored import HOUR_MS, ask_for_lease, take_lease, until_stored
 
 pytestmark = [pytest.mark.e2e, pytest.mark.asyncio(loop_scope="module")]
 
+BRAKED = ("cancelled", "failed", "overdue", "quick", "returned")
 _numbers = count()
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def cluster() -> AsyncIterator[LocalCluster]:
-    async with LocalCluster(1, lease_seconds=3_600) as cluster:
+    """The namespaces users and orders share one place."""
+    limited = {"origin": "shop", "max_concurrent_loads": 1, "slow_failure_seconds": 3_600}
+    async with LocalCluster(
+        1, lease_seconds=3_600, namespaces={"users": limited, "orders": limited}
+    ) as cluster:
         yield cluster
 
 
@@ -55,6 +60,12 @@ async def begin(client: Adapter, namespace: str, loads: int) -> list[Call]:
     return calls
 
 
+async def load(client: Adapter, key: str, **options: Any) -> Call:
+    call = client("get_or_load", key=key, **options)
+    assert await client.next_load() == call.id
+    return call
+
+
 async def leave(client: Adapter, calls: list[Call]) -> None:
     """Cancels the calls. Their loaders go on."""
     await asyncio.gather(*(client("cancel", call=call.id) for call in calls))
@@ -67,12 +78,14 @@ async def end(client: Adapter, calls: list[Call], **outcome: Any) -> None:
     await asyncio.gather(*calls, return_exceptions=True)
 
 
-async def assert_held_back(client: Adapter, namespace: str, limit: str, reason: str) -> None:
-    for doublings in range(7):  # A caller may give up before it has learnt of the brake.
+async def assert_held_back(
+    client: Adapter, namespace: str, why: str, limit: str = "wait_ms", reason: str = "ORIGIN_BUSY"
+) -> None:
+    for doublings in range(7):  # A caller may give up before it has learnt why.
         with pytest.raises(CallError) as error:
             await client("get_or_load", key=new_key(namespace), **{limit: 50 << doublings})
         assert client.loads.empty(), client
-        if BRAKING in str(error.value):
+        if why in str(error.value):
             assert error.match(reason)
             return
     raise error.value
@@ -86,9 +99,8 @@ async def until_braked(raw: Client, namespace: str) -> None:
 
 
 async def play_the_brake(client: Adapter, raw: Client | None) -> None:
-    """Each rule has its namespace, so that all share one window. Without `raw`, no node responds."""
-    names = ("cancelled", "failed", "overdue", "quick", "returned")
-    cancelled, failed, overdue, quick, returned = (f"{name}_{client}" for name in names)
+    """Each rule has its origin, so that all share one window. Without `raw`, no node responds."""
+    cancelled, failed, overdue, quick, returned = (f"{name}_{client}" for name in BRAKED)
     slow = [cancelled, failed, returned, "unbraked", *([overdue] if raw else [])]
     calls = {name: await begin(client, name, WINDOW_LOADS) for name in slow}
     calls[quick] = await begin(client, quick, 1)
@@ -111,48 +123,38 @@ async def play_the_brake(client: Adapter, raw: Client | None) -> None:
         for name in (cancelled, failed, overdue):
             await until_braked(raw, name)
         await end(client, latest, value=1)
-    await a_place_is_held_until_the_loader_ends(client, cancelled)
-    if not raw:
-        await a_futile_wait_ends_early(client, failed)
-    await a_nested_load_needs_no_place(client, failed)
+    await a_place_is_held_until_the_loader_ends(client, cancelled, BRAKING)
+    await a_nested_load_needs_no_place(client, failed, BRAKING)
 
 
-async def a_place_is_held_until_the_loader_ends(client: Adapter, namespace: str) -> None:
+async def a_place_is_held_until_the_loader_ends(client: Adapter, namespace: str, why: str) -> None:
     holder = await begin(client, namespace, 1)
     await leave(client, holder)
     waiting = client("get_or_load", key=new_key(namespace))
-    await assert_held_back(client, namespace, "wait_ms", "DEADLINE_EXCEEDED")
+    await assert_held_back(client, namespace, why)
     if client.language == "typescript":  # Go's wait_ms is a context. In Python, asyncio makes the error.
-        await assert_held_back(client, namespace, "deadline_ms", "TimeoutError")
+        await assert_held_back(client, namespace, why, "deadline_ms", "TimeoutError")
     await end(client, holder, error="cancelled")
     await client.finish_load(value=1)
     assert await waiting == 1
 
 
-async def a_futile_wait_ends_early(client: Adapter, namespace: str) -> None:
-    """Two callers wait while a load is lost. One gets its place, and the other fails."""
-    holder = await begin(client, namespace, 1)
-    calls = [client("get_or_load", key=new_key(namespace), wait_ms=3_600_000) for _ in range(2)]
-    await assert_held_back(client, namespace, "wait_ms", "DEADLINE_EXCEEDED")
-    await asyncio.sleep(SLOW_FAILURE_SECONDS)
-    await end(client, holder, error="timeout")
-    loading = await client.next_load()
-    admitted, held_back = sorted(calls, key=lambda call: call.id != loading)
-    with pytest.raises(CallError, match=f"LOAD_FAILED.*{BRAKING}"):
-        await asyncio.wait_for(held_back, LIFT_SECONDS / 2)
-    await end(client, [admitted], error="timeout")
-
-
-async def a_nested_load_needs_no_place(client: Adapter, namespace: str) -> None:
+async def a_nested_load_needs_no_place(client: Adapter, namespace: str, why: str) -> None:
     [outer] = await begin(client, namespace, 1)
-    await assert_held_back(client, namespace, "wait_ms", "DEADLINE_EXCEEDED")
+    await assert_held_back(client, namespace, why)
     await end(client, [outer], nested=new_key(namespace), value=1)
     assert await outer == 1
 
 
 async def test_the_brake_of_a_node_and_then_that_of_the_client(adapters: list[Adapter]) -> None:
-    namespaces = {f"overdue_{each}": {"lease_seconds": WINDOW_SECONDS} for each in adapters}
-    namespaces["unbraked"] = {"load_brake": False}
+    namespaces = {
+        f"{name}_{each}": {
+            "load_brake": True,
+            "lease_seconds": WINDOW_SECONDS if name == "overdue" else 3_600,
+        }
+        for name in BRAKED
+        for each in adapters
+    }
     async with AsyncExitStack() as opened:
         async with (
             LocalCluster(1, lease_seconds=3_600, namespaces=namespaces) as cluster,
@@ -164,19 +166,133 @@ async def test_the_brake_of_a_node_and_then_that_of_the_client(adapters: list[Ad
         await in_each(adapters, play_the_brake, None)
 
 
+async def play_the_share(client: Adapter, places: int) -> None:
+    """The client has an origin of two namespaces to itself."""
+    users, orders = f"users_{client}", f"orders_{client}"
+    others = await begin(client, users, places - 1)
+    await a_place_is_held_until_the_loader_ends(client, orders, AT_LIMIT)
+    await a_nested_load_needs_no_place(client, orders, AT_LIMIT)
+    others += await begin(client, orders, 1)
+    await end(client, others + await begin(client, "unlimited", places + 1), value=1)
+
+
+async def test_in_an_outage_each_client_keeps_to_its_share(adapters: list[Adapter]) -> None:
+    share, limit = 2, 2 * (len(adapters) + 1)
+    namespaces = {
+        f"{name}_{each}": {"origin": each.language, "max_concurrent_loads": limit}
+        for name in ("users", "orders")
+        for each in adapters
+    }
+    async with AsyncExitStack() as opened:
+        async with (
+            LocalCluster(1, lease_seconds=3_600, namespaces=namespaces) as cluster,
+            Client(cluster.addresses, timeout=WAIT_SECONDS) as raw,
+        ):
+            await raw.get_or_load("any", lambda _: asyncio.sleep(0, b"1"))
+            for each in adapters:
+                async with each.opened(*cluster.addresses):
+                    await each("get_or_load", key="any")
+            described = await raw.nodes.at(raw.nodes.targets[0]).cluster.Describe(DescribeRequest())
+            assert described.topology.loading_clients == limit // share
+            # Those still count. Their successors learn that at once, and not at their next refresh.
+            for each in adapters:
+                await opened.enter_async_context(each.opened(*cluster.addresses))
+                for _ in range(20):
+                    await each("get", key="any")
+        await in_each(adapters, play_the_share, share)
+
+
+async def test_the_limit_holds_across_namespaces_and_clients(clients: list[Adapter], raw: Client) -> None:
+    for holder in clients:
+        old = new_key("users")
+        await end(holder, [await load(holder, old, ttl_ms=1, stale_if_error_ms=HOUR_MS)], value=1)
+        await until_stored(raw, old, "MISS")
+        calls = await begin(holder, "orders", 1)
+        await in_each(clients, assert_held_back, "users", AT_LIMIT)
+        assert {await each("get_or_load", key=old, stale_if_error_ms=HOUR_MS) for each in clients} == {1}
+        await end(holder, calls, nested=new_key("users"), value=2)
+        assert await calls[0] == 2
+        await a_place_is_held_until_the_loader_ends(holder, "users", AT_LIMIT)
+
+
+@pytest.mark.parametrize("outcome", [{"error": "no such row"}, {"unencodable": True}], ids=str)
+async def test_callers_that_load_for_themselves_need_places(
+    client: Adapter, raw: Client, outcome: dict[str, Any]
+) -> None:
+    calls = [await load(client, key := new_key("users"))]
+    calls += [client("get_or_load", key=key, wait_ms=HOUR_MS) for _ in range(4)]
+    for turn in range(len(calls)):
+        loading = await client.next_load() if turn else calls[0].id
+        assert (await ask_for_lease(raw, new_key("orders"))).load_failure.may_wait
+        assert client.loads.empty()
+        await client("loaded", call=loading, **outcome)
+    await asyncio.gather(*calls, return_exceptions=True)
+    await end(client, await begin(client, "orders", 1), value=1)  # No lease was left unused.
+
+
+async def test_a_thread_does_not_join_a_standing_queue_unless_it_asks_to(raw: Client) -> None:
+    """Only Python has a blocking client. The runner's own calls are those of a stub."""
+    token = await take_lease(raw, key := new_key("users"))
+    async for _ in polling():
+        if (await ask_for_lease(raw, new_key("orders"))).load_failure.queue_stands:
+            break
+    with SyncClient(raw.nodes.targets, timeout=WAIT_SECONDS) as client:
+
+        async def call(**options: Any) -> bytes | None:
+            return await asyncio.to_thread(client.get_or_load, new_key("users"), lambda _: b"1", **options)
+
+        job = asyncio.create_task(call(wait=WAIT_SECONDS))
+        task = asyncio.create_task(raw.get_or_load(new_key("users"), lambda _: asyncio.sleep(0, b"1")))
+        with pytest.raises(OriginBusy):
+            await call()
+        await raw.nodes.at(raw.nodes.targets[0]).cache.ReleaseLease(
+            ReleaseLeaseRequest(key=key, lease_token=token)
+        )
+        assert await job == await task == b"1"
+        await asyncio.to_thread(client.close)
+
+
+async def test_a_batch_is_one_load(raw: Client) -> None:
+    """Only Python loads batches."""
+
+    async def load_all(missing: list[str]) -> dict[str, bytes]:
+        assert missing == keys
+        assert (await ask_for_lease(raw, new_key("users"))).load_failure.may_wait
+        return dict.fromkeys(missing, b"1")
+
+    keys = [new_key(name) for name in ("users", "orders") * 3]
+    assert len(await raw.get_or_load_many(keys, load_all)) == len(keys)
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+async def test_a_late_value_is_stored_if_its_lease_is_valid(
+    client: Adapter, raw: Client, is_deleted: bool
+) -> None:
+    call = await load(client, key := new_key("users"), deaf=True)
+    await client("cancel", call=call.id)
+    if is_deleted:
+        await raw.delete(key)
+    await assert_held_back(client, "orders", AT_LIMIT)
+    await end(client, [call], value=1)
+    with pytest.raises(CallError, match="CANCELLED"):
+        await call
+    await end(client, await begin(client, "orders", 1), value=1)
+    assert await raw.get(key) == (None if is_deleted else b"1")
+
+
 async def test_go_keeps_the_place_of_a_loader_beyond_its_load_timeout(
     adapters: list[Adapter], raw: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    freed: asyncio.Queue[str] = asyncio.Queue()
-    monkeypatch.setattr(Brakes, "end", lambda _, key, *__: freed.put_nowait(key))
+    freed = asyncio.Event()
+    monkeypatch.setattr(NodeOrigin, "end", lambda *_: freed.set())
     for adapter in [each for each in adapters if each.language == "go"]:
         async with adapter.opened(*raw.nodes.targets, wait_ms=200) as client:
             call = client("get_or_load", key=(key := new_key("late")))
             await client.next_load()
             await take_lease(raw, key)
-            assert freed.empty()
+            assert not freed.is_set()
             await end(client, [call], value=1)
-            assert await asyncio.wait_for(freed.get(), WAIT_SECONDS) == key
+            await asyncio.wait_for(freed.wait(), WAIT_SECONDS)
 
 
 async def test_in_an_outage_a_background_load_ends_with_its_last_caller(adapter: Adapter, key: str) -> None:

@@ -10,13 +10,15 @@ from typing import Any
 from google.protobuf.json_format import MessageToDict
 
 from cacheservice import JsonCodec
-from cacheservice.brake import Brake
 from cacheservice.client.cluster.placement import ring_of
 from cacheservice.client.loading.load import OVERDUE_SECONDS, SLOW_FAILURE_SECONDS
 from cacheservice.client.values.values import COMPRESSED, UNCHANGED, compress
+from cacheservice.origin import Origin, share_of
 from cacheservice.ring import position_of
 from cacheservice.v1 import cluster_pb2 as pb
 from clients.conformance.adapter import COMPRESS_ABOVE
+
+Steps = list[tuple[float, str, int, int]]
 
 FOLDER = Path(__file__).with_name("vectors")
 JSON_VALUES: list[Any] = [
@@ -118,14 +120,14 @@ def value_vectors() -> dict[str, list[Any]]:
     }
 
 
-def brake_vectors() -> dict[str, list[Any]]:
-    """Returns stories of one brake, which is created at 0 s. Each step acts on the loads `first` to `last`.
+def origin_vectors() -> dict[str, list[Any]]:
+    """Returns stories of one origin, which is created at 0 s. Each step acts on the loads `first` to `last`.
 
     In a step "begin", each asks for a place, and `admitted` get one. In "fail" and "return", those end that
     have begun. `limit` is the limit afterwards, or null.
     """
-    engage = [(0, "begin", 1, 59), (2, "fail", 1, 59)]
-    stories: dict[str, list[tuple[float, str, int, int]]] = {
+    engage: Steps = [(0, "begin", 1, 59), (2, "fail", 1, 59)]
+    braked: dict[str, Steps] = {
         "every load times out": [*engage, (2, "begin", 60, 99), (4, "fail", 60, 99), (4, "begin", 100, 109)],
         "19 lost loads": [(0, "begin", 1, 19), (2, "fail", 1, 19)],
         "within a second": [(0, "begin", 1, 40), (0.75, "fail", 1, 40)],
@@ -158,24 +160,46 @@ def brake_vectors() -> dict[str, list[Any]]:
             (61, "return", 60, 60),
             (62, "begin", 80, 99),
         ],
+        "a success restores twice the usual": [
+            *[(0, "begin", 1, 20), (8, "return", 1, 20), (8, "begin", 31, 55), (10, "fail", 31, 55)],
+            *[(10, "begin", 71, 99), (11, "return", 71, 71), (11, "begin", 100, 159)],
+        ],
     }
-    return {"stories": [{"name": name, "steps": _braked(steps)} for name, steps in stories.items()]}
+    turns: Steps = [(0, "begin", 1, 9), (1, "return", 1, 1), (1, "begin", 10, 19), (10, "begin", 20, 29)]
+    rests: Steps = [
+        *[(0, "begin", 1, 2), (0.25, "return", 1, 1), (0.25, "begin", 3, 4), (1.25, "fail", 3, 3)],
+        *[(2.75, "begin", 5, 5), (3, "begin", 6, 7), (22.75, "begin", 8, 8), (23, "begin", 9, 10)],
+    ]
+    stories = [
+        _story("no limit", engage, 0, 1, False),
+        _story("a share is rounded down", turns, 11, 3, False),
+        _story("no client was counted", turns, 4, 0, False),
+        _story("a large share", [(0, "begin", 1, 2_000)], 1_500, 1, False),
+        _story("more clients than places", rests, 2, 8, False),
+        _story("a limit without the brake", braked["every load times out"], 40, 1, False),
+        _story("a limit with the brake", braked["a success restores twice the usual"], 40, 1, True),
+    ]
+    return {"stories": stories + [_story(name, steps, 0, 1, True) for name, steps in braked.items()]}
 
 
-def _braked(steps: list[tuple[float, str, int, int]]) -> list[dict[str, Any]]:
-    brake, results = Brake(0, SLOW_FAILURE_SECONDS, OVERDUE_SECONDS), []
+def _story(name: str, steps: Steps, stated: int, clients: int, has_brake: bool) -> dict[str, Any]:
+    origin, results = Origin(share_of(stated, max(1, clients)), has_brake, 0), []
     began: dict[int, float] = {}
     for at, action, first, last in steps:
         before = len(began)
         for load in range(first, last + 1):
-            if action == "begin" and brake.admits(at):
-                began[load] = brake.begin(load, at).began
+            if action == "begin" and origin.admits(at):
+                began[load] = origin.begin(load, str(load), at, OVERDUE_SECONDS).began
+            elif action == "begin":
+                origin.hold_back(str(load), True, at)
             elif load in began:
-                brake.end(load, at, at - began[load], action == "return")
-        limit = None if brake.limit(at) == inf else brake.limit(at)
+                seconds = at - began[load]
+                origin.end(load, at, seconds, action == "return", seconds >= SLOW_FAILURE_SECONDS)
+        limit = None if origin.limit(at) == inf else round(origin.limit(at), 8)
         step = {"at": at, "do": action, "first": first, "last": last}
         results.append(step | {"admitted": len(began) - before, "limit": limit})
-    return results
+    settings = {"max_concurrent_loads": stated, "loading_clients": clients, "load_brake": has_brake}
+    return {"name": name, **settings, "steps": results}
 
 
 def files() -> dict[Path, str]:
@@ -191,7 +215,7 @@ def files() -> dict[Path, str]:
     return {
         FOLDER / "ring.json": text(ring_vectors()),
         FOLDER / "values.json": text(value_vectors()),
-        FOLDER / "brake.json": text(brake_vectors()),
+        FOLDER / "origin.json": text(origin_vectors()),
     }
 
 

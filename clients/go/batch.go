@@ -11,6 +11,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -81,6 +82,7 @@ type queue struct {
 	batches []*batch
 	bytes   int
 	streams int
+	open    atomic.Int32    // The streams that have reached the node.
 	idle    []chan struct{} // Wakes the streams without a batch. A stack, so that one caller needs one stream.
 	rows    int             // Of the last batch, to size the next one.
 }
@@ -173,6 +175,11 @@ func (n *node) serve(q *queue) {
 		err := s.roundTrip(b)
 		if err != nil && wasOpen && b.expires.IsZero() {
 			err = s.roundTrip(b) // The stream has ended while it was idle, or its token has expired.
+		}
+		if isOpen := s.exchange != nil; isOpen && !wasOpen {
+			q.open.Add(1)
+		} else if wasOpen && !isOpen {
+			q.open.Add(-1)
 		}
 		if err != nil {
 			b.err = err
@@ -390,6 +397,8 @@ func (b *batch) settle(response *pb.ExchangeResponse) {
 	}
 	if cutOff {
 		b.node.avoid()
+	} else if b.kind == leasedGetColumns {
+		b.node.cluster.refreshShare(b.node)
 	}
 	b.node.observeEpoch(response.RingEpoch)
 }

@@ -40,7 +40,8 @@ type Config struct {
 	// Timeout limits each call with its retries, unless its context ends earlier. A node that hangs is left after a
 	// quarter of it. The default is 3 seconds.
 	Timeout time.Duration
-	// LoadTimeout limits a Loader, and the wait for those of other callers. The default is one minute.
+	// LoadTimeout limits a Loader, and the wait for those of other callers. The default is one minute. If it is set,
+	// a caller whose load is held back waits for as long, instead of getting ErrOriginBusy after 10 seconds.
 	LoadTimeout time.Duration
 	// CompressAbove compresses values of more bytes than this; 0 turns compression off. Typed views read compressed
 	// values in any case. With other codecs, either all clients of a key have it on, with any threshold, or none.
@@ -92,7 +93,7 @@ func New(config Config) (*Client, error) {
 	}
 	nodes.refreshFrom(nodes.pick("", nil))
 	go nodes.followTopology()
-	nodes.loads = newLoads(nodes, cmp.Or(config.LoadTimeout, time.Minute))
+	nodes.loads = newLoads(nodes, config.LoadTimeout)
 	c := &Client{cluster: nodes, compressAbove: config.CompressAbove}
 	c.Cache = WithCodec(c, plainBytes{})
 	c.close = sync.OnceFunc(func() {

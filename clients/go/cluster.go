@@ -24,22 +24,24 @@ import (
 const (
 	refreshPause = 250 * time.Millisecond // Between requests for the topology.
 	probePause   = time.Second            // Between probes of a node. A node that has failed is avoided for as long.
+	sharePause   = 5 * time.Second        // Between requests for the origins and their clients.
 	askTimeout   = time.Second            // For a node's response in the search for a majority.
 )
 
 // cluster routes calls to nodes, and follows the topology.
 type cluster struct {
-	life      context.Context
-	seeds     []string
-	dial      []grpc.DialOption
-	timeout   time.Duration
-	log       *slog.Logger
-	view      atomic.Pointer[view]
-	outdated  chan *node // Requests a new topology from this node.
-	abandoned abandoned
-	repeats   sync.Map // By pattern, a function that waits for the running repeat.
-	loads     *loads
-	releases  releases
+	life         context.Context
+	seeds        []string
+	dial         []grpc.DialOption
+	timeout      time.Duration
+	log          *slog.Logger
+	view         atomic.Pointer[view]
+	outdated     chan *node // Requests a new topology from this node.
+	shareAskedAt atomic.Pointer[time.Time]
+	abandoned    abandoned
+	repeats      sync.Map // By pattern, a function that waits for the running repeat.
+	loads        *loads
+	releases     releases
 }
 
 // view is an immutable snapshot of the topology.
@@ -49,9 +51,10 @@ type view struct {
 	epoch uint64
 	nodes []*node // The ring's members in their order, then the seeds and the members that are said to be dead.
 
-	protected     *pb.ProtectedKeys // Nil if unknown.
-	unbraked      *pb.KeySet
-	lacksMajority bool // The topology is from a node without a majority.
+	protected      *pb.ProtectedKeys // Nil if unknown.
+	origins        []*pb.OriginSettings
+	loadingClients uint32
+	lacksMajority  bool // The topology is from a node without a majority.
 }
 
 // node is the connection to one address.
@@ -122,6 +125,14 @@ func (c *cluster) refreshFrom(n *node) {
 	}
 }
 
+// refreshShare keeps the client's share of each origin up to date, which changes without a new ring epoch.
+func (c *cluster) refreshShare(n *node) {
+	if last := c.shareAskedAt.Load(); last == nil || time.Since(*last) >= sharePause {
+		c.shareAskedAt.Store(new(time.Now()))
+		c.refreshFrom(n)
+	}
+}
+
 // followTopology serves refreshFrom until the client is closed. While the view lacks a majority, it searches for one.
 func (c *cluster) followTopology() {
 	nextSearch := time.After(0)
@@ -188,7 +199,9 @@ func (c *cluster) adopt(topology *pb.Topology) error {
 	if topology != nil && len(next.ring.Members) == 0 {
 		return errNotReady
 	}
-	next.protected, next.unbraked, next.lacksMajority = topology.GetProtectedKeys(), topology.GetUnbrakedKeys(), topology.GetLacksMajority()
+	next.protected, next.lacksMajority = topology.GetProtectedKeys(), topology.GetLacksMajority()
+	// A node that is the primary of no loaded key has counted no client.
+	next.origins, next.loadingClients = topology.GetOrigins(), cmp.Or(topology.GetLoadingClients(), old.loadingClients)
 	var addresses []string
 	for _, member := range next.ring.Members {
 		addresses = append(addresses, member.Address)
@@ -255,6 +268,10 @@ func (n *node) describe() (*pb.Topology, error) {
 	}
 	if !n.mayBelongTo(response.Topology.GetClusterId()) {
 		return nil, errOtherCluster
+	}
+	// The node counts each stream as a client, so this client has the shares of all its streams.
+	if own := uint32(n.queues[leasedGetColumns].open.Load()); own > 1 && response.Topology != nil {
+		response.Topology.LoadingClients = (response.Topology.LoadingClients + own - 1) / own
 	}
 	return response.Topology, nil
 }

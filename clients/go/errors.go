@@ -43,9 +43,11 @@ var (
 	ErrUnavailable      = kind(codes.Unavailable, "", "unavailable")
 	// ErrOutcomeUnknown means that an increment, rate limit or conditional write may have been executed.
 	ErrOutcomeUnknown = kind(codes.Unavailable, "OUTCOME_UNKNOWN", "the write may have been executed")
-	// ErrLoadFailed means that other callers' loads of the value have failed slowly, twice in a row, or that
-	// the brake or max_loads_per_second has held its load back for too long.
+	// ErrLoadFailed means that other callers' loads of the value have failed slowly, twice in a row.
 	ErrLoadFailed = kind(codes.Aborted, "LOAD_FAILED", "load failed")
+	// ErrOriginBusy means that max_concurrent_loads, max_loads_per_second or the brake has kept the loader from running.
+	// Do not query the database instead. It also matches ErrLoadFailed.
+	ErrOriginBusy = kind(codes.Aborted, "ORIGIN_BUSY", "the origin is busy")
 )
 
 var (
@@ -70,6 +72,9 @@ func (e *Error) Error() string { return "cacheservice: " + e.Message }
 
 // Is reports whether target has the same code, and the same reason if it has one.
 func (e *Error) Is(target error) bool {
+	if target == ErrLoadFailed && e.Is(ErrOriginBusy) {
+		return true
+	}
 	if other, ok := target.(*Error); ok {
 		return e.Code == other.Code && (other.Reason == "" || e.Reason == other.Reason)
 	}

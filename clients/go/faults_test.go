@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
 
 	. "cacheservice"
 	"cacheservice/cachetest"
@@ -28,6 +29,7 @@ type network struct {
 	slowRequests, lostResponses atomic.Int32 // How many of the next ones.
 	batches                     atomic.Int32
 	frozen                      atomic.Pointer[chan struct{}] // Holds all calls until it is closed.
+	topology                    atomic.Pointer[pb.Topology]   // The fake has none.
 	last                        atomic.Pointer[pb.ExchangeRequest]
 }
 
@@ -91,7 +93,11 @@ func simulate(t *testing.T, test func(fixture, *network)) {
 				time.Sleep(500 * time.Millisecond)
 				ctx = context.WithoutCancel(ctx) // It is on its way already.
 			}
-			return call(ctx, method, request, response, conn, options...)
+			err := call(ctx, method, request, response, conn, options...)
+			if described, ok := response.(*pb.DescribeResponse); ok {
+				described.Topology = proto.CloneOf(n.topology.Load())
+			}
+			return err
 		}))
 		test(newFixture(t, config), n)
 		time.Sleep(time.Second) // Lets slow requests arrive.

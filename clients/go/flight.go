@@ -2,7 +2,7 @@ package cacheservice
 
 import (
 	"bytes"
-	"container/list"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -14,7 +14,7 @@ import (
 
 	"google.golang.org/grpc/codes"
 
-	"cacheservice/internal/brake"
+	"cacheservice/internal/origin"
 	pb "cacheservice/v1"
 )
 
@@ -27,12 +27,13 @@ const (
 type loads struct {
 	cluster   *cluster
 	timeout   time.Duration
-	tooSlow   error // The cause with which a loader's context ends after the timeout.
+	placeWait time.Duration // For which a caller may be held back.
+	tooSlow   error         // The cause with which a loader's context ends after the timeout.
 	life      context.Context
 	cancel    context.CancelFunc
 	waits     semaphore
 	refreshes semaphore
-	brakes    outageBrakes
+	origins   outageOrigins
 	running   sync.WaitGroup
 	clock     atomic.Uint64 // Logical, since two times can be equal. A call that read a lower value began before the event.
 	mutex     sync.Mutex
@@ -58,10 +59,10 @@ type flight struct {
 type outcome struct {
 	data         []byte
 	err          error
-	storedAt     uint64 // When the Set was sent that has stored it, by loads.clock.
-	isAbandoned  bool   // The loader's caller has left.
-	isBraked     bool   // The client's brake has let no loader run.
-	refutesEntry bool   // It is from a verification that has shown the cached entry to be stale.
+	storedAt     uint64          // When the Set was sent that has stored it, by loads.clock.
+	isAbandoned  bool            // The loader's caller has left.
+	heldBack     *pb.LoadFailure // In an outage, why its load has got no place.
+	refutesEntry bool            // It is from a verification that has shown the cached entry to be stale.
 }
 
 // isLoaded reports whether the outcome is a value or an absence. No other is shared.
@@ -120,11 +121,13 @@ type poll struct {
 	isAbandoned bool
 }
 
-func newLoads(c *cluster, timeout time.Duration) *loads {
-	l := &loads{cluster: c, timeout: timeout, flights: map[string]*flight{}}
+// newLoads takes Config.LoadTimeout, which may be 0.
+func newLoads(c *cluster, stated time.Duration) *loads {
+	timeout := cmp.Or(stated, time.Minute)
+	l := &loads{cluster: c, timeout: timeout, placeWait: cmp.Or(stated, maxHeldBack), flights: map[string]*flight{}}
 	l.tooSlow = kind(codes.DeadlineExceeded, "", fmt.Sprintf("the loader took over %v (Config.LoadTimeout)", timeout))
 	l.waits, l.refreshes = make(semaphore, maxLeaseWaits), make(semaphore, maxRefreshes)
-	l.brakes = outageBrakes{cluster: c, byName: map[string]*list.Element{}}
+	l.origins = outageOrigins{cluster: c, byName: map[string]*origin.Origin{}}
 	l.life, l.cancel = context.WithCancel(c.life)
 	return l
 }
@@ -148,7 +151,7 @@ func (l *loads) start(key string) *flight {
 
 func (l *loads) add(key string, hasLease bool) *flight {
 	now := time.Now()
-	l.flights[key] = &flight{began: now, beganAt: l.clock.Add(1), hasLease: hasLease, overdue: now.Add(brake.OverdueAfter), done: make(chan struct{})}
+	l.flights[key] = &flight{began: now, beganAt: l.clock.Add(1), hasLease: hasLease, overdue: now.Add(origin.OverdueAfter), done: make(chan struct{})}
 	return l.flights[key]
 }
 
@@ -174,7 +177,7 @@ func (l *loads) join(key string, calledAt uint64, isInOutage bool, admit func() 
 		return f, leaseWait
 	}
 	f.extraLoads++
-	f.overdue = time.Now().Add(brake.OverdueAfter << f.extraLoads)
+	f.overdue = time.Now().Add(origin.OverdueAfter << f.extraLoads)
 	return f, 0
 }
 

@@ -15,7 +15,7 @@ import (
 	"go.opentelemetry.io/otel/trace"
 	"google.golang.org/grpc/codes"
 
-	"cacheservice/internal/brake"
+	"cacheservice/internal/origin"
 	pb "cacheservice/v1"
 )
 
@@ -24,8 +24,9 @@ const (
 	maxFailureBytes = 1_024
 
 	firstRenewal  = 250 * time.Millisecond // A quarter of a short lease. Faster loads send no renewal.
-	firstPause    = 20 * time.Millisecond  // Of a caller that the client's brake holds back. It doubles up to leaseWait.
+	firstPause    = 20 * time.Millisecond  // Of a caller that is held back in an outage. It doubles up to leaseWait.
 	minPatience   = 20 * time.Millisecond  // Or else requests that are almost late would all go to the origin.
+	maxHeldBack   = 10 * time.Second       // Unless Config.LoadTimeout is set.
 	maxNestedWait = 10 * time.Second       // Of a loader for another load, which may be waiting for it in turn.
 )
 
@@ -33,7 +34,10 @@ const (
 //
 // It runs in the goroutine that has called [Cache.GetOrLoad], so it may use the request's memory and transaction, unless
 // the call has [InBackground]. Its context ends with the caller's, after Config.LoadTimeout, or when the client is
-// closed. It should then return, and its result is discarded. A panic becomes an error.
+// closed. It should then return, and its result is discarded, because it may be incomplete. A panic becomes an error.
+//
+// If it ignores its context, its value is stored even after the caller's has ended. So a loader that uses the caller's
+// context directly, or a transaction that ends with it, must return the error that this causes.
 type Loader[T any] func(ctx context.Context) (T, error)
 
 // RecentlyChanged tells a [Loader], from its context, whether its key may have been deleted or invalidated within the
@@ -56,9 +60,9 @@ type recentlyChanged struct{}
 // If the cluster fails, or does not respond within half of the caller's time, each process loads for itself, and stores
 // nothing. An overloaded node is first asked again for all of Config.Timeout.
 //
-// While nearly all loads of a namespace fail slowly, a brake lets fewer run at a time, also without the cluster. A caller
-// that is held back waits for its turn. If it gives up, its error says why, and still matches that of its context.
-// It gets [ErrLoadFailed] once it has waited as long as a failing load takes, if loads are still failing.
+// The nodes' max_concurrent_loads and load_brake limit how many loads run at a time, also without the cluster. A caller
+// that is held back gets an old value within [StaleIfError], or waits for its turn. It gets [ErrOriginBusy] after 10
+// seconds, or after Config.LoadTimeout if that is set. If its context ends first, the error matches that one's too.
 //
 // A loader's error goes only to its own caller, unless [StaleIfError] applies. After two slow failures in a row, the
 // others get [ErrLoadFailed]. A wait for others ends after Config.LoadTimeout.
@@ -156,10 +160,11 @@ type load struct {
 	values    comparer
 	inLoader  bool
 	calledAt  uint64 // By loads.clock.
+	began     time.Time
 	waitEnds  time.Time
 	waited    *waitTime
-	heldBack  string    // Why nobody may load the key yet, if that is so.
-	freePlace freePlace // Set if its load has a place under the client's brake.
+	heldBack  *pb.LoadFailure // Why nobody may load the key yet, if that is so.
+	freePlace freePlace       // Set if its load has one of the client's places in an outage.
 
 	verification *pb.Verification // Under a lease for that, the loader fills it in.
 }
@@ -179,20 +184,20 @@ func (r reading) mustWait() bool {
 		r.awaited == pb.AwaitedLoad_AWAITED_LOAD_UNSPECIFIED && (r.failure == nil || r.failure.MayWait)
 }
 
-// get tries the cache again for as long as the client's brake holds the load back.
+// get tries the cache again for as long as the load is held back in an outage.
 func (l load) get(ctx context.Context) outcome {
-	l.calledAt, l.waitEnds = l.clock.Load(), time.Now().Add(l.timeout)
+	l.began = time.Now()
+	l.calledAt, l.waitEnds = l.clock.Load(), l.began.Add(l.timeout)
 	if l.inLoader {
-		l.waitEnds = time.Now().Add(min(l.timeout, maxNestedWait))
+		l.waitEnds = l.began.Add(min(l.timeout, maxNestedWait))
 	}
-	var heldBackSince time.Time
-	for pause := firstPause; ; pause = min(2*pause, leaseWait) {
-		if result := l.try(ctx); !result.isBraked {
+	for pause, askedAt := firstPause, l.began; ; pause, askedAt = min(2*pause, leaseWait), time.Now() {
+		result := l.try(ctx)
+		if l.heldBack = result.heldBack; l.heldBack == nil {
 			return result
 		}
-		l.heldBack, heldBackSince = braking, cmp.Or(heldBackSince, time.Now())
-		if l.brakes.isFutile(l.key, heldBackSince) {
-			return l.explained(ErrLoadFailed)
+		if l.isRefused(askedAt) {
+			return l.stopWaiting(ctx)
 		}
 		if l.await(ctx, l.life.Done(), pause/2+rand.N(pause/2)); !l.mayWait(ctx) {
 			return l.stopWaiting(ctx)
@@ -203,22 +208,23 @@ func (l load) get(ctx context.Context) outcome {
 // try follows the table in docs/reference/client-protocol.md#leases.
 func (l load) try(ctx context.Context) outcome {
 	found, err := l.read(ctx)
-	for round, began := 0, time.Now(); err == nil && found.mustWait(); round++ {
-		l.heldBack = found.failure.GetError()
+	for round, began, askedAt := 0, time.Now(), l.began; err == nil && found.mustWait(); round++ {
+		l.heldBack = found.failure
 		// All who wait for a flight ask the node at the same moments, and so share that read.
 		if f := l.leased(l.key); f != nil && l.await(ctx, f.done, leaseWait-time.Since(f.began)%leaseWait) &&
 			f.isLoaded() && (l.calledAt < f.beganAt || l.calledAt < f.storedAt && !l.inLoader) {
 			l.waited.outer.add(began)
 			return f.shared()
 		}
-		if !l.mayWait(ctx) {
+		if !l.mayWait(ctx) || l.isRefused(askedAt) {
 			return l.stopWaiting(ctx)
 		}
+		askedAt = time.Now()
 		found, err = l.poll(ctx, found, round)
 		l.waited.outer.add(began)
 	}
 	switch {
-	case err != nil && l.heldBack != "" && hasEnded(ctx):
+	case err != nil && l.heldBack != nil && hasEnded(ctx):
 		return l.stopWaiting(ctx)
 	case err != nil && (ctx.Err() != nil || !isOutage(err)):
 		return outcome{err: err}
@@ -239,8 +245,11 @@ func (l load) try(ctx context.Context) outcome {
 }
 
 func loadFailed(cause string, retryAfterMs uint32) outcome {
-	metadata := map[string]string{"retry_after_ms": strconv.Itoa(int(retryAfterMs))}
-	return outcome{err: &Error{codes.Aborted, "LOAD_FAILED", "another caller's load failed: " + cause, metadata}}
+	return outcome{err: loadError("LOAD_FAILED", "another caller's load failed: "+cause, retryAfterMs)}
+}
+
+func loadError(reason, message string, retryAfterMs uint32) error {
+	return &Error{codes.Aborted, reason, message, map[string]string{"retry_after_ms": strconv.Itoa(int(retryAfterMs))}}
 }
 
 func (l load) read(ctx context.Context) (reading, error) {
@@ -293,10 +302,10 @@ func (l load) poll(ctx context.Context, last reading, round int) (reading, error
 		close(p.done)
 	case !l.await(ctx, p.done, l.timeout) || p.isAbandoned || p.err == nil && p.sentAt <= l.calledAt:
 		return last, nil
+	case p.found.awaited == pb.AwaitedLoad_AWAITED_LOAD_FAILED:
+		return l.ask(ctx, ticket, 0) // Each load counts towards the limits.
 	case p.found.lease != nil:
 		return reading{outcome: pb.GetOutcome_GET_OUTCOME_MISS, ticket: ticket}, nil
-	case p.found.awaited == pb.AwaitedLoad_AWAITED_LOAD_FAILED:
-		return l.ask(ctx, ticket, 0) // Each load counts towards max_loads_per_second.
 	}
 	found := p.found
 	found.data = bytes.Clone(found.data)
@@ -310,7 +319,7 @@ func (l load) ask(ctx context.Context, ticket uint64, wait time.Duration) (_ rea
 	if deadline, ok := ctx.Deadline(); ok && time.Until(deadline) < wait+minAttempt {
 		wait = 0 // The deadline would end the unary call, which counts against the node.
 	}
-	if l.heldBack != "" {
+	if l.heldBack != nil {
 		patience = max(patience, l.cluster.timeout) // A late response must not let this caller pass.
 	}
 	request := &pb.GetRequest{Key: l.key, Lease: &pb.LeaseOptions{ShortFirst: true}, Ticket: ticket, InLoader: l.inLoader}
@@ -346,18 +355,18 @@ func (l load) withoutLease(ctx context.Context, isInOutage bool) outcome {
 	if isInOutage {
 		awaited = 0
 	}
-	l.heldBack = ""
-	admit := func() (ok bool) {
-		if !isInOutage || l.inLoader {
-			return true
+	l.heldBack = nil
+	var heldBack *pb.LoadFailure
+	admit := func() bool {
+		if isInOutage && !l.inLoader {
+			l.freePlace, heldBack = l.origins.admit(l.key)
 		}
-		l.freePlace, ok = l.brakes.admit(l.key)
-		return ok
+		return heldBack == nil
 	}
 	for began := time.Now(); awaited < 2; {
 		f, wait := l.join(l.key, l.calledAt, isInOutage, admit)
 		if f == nil {
-			return outcome{isBraked: true}
+			return outcome{heldBack: heldBack}
 		}
 		defer l.leave(l.key, f) // Not earlier, because the next round may wait for the same flight.
 		if wait == 0 {
@@ -373,7 +382,7 @@ func (l load) withoutLease(ctx context.Context, isInOutage bool) outcome {
 			return f.shared()
 		default:
 			awaited++
-			if _, ok := f.err.(*unencodable); !ok && time.Since(f.began) >= brake.SlowFailure {
+			if _, ok := f.err.(*unencodable); !ok && time.Since(f.began) >= origin.SlowFailure {
 				if slowFailures++; slowFailures == 2 {
 					return loadFailed(describe(f.err), 0)
 				}
@@ -381,7 +390,7 @@ func (l load) withoutLease(ctx context.Context, isInOutage bool) outcome {
 		}
 	}
 	if !admit() {
-		return outcome{isBraked: true}
+		return outcome{heldBack: heldBack}
 	}
 	return l.lead(ctx, nil, nil)
 }
@@ -397,26 +406,26 @@ func (l load) mayWait(ctx context.Context) bool {
 	return l.interrupted(ctx) == nil && time.Now().Before(l.waitEnds)
 }
 
-func (l load) stopWaiting(ctx context.Context) outcome {
-	err := l.interrupted(ctx)
-	switch {
-	case err != nil:
-	case !l.inLoader:
-		err = kind(codes.DeadlineExceeded, "", fmt.Sprintf("no value was loaded within %v (Config.LoadTimeout)", l.timeout))
-	case l.heldBack == "":
-		return l.lead(ctx, nil, nil)
-	default:
-		err = ErrLoadFailed
-	}
-	return l.explained(err)
+// isRefused reports whether the caller was held back although it asked after its time. By then, a load that was hanging
+// when it came has lost its place.
+func (l load) isRefused(askedAt time.Time) bool {
+	return l.heldBack != nil && askedAt.Sub(l.began) >= l.placeWait
 }
 
-// explained adds to an error why the caller was held back, if it was.
-func (l load) explained(err error) outcome {
-	if l.heldBack != "" {
-		err = fmt.Errorf("%w (the key's load was held back: %s)", err, l.heldBack)
+func (l load) stopWaiting(ctx context.Context) outcome {
+	switch err := l.interrupted(ctx); {
+	case l.heldBack != nil:
+		busy := loadError("ORIGIN_BUSY", "the key's load was held back: "+l.heldBack.Error, l.heldBack.RetryAfterMs)
+		if err != nil {
+			busy = fmt.Errorf("%w (%w)", err, busy)
+		}
+		return outcome{err: busy}
+	case err != nil:
+		return outcome{err: err}
+	case l.inLoader:
+		return l.lead(ctx, nil, nil)
 	}
-	return outcome{err: err}
+	return outcome{err: kind(codes.DeadlineExceeded, "", fmt.Sprintf("no value was loaded within %v (Config.LoadTimeout)", l.timeout))}
 }
 
 // refresh returns a new value if this caller has the lease and can load one, and otherwise the cached one.
@@ -477,11 +486,18 @@ func (l load) lead(ctx context.Context, lease *pb.LeaseAt, f *flight) outcome {
 func (l load) runLoader(caller context.Context, lease *pb.LeaseAt, f *flight) (result outcome) {
 	ctx, cancel := l.loaderContext(caller, lease)
 	defer cancel()
+	wanted, giveUp := context.WithCancelCause(l.life) // It ends once the loader's result would be discarded.
+	defer giveUp(nil)
+	defer time.AfterFunc(l.timeout, func() { giveUp(l.tooSlow) }).Stop()
+	watched := &watchedContext{Context: ctx, giveUp: giveUp}
+	if lease == nil || lease.Verify { // A late value could not be stored.
+		watched.heed()
+	}
 	traced, loaded, ended := detached(caller), make(chan outcome), make(chan outcome, 1)
 	running, markReturned := context.WithCancel(l.life) // A closed client could not report the loader's end.
 	defer markReturned()
 	if !l.spawn(func() {
-		result, stillLoading := l.supervise(ctx, running, traced, lease, loaded)
+		result, stillLoading := l.supervise(wanted, running, traced, lease, loaded)
 		l.finish(l.key, f, result)
 		if ended <- result; stillLoading {
 			<-running.Done()
@@ -491,16 +507,19 @@ func (l load) runLoader(caller context.Context, lease *pb.LeaseAt, f *flight) (r
 		l.finish(l.key, f, outcome{isAbandoned: true})
 		return outcome{err: ErrClosed}
 	}
-	result.data, result.err = l.callLoader(ctx)
+	result.data, result.err = l.callLoader(watched)
 	if markReturned(); l.freePlace != nil {
 		l.freePlace(time.Duration(l.waited.total.Load()), result.hasReturned() && !hasEnded(ctx))
 	}
-	if hasEnded(ctx) || !send(ctx, loaded, result) {
+	if hasEnded(ctx) || !send(wanted, loaded, result) {
 		if err := l.interrupted(caller); err != nil {
+			if result.isLoaded() && !watched.isHeeded.Load() {
+				send(wanted, loaded, result)
+			}
 			return outcome{err: err}
 		}
 		result = outcome{err: l.tooSlow}
-		<-ctx.Done()
+		<-wanted.Done()
 	}
 	storing, stop := context.WithTimeout(caller, l.cluster.patience(caller))
 	defer stop()
@@ -530,12 +549,12 @@ func (l load) loaderContext(ctx context.Context, lease *pb.LeaseAt) (context.Con
 	return ctx, func() { stop(); cancel() }
 }
 
-// supervise renews the lease until the loader has returned or its context has ended. It then fills or releases it,
+// supervise renews the lease until the loader has returned or is no longer wanted. It then fills or releases it,
 // and reports whether it has told the node that the loader is still running.
 //
 // Renewals go on after a refusal, which may only mean that the key's primary was unreachable. The pauses double, and
 // no renewal waits for an earlier one, so a short lease survives the loss of the first.
-func (l load) supervise(loaderContext, running, ctx context.Context, lease *pb.LeaseAt, loaded <-chan outcome) (outcome, bool) {
+func (l load) supervise(wanted, running, ctx context.Context, lease *pb.LeaseAt, loaded <-chan outcome) (outcome, bool) {
 	began, longest := time.Now(), time.Duration(max(lease.GetLeaseMs(), 3))*time.Millisecond/3
 	for age, pause := time.Duration(0), min(firstRenewal, longest); ; pause = min(age, longest) {
 		var renewal <-chan time.Time
@@ -549,10 +568,10 @@ func (l load) supervise(loaderContext, running, ctx context.Context, lease *pb.L
 			go l.cluster.execute(ctx, &call{key: l.key, operation: operation})
 		case result := <-loaded:
 			return l.end(ctx, lease, result, time.Since(began)), false
-		case <-loaderContext.Done():
+		case <-wanted.Done():
 			result, stillLoading := outcome{err: l.tooSlow}, running.Err() == nil
-			if context.Cause(loaderContext) != l.tooSlow {
-				result = outcome{err: loaderContext.Err(), isAbandoned: true}
+			if context.Cause(wanted) != l.tooSlow {
+				result = outcome{err: wanted.Err(), isAbandoned: true}
 			}
 			if lease == nil {
 				return result, false
@@ -619,8 +638,8 @@ func describe(err error) string {
 	return cmp.Or(strings.ToValidUTF8(err.Error()[:min(len(err.Error()), maxFailureBytes)], ""), "unknown error")
 }
 
-func (l load) callLoader(ctx context.Context) (data []byte, err error) {
-	ctx, span := startSpan(ctx, "load")
+func (l load) callLoader(watched *watchedContext) (data []byte, err error) {
+	ctx, span := startSpan(watched, "load")
 	defer span.end(&err)
 	defer func() {
 		if cause := recover(); cause != nil {
@@ -628,7 +647,7 @@ func (l load) callLoader(ctx context.Context) (data []byte, err error) {
 			l.cluster.log.ErrorContext(ctx, err.Error(), "stack", string(debug.Stack()))
 		}
 	}()
-	if hasEnded(ctx) {
+	if hasEnded(watched.Context) {
 		return nil, context.DeadlineExceeded
 	}
 	return l.loader(ctx)

@@ -12,6 +12,7 @@ import (
 	"unsafe"
 
 	. "cacheservice"
+	pb "cacheservice/v1"
 )
 
 func (f fixture) within(d time.Duration) context.Context {
@@ -28,19 +29,76 @@ func deaf(d time.Duration, value string) Loader[string] {
 	}
 }
 
-func TestLoaderThatIgnoresItsContextHoldsUpOnlyItsOwnCall(t *testing.T) {
+func TestLoaderThatIgnoresItsContextHoldsUpOthersUntilItIsOverdue(t *testing.T) {
 	simulate(t, func(f fixture, _ *network) {
 		began := time.Now()
 		var waiter sync.WaitGroup
 		waiter.Go(func() {
 			time.Sleep(time.Millisecond)
 			f.equal(must(f.cache.GetOrLoad(f.ctx, f.key, returning("second", nil))), "second")
-			f.equal(time.Since(began) < 2*time.Second, true)
+			f.equal(time.Since(began) < 12*time.Second, true)
 		})
 		f.is(errorOf(f.cache.GetOrLoad(f.within(time.Second), f.key, deaf(time.Minute/2, "first"))), context.DeadlineExceeded)
 		f.equal(time.Since(began), time.Minute/2)
 		waiter.Wait()
 		f.equal(must(f.other.Get(f.ctx, f.key)), "second")
+	})
+}
+
+func TestLateValueIsStoredUnlessItsLoaderHeedsTheContext(t *testing.T) {
+	for name, look := range map[string]func(context.Context){
+		"deaf":     func(ctx context.Context) { RecentlyChanged(ctx) },
+		"Done":     func(ctx context.Context) { <-ctx.Done() },
+		"Err":      func(ctx context.Context) { _ = ctx.Err() },
+		"Cause":    func(ctx context.Context) { _ = context.Cause(ctx) },
+		"Deadline": func(ctx context.Context) { ctx.Deadline() },
+		"child":    func(ctx context.Context) { context.AfterFunc(ctx, func() {}) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			simulate(t, func(f fixture, _ *network) {
+				f.is(errorOf(f.cache.GetOrLoad(f.within(time.Second), f.key, func(ctx context.Context) (string, error) {
+					time.Sleep(3 * time.Second)
+					look(ctx)
+					return "late", nil
+				})), context.DeadlineExceeded)
+				f.equal(must(f.other.GetOrLoad(f.ctx, f.key, returning("next", nil))) == "late", name == "deaf")
+			})
+		})
+	}
+}
+
+func TestOutageHasTheLatestShareAndRefusesAfterTenSeconds(t *testing.T) {
+	simulate(t, func(f fixture, n *network) {
+		var callers sync.WaitGroup
+		n.slowRequests.Store(2)
+		for range 2 { // Opens both streams, each of which a node counts.
+			callers.Go(func() { f.cache.GetOrLoad(f.ctx, f.key, returning("a", nil)) })
+			time.Sleep(time.Millisecond)
+		}
+		member := &pb.Member{Address: n.Config().Addresses[0], Weight: 1, State: pb.MemberState_MEMBER_STATE_ALIVE, Phase: pb.MemberPhase_MEMBER_PHASE_SERVING}
+		for _, streams := range []uint32{2, 6} {
+			time.Sleep(time.Minute)
+			origins := []*pb.OriginSettings{{MaxConcurrentLoads: 6}}
+			n.topology.Store(&pb.Topology{Members: []*pb.Member{member}, VirtualNodes: 1, Origins: origins, LoadingClients: streams})
+			must(f.cache.GetOrLoad(f.ctx, f.key, f.never))
+		}
+		time.Sleep(time.Second)
+		n.SetDown(true)
+		f.cache.Get(f.ctx, f.key)
+		var refused atomic.Int32
+		for i := range 10 {
+			callers.Go(func() {
+				if _, err := f.cache.GetOrLoad(f.ctx, fmt.Sprint(i), after(8*time.Second, "a", nil)); err != nil {
+					f.equal(errors.Is(err, ErrOriginBusy) && errors.Is(err, ErrLoadFailed), true)
+					refused.Add(1)
+				}
+			})
+		}
+		time.Sleep(time.Second)
+		_, err := f.cache.GetOrLoad(f.within(time.Second), f.key, f.never)
+		f.equal(errors.Is(err, ErrOriginBusy) && errors.Is(err, context.DeadlineExceeded), true)
+		callers.Wait()
+		f.equal(refused.Load(), int32(6)) // Two places have served two callers each.
 	})
 }
 

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"encoding/hex"
 	"encoding/json"
+	"math"
 	"os"
 	"testing"
 	"time"
@@ -12,7 +13,7 @@ import (
 
 	. "cacheservice"
 	"cacheservice/cachetest"
-	"cacheservice/internal/brake"
+	"cacheservice/internal/origin"
 	"cacheservice/internal/ring"
 	pb "cacheservice/v1"
 )
@@ -81,11 +82,14 @@ func TestValueVectors(t *testing.T) {
 	}
 }
 
-func TestBrakeVectors(t *testing.T) {
+func TestOriginVectors(t *testing.T) {
 	var vectors struct {
 		Stories []struct {
-			Name  string
-			Steps []struct {
+			Name     string
+			Limit    uint32 `json:"max_concurrent_loads"`
+			Clients  uint32 `json:"loading_clients"`
+			HasBrake bool   `json:"load_brake"`
+			Steps    []struct {
 				Do                    string
 				At, Limit             float64
 				First, Last, Admitted int
@@ -93,23 +97,25 @@ func TestBrakeVectors(t *testing.T) {
 		}
 	}
 	f := fixture{T: t}
-	f.is(json.Unmarshal(must(os.ReadFile("../conformance/vectors/brake.json")), &vectors), nil)
+	f.is(json.Unmarshal(must(os.ReadFile("../conformance/vectors/origin.json")), &vectors), nil)
 	f.equal(len(vectors.Stories) > 0, true)
 	for _, story := range vectors.Stories {
-		b, places := brake.New(time.UnixMilli(0)), map[int]*brake.Place{}
+		o, places := new(origin.Origin), map[int]*origin.Place{}
+		o.Configure(story.Limit, story.Clients, story.HasBrake, time.UnixMilli(0))
 		for _, step := range story.Steps {
 			now, admitted := time.UnixMilli(int64(step.At*1_000)), 0
 			for load := step.First; load <= step.Last; load++ {
 				if step.Do == "begin" {
-					if places[load] = b.Begin(now); places[load] != nil {
+					if places[load] = o.Begin(now); places[load] != nil {
 						admitted++
 					}
 				} else if places[load] != nil {
-					b.End(places[load], now, 0, step.Do == "return")
+					o.End(places[load], now, 0, step.Do == "return")
 				}
 			}
-			if admitted != step.Admitted || b.Limit(now) != cmp.Or(step.Limit, brake.Unlimited) {
-				t.Errorf("%s: admitted %d with the limit %v, want %+v", story.Name, admitted, b.Limit(now), step)
+			got, want := o.Limit(now), cmp.Or(step.Limit, origin.Unlimited)
+			if admitted != step.Admitted || !(got == want || math.Abs(got-want) < 1e-6) {
+				t.Errorf("%s: admitted %d with the limit %v, want %+v", story.Name, admitted, got, step)
 			}
 		}
 	}

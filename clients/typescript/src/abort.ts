@@ -28,6 +28,28 @@ function notify(this: AbortSignal): void {
   callbacks.get(this)?.forEach((callback) => callback());
 }
 
+/**
+ * Returns a function that makes a signal call `onHeeded` whenever code asks about it, listens to it, or is stopped by
+ * it. That function returns false for a signal that it cannot watch.
+ */
+export function watcher(onHeeded: (signal: AbortSignal) => void): (signal: AbortSignal) => boolean {
+  const base = AbortSignal.prototype;
+  const watched = Object.create(base);
+  for (const name of ["aborted", "reason", "addEventListener", "throwIfAborted"]) {
+    Object.defineProperty(watched, name, {
+      get(this: AbortSignal) {
+        // `aborted` counts even while it is false: AbortSignal.any reads only that, and adds no listener.
+        if (name !== "throwIfAborted" || Reflect.get(base, "aborted", this)) onHeeded(this);
+        return Reflect.get(base, name, this);
+      },
+      set(this: AbortSignal, value: unknown) {
+        Reflect.set(base, name, value, this);
+      },
+    });
+  }
+  return (signal) => [base, watched].includes(Object.getPrototypeOf(signal)) && Reflect.setPrototypeOf(signal, watched);
+}
+
 /** Waits for the promise, or rejects with the signal's reason. The promise's work continues. */
 export function abortable<T>(promise: Promise<T>, signal: AbortSignal | undefined): Promise<T> {
   if (!signal) return promise;

@@ -21,6 +21,7 @@ import type {
   SetOptions,
   WriteOptions,
 } from "./options.js";
+import { OVERDUE_MS } from "./origin.js";
 import { Router, type RouterSettings } from "./router.js";
 import { traced } from "./tracing.js";
 import { json, Values, type Codec, type ValueSettings } from "./values.js";
@@ -113,10 +114,11 @@ export class Cache<T = unknown> {
    * processes, one runs its loader and the others wait; if its signal aborts, one of them loads instead. One caller
    * refreshes a stale value, and the others get it meanwhile. While no node responds, each process loads for itself.
    * In a namespace with the setting `verify`, the loader also runs for a share of the hits, to find stale values.
-   * While nearly all loads of a namespace fail slowly, a brake lets fewer run at a time, and the other callers wait.
+   * The nodes' max_concurrent_loads and load_brake limit how many loads run at a time, and the other callers wait.
    *
-   * Rejects with its own loader's error, with a LoadFailedError after two slow failures of others, or with a
-   * DeadlineExceededError after `waitMs`. A value that cannot be cached is returned, and reported to `onError`.
+   * Rejects with its own loader's error, with a LoadFailedError after two slow failures of others, or after `waitMs`
+   * with a DeadlineExceededError, or an OriginBusyError if its load is held back.
+   * A value that cannot be cached is returned, and reported to `onError`.
    */
   getOrLoad<V extends T = T>(
     key: string,
@@ -140,6 +142,7 @@ export class Cache<T = unknown> {
         absentTtlSeconds: check.seconds("absentTtlMs", options.absentTtlMs),
         loadTimeoutMs: check.duration("loadTimeoutMs", options.loadTimeoutMs ?? 5 * MINUTE_MS, 1, DAY_MS),
         waitMs: check.duration("waitMs", options.waitMs ?? MINUTE_MS, 0, DAY_MS),
+        heldBackMs: options.waitMs ?? OVERDUE_MS,
         inLoader: isInLoader(),
         began: performance.now(),
         background: check.flag("background", options.background),

@@ -7,7 +7,7 @@ import { ClusterServiceClient, MemberState, type Topology } from "./generated/ca
 import { namespaceOf, prepareHash, Ring, ringMembers } from "./ring.js";
 
 const MIN_REFRESH_MS = 250;
-/** A member's address can change without a new ring epoch. */
+/** A member's address, and the client's share of an origin, can change without a new ring epoch. */
 const MAX_REFRESH_MS = 5000;
 /** The time that nodes have to respond in the search for a majority, and the pause between two searches. */
 const SEARCH_MS = 1000;
@@ -78,8 +78,9 @@ export class Cluster {
     return this.connections.every((connection) => connection.isDown);
   }
 
-  get unbrakedKeys(): Topology["unbrakedKeys"] {
-    return this.#topology?.unbrakedKeys;
+  /** The last one that a node has sent. */
+  get topology(): Topology | undefined {
+    return this.#topology;
   }
 
   /** Returns the key's primary if it is healthy, or else the best open connection: any node forwards any key. */
@@ -205,6 +206,8 @@ export class Cluster {
     const hasMoved = this.#ring?.members.some((member, index) => member.address !== addresses[index]);
     if (this.#canHash && (hasMoved || topology.ringEpoch !== this.#topology?.ringEpoch))
       this.#ring = new Ring(topology);
+    // A node that is the primary of no loaded key has counted no client.
+    topology.loadingClients ||= this.#topology?.loadingClients ?? 0;
     this.#topology = topology;
     this.#members = new Set(addresses);
     // The targets stay, because the members' own addresses may be unreachable from here.

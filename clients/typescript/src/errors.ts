@@ -60,7 +60,15 @@ export class DeadlineExceededError extends CacheError {
   static override readonly reason = "DEADLINE_EXCEEDED";
 }
 
-/** Two loads of other callers failed slowly, or a load within a loader was held back. See `metadata.retry_after_ms`. */
+/** Two loads of other callers failed slowly. See `metadata.retry_after_ms`. */
 export class LoadFailedError extends CacheError {
-  static override readonly reason = "LOAD_FAILED";
+  static override readonly reason: string = "LOAD_FAILED";
+}
+
+/**
+ * The loader was not called, because of max_concurrent_loads, max_loads_per_second or the brake.
+ * Do not query the database instead. A web server answers with status 503.
+ */
+export class OriginBusyError extends LoadFailedError {
+  static override readonly reason = "ORIGIN_BUSY";
 }

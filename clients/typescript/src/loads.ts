@@ -4,18 +4,19 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import { performance } from "node:perf_hooks";
 import { clearTimeout, setImmediate, setTimeout } from "node:timers";
 import { inspect } from "node:util";
-import { abortable, backoff, onAbort, sleep, within } from "./abort.js";
-import { OutageBrakes, OVERDUE_MS, SLOW_FAILURE_MS, type FreePlace } from "./brake.js";
+import { abortable, backoff, onAbort, sleep, watcher, within } from "./abort.js";
 import { Effect, hasValue, leasedRead, type Lease, type LeasedRead, type Scope } from "./call.js";
 import { invalid } from "./checks.js";
 import {
   DeadlineExceededError,
   FailedPreconditionError,
   LoadFailedError,
+  OriginBusyError,
   UnavailableError,
   type CacheError,
 } from "./errors.js";
 import * as pb from "./generated/cacheservice/v1/cache.js";
+import { OutageOrigins, OVERDUE_MS, SLOW_FAILURE_MS, type FreePlace } from "./origin.js";
 import type { Router } from "./router.js";
 import { isOutage, isTooLarge } from "./status.js";
 import type { Values } from "./values.js";
@@ -32,14 +33,13 @@ const MAX_LOADS_FOR_REFRESH = 1000;
 /** A quarter of a short lease. Faster loads send no renewal. */
 const FIRST_RENEWAL_MS = 250;
 const MAX_ERROR_BYTES = 1024;
-const BRAKING =
-  "the cache does not respond, and loads of its namespace keep failing slowly, so the brake lets fewer run at a time";
-/** The result of a caller that the client's brake has not let load. */
-const BRAKED = Symbol();
+/** The result of a caller that has got no place in an outage. */
+const HELD_BACK = Symbol();
 
 /**
  * Loads a value from its origin; null or undefined means that there is none. The signal aborts with the caller's,
- * after `loadTimeoutMs`, or when the client closes. The loader should then stop, and its result is discarded.
+ * after `loadTimeoutMs`, or when the client closes. The loader should then stop, and its result is discarded,
+ * because it may be incomplete. If it ignores the signal, its value is stored even after its caller has left.
  */
 export type Loader<T> = (
   signal: AbortSignal,
@@ -65,6 +65,8 @@ export interface Job<T> {
   absentTtlSeconds: number;
   loadTimeoutMs: number;
   waitMs: number;
+  /** How long it waits if its load is held back. */
+  heldBackMs: number;
   background: boolean;
   inLoader: boolean;
   /** By `performance.now()`, like all times here. */
@@ -72,11 +74,13 @@ export interface Job<T> {
   /** How long its loader has waited for other loads, and until when. */
   waited?: { ms: number; until: number };
   /** Why nobody may load the key yet, if that is so. */
-  heldBack?: string;
-  /** Set if its load has a place under the client's brake. */
+  heldBack?: pb.LoadFailure;
+  /** Set if its load has one of the client's places in an outage. */
   freePlace?: FreePlace;
   /** Aborts when nobody wants its load any more. */
   unwanted?: AbortSignal;
+  /** Notes that its loader heeds a signal. Only then may the caller's abort have cut its result short. */
+  heed?: () => void;
   /** Set while its loader runs, even after it was told to stop. Resolves when it has ended. */
   loading?: Promise<void>;
   /** The loader's result, from before it is stored. */
@@ -119,6 +123,15 @@ function enclosingJobs(): Job<unknown>[] {
   return enclosing.getStore()?.filter((job) => calling.has(job)) ?? [];
 }
 
+/** The job of each signal that a loader was given. */
+const owners = new WeakMap<AbortSignal, Job<unknown>>();
+
+const watch = watcher((signal) => {
+  owners.get(signal)?.heed?.();
+  // A loader is often a closure, and may use its caller's signal instead of its own.
+  for (const job of enclosingJobs()) if (job.unwanted === signal) job.heed?.();
+});
+
 /** Counts the time towards `waited` of the enclosing jobs. Waits at the same time count once. */
 async function asWait<T>(wait: Promise<T>): Promise<T> {
   const [began, result, until] = [performance.now(), await wait, performance.now()];
@@ -138,9 +151,9 @@ export class Loads {
   readonly #latest = new Map<string, Flight>();
   readonly #running = new Set<Promise<Loaded>>();
   readonly #polls = new Map<string, Promise<{ sentAt: number; read?: LeasedRead }>>();
-  readonly #brakes = new OutageBrakes((namespace) => {
+  readonly #origins = new OutageOrigins((namespace) => {
     const why = "the cache does not respond, and loads keep failing slowly";
-    this.onError(new LoadFailedError(`braking the namespace ${inspect(namespace)}: ${why}`));
+    this.onError(new LoadFailedError(`braking the origin of the namespace ${inspect(namespace)}: ${why}`));
   });
 
   constructor(
@@ -156,13 +169,10 @@ export class Loads {
       throw new FailedPreconditionError("a loader reads the key that it is loading", { reason: "RECURSIVE_LOAD" });
     }
     try {
-      let heldBackSince: number | undefined;
-      for (let round = 1; ; round++) {
+      for (let round = 1, askedAt = job.began; ; round++, askedAt = performance.now()) {
         const result = await this.#try(job);
-        if (result !== BRAKED) return result;
-        job.heldBack = BRAKING;
-        heldBackSince ??= performance.now();
-        if (this.#brakes.isFutile(job.key, heldBackSince)) throw heldBackTooLong(job);
+        if (result !== HELD_BACK) return result;
+        if (isRefused(job, askedAt)) return await this.#stopWaiting(job);
         const pauseMs = Math.max(0, Math.min(backoff(round, MAX_POLL_MS), waitLeft(job)));
         await abortable(sleep(pauseMs, this.closed), job.scope.signal);
         if (waitLeft(job) <= 0) return await this.#stopWaiting(job);
@@ -172,12 +182,12 @@ export class Loads {
     }
   }
 
-  async #try<T>(job: Job<T>): Promise<T | undefined | typeof BRAKED> {
+  async #try<T>(job: Job<T>): Promise<T | undefined | typeof HELD_BACK> {
     const { key, values } = job;
     let hasRemoved = false;
     let read = await this.#read(job); // Undefined while the cache cannot be used.
-    for (let round = 0; read; round++) {
-      job.heldBack = mustWait(read) ? read.failure?.error : undefined;
+    for (let round = 0, askedAt = job.began; read; round++) {
+      job.heldBack = mustWait(read) ? read.failure : undefined;
       const lease = claim(read);
       const value = values.tryDecode(read.data);
       if (read.found && (value !== undefined || !read.data)) {
@@ -194,8 +204,11 @@ export class Loads {
       } else if (read.awaited === pb.AwaitedLoad.FAILED) return this.#lead(job);
       else if (read.awaited) return this.#withoutLease(job, false);
       else if (!mustWait(read)) throw loadFailed(read.failure!);
-      else if (waitLeft(job) <= 0) return this.#stopWaiting(job);
-      else read = await asWait(this.#waitForOthers(job, read, round));
+      else if (waitLeft(job) <= 0 || isRefused(job, askedAt)) return this.#stopWaiting(job);
+      else {
+        askedAt = performance.now();
+        read = await asWait(this.#waitForOthers(job, read, round));
+      }
     }
     return this.#withoutLease(job, true);
   }
@@ -246,7 +259,7 @@ export class Loads {
     this.#polls.set(name, poll);
     const polled = await waitFor(job, poll);
     if (!polled || (polled.read && polled.sentAt <= job.began)) return last;
-    // After a failure, each caller's load counts towards max_loads_per_second.
+    // After a failure, each caller's load counts towards the limits.
     const asksAgain = joined && polled.read?.awaited === pb.AwaitedLoad.FAILED;
     return asksAgain ? abortable(this.#ask(job, ticket, false), job.scope.signal) : polled.read;
   }
@@ -276,8 +289,10 @@ export class Loads {
       : inBatch();
     const response = await asked.catch(this.#bypass);
     if (!response) return undefined;
-    const { loadFailure: failure, awaitedLoad: awaited, leaseToken: token, leaseMs, recentlyChanged } = response;
+    const { loadFailure: failure, awaitedLoad, leaseToken: token, leaseMs, recentlyChanged } = response;
     const lease = token.length ? { token, leaseMs, recentlyChanged } : undefined;
+    // If the load needs a lease, the callers that share this read and do not get it must wait on.
+    const awaited = lease && awaitedLoad !== pb.AwaitedLoad.FAILED ? undefined : awaitedLoad;
     const read = { ...leasedRead(response.outcome, response.value), failure, awaited, lease, ticket: response.ticket };
     // By then a caller has claimed the lease, unless all have left.
     if (lease) setImmediate(() => claim(read) && this.router.onUnwantedLease(key, token));
@@ -285,7 +300,7 @@ export class Loads {
   }
 
   /** Applies the nodes' rules to the callers in this process. Outside an outage, they have waited for a load already. */
-  async #withoutLease<T>(job: Job<T>, isInOutage: boolean): Promise<T | undefined | typeof BRAKED> {
+  async #withoutLease<T>(job: Job<T>, isInOutage: boolean): Promise<T | undefined | typeof HELD_BACK> {
     const joined = new Set<Flight>();
     job.heldBack = undefined;
     try {
@@ -307,13 +322,12 @@ export class Loads {
     job: Job<T>,
     isInOutage: boolean,
     join: (flight: Flight) => Flight,
-  ): Promise<T | undefined | typeof BRAKED> {
-    const admit = () =>
-      !isInOutage || job.inLoader || (job.freePlace = this.#brakes.admit(job.key, this.router.cluster.unbrakedKeys));
+  ): Promise<T | undefined | typeof HELD_BACK> {
+    const admit = () => !isInOutage || job.inLoader || this.#takePlace(job);
     for (let awaited = isInOutage ? 0 : 1, slowFailures = 0; awaited < 2;) {
       const [flight, now] = [this.#latest.get(job.key), performance.now()];
       if (!flight || (flight.began <= job.began && (flight.hasLease || !isInOutage))) {
-        return admit() ? this.#lead(job, undefined, join(this.#addFlight(job.key, false))) : BRAKED;
+        return admit() ? this.#lead(job, undefined, join(this.#addFlight(job.key, false))) : HELD_BACK;
       }
       join(flight);
       const isOverdue = now >= flight.overdueAt;
@@ -321,6 +335,7 @@ export class Loads {
         flight.overdueAt = now + OVERDUE_MS * 2 ** ++flight.extraLoads;
         return this.#lead(job, undefined, flight);
       }
+      job.heldBack = undefined; // It waits for its own key's load.
       if (waitLeft(job) <= 0) return this.#stopWaiting(job);
       const outcome = await asWait(waitFor(job, flight.ended, isOverdue ? MAX_POLL_MS : flight.overdueAt - now));
       if (!outcome || outcome.isAbandoned) continue;
@@ -332,14 +347,21 @@ export class Loads {
       }
       awaited++;
     }
-    return admit() ? this.#lead(job) : BRAKED;
+    return admit() ? this.#lead(job) : HELD_BACK;
+  }
+
+  #takePlace(job: Job<unknown>): boolean {
+    const place = this.#origins.admit(job.key, this.router.cluster.topology);
+    if (typeof place === "string") job.heldBack = pb.LoadFailure.create({ error: place, mayWait: true });
+    else job.freePlace = place;
+    return !job.heldBack;
   }
 
   #stopWaiting<T>(job: Job<T>): Promise<T | undefined> {
+    if (job.heldBack) throw loadFailed(job.heldBack);
     if (!job.inLoader || job.waitMs < MAX_NESTED_WAIT_MS) {
-      throw new DeadlineExceededError(`no value was loaded within waitMs, ${job.waitMs}${whyHeldBack(job)}`);
+      throw new DeadlineExceededError(`no value was loaded within waitMs, ${job.waitMs}`);
     }
-    if (job.heldBack) throw heldBackTooLong(job);
     return this.#lead(job);
   }
 
@@ -423,7 +445,7 @@ export class Loads {
     const began = performance.now();
     let loaded;
     try {
-      loaded = encode(job.values, await this.#callLoader(job, { recentlyChanged: lease?.recentlyChanged ?? false }));
+      loaded = encode(job.values, await this.#callLoader(job, lease));
     } catch (error) {
       return this.#release(job, lease, error);
     }
@@ -438,13 +460,30 @@ export class Loads {
     return { data, storedAt: await this.#fill(job, lease, data, began) };
   }
 
-  async #callLoader<T>(job: Job<T>, context: LoadContext): Promise<T | null | undefined> {
-    const { loader, loadTimeoutMs } = job;
-    const controller = new AbortController();
-    const { signal } = controller;
-    const causes = job.unwanted ? [this.closed, job.unwanted] : [this.closed];
-    const subscriptions = causes.map((cause) => onAbort(cause, () => controller.abort(cause.reason)));
-    const expire = () => controller.abort(new DeadlineExceededError(`the loader took over ${loadTimeoutMs} ms`));
+  async #callLoader<T>(job: Job<T>, lease: Lease | undefined): Promise<T | null | undefined> {
+    const { loader, loadTimeoutMs, unwanted } = job;
+    // The first tells the loader to stop. The second ends the wait for its result.
+    const [stop, discard] = [new AbortController(), new AbortController()];
+    const { signal } = discard;
+    let isHeeded = !(unwanted && lease && !lease.verify && watch(unwanted) && watch(stop.signal));
+    let left: { reason: unknown } | undefined;
+    const giveUp = (reason: unknown) => {
+      discard.abort(reason);
+      stop.abort(reason);
+    };
+    const leave = (reason: unknown) => {
+      left = { reason };
+      if (isHeeded) discard.abort(reason);
+      stop.abort(reason);
+    };
+    job.heed = () => {
+      isHeeded = true;
+      if (left) discard.abort(left.reason);
+    };
+    owners.set(stop.signal, job);
+    const subscriptions = [onAbort(this.closed, () => giveUp(this.closed.reason))];
+    if (unwanted) subscriptions.push(onAbort(unwanted, () => leave(unwanted.reason)));
+    const expire = () => giveUp(new DeadlineExceededError(`the loader took over ${loadTimeoutMs} ms`));
     const timer = setTimeout(expire, loadTimeoutMs);
     const jobs = [...enclosingJobs(), job];
     calling.set(job, this);
@@ -454,8 +493,9 @@ export class Loads {
     };
     let result;
     try {
-      signal.throwIfAborted();
-      result = Promise.resolve(enclosing.run(jobs, loader, signal, context));
+      stop.signal.throwIfAborted();
+      const context = { recentlyChanged: lease?.recentlyChanged ?? false };
+      result = Promise.resolve(enclosing.run(jobs, loader, stop.signal, context));
       job.loading = result.then(
         () => end(true),
         () => end(false),
@@ -554,12 +594,9 @@ function waitFor<T>(job: Job<unknown>, promise: Promise<T>, maxMs = Infinity): P
   return abortable(within(promise, Math.min(maxMs, waitLeft(job))), job.scope.signal);
 }
 
-function heldBackTooLong(job: Job<unknown>): LoadFailedError {
-  return new LoadFailedError(`no value was loaded${whyHeldBack(job)}`);
-}
-
-function whyHeldBack({ heldBack }: Job<unknown>): string {
-  return heldBack ? ` (the key's load was held back: ${heldBack})` : "";
+/** Whether it was held back although it asked after its time. By then, a load that hung before has lost its place. */
+function isRefused({ heldBack, began, heldBackMs }: Job<unknown>, askedAt: number): boolean {
+  return heldBack !== undefined && askedAt >= began + heldBackMs;
 }
 
 /**
@@ -568,7 +605,8 @@ function whyHeldBack({ heldBack }: Job<unknown>): string {
  */
 function explained(job: Job<unknown>, cause: unknown): unknown {
   if (!job.heldBack || !(cause instanceof DOMException)) return cause;
-  return Object.assign(new DOMException(cause.message + whyHeldBack(job), cause.name), { cause });
+  const message = `${cause.message} (the key's load was held back: ${job.heldBack.error})`;
+  return Object.assign(new DOMException(message, cause.name), { cause });
 }
 
 function hasTimedOut({ scope }: Job<unknown>): boolean {
@@ -582,8 +620,8 @@ function claim(read: LeasedRead): Lease | undefined {
   return lease;
 }
 
-function loadFailed({ error, retryAfterMs }: pb.LoadFailure): LoadFailedError {
-  return new LoadFailedError(`the value could not be loaded: ${error}`, {
+function loadFailed({ error, retryAfterMs, mayWait }: pb.LoadFailure): LoadFailedError {
+  return new (mayWait ? OriginBusyError : LoadFailedError)(`the value could not be loaded: ${error}`, {
     metadata: { retry_after_ms: `${retryAfterMs}` },
   });
 }

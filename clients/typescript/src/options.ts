@@ -88,7 +88,7 @@ export interface LoadOptions extends WriteOptions {
   absentTtlMs?: number;
   /** The time after which this caller's loader counts as failed: 1 ms to a day, by default five minutes. */
   loadTimeoutMs?: number;
-  /** How long to wait for other callers' loads: up to a day, by default a minute. */
+  /** How long to wait for other callers' loads: up to a day. By default a minute, or 10 s if the load is held back. */
   waitMs?: number;
   /**
    * Lets the loader outlive this call. No caller then waits for a refresh, and a load goes on if `signal` aborts,

@@ -103,6 +103,7 @@ async function execute(request: Message, signal: AbortSignal): Promise<unknown> 
       return cache.set(key, 1, 60_000 as never);
     case "get_or_load":
       options.waitMs = request.wait_ms ?? waitMs;
+      if (request.deaf) return cache.getOrLoad(key, () => load(request.id, AbortSignal.any([]), false), options);
       return cache.getOrLoad(key, (stop, { recentlyChanged }) => load(request.id, stop, recentlyChanged), options);
     case "loaded":
       return loaders.get(request.call)?.(request);

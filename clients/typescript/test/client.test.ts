@@ -12,7 +12,9 @@ import { BasicTracerProvider, InMemorySpanExporter, SimpleSpanProcessor } from "
 import { beforeEach, expect, onTestFinished, test, vi } from "vitest";
 import { AbandonedWrites } from "../src/abandoned.js";
 import { Call, Effect } from "../src/call.js";
+import { Cluster } from "../src/cluster.js";
 import { CacheServiceClient, GetRequest } from "../src/generated/cacheservice/v1/cache.js";
+import { Topology } from "../src/generated/cacheservice/v1/cluster.js";
 import { CollectionServiceClient, SetAddRequest } from "../src/generated/cacheservice/v1/collections.js";
 import {
   bytes,
@@ -20,6 +22,7 @@ import {
   DeadlineExceededError,
   FailedPreconditionError,
   json,
+  OriginBusyError,
   protobuf,
   UnavailableError,
   UndecodableValueError,
@@ -175,6 +178,40 @@ test("a refresh that misses the caller's timeout returns the cached value", asyn
   expect(await cache.getOrLoad(key, slow, { signal: controller.signal })).toBe("old");
 });
 
+/** Each is called before a query, and what it returns afterwards. */
+const USES: [string, "late" | "next", (signal: AbortSignal) => unknown][] = [
+  ["ignores it", "late", () => {}],
+  ["checks it only before", "late", (signal) => signal.throwIfAborted()],
+  ["checks it afterwards", "next", (signal) => () => expect(() => signal.throwIfAborted()).toThrow()],
+  ["reads aborted", "next", (signal) => () => signal.aborted],
+  ["reads the reason", "next", (signal) => () => signal.reason],
+  ["listens", "next", (signal) => signal.addEventListener("abort", () => {})],
+  ["sets onabort", "next", (signal) => (signal.onabort = () => {})],
+  ["combines it", "next", (signal) => AbortSignal.any([signal])],
+  ["makes a request", "next", (signal) => new Request("http://localhost", { signal })],
+];
+
+test.each(USES)("after an abort, a loader that %s leaves the %s value", async (_, expected, use) => {
+  const cache = connect();
+  for (const whose of ["own", "caller's"]) {
+    const controller = new AbortController();
+    const { signal } = controller;
+    let call;
+    const finish = await new Promise<(value: string) => void>((started) => {
+      const loader = async (own: AbortSignal) => {
+        const [afterwards, value] = [use(whose === "own" ? own : signal), await new Promise(started)];
+        if (typeof afterwards === "function") afterwards();
+        return value;
+      };
+      call = cache.getOrLoad(key + whose, loader, { signal });
+    });
+    controller.abort("gone");
+    await expect(call).rejects.toBe("gone");
+    finish("late");
+    expect(await cache.getOrLoad(key + whose, () => "next"), whose).toBe(expected);
+  }
+});
+
 test("bad options throw at once", () => {
   expect(() => new Client(TARGET, { timeout: 5 } as never)).toThrow('got "timeout"');
   expect(() => new Client({ host: "localhost" } as never)).toThrow("targets must be");
@@ -262,6 +299,19 @@ test("in an outage, an overdue load lets one more begin, and the first value win
   }
   loads.forEach((finish, index) => finish(index));
   expect(await Promise.all(calls)).toEqual([0, 1, 0]);
+});
+
+test("a caller that is held back gives up after ten seconds, unless it has asked to wait", async () => {
+  const [cache, advance] = await inOutage();
+  const limited = Topology.create({ origins: [{ maxConcurrentLoads: 1 }], loadingClients: 100 });
+  const topology = vi.spyOn(Cluster.prototype, "topology", "get").mockReturnValue(limited);
+  onTestFinished(() => topology.mockRestore());
+  await new Promise((started) => void cache.getOrLoad("hung", () => new Promise(started)).catch(() => {}));
+  const [usual, patient] = [cache.getOrLoad("a", () => 1), cache.getOrLoad("b", () => 2, { waitMs: 60_000 })];
+  advance(10_000);
+  await expect(usual).rejects.toThrow(OriginBusyError);
+  advance(10_000); // The rest after the hung load.
+  expect(await patient).toBe(2);
 });
 
 test("waiting for the loads of many keys takes few unary calls", async () => {

@@ -1,7 +1,7 @@
 import { readFileSync } from "node:fs";
 import { beforeAll, expect, test } from "vitest";
-import { Brake, type Place } from "../src/brake.js";
 import { MemberPhase, MemberState, Topology } from "../src/generated/cacheservice/v1/cluster.js";
+import { Origin, type Place } from "../src/origin.js";
 import { position, prepareHash, Ring } from "../src/ring.js";
 import { compress, decompress, json } from "../src/values.js";
 
@@ -41,15 +41,17 @@ test.each(values.json)("JSON: $stored", ({ value, stored }) => {
   expect(json().decode(hex(stored))).toEqual(value);
 });
 
-test.each(read("brake").stories)("brake: $name", ({ steps }) => {
-  const [brake, places] = [new Brake(0), new Map<number, Place>()];
+test.each(read("origin").stories)("origin: $name", ({ steps, ...story }) => {
+  const [origin, places] = [new Origin(), new Map<number, Place>()];
+  origin.configure(story.max_concurrent_loads, story.loading_clients, story.load_brake, 0);
   for (const step of steps) {
     const [now, before] = [step.at * 1000, places.size];
     for (let load = step.first; load <= step.last; load++) {
-      const place = step.do === "begin" && brake.begin(now);
+      const place = step.do === "begin" && origin.begin(now);
       if (place) places.set(load, place);
-      else if (places.has(load)) brake.end(places.get(load)!, now, 0, step.do === "return");
+      else if (places.has(load)) origin.end(places.get(load)!, now, 0, step.do === "return");
     }
-    expect([places.size - before, brake.limit(now)]).toEqual([step.admitted, step.limit ?? Infinity]);
+    expect(places.size - before).toBe(step.admitted);
+    expect(origin.limit(now)).toBeCloseTo(step.limit ?? Infinity, 6);
   }
 });

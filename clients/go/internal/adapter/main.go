@@ -29,6 +29,7 @@ type request struct {
 	Error                                  *string
 	To, Nested, Read                       string
 	Wait, Background, Message, Unencodable bool
+	Deaf                                   bool
 
 	Delta         int64   `json:"delta,string"`
 	IfVersion     *uint64 `json:"if_version,string"`
@@ -171,7 +172,12 @@ func (a *adapter) execute(ctx context.Context, r request) (any, error) {
 		if r.LoadTimeout > 0 {
 			ctx = hiddenDeadline{ctx}
 		}
-		value, err := cache.GetOrLoad(ctx, r.Key, func(ctx context.Context) (json.RawMessage, error) { return a.load(ctx, cache, r.ID) }, r.options()...)
+		value, err := cache.GetOrLoad(ctx, r.Key, func(ctx context.Context) (json.RawMessage, error) {
+			if r.Deaf {
+				ctx = context.WithoutCancel(ctx)
+			}
+			return a.load(ctx, cache, r.ID)
+		}, r.options()...)
 		if err == nil && !json.Valid(value) {
 			return string(value), nil
 		}
@@ -274,6 +280,8 @@ func reason(err error) string {
 		return "OUTCOME_UNKNOWN"
 	case errors.Is(err, cacheservice.ErrOverloaded):
 		return "OVERLOADED"
+	case errors.Is(err, cacheservice.ErrOriginBusy):
+		return "ORIGIN_BUSY"
 	case errors.Is(err, context.DeadlineExceeded):
 		return "DEADLINE_EXCEEDED"
 	case errors.As(err, &failure):
