@@ -51,7 +51,11 @@ class Place:
         self.overdue_at = overdue_at
         """When it loses its place."""
         self.expires_at = inf
-        """From when its loader is presumed gone. If it is once the load is overdue, the load is lost."""
+        """From when its loader is presumed gone, so that the load is lost and has no place."""
+
+    @property
+    def ends_at(self) -> float:
+        return min(self.overdue_at, self.expires_at)
 
 
 class Origin:
@@ -67,7 +71,7 @@ class Origin:
         self.brake = Brake(now) if has_brake else None
         self.places: dict[object, Place] = {}
         """The running loads by their names, the oldest first; read-only."""
-        self._next_overdue_at = inf
+        self._next_end = inf
         self._rests_until = -inf
         self._queue: dict[int, tuple[int, float]] = {}
         """By the hash of a key, its callers and when one has last asked; the longest silence first."""
@@ -87,8 +91,8 @@ class Origin:
 
     def running(self, now: float) -> int:
         """Returns the number of loads that hold a place."""
-        if now >= self._next_overdue_at:
-            self._free_overdue(now)
+        if now >= self._next_end:
+            self._free_ended(now)
         return len(self.places)
 
     # Places
@@ -101,11 +105,16 @@ class Origin:
         if not self._queue_length(now):
             self._queue_began = inf
         self.leave_queue(key)
-        place = Place(now, now + overdue_seconds)
+        place = Place(now, round(now + overdue_seconds, 6))
+        self.keep(name, place, inf)
+        return place
+
+    def keep(self, name: object, place: Place, until: float) -> None:
+        """Expects to hear from a loader by then. One that was presumed gone counts again, room or not."""
+        place.expires_at = until
         if self.share < inf or len(self.places) < MAX_TRACKED:
             self.places[name] = place
-            self._next_overdue_at = min(self._next_overdue_at, place.overdue_at)
-        return place
+        self._next_end = min(self._next_end, place.ends_at)
 
     def end(self, name: object, now: float, seconds: float, has_returned: bool, is_slow: bool) -> None:
         """Counts a load that took `seconds`, even an overdue one, and frees its place."""
@@ -117,17 +126,17 @@ class Origin:
         """Frees a load's place, if it has one, without judging the load."""
         place = self.places.pop(name, None)
         if place is not None and self.share < 1:
-            ended = min(now, place.overdue_at)
+            ended = min(now, place.ends_at)
             paid_until = max(self._rests_until, place.began - BURST_SECONDS / self.share)
             self._rests_until = min(paid_until + (ended - place.began) / self.share, ended + MAX_REST_SECONDS)
 
-    def _free_overdue(self, now: float) -> None:
-        self._next_overdue_at = inf
+    def _free_ended(self, now: float) -> None:
+        self._next_end = inf
         for name, place in self.places.copy().items():
-            if now < place.overdue_at:
-                self._next_overdue_at = min(self._next_overdue_at, place.overdue_at)
-            elif place.expires_at <= now:
-                self.end(name, now, place.overdue_at - place.began, False, True)
+            if now < place.ends_at:
+                self._next_end = min(self._next_end, place.ends_at)
+            elif place.expires_at <= place.overdue_at:
+                self.end(name, now, place.ends_at - place.began, False, True)
             else:
                 self.free(name, now)
 
@@ -208,9 +217,10 @@ class Brake:
             self._limit = max(limit + 1 / SUCCESSES_PER_PLACE, 2 * self._count_success(now, seconds))
         elif is_slow:
             self._lost += 1
+        is_due = self._lost + self._succeeded >= WINDOW_LOADS and now >= self._window_began + WINDOW_SECONDS
         if has_returned and not is_slow:  # There is no standing queue at the origin.
             self._begin_window(now)
-        elif self._lost + self._succeeded >= WINDOW_LOADS and now >= self._window_began + WINDOW_SECONDS:
+        elif is_due and not has_returned:
             if self._lost > LOST_PER_SUCCESS * self._succeeded:
                 self._decrease(now, running)
             self._begin_window(now)

@@ -12,6 +12,7 @@ from cacheservice.node.operations import (
     BLANK_TICKET,
     JOINS_QUERY,
     QUERY_SHIFT,
+    UNBRAKED,
     AwaitedLoad,
     Get,
     GetResult,
@@ -78,7 +79,7 @@ class LeaseWaits:
     ) -> list[Result]:
         """Returns the results of the reads, after calling `wait` for each miss that did not get its lease.
 
-        Of a query's keys that are held back, only the first in each namespace waits, and the others follow.
+        Of a query's keys that are held back, only the first of each origin waits, and the others follow.
         """
 
         async def wait(row: int, read: Get, result: GetResult) -> None:
@@ -98,22 +99,27 @@ class LeaseWaits:
             waits: dict[int | str, tuple[int, Get, GetResult]] = {}
             for row, read, result in _awaited(reads, results):
                 follows = result.is_held_back and read.lease >> QUERY_SHIFT > 0
-                waits.setdefault(namespace_of(read.key) if follows else row, (row, read, result))
+                waits.setdefault(
+                    self._shard.namespaces.of(read.key).origin if follows else row, (row, read, result)
+                )
             await asyncio.gather(*[wait(row, read, result) for row, read, result in waits.values()])
             await self._complete_query(reads, results, deadline)
         return fit_results(reads, results, self._shard.max_response_bytes)
 
     async def _complete_query(self, reads: Sequence[Operation], results: list[Result], deadline: int) -> None:
         """Gets the leases of keys that are held back although another primary has admitted their query."""
-        admitted = {
-            namespace_of(read.key)
+        origin_of = self._shard.leases.origins.of
+        leased = [
+            read.key
             for read, result in zip(reads, results, strict=True)
             if isinstance(result, GetResult) and result.lease is not None and not result.lease.verify
-        }
+        ]
+        namespaces, origins = set(map(namespace_of, leased)), set(map(origin_of, leased))
+        # Another namespace of the origin shares the query's place, but has its own max_loads_per_second.
         joining = {
-            row: _next_read(read, result, JOINS_QUERY)
+            row: _next_read(read, result, JOINS_QUERY if namespace_of(read.key) in namespaces else UNBRAKED)
             for row, read, result in _awaited(reads, results)
-            if result.is_held_back and read.lease >> QUERY_SHIFT and namespace_of(read.key) in admitted
+            if result.is_held_back and read.lease >> QUERY_SHIFT and origin_of(read.key) in origins
         }
         if joining:
             found = await self._execute(list(joining.values()), max(1, deadline - self._clock.now_ms()))

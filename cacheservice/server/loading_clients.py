@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 
 LINGER_SECONDS = 30
-"""Time for which a client counts after it has gone. Connections break first when an outage begins."""
+"""Time after a client has gone before the number falls. Connections break first when an outage begins."""
 
 
 class LoadingClients:
@@ -17,15 +17,21 @@ class LoadingClients:
         """At least their number. It changes in steps, since each change is sent to all clients."""
         self.on_change: Callable[[], None] = lambda: None
         self._count = 0
+        self._timer: asyncio.TimerHandle | None = None
 
     def joined(self) -> None:
-        self._add(1)
+        self._count += 1
+        if self._count > self.announced:
+            self._announce()
 
     def left(self) -> None:
-        asyncio.get_running_loop().call_later(LINGER_SECONDS, self._add, -1)
+        self._count -= 1
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = asyncio.get_running_loop().call_later(LINGER_SECONDS, self._announce)
 
-    def _add(self, change: int) -> None:
-        self._count = count = self._count + change
+    def _announce(self) -> None:
+        count = self._count
         if not count <= self.announced <= count + count // 4:
             self.announced = count + count // 8
             self.on_change()

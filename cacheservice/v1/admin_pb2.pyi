@@ -578,7 +578,7 @@ class OriginLoads(_message.Message):
     running: _builtins.int
     """Loads that hold a place now."""
     usual: _builtins.float
-    """The average in a busy minute (the 90th percentile), of loads that succeeded."""
+    """The average in a busy minute (the 90th percentile), without loads that failed slowly."""
     highest: _builtins.int
     """The highest number. Without a limit, it counts up to 1,024."""
     suggested: _builtins.float

@@ -40,6 +40,11 @@ class OutageOrigins:
         return origin
 
 
+def origin_name(topology: Topology, namespace: str) -> str:
+    """Without a topology, each namespace is taken for an origin."""
+    return _settings_of(namespace, topology).name if topology.origins else namespace
+
+
 def _settings_of(namespace: str, topology: Topology) -> OriginSettings:
     for origin in topology.origins:
         if namespace in origin.namespaces:

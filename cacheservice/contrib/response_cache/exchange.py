@@ -37,7 +37,6 @@ from cacheservice.contrib.response_cache.stored_response import (
     private_reason,
     values_of,
 )
-from cacheservice.contrib.shared_client import stand_in
 from cacheservice.errors import LoadFailed
 from cacheservice.util.interruptions import raise_if_interrupted
 
@@ -77,6 +76,8 @@ class _Lookup:
     """The response headers that dependencies had set before the endpoint was called."""
     load: Load | None = None
     """The lease, while this request makes the response for which others wait."""
+    place: Load | None = None
+    """Its place at the origin, while it makes a response without the lease."""
     response: StoredResponse | None = None
     """The route's part of the response, if it may be served to other requests."""
     is_from_cache: bool = False
@@ -174,6 +175,8 @@ class Exchange:
         try:
             result = await endpoint()
         finally:
+            if lookup.place is not None:
+                policy.cache.abandon(lookup.place)
             lookup.state_read = lookup.state.digests_read()
         if isinstance(result, Response):
             lookup.returned = list(result.raw_headers), getattr(result, "body", None)
@@ -223,9 +226,12 @@ class Exchange:
         """Gets the cached response or the lease. Waits while another request makes the response."""
         policy = lookup.policy
         key = policy.key(self.scope["path"], lookup.endpoint, lookup.requests)
-        is_invalidated = policy.cache.failed_writes.covers(key, lookup.options.tags)
         try:
-            claim = await policy.cache.claim(stand_in(key) if is_invalidated else key)
+            if policy.cache.failed_writes.covers(key, lookup.options.tags):
+                return await self._pass(lookup, key, "an invalidation has not reached the cache yet")
+            claim = await policy.cache.claim(key)
+            if claim.load is None and claim.value == _PASS:
+                return await self._pass(lookup, key, "an earlier response could not be cached")
         except _RouteFailed as failure:
             return self._use(lookup, failure.response, "fwd=miss; collapsed")
         except LoadFailed as failure:  # If all requests called the route now, the database would not recover.
@@ -233,16 +239,17 @@ class Exchange:
             headers = [(b"content-length", b"0"), (b"retry-after", b"%d" % failure.retry_after)]
             return self._use(lookup, StoredResponse(503, headers, b"", False), status)
         lookup.load, lookup.is_outdated = claim.load, claim.is_outdated
-        if is_invalidated:
-            self._status = _with_detail("fwd=miss", "an invalidation has not reached the cache yet")
-            return False
         if claim.load is not None:
             self._status = "fwd=miss" if claim.load.current is None else "fwd=stale"
             return False
-        if claim.value == _PASS:
-            self._status = _with_detail("fwd=miss", "an earlier response could not be cached")
         response = StoredResponse.from_bytes(claim.value)
         return self._use(lookup, response, "fwd=miss; collapsed" if claim.has_waited else "hit")
+
+    async def _pass(self, lookup: _Lookup, key: str, reason: str) -> bool:
+        """Lets the route run without the key's lease, but within max_concurrent_loads."""
+        lookup.place = await lookup.policy.cache.take_place(key)
+        self._status = _with_detail("fwd=miss", reason)
+        return False
 
     def _use(self, lookup: _Lookup, response: StoredResponse | None, status: str) -> bool:
         """Chooses a response that another request has made, unless it does not fit this request."""

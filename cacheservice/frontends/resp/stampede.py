@@ -21,6 +21,7 @@ from cacheservice.frontends.resp.requests import GET, Request
 from cacheservice.resp.protocol import Encoded, Error, Reply, encode
 from cacheservice.server.gateway import (
     BLANK_TICKET,
+    LOADS_ANYWAY,
     QUERY_SHIFT,
     TO_LOAD,
     TOKENLESS,
@@ -78,6 +79,7 @@ class StampedeGuard:
             results = await self._read(connection, list(missed.values()), 0)
             if len(requests) == 1 and results and _may_wait(results[0]):
                 results = await self._wait(connection, missed[0]) or results
+            await self._stop_waiting(connection, list(missed.values()), results)
         finally:
             connection.budget.free(size)
         for (row, key), result in zip(missed.items(), results, strict=False):
@@ -90,11 +92,28 @@ class StampedeGuard:
                     replies[row] = encode(self._value(connection, key, result), connection.version)
         return Encoded(b"".join(replies))
 
-    async def _read(self, connection: Connection, keys: list[str], wait_ms: int) -> list[Result]:
+    async def _stop_waiting(self, connection: Connection, keys: list[str], results: list[Result]) -> None:
+        """Asks for places for the misses whose keys others are still loading. A nil starts another load."""
+        rows = [
+            row
+            for row, (key, result) in enumerate(zip(keys, results, strict=False))
+            if isinstance(result, GetResult) and result.is_awaited and not result.is_held_back
+            if self._gateway.limits_loads(key) and not self._is_exempt(key, connection.id)
+        ]
+        if rows:
+            found = await self._read(connection, [keys[row] for row in rows], 0, LOADS_ANYWAY)
+            for row, result in zip(rows, found, strict=False):
+                results[row] = result
+
+    async def _read(
+        self, connection: Connection, keys: list[str], wait_ms: int, flags: int = 0
+    ) -> list[Result]:
         """Returns no results if the request is refused, so that the keys remain misses."""
         # The misses of a pipeline are one load: the program handles them one after the other, or together.
         lease = TO_LOAD | TOKENLESS | (randrange(1, 1 << 32) << QUERY_SHIFT if len(keys) > 1 else 0)
-        reads = [Get(key, lease=lease, ticket=BLANK_TICKET) for key in keys]  # They have been counted.
+        reads = [
+            Get(key, lease=lease | flags, ticket=BLANK_TICKET) for key in keys
+        ]  # They have been counted.
         timeout_ms = self._gateway.default_timeout_ms + wait_ms
         try:
             return await resolve(self._gateway.execute(connection.caller, reads, timeout_ms, wait_ms))

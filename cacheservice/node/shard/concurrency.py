@@ -31,11 +31,12 @@ class Concurrency:
             self._minute_began = now
         self._peak = max(self._peak, running)
 
-    def succeeded(self, seconds: float) -> None:
+    def ended(self, seconds: float) -> None:
+        """Counts the duration of a load that has not failed slowly."""
         self._load_seconds += seconds
 
     def usual(self, now: float) -> float:
-        """Returns the average number of loads that run and succeed, in a busy minute."""
+        """Returns the average number of running loads in a busy minute."""
         self._end_minute(now)
         return self._usual if self._averages else self._load_seconds / max(1.0, now - self._minute_began)
 

@@ -39,6 +39,7 @@ from cacheservice.node.operations import (
     BLANK_TICKET,
     EXCLUSIVE,
     JOINS_QUERY,
+    LOADS_ANYWAY,
     QUERY_SHIFT,
     SHORT_FIRST,
     TOKENLESS,
@@ -268,7 +269,7 @@ class Leases:
             each.is_awaited |= self._precedes(ticket, each.number)
         is_extra = len(running) >= MAX_VOID_LOADS or any(not load.is_void for load in running)
         if is_extra and not self._admits_extra(running, wanted, now):
-            return self._beside_queue(key, now) if wanted & TOKENLESS else None
+            return self._load_anyway(key, held, wanted, lease_ms, now) if wanted & LOADS_ANYWAY else None
         if delay := self._hold_back(key, wanted, limit, ticket, has_entry, now):
             return delay
         load = self._begin_load(key, held, len(running), wanted, lease_ms, ticket, now)
@@ -289,7 +290,8 @@ class Leases:
         load = _Load(self._new_token(), self._last_number, now, expires_at, now + (lease_ms << running))
         load.is_exclusive, load.is_inherited = wanted & EXCLUSIVE > 0, ticket > BLANK_TICKET
         load.is_awaited = ticket > 0 or bool(held.loads) or key in self._unstored.rows
-        if len(held.loads) == MAX_TOKENS:
+        # The write of the key must find all loads without a token, to free their places.
+        if len(held.loads) >= MAX_TOKENS and not (wanted & LOADS_ANYWAY and expired_at is None):
             held.loads.remove(min(held.loads, key=_expiry))
         held.loads.append(load)
         self._put(key, held)
@@ -301,13 +303,21 @@ class Leases:
         return load
 
     def _give_place(self, key: str, load: _Load, wanted: int, lease_ms: int) -> None:
-        origin, seconds = self.origins.of(key), lease_ms / 1_000
-        if wanted & TOKENLESS:
-            load.is_tokenless, seconds = True, origin.tokenless_seconds(self._namespaces.of(key))
+        origin, began = self.origins.of(key), load.began / 1_000
+        load.is_tokenless = wanted & TOKENLESS > 0
         if not wanted & _WITHOUT_PLACE:
-            load.place = origin.begin(key, load.token, wanted >> QUERY_SHIFT, load.began / 1_000, seconds)
-            _expect_until(load, None if load.is_tokenless else load.expires_at)
+            load.place = origin.begin(key, load.token, wanted >> QUERY_SHIFT, began, lease_ms / 1_000)
         origin.rule.leave_queue(key)
+        if load.is_tokenless:
+            origin.expect_write(load.token, began + self._namespaces.of(key).load_wait_ms / 1_000)
+        else:
+            self._keep_place(key, load, load.expires_at / 1_000)
+
+    def _keep_place(self, key: str, load: _Load, until: float) -> None:
+        """Keeps the load's place until that time, in seconds. A lease may have reached nobody."""
+        now = self._clock.now_ms()
+        if load.place is not None and now < load.expires_at and now / 1_000 < load.place.overdue_at:
+            self.origins.of(key).rule.keep(load.token, load.place, until)
 
     def _new_token(self) -> bytes:
         random = self._random.getrandbits(_TOKEN_RANDOM_BITS)
@@ -319,11 +329,22 @@ class Leases:
         self._extra = [load for load in self._extra if now < min(load.expires_at, load.overdue_at)]
         return len(self._extra) < MAX_EXTRA_LOADS
 
-    def _beside_queue(self, key: str, now: int) -> LoadFailure | None:
-        """Marks a Redis caller's wait as held back while the queue stands: after a nil, it would load too."""
-        rule = self.origins.of(key).rule
-        stands = rule.queue_stands(now / 1_000)
-        return LoadFailure(rule.reason(now / 1_000), MIN_RETRY_MS, may_wait=True) if stands else None
+    def _load_anyway(
+        self, key: str, held: _KeyLoads, wanted: int, lease_ms: int, now: int
+    ) -> Lease | LoadFailure | None:
+        """Gives a Redis caller a place beside the key's slow load. One key gets about half of the places.
+
+        Returns None if it needs none: the load is young, or nobody seems to write the key.
+        """
+        rule, seconds, running = self.origins.of(key).rule, now / 1_000, held.running(now)
+        is_free = rule.admits(seconds)
+        is_young = now < running[0].began + self._namespaces.of(key).load_wait_ms
+        is_unwritten = any(load.place is not None and load.token not in rule.places for load in held.loads)
+        if (is_young or is_unwritten) and not rule.queue_stands(seconds):
+            return None
+        if not is_free or len(held.loads) > rule.share / 2:
+            return LoadFailure(rule.reason(seconds), MAX_RETRY_MS, may_wait=True)
+        return Lease(self._begin_load(key, held, 0, wanted, lease_ms, BLANK_TICKET, now).token, lease_ms)
 
     def _hold_back(
         self, key: str, wanted: int, limit: LoadLimit | None, ticket: int, has_entry: bool, now: int
@@ -368,7 +389,7 @@ class Leases:
         if load is None or (load.expires_at <= now and load is not self._held[key].loads[-1]):
             return False
         load.expires_at = now + lease_ms
-        _expect_until(load, load.expires_at)
+        self._keep_place(key, load, load.expires_at / 1_000)
         self._put(key, self._held[key])
         return not load.is_void
 
@@ -469,8 +490,8 @@ class Leases:
     def release(self, key: str, token: bytes) -> bool:
         """Ends a load that its caller gave up, so that another may load. False if the token is unknown."""
         load = self._end(key, token)
-        if load is not None:
-            _expect_until(load, load.began)
+        if load is not None and load.place is not None:  # Its loader is still running.
+            self._keep_place(key, load, load.place.overdue_at)
         if load is not None and load.is_inherited:
             # The other waiting callers have used up their time too, and would inherit the lease for ever.
             past = self._unstored.rows.get(key) or UnstoredLoads()
@@ -530,7 +551,6 @@ class Leases:
         if version >= self.oldest_version(key):
             for load in self._loads_of(key):
                 if load.is_tokenless:
-                    self.origins.of(key).count_tokenless((self._clock.now_ms() - load.began) / 1_000)
                     self.loader_ended(key, load.token, True)
             self._forget(key)
             self._unstored.remove(key)
@@ -665,14 +685,9 @@ class Leases:
     def _forget(self, key: str) -> None:
         if held := self._held.get(key):
             for load in list(held.loads):
-                _expect_until(load, None)
+                if self.has_place(key, load.token):  # No renewal will find it.
+                    self._keep_place(key, load, math.inf)
                 self._end(key, load.token)
-
-
-def _expect_until(load: _Load, time: int | None) -> None:
-    """Tells the brake from when the load's silence means that it is lost; None if it never does."""
-    if load.place is not None:
-        load.place.expires_at = math.inf if time is None else time / 1_000
 
 
 def _expiry(load: _Load) -> int:

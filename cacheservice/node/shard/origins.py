@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
+from itertools import takewhile
 from math import inf
 from typing import Final
 
@@ -14,9 +15,6 @@ from cacheservice.ring import Ring, colocated_in
 
 REPORTED_SECONDS: Final = 60
 """Time for which `status` reports a standing queue, or loads that have piled up."""
-TOKENLESS_PATIENCE: Final = 4
-"""A load without a token keeps its place for this multiple of the time that such loads have lately taken."""
-_DECAY_PER_LOAD: Final = 0.95
 
 
 class NodeOrigin:
@@ -38,7 +36,7 @@ class NodeOrigin:
         """The id of the query that took the latest place. Its other keys need none."""
         self._held_query = 0
         self._held_query_stands = False
-        self._tokenless_seconds = 0.0
+        self._tokenless: dict[bytes, float] = {}
         self._stood_at = -inf
         self._piled_up_at = -inf
         self._inspected_at = -inf
@@ -72,18 +70,26 @@ class NodeOrigin:
 
     def end(self, token: bytes, now: float, seconds: float, has_returned: bool, is_slow: bool) -> None:
         self.rule.end(token, now, seconds, has_returned, is_slow)
-        if has_returned:
-            self.concurrency.succeeded(seconds)
+        if has_returned or not is_slow:
+            self.concurrency.ended(seconds)
+        if has_returned and not is_slow:
+            self._free_overtaken(now - seconds, now)
         if self.sleepers:
             self.sleepers.popitem()[0].set()
 
-    def tokenless_seconds(self, policy: NamespacePolicy) -> float:
-        """Returns how long a Redis GET's load keeps its place. Often no SET follows, and nobody says so."""
-        expected = TOKENLESS_PATIENCE * self._tokenless_seconds or inf
-        return min(max(expected, policy.load_wait_ms / 1_000), policy.lease_ms / 1_000)
+    def expect_write(self, token: bytes, by: float) -> None:
+        """Notes a load without a token. Often no write follows a Redis client's miss, and nobody says so.
 
-    def count_tokenless(self, seconds: float) -> None:
-        self._tokenless_seconds = max(max(seconds, 0.001), _DECAY_PER_LOAD * self._tokenless_seconds)
+        If a load that begins later than `by` is quick, the origin is not what keeps it, and it is given up.
+        """
+        if len(self._tokenless) > 2 * len(self.rule.places):
+            self._tokenless = {name: at for name, at in self._tokenless.items() if name in self.rule.places}
+        self._tokenless[token] = by
+
+    def _free_overtaken(self, began: float, now: float) -> None:
+        for token in list(takewhile(lambda name: self._tokenless[name] <= began, self._tokenless)):
+            del self._tokenless[token]
+            self.rule.free(token, now)
 
     def is_at_limit(self, now: float) -> bool:
         """Whether the queue for the stated limit has stood lately."""
@@ -99,7 +105,7 @@ class NodeOrigin:
             return
         self._inspected_at = now
         places = self.rule.places.values()
-        slow = [each for each in places if each.began + STANDING_SECONDS <= now < each.expires_at]
+        slow = [each for each in places if each.began + STANDING_SECONDS <= now]
         if self.concurrency.is_unusual(len(slow)):
             self._piled_up_at = now
 

@@ -113,7 +113,7 @@ class Brake {
     const { began, lost, succeeded } = this.#window;
     // A quick success shows that there is no standing queue.
     if (hasSucceeded && !isSlow) this.#beginWindow(now);
-    else if (lost + succeeded >= WINDOW_LOADS && now >= began + WINDOW_MS) {
+    else if (!hasSucceeded && lost + succeeded >= WINDOW_LOADS && now >= began + WINDOW_MS) {
       if (lost > LOST_PER_SUCCESS * succeeded) this.#decrease(now, running);
       this.#beginWindow(now);
     }

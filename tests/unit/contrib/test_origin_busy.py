@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from threading import Event
@@ -10,7 +11,7 @@ import httpx
 import pytest
 from django.conf import settings
 from django.http import HttpRequest, HttpResponse
-from fastapi import FastAPI
+from fastapi import FastAPI, Response
 
 from cacheservice.contrib import failed_writes
 from cacheservice.contrib.django import CacheServiceCache, OriginBusyMiddleware
@@ -18,6 +19,7 @@ from cacheservice.contrib.fastapi import ResponseCache, origin_busy_handler
 from cacheservice.errors import OriginBusy
 from tests.unit.contrib.django_cache import cache_at
 from tests.unit.contrib.test_failed_writes import open_circuit
+from tests.waiting import until
 
 
 @pytest.fixture(scope="module")
@@ -80,3 +82,28 @@ async def test_fastapi_answers_with_503(node: str, cache: CacheServiceCache, pat
     async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://shop") as browser:
         response = await browser.get(path)
     assert (response.status_code, response.headers["retry-after"]) == (503, "1")
+
+
+async def test_a_route_whose_response_cannot_be_cached_needs_a_place_too(node: str) -> None:
+    app, responses = FastAPI(), ResponseCache(node, namespace="passing", wait=0, timeout=10)
+    app.add_middleware(responses.middleware)
+    began, may_end = asyncio.Event(), asyncio.Event()
+
+    @app.get("/")
+    @responses.cached(ttl=60)
+    async def route() -> Response:
+        if not began.is_set():
+            began.set()
+            await may_end.wait()
+        return Response(status_code=404)
+
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://shop") as browser:
+        began.set()
+        await browser.get("/")
+        await until(lambda: responses._shared._host.loads.backend.host.known_topology().origins)
+        began.clear()
+        slow = asyncio.create_task(browser.get("/"))
+        await began.wait()
+        refused = await browser.get("/")
+        may_end.set()
+        assert ((await slow).status_code, refused.status_code) == (404, 503)

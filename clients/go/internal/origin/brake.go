@@ -43,7 +43,7 @@ func (b *brake) count(now time.Time, took time.Duration, hasSucceeded bool, runn
 	}
 	if hasSucceeded && !isSlow { // There is no standing queue.
 		b.beginWindow(now)
-	} else if b.lost+b.succeeded >= windowLoads && now.Sub(b.windowBegan) >= windowTime {
+	} else if !hasSucceeded && b.lost+b.succeeded >= windowLoads && now.Sub(b.windowBegan) >= windowTime {
 		if b.lost > lostPerSuccess*b.succeeded {
 			b.decrease(now, running)
 		}

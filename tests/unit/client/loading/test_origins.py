@@ -182,3 +182,28 @@ async def test_operators_are_told_of_the_setting(
     assert "max_concurrent_loads" in str(status.warnings[0])
     [loads] = concurrent_loads([await admin.Stats(StatsRequest())])
     assert (loads.highest, loads.max_concurrent_loads, loads.suggested) == (limit or 10, limit, 10)
+
+
+@pytest.mark.parametrize("routing", ["direct", "proxy"])
+async def test_a_batch_across_namespaces_is_one_load(
+    connect: Connect, stack: AsyncExitStack, routing: str
+) -> None:
+    cluster = await stack.enter_async_context(LocalCluster(2, max_concurrent_loads=2, lease_seconds=600))
+    cache, origin = await connect(cluster.addresses, routing=routing), Origin()
+    await cache.get_or_load("connects", Origin().load)
+    await until(lambda: ClientHost(cache).known_topology().origins)
+    stub = CacheServiceStub(await channel_to(stack, cluster.servers["n1"]))
+    await stub.Get(pb.GetRequest(key="takes one node's place", lease=pb.LeaseOptions()))
+    await cache.get_or_load_many([f"kind{number}:a" for number in range(30)], origin.load_many, wait=0)
+    assert list(map(len, origin.calls)) == [30]
+
+
+async def test_a_writer_takes_no_place(connect: Connect, stack: AsyncExitStack) -> None:
+    cluster = await stack.enter_async_context(LocalCluster(1, max_concurrent_loads=1))
+    cache, origin = await connect(cluster.addresses), Origin()
+
+    async def write(_key: str, _value: object) -> None:
+        await asyncio.create_task(cache.get_or_load("b", origin.load, wait=0), context=Context())
+
+    await cache.write_through("a", b"v", write)
+    assert origin.calls == [["b"]]

@@ -10,7 +10,9 @@ import pytest
 from cacheservice.node.operations import (
     EXCLUSIVE,
     JOINS_QUERY,
+    LOADS_ANYWAY,
     QUERY_SHIFT,
+    SHORT_FIRST,
     TO_LOAD,
     TOKENLESS,
     UNBRAKED,
@@ -168,16 +170,33 @@ def test_a_key_that_moves_to_another_node_frees_its_place(single: Fixture) -> No
     assert admitted(single) == 1
 
 
-def test_a_load_without_a_token_ends_with_a_write_or_when_none_is_expected() -> None:
+def test_a_lease_that_is_not_renewed_frees_its_place_until_it_is() -> None:
     at = limited(1)
-    assert admitted(at, "a", TOKENLESS) == 1
-    at.clock.advance(200)
-    at.do(Set("a0", b"v"))
-    assert admitted(at, "never written", TOKENLESS) == 1
-    at.clock.advance(790)
+    lease = reading.get(at.shard, Get("a", lease=TO_LOAD | SHORT_FIRST)).lease
+    assert lease is not None
+    at.clock.advance(1_000)
+    at.do(Release("b", at.token("b")))
+    at.do(Renew("a", lease.token))
     assert admitted(at) == 0
-    at.clock.advance(20)
-    assert admitted(at) == 1
+
+
+def test_a_load_without_a_token_ends_with_a_write_or_when_a_later_one_is_quick() -> None:
+    at = limited(2)
+    assert admitted(at, "a", TOKENLESS) == 2
+    at.clock.advance(2_000)
+    at.do(Set("a0", b"v"))
+    assert admitted(at, "b", TOKENLESS) == 1
+    at.do(Set("b0", b"v"))
+    assert admitted(at) == 2
+
+
+def test_redis_callers_that_stop_waiting_for_a_slow_load_need_places() -> None:
+    at, read = limited(12), Get("a", lease=TO_LOAD | TOKENLESS | LOADS_ANYWAY)
+    assert [reading.get(at.shard, read).lease is None for _ in range(2)] == [False, True]
+    at.clock.advance(500)
+    assert [reading.get(at.shard, read).is_held_back for _ in range(7)] == [False] * 6 + [True]
+    at.set()
+    assert admitted(at, "b") + admitted(at, "c") == 12
 
 
 @pytest.mark.parametrize("event", ["left", "written", "deleted"])
