@@ -151,7 +151,9 @@ class Origin:
             self.brake.held_back_at = now
         self._queue_began = min(self._queue_began, now)
         stands = self.queue_stands(now)
-        callers = self.leave_queue(key) + int(is_new) if not (is_new and stands) else 0
+        if is_new and stands:
+            return True
+        callers = self.leave_queue(key) + int(is_new)  # They go to the end, as the last to have asked.
         if callers and len(self._queue) < MAX_TRACKED:
             self._queue[hash(key)] = callers, now
             self._queued += callers

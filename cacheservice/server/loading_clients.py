@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 
 LINGER_SECONDS = 30
-"""Time after a client has gone before the number falls. Connections break first when an outage begins."""
+"""Least time for which a client counts after it has gone. Connections break first when an outage begins."""
 
 
 class LoadingClients:
@@ -17,21 +17,32 @@ class LoadingClients:
         """At least their number. It changes in steps, since each change is sent to all clients."""
         self.on_change: Callable[[], None] = lambda: None
         self._count = 0
+        self._recent = 0
+        """The highest number since the timer was set."""
         self._timer: asyncio.TimerHandle | None = None
 
     def joined(self) -> None:
         self._count += 1
+        self._recent = max(self._recent, self._count)
         if self._count > self.announced:
-            self._announce()
+            self._announce(self._count)
 
     def left(self) -> None:
+        if self._timer is None:
+            self._set_timer()
         self._count -= 1
-        if self._timer is not None:
-            self._timer.cancel()
-        self._timer = asyncio.get_running_loop().call_later(LINGER_SECONDS, self._announce)
 
-    def _announce(self) -> None:
-        count = self._count
+    def _set_timer(self) -> None:
+        self._recent = self._count
+        self._timer = asyncio.get_running_loop().call_later(LINGER_SECONDS, self._lower)
+
+    def _lower(self) -> None:
+        self._timer = None
+        self._announce(self._recent)
+        if self._count < self._recent:
+            self._set_timer()
+
+    def _announce(self, count: int) -> None:
         if not count <= self.announced <= count + count // 4:
             self.announced = count + count // 8
             self.on_change()

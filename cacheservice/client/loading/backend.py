@@ -100,18 +100,18 @@ class ValueBackend:
         seconds: float,
         *,
         in_loader: bool,
-        has_place: bool = False,
+        unbraked: bool = False,
         joins_query: bool = False,
     ) -> list[LeasedRead | CacheServiceError]:
         """Reads keys again that the caller is waiting for, each with its ticket. Returns a result for each.
 
         `seconds` is how long the node may hold the response until the load ends; above 0, only for one key.
-        The other arguments are those of cache.proto, where `has_place` is `unbraked`.
+        The other arguments are those of cache.proto.
         """
         lease = pb.LeaseOptions(
             short_first=True,
             query_id=new_query_id(len(tickets)),
-            unbraked=has_place,
+            unbraked=unbraked,
             joins_query=joins_query,
         )
         requests = [

@@ -174,6 +174,8 @@ class Exchange:
             return placeholder
         try:
             result = await endpoint()
+            if lookup.place is not None:
+                await policy.cache.fill(lookup.place, _PASS, CachingOptions(ttl_ms=1))
         finally:
             if lookup.place is not None:
                 policy.cache.abandon(lookup.place)

@@ -87,7 +87,7 @@ MAX_EXTRA_LOADS: Final = 2
 """Maximum number of extra leases on a node: those granted because another load of the key is overdue."""
 # An extra load that becomes overdue itself no longer counts.
 MAX_TOKENS: Final = 5
-"""Maximum number of tokens per key that may still store a value."""
+"""Maximum number of tokens per key that may still store a value, unless they hold places under a limit."""
 RESERVED_MS: Final = 250
 """How long a lease is kept for a new caller, after one that had waited for it has run out of time."""
 SHARED_MS: Final = 2_000
@@ -290,9 +290,11 @@ class Leases:
         load = _Load(self._new_token(), self._last_number, now, expires_at, now + (lease_ms << running))
         load.is_exclusive, load.is_inherited = wanted & EXCLUSIVE > 0, ticket > BLANK_TICKET
         load.is_awaited = ticket > 0 or bool(held.loads) or key in self._unstored.rows
-        # The write of the key must find all loads without a token, to free their places.
-        if len(held.loads) >= MAX_TOKENS and not (wanted & LOADS_ANYWAY and expired_at is None):
-            held.loads.remove(min(held.loads, key=_expiry))
+        while len(held.loads) >= MAX_TOKENS:
+            oldest = min(held.loads, key=_expiry)
+            if self.origins.of(key).stated_limit and self.holds_place(key, oldest.token):
+                break  # The limit bounds them.
+            held.loads.remove(oldest)
         held.loads.append(load)
         self._put(key, held)
         if expired_at is not None and expired_at > held.granted_at:
@@ -604,7 +606,7 @@ class Leases:
         """Number of keys with a lease, including void and expired ones."""
         return len(self._held)
 
-    def has_place(self, key: str, token: bytes) -> bool:
+    def holds_place(self, key: str, token: bytes) -> bool:
         return token in self.origins.of(key).rule.places
 
     def is_held_back(self, key: str) -> bool:
@@ -685,7 +687,7 @@ class Leases:
     def _forget(self, key: str) -> None:
         if held := self._held.get(key):
             for load in list(held.loads):
-                if self.has_place(key, load.token):  # No renewal will find it.
+                if self.holds_place(key, load.token):  # No renewal will find it.
                     self._keep_place(key, load, math.inf)
                 self._end(key, load.token)
 

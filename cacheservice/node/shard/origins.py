@@ -35,6 +35,8 @@ class NodeOrigin:
         self._admitted_query = 0
         """The id of the query that took the latest place. Its other keys need none."""
         self._held_query = 0
+        self._held_key = ""
+        """The key under which that query is in the queue."""
         self._held_query_stands = False
         self._tokenless: dict[bytes, float] = {}
         self._stood_at = -inf
@@ -52,7 +54,8 @@ class NodeOrigin:
 
     def hold_back(self, key: str, query: int, is_new: bool, now: float) -> bool:
         """Like `Origin.hold_back`. A query is one caller."""
-        if not query or query != self._held_query:
+        if not query or query != self._held_query or key == self._held_key:
+            self._held_key = key
             self._held_query, self._held_query_stands = query, self.rule.hold_back(key, is_new, now)
             if self._held_query_stands:
                 self._stood_at = now

@@ -317,7 +317,7 @@ def _end_load(shard: Shard, operation: Release) -> bool:
     key, token, leases = operation.key, operation.lease_token, shard.leases
     reason = "the value is too large" if operation.too_large else operation.not_cacheable
     # An overdue load has no place to keep, and only its lease still knows it.
-    if not operation.still_loading or not leases.has_place(key, token):
+    if not operation.still_loading or not leases.holds_place(key, token):
         has_returned = (bool(reason) or operation.verification is not None) and not operation.error
         leases.loader_ended(key, token, has_returned, operation.waited_ms)
     # A failed verification must not keep a load from being tried that is needed.

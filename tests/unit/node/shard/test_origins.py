@@ -155,13 +155,13 @@ def test_a_burst_is_no_standing_queue(single: Fixture) -> None:
 
 
 def test_callers_that_load_after_a_quick_failure_need_places_too() -> None:
-    at = limited(2)
+    at = limited(7)
     first, ticket = at.token(), at.read().ticket
     at.release(first, "refused")
     at.release(at.token(), "refused")
-    reads = [at.read("a", ticket) for _ in range(3)]
-    assert [each.awaited_load for each in reads] == [AwaitedLoad.FAILED, AwaitedLoad.FAILED, None]
-    assert [each.lease is not None for each in reads] == [True, True, False]
+    reads = [at.read("a", ticket) for _ in range(8)]
+    assert [each.awaited_load for each in reads] == [AwaitedLoad.FAILED] * 7 + [None]
+    assert sum(at.shard.leases.renew("a", each.lease.token, LEASE_MS) for each in reads if each.lease) == 7
 
 
 def test_a_key_that_moves_to_another_node_frees_its_place(single: Fixture) -> None:
