@@ -24,6 +24,8 @@ T = TypeVar("T")
 
 MAX_AGE_SECONDS = 10.0
 """Age at which the topology is fetched again, even without a sign of a change."""
+LIMITED_AGE_SECONDS = 2.0
+"""The same under max_concurrent_loads: this client's share in an outage shrinks as others start."""
 MIN_AGE_SECONDS = 1.0
 """Minimum interval between two requests for the topology, and the limit of their duration."""
 SEARCH_SECONDS = 3.0
@@ -88,11 +90,10 @@ class BlockingNodes(Nodes):
         if sides.loses_majority(self.placement, topology):
             self._start_search(topology, zone)
         elif topology.cluster_id == self.topology_seen.cluster_id or may_switch:
-            # While the workers of a server start, this client's share of the loads in an outage shrinks.
-            is_growing = topology.loading_clients > self.topology_seen.loading_clients
+            has_limit = any(origin.max_concurrent_loads for origin in topology.origins)
             with suppress(ValueError):
                 self._apply(topology, zone)
-                self._fetch_at = now + (MIN_AGE_SECONDS if is_growing else MAX_AGE_SECONDS)
+                self._fetch_at = now + (LIMITED_AGE_SECONDS if has_limit else MAX_AGE_SECONDS)
 
     def _start_search(self, offered: Topology, zone: str | None) -> None:
         now = real_time()
