@@ -24,6 +24,12 @@ ROWS = (("get", 128), ("get", 16), ("get", 1), ("set", 128))
 WARM_UP_SECONDS = 1.5
 
 
+def build_package() -> None:
+    if not (PACKAGE / "node_modules/ioredis").exists():
+        subprocess.run((program("npm"), "ci", "--ignore-scripts"), cwd=PACKAGE, check=True)
+    subprocess.run((program("npm"), "run", "--silent", "build"), cwd=PACKAGE, check=True)
+
+
 @contextmanager
 def callers(servers: Sequence[int], *arguments: str) -> Iterator[Callable[[float], Turn]]:
     """Runs benchmark/load.mts. Yields a function that takes a turn of so many seconds."""
@@ -48,9 +54,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--seconds", type=float, default=0.3)
     options = parser.parse_args()
-    if not (PACKAGE / "node_modules/ioredis").exists():
-        subprocess.run((program("npm"), "ci", "--ignore-scripts"), cwd=PACKAGE, check=True)
-    subprocess.run((program("npm"), "run", "--silent", "build"), cwd=PACKAGE, check=True)
+    build_package()
     with cluster(options.build, 1) as (node, processes), redis() as server:
         print_header("TypeScript client / ioredis", "call", "callers", *COLUMNS)
         for operation, count in ROWS:

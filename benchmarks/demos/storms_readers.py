@@ -1,4 +1,4 @@
-"""One process of the application in benchmarks.demos.storms. Its argument is Options as JSON.
+"""The process with the users of one trial of benchmarks.demos.storms. Its argument is Options as JSON.
 
 Requests are due whether or not earlier ones have ended, and their deadlines count from then.
 """
@@ -8,201 +8,188 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-import math
 import sys
 import time
-from collections.abc import Awaitable, Callable
-from concurrent.futures import ThreadPoolExecutor
+from collections import defaultdict
 from contextlib import AsyncExitStack, suppress
-from dataclasses import dataclass, field
-from queue import SimpleQueue
+from dataclasses import dataclass, field, replace
+from itertools import count
 from random import Random
 
-import psycopg2
 import uvloop
-from psycopg2.errors import QueryCanceled
-from redis.asyncio import BlockingConnectionPool, Redis, RedisError
 
+from benchmarks.demos.storms_applications import (
+    JOB_THREADS,
+    VALUE,
+    ErrorPage,
+    Request,
+    SimulatedDatabase,
+    Site,
+    Tasks,
+    Threads,
+)
 from benchmarks.demos.storms_scenarios import Scenario
-from cacheservice import Client
 from cacheservice.errors import CacheServiceError
 
-QUERY = "SELECT count(*) FROM (SELECT generate_series(1, %s)) AS numbers"
-VALUE = b"x" * 100
-TIMEOUT_SECONDS = 1
-"""Of a call to Valkey; the default of our own client."""
 HANG_UP_SECONDS = 0.6
+PAGE = 10**9
+"""The key of the cached page."""
+Calls = list[tuple[float, float, bool]]
+"""When each was due, how long it took, and whether it failed."""
 
 
 @dataclass(frozen=True)
 class Options:
     scenario: dict
     addresses: list[str]
-    namespace: str
-    clients: list[int]
-    """The scenario's clients that run in this process."""
-    is_valkey: bool = False
-    postgres: tuple[str, float] | None = None
-    """Its URL, and the rows that QUERY counts in a second. Without it, the database is simulated."""
+    """Of the site if the scenario has one, or else of the cache."""
+    namespaces: list[str]
+    seed: int
 
 
 @dataclass
 class Seen:
-    reads: list[tuple[float, float, bool]] = field(default_factory=list)
-    """When each was due, how long it took, and whether it failed."""
-    others: list[tuple[float, float, bool]] = field(default_factory=list)
+    reads: Calls = field(default_factory=list)
+    others: Calls = field(default_factory=list)
+    pages: Calls = field(default_factory=list)
     loads: list[float] = field(default_factory=list)
-    """When each began."""
-    warnings: list[str] = field(default_factory=list)
-    """The last part of the name of each warning's logger."""
+    """When each began in the simulated database."""
+    lags: list[float] = field(default_factory=list)
+    """How late each request began."""
+    has_lost_nodes: bool = False
+    """Whether a client in this process has found that no node responds."""
+    suggested: int = 0
+    """The limit that the nodes suggest at the end."""
 
 
-class PostgresPool:
-    """Runs queries in their order of arrival. The server cancels each at its request's deadline."""
-
-    def __init__(self, size: int, url: str, rows_per_second: float) -> None:
-        self._threads, self._idle = ThreadPoolExecutor(size), SimpleQueue()
-        self._rows_per_second = rows_per_second
-        for _ in range(size):
-            connection = psycopg2.connect(url)
-            connection.autocommit = True
-            self._idle.put(connection.cursor())
-
-    async def query(self, _client: int, work: float, deadline: float) -> None:
-        await asyncio.wrap_future(self._threads.submit(self._execute, work, deadline))
-
-    def _execute(self, work: float, deadline: float) -> None:
-        cursor, rows = self._idle.get(), round(work * self._rows_per_second)
-        left_ms = max(1, math.ceil(1_000 * (deadline - time.monotonic())))
-        try:
-            cursor.execute(f"SET LOCAL statement_timeout = %s; {QUERY}", (left_ms, rows))
-        finally:
-            self._idle.put(cursor)
-
-
-class SimulatedDatabase:
-    """Sleeps as if the running queries shared its cores."""
-
-    def __init__(self, scenario: Scenario) -> None:
-        self._pools = [asyncio.Semaphore(scenario.connections) for _ in range(scenario.clients)]
-        self._cores, self._running = scenario.cores, 0
-
-    async def query(self, client: int, work: float, _deadline: float) -> None:
-        async with self._pools[client]:
-            self._running += 1
-            try:
-                while work > 0:
-                    began, slowdown = time.monotonic(), max(1, self._running / self._cores)
-                    await asyncio.sleep(min(0.05, max(0.001, work * slowdown)))
-                    work -= (time.monotonic() - began) / slowdown
-            finally:
-                self._running -= 1
-
-
-class CacheAside(Redis):
-    """GET, and after a miss a query and SET. If the server does not respond, only the query."""
-
-    async def get_or_load(self, key: str, loader: Callable[[str], Awaitable[bytes]], ttl: float) -> None:
-        try:
-            async with asyncio.timeout(TIMEOUT_SECONDS):
-                value = await self.get(key)
-        except (TimeoutError, RedisError):
-            await loader(key)
-            return
-        if value is None:
-            value = await loader(key)
-            with suppress(TimeoutError, RedisError):
-                await asyncio.wait_for(self.set_many({key: value}, ttl), TIMEOUT_SECONDS)
-
-    async def set_many(self, values: dict[str, bytes], ttl: float) -> None:
-        for key, value in values.items():
-            await self.set(key, value, px=round(1_000 * ttl))
-
-
-def connect(options: Options, **settings: float) -> Client | CacheAside:
-    if options.is_valkey:
-        return CacheAside.from_pool(BlockingConnectionPool.from_url(f"redis://{options.addresses[0]}"))
-    return Client(options.addresses, **settings)
-
-
-class Application:
+class Users:
     def __init__(self, options: Options) -> None:
         self._options, self._seen, self._zero = options, Seen(), 0.0
         self._scenario = scenario = Scenario(**options.scenario)
-        self._caches = {client: connect(options) for client in options.clients}
         weights = [weight for weight, _, _ in scenario.loaders]
         self._loaders = Random(1).choices(scenario.loaders, weights, k=scenario.keys)
-        real = options.postgres and PostgresPool(scenario.connections, *options.postgres)
-        self._database = real or SimulatedDatabase(scenario)
+        self._new_keys = count(scenario.keys)
+        self._database, self._tasks = SimulatedDatabase(scenario), asyncio.TaskGroup()
+        kind = Site if scenario.site else Threads if scenario.threads else Tasks
+        self._application = kind(scenario, options.addresses)
 
     async def run(self) -> Seen:
-        async with AsyncExitStack() as stack, asyncio.TaskGroup() as tasks:
-            for cache in self._caches.values():
-                await stack.enter_async_context(cache)
-                with suppress(CacheServiceError):  # All processes start at once, which can take long.
-                    await asyncio.gather(*map(cache.get, "abcdefghijkl"))
+        async with AsyncExitStack() as stack, self._tasks:
+            await self._application.open(stack)
             print("ready", flush=True)
             self._zero = float(await asyncio.to_thread(sys.stdin.readline))
-            handler = logging.Handler()
-            handler.emit = lambda record: self._seen.warnings.append(record.name.rpartition(".")[2])
-            logging.getLogger("cacheservice").addHandler(handler)
-            for client in self._caches:
-                tasks.create_task(self._arrive(client, tasks))
-            if self._scenario.trouble == "job":
-                await asyncio.sleep(-self._now())
-                for key in range(self._scenario.keys, self._scenario.keys + 500):
-                    tasks.create_task(self._request(0, key, 0, HANG_UP_SECONDS, 1, []))
+            logging.getLogger("cacheservice").addHandler(logging.NullHandler())
+            logging.getLogger("cacheservice.client.loading.circuit_breaker").addFilter(self._note_outage)
+            await self._fill()
+            self._tasks.create_task(self._arrive())
+            await self._read_new_keys()
         return self._seen
+
+    def _note_outage(self, _: logging.LogRecord) -> None:
+        self._seen.has_lost_nodes |= self._now() >= 0
 
     def _now(self) -> float:
         return time.monotonic() - self._zero
 
-    async def _arrive(self, client: int, tasks: asyncio.TaskGroup) -> None:
-        """Makes the same requests in every run."""
-        scenario, draw = self._scenario, Random(f"client {client}")
-        due, rate = (
-            0 if scenario.trouble == "empty" else -scenario.warm_up,
-            scenario.rate + scenario.other_rate,
-        )
-        while (due := due + draw.expovariate(rate / scenario.clients)) < scenario.seconds:
-            key = draw.randrange(scenario.keys) if draw.uniform(0, rate) < scenario.rate else None
+    def _name(self, key: int) -> str:
+        return f"{self._options.namespaces[key % self._scenario.namespaces]}:{key}"
+
+    async def _fill(self) -> None:
+        """Stores the entries that a service has after a long time."""
+        scenario, draw, by_ttl = self._scenario, Random(2), defaultdict(list, {3_600: [self._name(PAGE)]})
+        for key in range(-scenario.keys * scenario.is_nested, scenario.keys):
+            ttl = round(draw.uniform(-scenario.keys / scenario.rate, scenario.ttl))
+            if ttl > 0 and scenario.trouble != "empty":
+                by_ttl[ttl].append(self._name(key))
+        for ttl, keys in by_ttl.items():
+            await self._application.write(keys, ttl + max(0, round(-scenario.warm_up - self._now())))
+
+    async def _arrive(self) -> None:
+        """Makes the same requests on every side."""
+        scenario, seen, draw = self._scenario, self._seen, Random(self._options.seed)
+        due, rates = -scenario.warm_up, (scenario.rate, scenario.other_rate, scenario.page_rate)
+        while (
+            due := due + draw.expovariate(sum(rates) * (5 if scenario.has("rush", due) else 1))
+        ) < scenario.seconds:
+            kinds = (draw.randrange(scenario.keys), seen.reads), (None, seen.others), (PAGE, seen.pages)
+            [(key, calls)] = draw.choices(kinds, rates)
+            if due < 0 and scenario.trouble == "empty":
+                key = PAGE
+            request = self._request(draw.randrange(scenario.clients), key, draw.uniform(0.7, 1.3))
             patience = HANG_UP_SECONDS if draw.random() < scenario.leavers else scenario.deadline
-            calls = [] if due < 0 else self._seen.others if key is None else self._seen.reads
             if due > self._now():
                 await asyncio.sleep(max(0.001, due - self._now()))
-            tasks.create_task(self._request(client, key, due, patience, draw.uniform(0.7, 1.3), calls))
+            counts = due >= 0 and not self._is_of_partner(key)
+            self._tasks.create_task(self._call(request, due, patience, calls if counts else []))
 
-    async def _request(
-        self, client: int, key: int | None, due: float, patience: float, noise: float, calls: list
-    ) -> None:
-        scenario, deadline = self._scenario, self._zero + due + patience
+    async def _read_new_keys(self) -> None:
+        """Makes the troubles that consist of further reads. Those of a job are not counted."""
+        scenario, start = self._scenario, self._tasks.create_task
 
-        async def query(work: float) -> None:
-            slowdown = 10 if scenario.has("slow", self._now()) else 1
-            await self._database.query(client, work * noise * slowdown, deadline)
+        def new(number: int = 0) -> Request:
+            return self._request(number % scenario.clients, next(self._new_keys), 1)
 
-        async def read(key: int) -> None:
-            name = f"{self._options.namespace}:{key}"
-            await self._caches[client].get_or_load(name, lambda _: load(key), ttl=scenario.ttl)
+        async def crawl() -> None:
+            while self._now() < scenario.lasts:
+                await self._call(replace(new(), is_of_job=True), self._now(), 60, [])
+                await asyncio.sleep(0.2)
 
-        async def load(key: int) -> bytes:
-            if scenario.is_nested and key >= 0:
-                await read(-1 - key)
-            self._seen.loads.append(now := self._now())
-            if scenario.has("hangs", now) or (scenario.has("shard", now) and key % 2):
-                await asyncio.Event().wait()
-            _, work, waiting = self._loaders[key % scenario.keys]
-            await query(work)
-            await asyncio.sleep((waiting + 1.2 * scenario.has("far", now)) * noise)
+        await asyncio.sleep(-self._now())
+        if scenario.trouble == "job":
+            for _ in range(500):
+                start(self._call(new(), 0, HANG_UP_SECONDS, []))
+        elif scenario.trouble == "crawl":
+            for _ in range(JOB_THREADS):
+                start(crawl())
+        elif scenario.trouble == "bursts":
+            for due in range(0, int(scenario.lasts), 10):
+                await asyncio.sleep(due - self._now())
+                for number in range(40):
+                    start(self._call(new(number), due, scenario.deadline, self._seen.reads))
+
+    def _is_of_partner(self, key: int | None) -> bool:
+        """Ten of eleven keys are. Only the reads of the others are counted."""
+        return self._scenario.trouble == "partner" and key is not None and key % 11 > 0
+
+    def _hangs(self, key: int, now: float) -> bool:
+        troubles = {"hangs": True, "shard": key % 2, "partner": self._is_of_partner(key)}
+        return any(is_hit and self._scenario.has(name, now) for name, is_hit in troubles.items())
+
+    def _request(self, client: int, key: int | None, noise: float) -> Request:
+        scenario = self._scenario
+        _, work, waiting = (0, scenario.other_work, 0) if key is None else self._loaders[key % scenario.keys]
+
+        async def query(client: int) -> bytes:
+            await self._database.query(
+                client, work * noise * (10 if scenario.has("slow", self._now()) else 1)
+            )
             return VALUE
 
+        async def load(client: int) -> bytes:
+            if scenario.is_nested and key >= 0:
+                await self._application.serve(self._request(client, -1 - key, noise))
+            self._seen.loads.append(now := self._now())
+            async with asyncio.timeout(scenario.load_timeout):
+                if self._hangs(key, now):
+                    await asyncio.Event().wait()
+                await query(client)
+                await asyncio.sleep((waiting + 1.2 * scenario.has("far", now)) * noise)
+            return VALUE
+
+        if key is None:
+            return Request(client, "", work * noise, query)
+        return Request(client, self._name(key), work * noise, load)
+
+    async def _call(self, request: Request, due: float, patience: float, calls: Calls) -> None:
         has_failed = True
-        with suppress(TimeoutError, QueryCanceled, CacheServiceError):
-            async with asyncio.timeout(deadline - time.monotonic()):
-                await (query(scenario.other_work) if key is None else read(key))
+        if due > 0:
+            self._seen.lags.append(self._now() - due)
+        with suppress(TimeoutError, CacheServiceError, ErrorPage):
+            async with asyncio.timeout(due + patience - self._now()):
+                await self._application.serve(request)
             has_failed = False
         calls.append((due, self._now() - due, has_failed))
 
 
 if __name__ == "__main__":
-    print(json.dumps(vars(uvloop.run(Application(Options(**json.loads(sys.argv[1]))).run()))))
+    print(json.dumps(vars(uvloop.run(Users(Options(**json.loads(sys.argv[1]))).run()))))
