@@ -34,7 +34,10 @@ PLOTTED = ("Django, cold start", "Django, outage", "ten namespaces, cold start",
 COLOURS = {"limit": "#0072b2", "defaults": "#e69f00", "Valkey": "#d55e00"}
 CALM_SECONDS = 25
 """Length of the run without trouble after which the nodes suggest a limit."""
+NODES = 3
 ATTEMPTS = 3
+MAX_LAG_SECONDS = 0.1
+MAX_STARVED = 0.75
 
 
 @dataclass
@@ -50,9 +53,7 @@ class Result:
 
 @dataclass(frozen=True)
 class Runner:
-    at_once: int = 12
-    max_lag: float = 0.1
-    nodes: int = 3
+    at_once: int = 10
 
     def measure(self, scenarios: list[Scenario]) -> list[Result]:
         """Leaves out the scenarios that were starved in every attempt."""
@@ -80,22 +81,27 @@ class Runner:
         for attempt in range(1, ATTEMPTS + 1):
             waiting, groups = groups, []
             for batch in batches(waiting, self.at_once // attempt):
-                seen = iter(asyncio.run(run(list(chain(*batch)), self.nodes)))
+                seen = iter(asyncio.run(run(list(chain(*batch)), NODES)))
                 for group in batch:
                     sides = list(islice(seen, len(group)))
-                    if self._accepts(group[0].scenario, sides):
+                    if is_valid(group[0].scenario, sides):
                         done += zip(group, sides, strict=True)
                     else:
                         groups.append(group)
         return done
 
-    def _accepts(self, scenario: Scenario, sides: list[Seen]) -> bool:
-        lag = max(p99(seen.lags) for seen in sides)
-        has_slow_nodes = scenario.trouble != "outage" and any(seen.has_lost_nodes for seen in sides)
-        is_starved = lag > self.max_lag or has_slow_nodes
-        verdict = "; nodes did not respond" * has_slow_nodes + "; DISCARDED" * is_starved
-        print(f"{scenario.name}: requests began {1_000 * lag:.0f} ms late (p99){verdict}", file=sys.stderr)
-        return not is_starved
+
+def is_valid(scenario: Scenario, sides: list[Seen]) -> bool:
+    """Whether the machine has kept up with a run. Prints the evidence."""
+    lag, starved = max(p99(seen.lags) for seen in sides), max(seen.starved for seen in sides)
+    has_slow_nodes = scenario.trouble != "outage" and any(seen.has_lost_nodes for seen in sides)
+    is_starved = lag > MAX_LAG_SECONDS or starved > MAX_STARVED or has_slow_nodes
+    print(
+        f"{scenario.name}: requests began {1_000 * lag:.0f} ms late (p99); the cache waited for a core for"
+        f" {starved:.0%} of a second{', and timed out' * has_slow_nodes}{'; DISCARDED' * is_starved}",
+        file=sys.stderr,
+    )
+    return not is_starved
 
 
 def batches(groups: list[list[Trial]], size: int) -> list[list[list[Trial]]]:

@@ -58,6 +58,8 @@ class Seen:
     """How late each request began."""
     has_lost_nodes: bool = False
     """Whether a client in this process has found that no node responds."""
+    starved: float = 0
+    """The most that a process of the cache has waited for a core in one second."""
     suggested: int = 0
     """The limit that the nodes suggest at the end."""
 
@@ -192,4 +194,6 @@ class Users:
 
 
 if __name__ == "__main__":
-    print(json.dumps(vars(uvloop.run(Users(Options(**json.loads(sys.argv[1]))).run()))))
+    # With PYTHONUNBUFFERED, sys.stdout drops the rest of a partial write.
+    with open(sys.stdout.fileno(), "w", closefd=False) as output:
+        json.dump(vars(uvloop.run(Users(Options(**json.loads(sys.argv[1]))).run())), output)

@@ -12,6 +12,7 @@ import time
 from contextlib import AsyncExitStack, ExitStack
 from dataclasses import asdict, dataclass
 from functools import cache
+from pathlib import Path
 
 from benchmarks.client.typescript import PACKAGE, build_package
 from benchmarks.demos.storms_readers import Options, Seen
@@ -108,19 +109,36 @@ def start_site(stack: ExitStack, scenario: Scenario, cache: list[str], namespace
     return addresses
 
 
-async def _play(scenario: Scenario, users: Program, cache: Cache, origin: str) -> Seen:
+def _waited_seconds(pid: int) -> float:
+    """Returns how long a process has waited for a core; 0 unless on Linux."""
+    figures = Path(f"/proc/{pid}/schedstat")
+    return int(figures.read_text().split()[1]) / 1e9 if figures.exists() else 0
+
+
+async def _starvation(pids: list[int], until: float) -> float:
+    """Returns Seen.starved. A scheduler may wake the users on time, and yet starve the busier nodes."""
+    most = 0.0
+    while (left := until - time.monotonic()) > 0:
+        before = {pid: _waited_seconds(pid) for pid in pids}
+        await asyncio.sleep(min(1, left))
+        most = max(most, *(_waited_seconds(pid) - before[pid] for pid in pids))
+    return most
+
+
+async def _play(scenario: Scenario, users: Program, cache: Cache, origin: str, number: int) -> Seen:
+    await asyncio.sleep(number * scenario.warm_up / 5)  # The first second of a storm takes the most CPU time.
     zero = time.monotonic() + 2 * scenario.warm_up  # The first half is for filling the cache.
     result = asyncio.create_task(users.finish(f"{zero}\n"))
+    await asyncio.sleep(zero - time.monotonic())
     if scenario.trouble == "outage":
-        await asyncio.sleep(zero - time.monotonic())
         with ExitStack() as paused:
             for pid in cache.pids:
                 os.kill(pid, signal.SIGSTOP)
                 paused.callback(os.kill, pid, signal.SIGCONT)
             await asyncio.sleep(scenario.lasts)
-    await asyncio.sleep(zero + scenario.seconds - time.monotonic())
+    starved = await _starvation(cache.pids, zero + scenario.seconds)
     suggested = await asyncio.to_thread(cache.suggested, origin)
-    return Seen(**await result | {"suggested": suggested})
+    return Seen(**await result | {"starved": starved, "suggested": suggested})
 
 
 async def run(trials: list[Trial], nodes: int) -> list[Seen]:
@@ -134,5 +152,5 @@ async def run(trials: list[Trial], nodes: int) -> list[Seen]:
             options = json.dumps(vars(Options(asdict(trial.scenario), addresses, namespaces, trial.seed)))
             users = await stack.enter_async_context(Program("benchmarks.demos.storms_readers", options))
             await users.ready()
-            plays.append((trial.scenario, users, caches[origin], origin))
+            plays.append((trial.scenario, users, caches[origin], origin, len(plays)))
         return await asyncio.gather(*(_play(*each) for each in plays))
