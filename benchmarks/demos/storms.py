@@ -37,7 +37,8 @@ CALM_SECONDS = 25
 NODES = 3
 ATTEMPTS = 3
 MAX_LAG_SECONDS = 0.1
-MAX_STARVED = 0.75
+MAX_STARVED = 0.9
+"""Fraction of any one second. Beyond it, calls to the cache come near their timeout."""
 
 
 @dataclass

@@ -126,8 +126,9 @@ async def _starvation(pids: list[int], until: float) -> float:
 
 
 async def _play(scenario: Scenario, users: Program, cache: Cache, origin: str, number: int) -> Seen:
-    await asyncio.sleep(number * scenario.warm_up / 5)  # The first second of a storm takes the most CPU time.
-    zero = time.monotonic() + 2 * scenario.warm_up  # The first half is for filling the cache.
+    filling = min(scenario.warm_up, 5)
+    await asyncio.sleep(number * filling / 5)  # The first second of a storm takes the most CPU time.
+    zero = time.monotonic() + filling + scenario.warm_up
     result = asyncio.create_task(users.finish(f"{zero}\n"))
     await asyncio.sleep(zero - time.monotonic())
     if scenario.trouble == "outage":
