@@ -1,6 +1,6 @@
 """Whether a database survives a cold start and an outage, and what a limit on loads costs otherwise.
 
-docs/benchmarks/storms.md describes the three parts. They take about 20 minutes, one minute and 15 minutes.
+docs/benchmarks/storms.md describes the three parts. They take about 25 minutes, one minute and 15 minutes.
 """
 
 from __future__ import annotations

@@ -188,7 +188,8 @@ class Site:
             value = await request.load(request.client)
             writer.write(b"HTTP/1.0 200 OK\r\nContent-Length: %d\r\n\r\n%b" % (len(value), value))
 
-        with closing(writer), suppress(ConnectionError):
+        # Python 3.11 logs an error for a handler that is cancelled, as the last ones are at the end.
+        with closing(writer), suppress(ConnectionError, asyncio.CancelledError):
             if line := await reader.readline():
                 query = asyncio.create_task(answer(self._requests[int(line.split()[1][1:])]))
                 try:
