@@ -6,11 +6,12 @@ Cache libraries log such an error and go on, and their readers would keep gettin
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Final
 
-from cacheservice.errors import CacheServiceError
+from cacheservice.errors import CacheServiceError, Overloaded
 from cacheservice.frontends.resp.batches import MAX_WINDOW_KEYS
 from cacheservice.frontends.resp.execution import CommandContext, delete_names
 from cacheservice.frontends.resp.many_keys import DELETIONS
@@ -20,6 +21,7 @@ from cacheservice.resp.splitting import is_blind
 from cacheservice.resp.strings import pair_count
 from cacheservice.server.gateway import DeleteCause
 
+_DELETE_ATTEMPTS: Final = 5
 _UNCONDITIONAL: Final = frozenset([b"ex", b"px", b"exat", b"pxat", b"keepttl", b"get"])
 
 
@@ -104,8 +106,19 @@ async def discard(context: CommandContext, names: list[bytes], error: Reply) -> 
         some = names[start : start + MAX_WINDOW_KEYS]
         some = [name for name in some if not context.gateway.is_retained(sought_key(context.database, name))]
         with suppress(CacheServiceError):  # The caller gets an error in any case.
-            await delete_names(context, some, DeleteCause.TOO_LARGE)
+            await _delete_in_turn(context, some)
     return error
+
+
+async def _delete_in_turn(context: CommandContext, names: list[bytes]) -> None:
+    """Waits for the caller's requests_per_second, which the deletions before these may have used up."""
+    for _ in range(_DELETE_ATTEMPTS):
+        try:
+            await delete_names(context, names, DeleteCause.TOO_LARGE)
+        except Overloaded as error:
+            await asyncio.sleep(int(error.metadata.get("retry_after_ms", 0)) / 1_000)
+        else:
+            return
 
 
 async def discard_before(context: CommandContext, names: list[bytes], finish: Callable[[], Reply]) -> Reply:

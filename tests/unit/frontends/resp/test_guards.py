@@ -283,3 +283,20 @@ async def test_the_right_to_write_reveals_no_members(
         *("DUMP {k}", "COPY {k} web:a", "RENAME {k} web:a", "SUNIONSTORE web:{k} {k}", "SET {k} 1 GET"),
     )
     assert {str(reply).split()[0] for reply in replies} == {"NOPERM"}
+
+
+async def test_a_rate_limit_leaves_no_old_value_of_a_refused_write(
+    tmp_path: Path, tls: ssl.SSLContext
+) -> None:
+    files, rules = Authority().issue(tmp_path), tmp_path / "access.toml"
+    tls.load_verify_locations(files.ca)
+    limited = APPLICATIONS.replace('write = ["web:"]', 'write = ["web:"]\nrequests_per_second = 500')
+    rules.write_text(NODES + limited)
+    async with redis_cluster(
+        access_file=rules, tls_client_auth="optional", max_value_bytes=2_048, **settings_of(files)
+    ) as cluster:
+        redis = await cluster.connect(ssl=tls)
+        assert await redis.pipeline("AUTH web", "SET web:799 old") == [b"OK", b"OK"]
+        pairs = [each for number in range(800) for each in (f"web:{number}", "new")]
+        assert "must be at most" in await redis(["MSET", "web:big", "x" * (20 << 20), *pairs])
+        assert not len(cluster.node("n1").shard.store)
