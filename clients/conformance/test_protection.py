@@ -189,8 +189,9 @@ async def test_in_an_outage_each_client_keeps_to_its_share(adapters: list[Adapte
             Client(cluster.addresses, timeout=WAIT_SECONDS) as raw,
         ):
             await raw.get_or_load("any", lambda _: asyncio.sleep(0, b"1"))
-            for each in adapters:
-                async with each.opened(*cluster.addresses):
+            async with AsyncExitStack() as earlier:
+                for each in adapters:
+                    await earlier.enter_async_context(each.opened(*cluster.addresses))
                     await each("get_or_load", key="any")
             described = await raw.nodes.at(raw.nodes.targets[0]).cluster.Describe(DescribeRequest())
             assert described.topology.loading_clients == limit // share

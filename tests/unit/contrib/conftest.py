@@ -1,11 +1,23 @@
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
 
 import pytest
 
+from cacheservice.client.loading.circuit_breaker import FAILURES
 from cacheservice.contrib import shared_client
 from cacheservice.testing import NodeProcess
+
+
+@contextmanager
+def open_circuit(adapter: Any) -> Iterator[None]:
+    circuit = adapter._shared._circuit
+    circuit._failures, circuit._next_probe_at = FAILURES, math.inf
+    yield
+    circuit.succeeded()
 
 
 def close_adapters() -> None:

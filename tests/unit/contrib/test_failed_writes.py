@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -14,13 +12,12 @@ import pytest
 from dogpile.cache.api import NO_VALUE
 from fastapi import FastAPI
 
-from cacheservice.client.loading.circuit_breaker import FAILURES
 from cacheservice.contrib import failed_writes, shared_client
 from cacheservice.contrib.django import CacheServiceCache
 from cacheservice.contrib.fastapi import ResponseCache
 from cacheservice.testing import NodeProcess, wait_until
 from tests.e2e.commands import run
-from tests.unit.contrib.conftest import NOBODY, close_adapters
+from tests.unit.contrib.conftest import NOBODY, close_adapters, open_circuit
 from tests.unit.contrib.django_cache import cache_at
 from tests.unit.contrib.dogpile_region import region_at
 
@@ -32,14 +29,6 @@ def _no_retries(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(shared_client, "_clients", {})
     yield
     close_adapters()
-
-
-@contextmanager
-def open_circuit(adapter: Any) -> Iterator[None]:
-    circuit = adapter._shared._circuit
-    circuit._failures, circuit._next_probe_at = FAILURES, math.inf
-    yield
-    circuit.succeeded()
 
 
 WRITES: dict[str, Callable[[CacheServiceCache], object]] = {

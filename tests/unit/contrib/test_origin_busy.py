@@ -17,8 +17,8 @@ from cacheservice.contrib import failed_writes
 from cacheservice.contrib.django import CacheServiceCache, OriginBusyMiddleware
 from cacheservice.contrib.fastapi import ResponseCache, origin_busy_handler
 from cacheservice.errors import OriginBusy
+from tests.unit.contrib.conftest import open_circuit
 from tests.unit.contrib.django_cache import cache_at
-from tests.unit.contrib.test_failed_writes import open_circuit
 from tests.waiting import until
 
 

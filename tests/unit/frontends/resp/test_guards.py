@@ -293,10 +293,14 @@ async def test_a_rate_limit_leaves_no_old_value_of_a_refused_write(
     limited = APPLICATIONS.replace('write = ["web:"]', 'write = ["web:"]\nrequests_per_second = 500')
     rules.write_text(NODES + limited)
     async with redis_cluster(
-        access_file=rules, tls_client_auth="optional", max_value_bytes=2_048, **settings_of(files)
+        access_file=rules,
+        tls_client_auth="optional",
+        max_value_bytes=2_048,
+        max_message_bytes=1 << 20,
+        **settings_of(files),
     ) as cluster:
         redis = await cluster.connect(ssl=tls)
         assert await redis.pipeline("AUTH web", "SET web:799 old") == [b"OK", b"OK"]
         pairs = [each for number in range(800) for each in (f"web:{number}", "new")]
-        assert "must be at most" in await redis(["MSET", "web:big", "x" * (20 << 20), *pairs])
+        assert "max_message_bytes" in await redis(["MSET", "web:big", "x" * (2 << 20), *pairs])
         assert not len(cluster.node("n1").shard.store)
