@@ -61,12 +61,10 @@ class Scenario:
         return self.trouble == trouble and 0 <= now < self.lasts
 
 
-_SETTLED = 12
-"""A warm-up in which blocking clients learn how many they are, and so their shares in an outage."""
 _sides = ("limit", "suggested", "defaults", "Valkey")
 _story = partial(Scenario, seconds=60, sides=_sides, runs=3, other_rate=1, page_rate=1, cores=1, ttl=300)
 _site = partial(_story, rate=20, keys=150, loaders=[(1, 0.2, 0)], other_work=0.2, deadline=4)
-_django = partial(_site, site="Django", clients=2, threads=16, warm_up=_SETTLED)
+_django = partial(_site, site="Django", clients=2, threads=16)
 _service = partial(_story, rate=40, keys=300, loaders=[(1, 0.1, 0)], other_work=0.1)
 _ten = partial(_service, namespaces=10, clients=3, connections=4)
 _asyncio = partial(_ten, sides=("limit", "suggested", "brake", "defaults", "Valkey"))
@@ -89,7 +87,7 @@ HOT_KEY = _hot("hot key", rate=1_000, keys=1, ttl=2, loaders=[(1, 0, 1 / 8)], de
 _api = partial(Scenario, rate=20, keys=20_000)
 _threads = partial(Scenario, threads=16, connections=16, other_work=0.08)
 _quick = [(1, 0.01, 0)]
-_workers = partial(Scenario, clients=50, threads=1, warm_up=_SETTLED)
+_workers = partial(Scenario, clients=50, threads=1)
 HEALTHY = [
     Scenario("as usual"),
     Scenario("60 clients", clients=60, rate=200, other_rate=5, keys=1_250, cores=4),

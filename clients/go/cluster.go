@@ -24,7 +24,7 @@ import (
 const (
 	refreshPause = 250 * time.Millisecond // Between requests for the topology.
 	probePause   = time.Second            // Between probes of a node. A node that has failed is avoided for as long.
-	sharePause   = 5 * time.Second        // Between requests for the origins and their clients.
+	sharePause   = 2 * time.Second        // Between requests for the origins and their clients.
 	askTimeout   = time.Second            // For a node's response in the search for a majority.
 )
 
@@ -127,7 +127,11 @@ func (c *cluster) refreshFrom(n *node) {
 
 // refreshShare keeps the client's share of each origin up to date, which changes without a new ring epoch.
 func (c *cluster) refreshShare(n *node) {
-	if last := c.shareAskedAt.Load(); last == nil || time.Since(*last) >= sharePause {
+	pause := sharePause
+	if !slices.ContainsFunc(c.view.Load().origins, func(o *pb.OriginSettings) bool { return o.MaxConcurrentLoads > 0 }) {
+		pause *= 5 // Nodes get a limit only by a restart.
+	}
+	if last := c.shareAskedAt.Load(); last == nil || time.Since(*last) >= pause {
 		c.shareAskedAt.Store(new(time.Now()))
 		c.refreshFrom(n)
 	}

@@ -7,8 +7,10 @@ import { ClusterServiceClient, MemberState, type Topology } from "./generated/ca
 import { namespaceOf, prepareHash, Ring, ringMembers } from "./ring.js";
 
 const MIN_REFRESH_MS = 250;
-/** A member's address, and the client's share of an origin, can change without a new ring epoch. */
+/** A member's address can change without a new ring epoch. */
 const MAX_REFRESH_MS = 5000;
+/** Under max_concurrent_loads, so can the client's share of it, as other clients start. */
+const SHARE_REFRESH_MS = 2000;
 /** The time that nodes have to respond in the search for a majority, and the pause between two searches. */
 const SEARCH_MS = 1000;
 const CHANNEL_OPTIONS: grpc.ChannelOptions = {
@@ -123,7 +125,9 @@ export class Cluster {
   /** Asks a node for the topology if it has reported another ring epoch, or if the last answer is old. */
   refresh(connection: Connection, now: number, ringEpoch?: bigint): void {
     const isCurrent = this.#topology && this.#topology.ringEpoch === ringEpoch;
-    if (now < this.#refreshedAt + (isCurrent ? MAX_REFRESH_MS : MIN_REFRESH_MS)) return;
+    const hasLimit = this.#topology?.origins.some((origin) => origin.maxConcurrentLoads > 0);
+    const longest = hasLimit ? SHARE_REFRESH_MS : MAX_REFRESH_MS;
+    if (now < this.#refreshedAt + (isCurrent ? longest : MIN_REFRESH_MS)) return;
     this.#refreshedAt = now;
     const options = { deadline: Date.now() + this.settings.timeoutMs };
     this.stub(ClusterServiceClient, connection.stub).describe({}, new grpc.Metadata(), options, (_, response) => {
