@@ -293,6 +293,7 @@ async def test_a_rate_limit_leaves_no_old_value_of_a_refused_write(
     limited = APPLICATIONS.replace('write = ["web:"]', 'write = ["web:"]\nrequests_per_second = 500')
     rules.write_text(NODES + limited)
     async with redis_cluster(
+        1,
         access_file=rules,
         tls_client_auth="optional",
         max_value_bytes=2_048,
