@@ -78,7 +78,7 @@ def lacked_room(reply: Reply) -> bool:
 
 
 def is_error(reply: Reply) -> bool:
-    return encode(reply, 2).startswith(b"-")
+    return isinstance(reply, (Error, Encoded)) and encode(reply, 2).startswith(b"-")
 
 
 def outdated_by_replies(
