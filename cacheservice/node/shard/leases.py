@@ -654,17 +654,15 @@ class Leases:
         return [] if held is None else held.loads
 
     def _find(self, key: str, token: bytes) -> _Load | None:
-        if held := self._held.get(key):
-            for load in held.loads:
-                if load.token == token:
-                    return load
+        for load in self._loads_of(key):
+            if load.token == token:
+                return load
         return None
 
     def _oldest(self, key: str) -> _Load | None:
-        if held := self._held.get(key):
-            for load in held.loads:
-                if not load.is_void:
-                    return load
+        for load in self._loads_of(key):
+            if not load.is_void:
+                return load
         return None
 
     def _put(self, key: str, held: _KeyLoads) -> None:
