@@ -14,9 +14,10 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
 from functools import lru_cache
+from itertools import compress
 from typing import Final
 
 from xxhash import xxh3_64_digest, xxh3_64_intdigest
@@ -28,6 +29,7 @@ DEFAULT_REPLICATION_FACTOR = 2
 SLOTS = 1 << 14
 """Number of equal parts of the hash space. Most have the same owners throughout."""
 SLOT_SHIFT: Final = 64 - 14
+STEP_TOKENS: Final = 4_096
 _MAX_GROUPS = 1 << 16
 _digest: Final[Callable[[bytes], bytes]] = xxh3_64_digest
 _UNRESOLVED: Final = 0
@@ -50,6 +52,81 @@ class RingMember:
     virtual_nodes: int = 0
     replication_factor: int = 0
     colocated: tuple[str, ...] = ()
+
+
+shared_member: Final[Callable[..., RingMember]] = lru_cache(maxsize=4_096)(RingMember)
+"""Like `RingMember`, but reuses objects, which makes rings cheap to decode and to compare."""
+
+
+class _Circle:
+    """The tokens of all nodes in order, and the node of each. Equal tokens are ordered by node id."""
+
+    def __init__(self, counts: dict[str, int], tokens: list[int], node_ids: list[str]) -> None:
+        self.counts = counts
+        """The number of tokens of each node."""
+        self.tokens = tokens
+        self.node_ids = node_ids
+
+    def index_of(self, token: int, node_id: str) -> int:
+        """Returns where a node's token is, or belongs."""
+        index = bisect_left(self.tokens, token)
+        while index < len(self.tokens) and self.tokens[index] == token and self.node_ids[index] < node_id:
+            index += 1
+        return index
+
+    def lacking(self, counts: dict[str, int]) -> dict[str, int]:
+        return {each: count for each, count in counts.items() if self.counts.get(each) != count}
+
+    def only(self, node_ids: Collection[str]) -> _Circle:
+        """Returns the circle without any other nodes."""
+        counts = {each: count for each, count in self.counts.items() if each in node_ids}
+        if len(counts) == len(self.counts):
+            return self
+        kept = [each in counts for each in self.node_ids]
+        return _Circle(counts, list(compress(self.tokens, kept)), list(compress(self.node_ids, kept)))
+
+    def extended(self, counts: dict[str, int]) -> _Circle:
+        """Returns the circle with these nodes too. Only their tokens are hashed and sorted."""
+        if sum(counts.values()) > len(self.tokens):
+            return _sorted_circle(self.counts | counts)
+        old, new = self.only(self.counts.keys() - counts.keys()), _sorted_circle(counts)
+        result, start = _Circle(old.counts | counts, [], []), 0
+        for token, node_id in zip(new.tokens, new.node_ids, strict=True):
+            end = old.index_of(token, node_id)
+            result.tokens += old.tokens[start:end]
+            result.tokens.append(token)
+            result.node_ids += old.node_ids[start:end]
+            result.node_ids.append(node_id)
+            start = end
+        result.tokens += old.tokens[start:]
+        result.node_ids += old.node_ids[start:]
+        return result
+
+
+def _sorted_circle(counts: dict[str, int]) -> _Circle:
+    suffixes = [b"#%d" % number for number in range(max(counts.values(), default=0))]
+    tokens: list[int] = []
+    node_ids: list[str] = []
+    for node_id in sorted(counts):
+        name = node_id.encode()
+        tokens += [xxh3_64_intdigest(name + suffix) for suffix in suffixes[: counts[node_id]]]
+        node_ids += [node_id] * counts[node_id]
+    order = sorted(range(len(tokens)), key=tokens.__getitem__)
+    return _Circle(counts, [tokens[index] for index in order], [node_ids[index] for index in order])
+
+
+_NO_CIRCLE: Final = _Circle({}, [], [])
+_known: Final = [_NO_CIRCLE]
+"""The circle of the nodes of recent rings, from which each new ring takes its tokens."""
+
+
+def _known_with(counts: dict[str, int], ring: Collection[str]) -> _Circle:
+    """Adds nodes of a ring to the known circle. Drops all others first, if they outnumber the ring's."""
+    known = _known[0]  # Read once, because clients in other threads may replace it.
+    if lacking := known.lacking(counts):
+        kept = known.only(ring) if len(known.counts) > 2 * len(ring) else known
+        known = _known[0] = kept.extended(lacking)
+    return known
 
 
 class _Table:
@@ -87,6 +164,8 @@ class Ring:
     `epoch` identifies the ring: a uint64 hash of the members and their settings. Only the empty ring has 0.
     A replication factor that all members share is not hashed: changing it restarts every process, so no
     process is a member of two rings that differ only in that factor.
+
+    The first lookup places the tokens, so a ring costs little if it is replaced before any key needs it.
     """
 
     def __init__(
@@ -97,8 +176,9 @@ class Ring:
     ) -> None:
         if virtual_nodes < 1:
             raise ValueError(f"virtual_nodes must be at least 1, got {virtual_nodes}")
-        self.members = tuple(sorted(members))
-        if len({member.node_id for member in self.members}) < len(self.members):
+        self.members = tuple(sorted(members, key=lambda member: member.node_id))
+        self.by_id = {member.node_id: member for member in self.members}
+        if len(self.by_id) < len(self.members):
             raise ValueError("the members' node ids must be distinct")
         stated = [
             (member.virtual_nodes or virtual_nodes, member.replication_factor or replication_factor)
@@ -111,17 +191,17 @@ class Ring:
         self.colocated = frozenset([name for member in self.members for name in member.colocated])
         """The namespaces whose keys all have the same owners. DATABASE_0 stands for that database's keys."""
         self.epoch = _epoch(self.members, stated, self.colocated)
-        points = sorted(
-            (xxh3_64_intdigest(f"{member.node_id}#{j}".encode()), index)
-            for index, member in enumerate(self.members)
-            for j in range(member.weight * stated[index][0])
-        )
-        self._tokens = [token for token, _ in points]
-        self._indices = [index for _, index in points]
-        self._domains: list[str | int] = [
-            member.failure_domain or index for index, member in enumerate(self.members)
-        ]
-        self.failure_domain_count = len(set(self._domains))
+        self._counts = {
+            member.node_id: member.weight * stated[index][0] for index, member in enumerate(self.members)
+        }
+        self._circle = _NO_CIRCLE
+        self._domains: dict[str, str | int] = {
+            member.node_id: member.failure_domain or index for index, member in enumerate(self.members)
+        }
+        self._zones = {member.node_id: member.zone for member in self.members}
+        self._zone_count = len({zone or (self._domains[each],) for each, zone in self._zones.items()})
+        """Number of zones. A failure domain without one is a zone of its own."""
+        self.failure_domain_count = len(set(self._domains.values()))
         """Number of distinct failure domains, which is the maximum number of nodes that can hold a key."""
         self._tables: dict[int, _Table] = {}
 
@@ -147,7 +227,7 @@ class Ring:
         """Whether the node is among the `count` nodes that hold each of the keys."""
         if keys and len(self.members) == self.failure_domain_count <= count:
             # Every member holds every key, for example while one of three nodes is down.
-            return any(member.node_id == node_id for member in self.members)
+            return node_id in self.by_id
         table = self._tables.get(count) or self._table(count)
         for key in keys:
             owners = table.owners_at(slot_of(key, self.colocated)) or self._resolve(table, key, count)
@@ -156,32 +236,69 @@ class Ring:
         return True
 
     def owner_lists(self, count: int) -> set[tuple[str, ...]]:
-        """Returns every result that `owners` can have for this count."""
+        """Returns every result that `owners` can have for this count. Too slow for a node's event loop."""
+        return set(self.owners_among(self.by_id, count))
+
+    def owners_among(self, node_ids: Collection[str], count: int) -> Iterator[tuple[str, ...]]:
+        """Yields the owners of each arc that only these members hold, clockwise."""
+        among = frozenset(node_ids)
+        if not among or not self._may_hold_alone(among, count):
+            return
         by_token = (self._tables.get(count) or self._table(count)).by_token
-        for start, found in enumerate(by_token):
-            by_token[start] = found or self._walk(start, count)
-        return {owners for owners in by_token if owners}
+        for start in compress(range(len(by_token)), map(among.__contains__, self._circle.node_ids)):
+            owners = by_token[start] = by_token[start] or self._walk(start, count)
+            if among.issuperset(owners):
+                yield owners
+
+    def _may_hold_alone(self, node_ids: frozenset[str], count: int) -> bool:
+        """False if each key has another owner, as it has for the nodes of one machine or zone."""
+        domains, zones = {self._domains[each] for each in node_ids}, {self._zones[each] for each in node_ids}
+        if len(domains) < min(count, self.failure_domain_count):
+            return False
+        if "" in zones or len(zones) >= count:
+            return True
+        return all(zone in zones or self._domains[each] in domains for each, zone in self._zones.items())
 
     def arc_at(self, position: int, count: int) -> tuple[tuple[str, ...], int]:
         """Returns the owners of the keys at a position, and the next token; 2**64 after the last one."""
-        if not self._tokens:
-            return (), 1 << 64
         by_token = (self._tables.get(count) or self._table(count)).by_token
+        if not by_token:
+            return (), 1 << 64
         start = self._start(position)
         owners = by_token[start] = by_token[start] or self._walk(start, count)
-        return owners, self._tokens[start] if self._tokens[start] > position else 1 << 64
+        token = self._circle.tokens[start]
+        return owners, token if token > position else 1 << 64
+
+    def preparation(self) -> Iterator[bool]:
+        """Places about STEP_TOKENS new tokens in each step, until the first lookup has at most that left.
+
+        Without it, that lookup blocks an event loop for long if many members are new to the process.
+        """
+        some: dict[str, int] = {}
+        for node_id, count in _known[0].lacking(self._counts if self._circle is _NO_CIRCLE else {}).items():
+            if sum(some.values()) >= STEP_TOKENS:
+                _known_with(some, self._counts)
+                some = {}
+                yield True
+            some[node_id] = count
+
+    def _placed(self) -> _Circle:
+        if self._circle is _NO_CIRCLE and self.members:
+            self._circle = _known_with(self._counts, self._counts).only(self._counts)
+        return self._circle
 
     def _table(self, count: int) -> _Table:
-        table = self._tables[count] = _Table(len(self._tokens))
+        table = self._tables[count] = _Table(len(self._placed().tokens))
         return table
 
     def _start(self, position: int) -> int:
         """Index of the token that keys at this position belong to."""
-        return bisect_right(self._tokens, position) % len(self._tokens)
+        return bisect_right(self._circle.tokens, position) % len(self._circle.tokens)
 
     def _resolve(self, table: _Table, key: str, count: int) -> tuple[str, ...]:
         """Finds the key's owners by binary search, and caches them if its whole hash slot shares them."""
-        if not self._tokens:
+        tokens = self._circle.tokens
+        if not tokens:
             return ()
         position = position_of(key, self.colocated)
         start = self._start(position)
@@ -190,39 +307,39 @@ class Ring:
             found = table.by_token[start] = self._walk(start, count)
         slot = position >> SLOT_SHIFT
         if table.slots[slot] == _UNRESOLVED:
-            is_within = bisect_left(self._tokens, slot << SLOT_SHIFT) < bisect_left(
-                self._tokens, (slot + 1) << SLOT_SHIFT
+            is_within = bisect_left(tokens, slot << SLOT_SHIFT) < bisect_left(
+                tokens, (slot + 1) << SLOT_SHIFT
             )
             table.slots[slot] = _MIXED if is_within else table.number(found)
         return found
 
     def _walk(self, start: int, count: int) -> tuple[str, ...]:
-        seen: set[int] = set()
-        chosen: list[int] = []
-        passed_over: list[int] = []
+        node_ids = self._circle.node_ids
+        seen: set[str] = set()
+        chosen: list[str] = []
+        passed_over: dict[str | int, str] = {}
         zones: set[str] = set()
         domains: set[str | int] = set()
         limit = min(count, self.failure_domain_count)
-        for token in range(start - len(self._indices), start):
-            index = self._indices[token]
-            if index in seen:
-                continue
-            seen.add(index)
-            member, domain = self.members[index], self._domains[index]
-            if member.zone and member.zone in zones:
-                passed_over.append(index)
-            elif domain not in domains:
-                chosen.append(index)
-                zones.add(member.zone)
+        for token in range(start - len(node_ids), start):
+            node_id = node_ids[token]
+            seen.add(node_id)
+            zone, domain = self._zones[node_id], self._domains[node_id]
+            if domain in domains:
+                pass
+            elif zone and zone in zones:
+                passed_over.setdefault(domain, node_id)
+            else:
+                chosen.append(node_id)
+                zones.add(zone)
                 domains.add(domain)
-            if len(chosen) == limit or len(seen) == len(self.members):
+                passed_over.pop(domain, None)
+            # Once each zone has a copy, no later node comes before those that were passed over.
+            found = len(chosen) + (len(passed_over) if len(chosen) == self._zone_count else 0)
+            if found >= limit or len(seen) == len(self.members):
                 break
-        for index in passed_over:
-            domain = self._domains[index]
-            if domain not in domains:
-                chosen.append(index)
-                domains.add(domain)
-        return tuple(self.members[index].node_id for index in chosen[:count])
+        chosen.extend(passed_over.values())
+        return tuple(chosen[:count])
 
     def among(self, node_ids: Collection[str]) -> Ring:
         """Returns the ring of the members with these ids, in which keys keep their positions."""
@@ -233,12 +350,20 @@ class Ring:
 
     def shares(self) -> dict[str, float]:
         """Share of the hash space that each node owns; the shares add up to 1."""
-        shares = dict.fromkeys((member.node_id for member in self.members), 0.0)
-        previous = self._tokens[-1] - 2**64 if self._tokens else 0
-        for token, index in zip(self._tokens, self._indices, strict=True):
-            shares[self.members[index].node_id] += (token - previous) / 2**64
+        circle, lengths = self._placed(), dict.fromkeys(self.by_id, 0)
+        previous = circle.tokens[-1] - 2**64 if circle.tokens else 0
+        for token, node_id in zip(circle.tokens, circle.node_ids, strict=True):
+            lengths[node_id] += token - previous
             previous = token
-        return shares
+        return {node_id: length / 2**64 for node_id, length in lengths.items()}
+
+    def share_of(self, node_id: str) -> float:
+        """Returns one node's share, from its own tokens alone; 0 if it is no member."""
+        circle, length = self._placed(), 0
+        for token in set(_sorted_circle({node_id: self._counts.get(node_id, 0)}).tokens):
+            index = circle.index_of(token, node_id)
+            length += token - circle.tokens[index - 1] + (0 if index else 2**64)
+        return length / 2**64
 
 
 @lru_cache(maxsize=8)

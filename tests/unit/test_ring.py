@@ -2,6 +2,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import replace
+from itertools import combinations
 from statistics import pstdev
 
 import pytest
@@ -242,6 +243,74 @@ def test_more_groups_of_owners_than_are_numbered(monkeypatch: pytest.MonkeyPatch
     ring = Ring(members(4))
     for _ in range(2):
         assert [ring.owners(key, 2) for key in keys] == expected
+
+
+def owners_by_the_rule(ring_members: list[RingMember], count: int, key: str) -> tuple[str, ...]:
+    """Sorts all tokens, and walks the whole ring twice. Each unit of weight has four tokens."""
+    points = sorted(
+        (
+            (xxh3_64_intdigest(f"{each.node_id}#{j}".encode()) - xxh3_64_intdigest(key.encode()) - 1) % 2**64,
+            each,
+        )
+        for each in ring_members
+        for j in range(4 * each.weight)
+    )
+    host_of = hosts_of(ring_members)
+    chosen: dict[str, RingMember] = {}
+    for may_share_zone in (False, True):
+        for _, member in points:
+            if may_share_zone or not member.zone or all(member.zone != each.zone for each in chosen.values()):
+                chosen.setdefault(host_of[member.node_id], member)
+    return tuple(each.node_id for each in chosen.values())[:count]
+
+
+ANY_MEMBERS = st.lists(
+    st.builds(
+        RingMember,
+        st.sampled_from("abcdefg"),
+        st.sampled_from(["", "z1", "z2", "z3"]),
+        st.integers(1, 2),
+        st.sampled_from(["", "h1", "h2"]),
+    ),
+    min_size=1,
+    unique_by=lambda member: member.node_id,
+)
+
+
+@given(st.lists(ANY_MEMBERS, max_size=4), st.integers(1, 5))
+def test_a_ring_does_not_depend_on_the_rings_before_it(history: list[list[RingMember]], count: int) -> None:
+    for ring_members in history:
+        ring = Ring(ring_members, virtual_nodes=4)
+        for key in KEYS[:10]:
+            assert ring.owners(key, count) == owners_by_the_rule(ring_members, count, key)
+        assert {each: ring.share_of(each) for each in ring.by_id} == ring.shares()
+
+
+@given(ANY_MEMBERS, st.integers(1, 3))
+def test_the_arcs_that_only_some_nodes_hold_are_all_found(ring_members: list[RingMember], count: int) -> None:
+    ring = Ring(ring_members, virtual_nodes=4)
+    lists = ring.owner_lists(count)
+    assert {ring.owners(key, count) for key in KEYS[:20]} <= lists
+    for some in (set(each) for size in range(5) for each in combinations(ring.by_id, size)):
+        assert set(ring.owners_among(some, count)) == set(filter(some.issuperset, lists))
+
+
+def test_tokens_are_placed_in_steps_and_only_once() -> None:
+    many = [RingMember(f"stepwise-{number}") for number in range(40)]
+    assert sum(Ring(many).preparation()) == 40 * 256 // ring_module.STEP_TOKENS
+    for ring in Ring(many), Ring(many[:20]), Ring([*many, RingMember("new")]):
+        assert not any(ring.preparation())
+        assert ring.shares().keys() == ring.by_id.keys()
+
+
+@pytest.mark.parametrize(("zones", "count"), [(1, 2), (3, 5)])
+def test_a_lookup_with_fewer_zones_than_copies_reads_few_tokens(zones: int, count: int) -> None:
+    ring = Ring((RingMember(f"n{number}", f"z{number % zones}") for number in range(100)), virtual_nodes=4)
+    expected = ring.owners("key", count)
+    start, circle = ring._start(ring_module.position_of("key")), ring._circle
+    near = [each if (index - start) % 400 < 20 else "too far" for index, each in enumerate(circle.node_ids)]
+    ring._circle = ring_module._Circle(circle.counts, circle.tokens, near)
+    assert ring._walk(start, count) == expected
 
 
 def test_an_empty_ring_owns_nothing() -> None:

@@ -9,7 +9,7 @@ from cacheservice.clock import Clock
 from cacheservice.membership import Member, State
 from cacheservice.node.cluster.configuration import Lifeline
 from cacheservice.node.cluster.transport import PeerUnreachable
-from cacheservice.ring import DEFAULT_REPLICATION_FACTOR, Ring, RingMember, shared_ring
+from cacheservice.ring import DEFAULT_REPLICATION_FACTOR, Ring, RingMember, shared_member, shared_ring
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,13 +55,13 @@ class ViewBuilder:
         )
 
     def _updated(self, ring: Ring, members: Iterable[Member]) -> Ring:
-        found = tuple(sorted(map(self._in_ring, members)))
+        found = tuple(sorted(map(self._in_ring, members), key=lambda member: member.node_id))
         if found == ring.members:
             return ring
         return shared_ring(found) if found else Ring((), self._virtual_nodes, self._replication_factor)
 
     def _in_ring(self, member: Member) -> RingMember:
-        return RingMember(
+        return shared_member(
             member.node_id,
             member.zone,
             member.weight,

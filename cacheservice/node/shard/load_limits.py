@@ -76,7 +76,7 @@ class LoadLimits:
         The primary of a colocated namespace gets its whole rate.
         """
         if self._all:
-            share = ring.shares().get(node_id, 0.0)
+            share = ring.share_of(node_id)
             for name, limit in [("", self._default), *self._by_name.items()]:
                 if limit is not None:
                     has_all = colocated_in(f"{name}:", ring.colocated) and ring.owns(node_id, [f"{name}:"])
