@@ -749,6 +749,7 @@ class NodeStatus(_message.Message):
     IS_LEAVING_FIELD_NUMBER: _builtins.int
     GUARANTEES_FIELD_NUMBER: _builtins.int
     VOTE_FIELD_NUMBER: _builtins.int
+    PACKED_ACCEPTED_FIELD_NUMBER: _builtins.int
     IS_VOTE_SAVED_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     ENTRIES_FIELD_NUMBER: _builtins.int
@@ -783,6 +784,8 @@ class NodeStatus(_message.Message):
     """Its MemberRecord.disk."""
     is_leaving: _builtins.bool
     """True while it drains."""
+    packed_accepted: _builtins.bytes
+    """The accepted configuration, packed like `AgreeRequest.packed_proposal`. Empty if the request shows that its sender has it."""
     is_vote_saved: _builtins.bool
     """False if its disk failed to store the vote."""
     version: _builtins.int
@@ -829,7 +832,7 @@ class NodeStatus(_message.Message):
 
     @_builtins.property
     def vote(self) -> Global___Vote:
-        """Its vote."""
+        """Its vote. `accepted` has no field but `term`."""
 
     @_builtins.property
     def unreachable(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -880,6 +883,7 @@ class NodeStatus(_message.Message):
         is_leaving: _builtins.bool = ...,
         guarantees: _abc.Iterable[_builtins.int] | None = ...,
         vote: Global___Vote | None = ...,
+        packed_accepted: _builtins.bytes = ...,
         is_vote_saved: _builtins.bool = ...,
         version: _builtins.int = ...,
         entries: _builtins.int = ...,
@@ -911,7 +915,7 @@ class NodeStatus(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["estimate", b"estimate", "ring_member", b"ring_member", "vote", b"vote"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accused", b"accused", "away_ms", b"away_ms", "completion_gaps_ms", b"completion_gaps_ms", "disk", b"disk", "dropped_for_room", b"dropped_for_room", "dropped_forked_keys", b"dropped_forked_keys", "dropped_hints", b"dropped_hints", "entries", b"entries", "estimate", b"estimate", "flushes", b"flushes", "full_namespaces", b"full_namespaces", "guarantees", b"guarantees", "guarantees_digest", b"guarantees_digest", "handed_off", b"handed_off", "has_failing_disk", b"has_failing_disk", "has_journal_gap", b"has_journal_gap", "is_caught_up", b"is_caught_up", "is_leaving", b"is_leaving", "is_new", b"is_new", "is_vote_saved", b"is_vote_saved", "lacks_room", b"lacks_room", "lifelines", b"lifelines", "process", b"process", "replacement_ms", b"replacement_ms", "restart_ms", b"restart_ms", "restored", b"restored", "resumed_process", b"resumed_process", "ring_member", b"ring_member", "scanned", b"scanned", "uncertain_ms", b"uncertain_ms", "unreachable", b"unreachable", "unsent_to", b"unsent_to", "version", b"version", "vote", b"vote"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accused", b"accused", "away_ms", b"away_ms", "completion_gaps_ms", b"completion_gaps_ms", "disk", b"disk", "dropped_for_room", b"dropped_for_room", "dropped_forked_keys", b"dropped_forked_keys", "dropped_hints", b"dropped_hints", "entries", b"entries", "estimate", b"estimate", "flushes", b"flushes", "full_namespaces", b"full_namespaces", "guarantees", b"guarantees", "guarantees_digest", b"guarantees_digest", "handed_off", b"handed_off", "has_failing_disk", b"has_failing_disk", "has_journal_gap", b"has_journal_gap", "is_caught_up", b"is_caught_up", "is_leaving", b"is_leaving", "is_new", b"is_new", "is_vote_saved", b"is_vote_saved", "lacks_room", b"lacks_room", "lifelines", b"lifelines", "packed_accepted", b"packed_accepted", "process", b"process", "replacement_ms", b"replacement_ms", "restart_ms", b"restart_ms", "restored", b"restored", "resumed_process", b"resumed_process", "ring_member", b"ring_member", "scanned", b"scanned", "uncertain_ms", b"uncertain_ms", "unreachable", b"unreachable", "unsent_to", b"unsent_to", "version", b"version", "vote", b"vote"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1402,21 +1402,19 @@ class AgreeRequest(_message.Message):
     TERM_FIELD_NUMBER: _builtins.int
     BALLOT_FIELD_NUMBER: _builtins.int
     PARTICIPANTS_FIELD_NUMBER: _builtins.int
-    PROPOSAL_FIELD_NUMBER: _builtins.int
+    PACKED_PROPOSAL_FIELD_NUMBER: _builtins.int
     IS_POLL_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     """The term of the sender's committed configuration."""
     ballot: _builtins.int
     """Above 0: asks the receiver to stop serving, and to promise to accept no lower term than this one."""
+    packed_proposal: _builtins.bytes
+    """Not empty: asks the receiver to accept this `Configuration`, which is one Zstandard frame of at most 64 MiB of content."""
     is_poll: _builtins.bool
     """True if the sender asks all nodes for their statuses, and will propose a term if one is due."""
     @_builtins.property
     def participants(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """With `ballot`: the nodes that are asked to promise."""
-
-    @_builtins.property
-    def proposal(self) -> _configuration_pb2.Configuration:
-        """Present: asks the receiver to accept this configuration."""
 
     def __init__(
         self,
@@ -1424,12 +1422,12 @@ class AgreeRequest(_message.Message):
         term: _builtins.int = ...,
         ballot: _builtins.int = ...,
         participants: _abc.Iterable[_builtins.str] | None = ...,
-        proposal: _configuration_pb2.Configuration | None = ...,
+        packed_proposal: _builtins.bytes = ...,
         is_poll: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["proposal", b"proposal"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ballot", b"ballot", "is_poll", b"is_poll", "participants", b"participants", "proposal", b"proposal", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ballot", b"ballot", "is_poll", b"is_poll", "packed_proposal", b"packed_proposal", "participants", b"participants", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

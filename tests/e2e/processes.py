@@ -8,6 +8,7 @@ from pathlib import Path
 
 from cacheservice.client import SyncClient
 from cacheservice.errors import CacheServiceError
+from cacheservice.server.codecs.configuration import status_from_proto
 from cacheservice.server.peers.requests import PeerHeaders
 from cacheservice.testing import NodeProcess, ProcessCluster, wait_until
 from cacheservice.testing.processes import DEADLINE_SECONDS
@@ -64,9 +65,8 @@ def wait_settled(nodes: Sequence[NodeProcess]) -> None:
         header = PeerHeaders(cluster_id, "").to(node.node_id)
         request = PeerServiceExchangeRequest(header=header, agree=AgreeRequest())
         with node.channel() as channel:
-            vote = next(
-                PeerServiceStub(channel).Exchange(iter([request]), timeout=DEADLINE_SECONDS)
-            ).agree.vote
+            response = next(PeerServiceStub(channel).Exchange(iter([request]), timeout=DEADLINE_SECONDS))
+        vote = status_from_proto(response.agree, 0).vote
         current = vote.accepted
         is_whole = len(current.records) == len(nodes) and not (current.is_moving or current.is_lagging)
         return current.term if vote.is_committed and is_whole else 0

@@ -147,10 +147,14 @@ class OutboxReplication:
         `is_restored`: this is the node's first term after a restart. Only volatile keys span regions.
         """
         placed = self._ownership.configuration.volatile
-        holders = map(placed.in_sync, shared_ring(placed.ring).owner_lists(placed.copies))
-        return bool(modes_in(self._shard.namespaces)) and any(
-            not in_sync or (is_restored and self._members.node_id in in_sync) for in_sync in holders
-        )
+        if not modes_in(self._shard.namespaces):
+            return False
+        node_id, ring = self._members.node_id, shared_ring(placed.ring)
+        if is_restored and node_id in placed.disks:
+            no_better = [each for each, rank in placed.ranks.items() if rank >= placed.ranks[node_id]]
+            if any(node_id in owners for owners in ring.owners_among(no_better, placed.copies)):
+                return True
+        return placed.has_lost_keys()
 
     def _release_slots(self) -> list[OutboxRecord]:
         """Removes and returns the records of keys with another primary. Shares the rest with new holders."""

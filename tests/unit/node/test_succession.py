@@ -6,7 +6,11 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+import zstandard
+from hypothesis import given
+from hypothesis import strategies as st
 
+from cacheservice.errors import InvalidArgument
 from cacheservice.node.cluster.configuration import (
     Configuration,
     Lifeline,
@@ -22,6 +26,7 @@ from cacheservice.node.cluster.succession import Survey, changes_nothing, choose
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.ring import Ring, RingMember
 from cacheservice.server.codecs import configuration as codec
+from cacheservice.v1.peer_pb2 import AgreeRequest
 
 VOLATILE, DURABLE, STRICT = Guarantee.VOLATILE, Guarantee.DURABLE, Guarantee.STRICT
 
@@ -290,14 +295,36 @@ def test_messages_and_statuses_survive_their_encoding() -> None:
     nodes.update("c", lifelines=lifelines("d"), has_journal_gap=True, completion_gaps_ms={"a:": 5})
     nodes.update("d", progress=Progress(unsent_to=frozenset(["us"])), accused=frozenset("a"))
     for status in nodes.statuses.values():
-        assert codec.status_from_proto(codec.status_to_proto(status), 0) == status
+        sent = codec.status_to_proto(status)
+        codec._recent.clear()
+        assert codec.status_from_proto(sent, 0) == status
     for message in (
         Message(1),
         Message(1, is_poll=True),
         Message(1, Step.PREPARE, 2, frozenset("ab")),
         Message(1, Step.ACCEPT, proposal=proposal),
     ):
-        assert codec.message_from_proto(codec.message_to_proto(message)) == message
+        request = codec.message_to_proto(message)
+        codec._recent.clear()
+        assert codec.message_from_proto(request) == message
+
+
+@pytest.mark.parametrize("packed", [b"no frame", zstandard.compress(b"\xff"), zstandard.compress(bytes(101))])
+def test_a_damaged_or_huge_proposal_is_refused(packed: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(codec, "MAX_CONFIGURATION_BYTES", 100)
+    with pytest.raises(InvalidArgument, match="configuration"):
+        codec.message_from_proto(AgreeRequest(packed_proposal=packed))
+
+
+@given(st.lists(st.integers(0, 2), min_size=6, max_size=6), st.sets(st.sampled_from("abcdef")), st.data())
+def test_unserved_keys_are_found_as_by_a_walk_of_the_ring(
+    ranks: list[int], absent: set[str], data: st.DataObject
+) -> None:
+    placed = Nodes("abcdef").first.volatile
+    disks = {each: 1 for each in "abcdef" if each not in absent or data.draw(st.booleans())}
+    placed = replace(placed, ranks=dict(zip("abcdef", ranks, strict=True)), disks=disks)
+    expected = {each for each in Ring(placed.ring).owner_lists(2) if absent.issuperset(placed.in_sync(each))}
+    assert set(placed.unserved_without(absent)) == expected
 
 
 def test_a_journal_gap_counts_although_the_node_restarted_without_a_quorum() -> None:

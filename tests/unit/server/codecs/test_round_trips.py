@@ -331,7 +331,9 @@ def test_a_record_for_another_region_keeps_its_fields() -> None:
 def test_a_member_and_its_status_keep_their_fields(flag: bool) -> None:
     member, status = filled(Member, cycle(range(1, 6)), flag), filled(Status, count(1), flag)
     assert gossip.member_from_proto(gossip.member_to_proto(member)) == member
-    assert configuration.status_from_proto(configuration.status_to_proto(status), 0) == status
+    sent = configuration.status_to_proto(status)
+    configuration._recent.clear()
+    assert configuration.status_from_proto(sent, 0) == status
 
 
 def test_messages_between_regions_keep_their_fields() -> None:
