@@ -241,6 +241,11 @@ class Ring:
 
     def owners_among(self, node_ids: Collection[str], count: int) -> Iterator[tuple[str, ...]]:
         """Yields the owners of each arc that only these members hold, clockwise."""
+        for owners, _, _ in self.arcs_among(node_ids, count):
+            yield owners
+
+    def arcs_among(self, node_ids: Collection[str], count: int) -> Iterator[tuple[tuple[str, ...], int, int]]:
+        """Like `owners_among`, with each arc's first position and its end. One that spans 0 comes as two."""
         among = frozenset(node_ids)
         if not among or not self._may_hold_alone(among, count):
             return
@@ -248,7 +253,10 @@ class Ring:
         for start in compress(range(len(by_token)), map(among.__contains__, self._circle.node_ids)):
             owners = by_token[start] = by_token[start] or self._walk(start, count)
             if among.issuperset(owners):
-                yield owners
+                tokens = self._circle.tokens
+                yield owners, tokens[start - 1] if start else 0, tokens[start]
+                if not start:
+                    yield owners, tokens[-1], 1 << 64
 
     def _may_hold_alone(self, node_ids: frozenset[str], count: int) -> bool:
         """False if each key has another owner, as it has for the nodes of one machine or zone."""

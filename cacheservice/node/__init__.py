@@ -7,7 +7,8 @@ The modules here use these words, in addition to those of ARCHITECTURE.md:
 - in sync: said of an owner that has all acknowledged writes of a key. The first one is its primary.
 - read lease: the time for which a member may serve after another member has confirmed its term.
 - voters: the nodes among which a majority is counted. A proposed term's *participants* become its members.
-- hint: a key that an owner may have missed a write of. Its state is sent again once no node is excluded.
+- hint: a key that an owner may have missed a write of. Its state is sent again when that owner is back.
+- lagging: said of a node from its exclusion until it has caught up. Any other member is *well*.
 - handoff: the transfer of entries to their owners in the *target ring*, after nodes have joined or left.
 - reservation: keeps the places of *absentees*, which are silent or restart. *Stand-ins* get their writes, and
   handoffs are *partial*: they move only *retained* entries, which may exist nowhere else.

@@ -542,7 +542,8 @@ class Configuration(_message.Message):
     PLACEMENTS_FIELD_NUMBER: _builtins.int
     HANDOFF_FIELD_NUMBER: _builtins.int
     IS_MOVING_FIELD_NUMBER: _builtins.int
-    IS_LAGGING_FIELD_NUMBER: _builtins.int
+    LAGGING_FIELD_NUMBER: _builtins.int
+    HINTS_SINCE_FIELD_NUMBER: _builtins.int
     LOST_IN_FIELD_NUMBER: _builtins.int
     LOST_VERSION_FIELD_NUMBER: _builtins.int
     LISTED_SINCE_FIELD_NUMBER: _builtins.int
@@ -560,8 +561,8 @@ class Configuration(_message.Message):
     """The term in which the latest handoff began."""
     is_moving: _builtins.bool
     """True while that handoff is in progress."""
-    is_lagging: _builtins.bool
-    """True while a node is excluded, or waits for its hints."""
+    hints_since: _builtins.int
+    """The latest handoff that relies on no earlier hint."""
     lost_in: _builtins.int
     """The latest term in which lost entries were given up, or all nodes had restarted."""
     lost_version: _builtins.int
@@ -581,6 +582,10 @@ class Configuration(_message.Message):
     @_builtins.property
     def placements(self) -> _containers.MessageMap[_builtins.int, Global___Placement]:
         """By guarantee: 0 volatile, 1 durable, 2 strict. Empty if the receiver knows this term."""
+
+    @_builtins.property
+    def lagging(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The nodes that are excluded, or wait for their hints."""
 
     @_builtins.property
     def unsent_to(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -612,7 +617,8 @@ class Configuration(_message.Message):
         placements: _abc.Mapping[_builtins.int, Global___Placement] | None = ...,
         handoff: _builtins.int = ...,
         is_moving: _builtins.bool = ...,
-        is_lagging: _builtins.bool = ...,
+        lagging: _abc.Iterable[_builtins.str] | None = ...,
+        hints_since: _builtins.int = ...,
         lost_in: _builtins.int = ...,
         lost_version: _builtins.int = ...,
         listed_since: _builtins.int = ...,
@@ -625,7 +631,7 @@ class Configuration(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["reservation", b"reservation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["completion_gaps_ms", b"completion_gaps_ms", "first_version", b"first_version", "flushes", b"flushes", "handoff", b"handoff", "is_lagging", b"is_lagging", "is_moving", b"is_moving", "listed_since", b"listed_since", "lost_in", b"lost_in", "lost_version", b"lost_version", "partial_after", b"partial_after", "placements", b"placements", "records", b"records", "reservation", b"reservation", "scanned", b"scanned", "target", b"target", "term", b"term", "unsent_to", b"unsent_to"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["completion_gaps_ms", b"completion_gaps_ms", "first_version", b"first_version", "flushes", b"flushes", "handoff", b"handoff", "hints_since", b"hints_since", "is_moving", b"is_moving", "lagging", b"lagging", "listed_since", b"listed_since", "lost_in", b"lost_in", "lost_version", b"lost_version", "partial_after", b"partial_after", "placements", b"placements", "records", b"records", "reservation", b"reservation", "scanned", b"scanned", "target", b"target", "term", b"term", "unsent_to", b"unsent_to"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -759,6 +765,10 @@ class NodeStatus(_message.Message):
     HAS_JOURNAL_GAP_FIELD_NUMBER: _builtins.int
     FLUSHES_FIELD_NUMBER: _builtins.int
     IS_CAUGHT_UP_FIELD_NUMBER: _builtins.int
+    OWED_FIELD_NUMBER: _builtins.int
+    HAS_BACKLOG_FIELD_NUMBER: _builtins.int
+    MOVES_WITH_FIELD_NUMBER: _builtins.int
+    VIEW_DIGEST_FIELD_NUMBER: _builtins.int
     HANDED_OFF_FIELD_NUMBER: _builtins.int
     DROPPED_HINTS_FIELD_NUMBER: _builtins.int
     DROPPED_FORKED_KEYS_FIELD_NUMBER: _builtins.int
@@ -797,7 +807,11 @@ class NodeStatus(_message.Message):
     has_journal_gap: _builtins.bool
     """True if the journal that it replayed may lack acknowledged writes."""
     is_caught_up: _builtins.bool
-    """True if it has no hints, undelivered invalidations or unfinished writes."""
+    """True if it has the invalidations that it missed."""
+    has_backlog: _builtins.bool
+    """True if it has work that may concern any node."""
+    view_digest: _builtins.int
+    """A hash of the addresses of the nodes that hold keys, as its gossip has them."""
     handed_off: _builtins.int
     """The Configuration.handoff whose work it has completed."""
     dropped_hints: _builtins.bool
@@ -847,6 +861,14 @@ class NodeStatus(_message.Message):
         """The flushes that it has taken up, and those that it asks for."""
 
     @_builtins.property
+    def owed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The nodes for which it has hints, missed keys or unfinished writes; itself if it has entries to drop."""
+
+    @_builtins.property
+    def moves_with(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The nodes of its failure domain that should enter or leave the ring in one term with it."""
+
+    @_builtins.property
     def completion_gaps_ms(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """By key prefix: for how much of the last minute, from its start, it may lack completion records."""
 
@@ -893,6 +915,10 @@ class NodeStatus(_message.Message):
         has_journal_gap: _builtins.bool = ...,
         flushes: _abc.Iterable[Global___GradualFlush] | None = ...,
         is_caught_up: _builtins.bool = ...,
+        owed: _abc.Iterable[_builtins.str] | None = ...,
+        has_backlog: _builtins.bool = ...,
+        moves_with: _abc.Iterable[_builtins.str] | None = ...,
+        view_digest: _builtins.int = ...,
         handed_off: _builtins.int = ...,
         dropped_hints: _builtins.bool = ...,
         dropped_forked_keys: _builtins.bool = ...,
@@ -915,7 +941,7 @@ class NodeStatus(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["estimate", b"estimate", "ring_member", b"ring_member", "vote", b"vote"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accused", b"accused", "away_ms", b"away_ms", "completion_gaps_ms", b"completion_gaps_ms", "disk", b"disk", "dropped_for_room", b"dropped_for_room", "dropped_forked_keys", b"dropped_forked_keys", "dropped_hints", b"dropped_hints", "entries", b"entries", "estimate", b"estimate", "flushes", b"flushes", "full_namespaces", b"full_namespaces", "guarantees", b"guarantees", "guarantees_digest", b"guarantees_digest", "handed_off", b"handed_off", "has_failing_disk", b"has_failing_disk", "has_journal_gap", b"has_journal_gap", "is_caught_up", b"is_caught_up", "is_leaving", b"is_leaving", "is_new", b"is_new", "is_vote_saved", b"is_vote_saved", "lacks_room", b"lacks_room", "lifelines", b"lifelines", "packed_accepted", b"packed_accepted", "process", b"process", "replacement_ms", b"replacement_ms", "restart_ms", b"restart_ms", "restored", b"restored", "resumed_process", b"resumed_process", "ring_member", b"ring_member", "scanned", b"scanned", "uncertain_ms", b"uncertain_ms", "unreachable", b"unreachable", "unsent_to", b"unsent_to", "version", b"version", "vote", b"vote"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accused", b"accused", "away_ms", b"away_ms", "completion_gaps_ms", b"completion_gaps_ms", "disk", b"disk", "dropped_for_room", b"dropped_for_room", "dropped_forked_keys", b"dropped_forked_keys", "dropped_hints", b"dropped_hints", "entries", b"entries", "estimate", b"estimate", "flushes", b"flushes", "full_namespaces", b"full_namespaces", "guarantees", b"guarantees", "guarantees_digest", b"guarantees_digest", "handed_off", b"handed_off", "has_backlog", b"has_backlog", "has_failing_disk", b"has_failing_disk", "has_journal_gap", b"has_journal_gap", "is_caught_up", b"is_caught_up", "is_leaving", b"is_leaving", "is_new", b"is_new", "is_vote_saved", b"is_vote_saved", "lacks_room", b"lacks_room", "lifelines", b"lifelines", "moves_with", b"moves_with", "owed", b"owed", "packed_accepted", b"packed_accepted", "process", b"process", "replacement_ms", b"replacement_ms", "restart_ms", b"restart_ms", "restored", b"restored", "resumed_process", b"resumed_process", "ring_member", b"ring_member", "scanned", b"scanned", "uncertain_ms", b"uncertain_ms", "unreachable", b"unreachable", "unsent_to", b"unsent_to", "version", b"version", "view_digest", b"view_digest", "vote", b"vote"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

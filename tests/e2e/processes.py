@@ -68,7 +68,7 @@ def wait_settled(nodes: Sequence[NodeProcess]) -> None:
             response = next(PeerServiceStub(channel).Exchange(iter([request]), timeout=DEADLINE_SECONDS))
         vote = status_from_proto(response.agree, 0).vote
         current = vote.accepted
-        is_whole = len(current.records) == len(nodes) and not (current.is_moving or current.is_lagging)
+        is_whole = len(current.records) == len(nodes) and not (current.is_moving or current.lagging)
         return current.term if vote.is_committed and is_whole else 0
 
     def agree() -> bool:

@@ -55,36 +55,41 @@
 #define EARLIER 2
 
 /* The current Configuration, its Placement, and the key's Holders. */
-byte records, members, placed, in_sync, primary;
+byte records, members, lagging, ring, in_sync, after_hints, primary;
 byte rank[NODES], rank_after_hints[NODES];
 byte lost;  /* Nodes whose disk is not the one in Placement.disks. */
-bool is_moving, is_lagging;
+bool is_moving;
+byte placed;  /* OWNERS(ring) */
+#define EXCLUDED  ((placed | OWNERS(records)) & records & ~members)
 #define TARGETS   (OWNERS(records) & members)
 #define PRESENT   (placed & members & ~lost)
-#define IS_STABLE (!is_moving && !is_lagging && PRESENT == placed && placed == OWNERS(records))
+#define IS_PLACED (!is_moving && !lost && ring == records)
 
 typedef Node {
     byte entry;
     byte in_term;  /* 0 after a restart. */
-    bool is_primary; byte replicas; bool needs_hint;  /* Its Holders in that term. */
+    bool is_primary; byte replicas; byte excluded;  /* Its Holders in that term. */
+    byte owed;  /* The nodes for which it has a hint. */
     byte sent; byte sent_in; byte waiting;  /* The state in flight, its term, and the replicas that lack it. */
     bool has_client; byte result; byte seen_before  /* The operation that waits for these replicas. */
 }
 Node node[NODES];
-byte hinted, restarted, wiped;  /* Sets of nodes. */
+byte restarted, wiped;          /* Sets of nodes. */
+byte inherited;                 /* Debts.has_inherited */
 byte unverified;                /* The nodes that must compare their entry with the primary's in a handoff. */
 byte batch, batch_to;           /* The entry that the handoff has sent, and the nodes that it has yet to reach. */
 bool is_sent;
-#define IS_DELIVERED  (is_sent && WITHIN(batch_to, in_sync))
+#define IS_DELIVERED  (is_sent && WITHIN(batch_to, after_hints))
 #define BATCH         BIT(NOBODY)  /* In `waiting`: the operation may have overtaken the batch. */
 #define IS_CURRENT(n) (n != NOBODY && node[n].in_term == CURRENT)
 #define IS_IDLE(n)    (!node[n].waiting)
+#define CONCERNED(n)  (BIT(n) | PRESENT | TARGETS | EXCLUDED)  /* Debts.add */
 
 /* The clients' view. Each write is a read-modify-write, so a state is the set of the writes that led to it. */
 byte lineage[WRITES + 2], seen = BIT(1), expired, writes = 1, faults;
 #define STATE(entry) lineage[(entry -> NUMBER(entry) : expired)]
 
-hidden byte i, j, best, returned, was_stable, standing[NODES];
+hidden byte i, j, best, returned, was_placed, owed, standing[NODES];
 
 /* _Layout._compute and Ownership.adopt */
 inline adopt() {
@@ -98,13 +103,16 @@ inline adopt() {
     EACH(i) { ADD(in_sync, (rank[i] == best -> BIT(i) & PRESENT : 0)) }
 #endif
     primary = FIRST(in_sync);
+    best = NODES; after_hints = 0;
+    EACH(i) { best = (HAS(placed, i) && rank_after_hints[i] < best -> rank_after_hints[i] : best) }
+    EACH(i) { ADD(after_hints, (rank_after_hints[i] == best -> BIT(i) & placed & records & ~lost : 0)) }
     EACH(i) {
         if
         :: HAS(members, i) ->
             node[i].in_term = CURRENT; node[i].entry = NUMBER(node[i].entry);
             node[i].is_primary = (i == primary);
             node[i].replicas = (i == primary -> (PRESENT | TARGETS | OWNERS(members)) & ~BIT(i) : 0);
-            node[i].needs_hint = (i == primary && ((placed | OWNERS(records)) & records & ~members) != 0)
+            node[i].excluded = (i == primary -> EXCLUDED : 0)
         :: else ->
             node[i].in_term = (node[i].in_term -> EARLIER : 0); node[i].sent_in = (node[i].sent_in -> EARLIER : 0)
         fi
@@ -139,7 +147,7 @@ inline replicate(n) {
 #ifndef NO_LANES
     ADD(node[n].waiting, (n == primary && batch_to && batch != node[n].entry -> BATCH : 0));
 #endif
-    ADD(hinted, node[n].needs_hint << n);
+    ADD(node[n].owed, node[n].excluded);
     finish_if_confirmed(n)
 }
 
@@ -206,23 +214,23 @@ proctype serve(byte me) {
     :: d_step { node[me].waiting == BATCH && IS_CURRENT(me) && !batch_to; replicate(me) }
 
     /* HintedHandoff.deliver */
+#define MAY_ASK_PRIMARY (primary == NOBODY && !EXCLUDED || IS_CURRENT(primary))
     :: d_step {
-        HAS(hinted, me) && IS_CURRENT(me) && members == records && IS_IDLE(me) &&
-        (primary == NOBODY || IS_CURRENT(primary));
-        CUT(hinted, BIT(me));
+        !WITHIN(node[me].owed, records & ~members) && IS_CURRENT(me) && IS_IDLE(me) && MAY_ASK_PRIMARY;
+        node[me].owed = 0; CUT(inherited, BIT(me));
         if
 #ifdef NO_ABSENCE
         :: me == primary && !node[me].entry
 #endif
         :: me == primary -> replicate(me)
-        :: else -> ADD(hinted, BIT(primary) & ALL)
+        :: primary == NOBODY
+        :: else -> ADD(node[primary].owed, CONCERNED(primary))
         fi
     }
 
     /* Handoff._purge */
     :: d_step {
-        is_moving && !is_lagging && HAS(unverified, me) && IS_CURRENT(me) &&
-        (primary == NOBODY || IS_CURRENT(primary));
+        is_moving && HAS(unverified & ~lagging, me) && IS_CURRENT(me) && MAY_ASK_PRIMARY;
         CUT(unverified, BIT(me));
         if
         :: primary != NOBODY && !HAS(in_sync, me) && node[me].entry != node[primary].entry -> node[me].entry = 0
@@ -231,10 +239,17 @@ proctype serve(byte me) {
     }
     /* Handoff._send_all and Transfer._send_batches. Writes may overtake the batch. The next primary may get it
      * although it is in sync, as it does from AntiEntropy. IS_DELIVERED does not rely on that copy. */
-#define MAY_SEND (is_moving && !is_lagging && me == primary && IS_CURRENT(me) && !HAS(unverified, me) && !is_sent)
+#ifdef NO_POSTPONING
+#define IS_POSTPONED false
+#else
+#define IS_POSTPONED EXCLUDED
+#endif
+#define MAY_SEND (is_moving && !is_sent && !IS_POSTPONED && me == FIRST(after_hints) && IS_CURRENT(me) && \
+                  !HAS(unverified | lagging, me))
     :: d_step {
         MAY_SEND;
-        batch_to = (node[me].entry -> TARGETS & (~in_sync | BIT(FIRST(in_sync & ~BIT(me)))) : 0);
+        assert(me == primary || ANOMALIES != 31);
+        batch_to = (node[me].entry -> TARGETS & (~after_hints | BIT(FIRST(after_hints & ~BIT(me)))) : 0);
         batch = (batch_to -> node[me].entry : 0);
         is_sent = true
     }
@@ -258,23 +273,29 @@ proctype serve(byte me) {
     :: atomic {
         faults < FAULTS && node[me].in_term;
         faults++;
-        node[me].in_term = 0; node[me].is_primary = false; node[me].replicas = 0; node[me].needs_hint = false;
+        node[me].in_term = 0; node[me].is_primary = false; node[me].replicas = 0; node[me].excluded = 0;
         end_operation(me);
-        CUT(hinted, BIT(me)); ADD(restarted, BIT(me));
+        node[me].owed = 0; CUT(inherited, BIT(me)); ADD(restarted, BIT(me));
         if :: node[me].entry = 0; ADD(wiped, BIT(me)) :: skip fi
     }
     od
 }
 
-/* _Succession._ranked */
-inline split_ranks() {
-    EACH(i) { standing[i] = 3 * rank[i] + (HAS(PRESENT, i) -> HAS(returned, i) : 2) }
+inline rank_by_standing() {
     EACH(i) {
         rank[i] = 0;
 #ifndef NO_RANKS
-        EACH(j) { rank[i] = rank[i] + (HAS(placed, i) && HAS(placed, j) && standing[j] < standing[i]) }
+        EACH(j) { rank[i] = rank[i] + (HAS(ring, i) && HAS(ring, j) && standing[j] < standing[i]) }
 #endif
     }
+}
+
+/* _Succession._ranked */
+inline split_ranks() {
+    EACH(i) {
+        standing[i] = 7 * rank[i] + (HAS(members & ~lost, i) -> (HAS(restarted, i) -> 2 + i : HAS(returned, i)) : 6)
+    }
+    rank_by_standing()
 }
 
 /* Node.term_began */
@@ -287,12 +308,12 @@ inline begin_term() {
         :: HAS(members & ~restarted, i) && node[i].waiting ->
             if
             :: i == primary && !HAS(returned, i) -> replicate(i)
-            :: else -> end_operation(i); end_requests(i); ADD(hinted, BIT(i))
+            :: else -> end_operation(i); end_requests(i); ADD(node[i].owed, CONCERNED(i))
             fi
         :: else
         fi;
         if
-        :: primary != NOBODY && !is_lagging && HAS(members & ~PRESENT & ~TARGETS, i) -> node[i].entry = 0
+        :: primary != NOBODY && !(lagging & (placed | OWNERS(records))) && HAS(members & ~PRESENT & ~TARGETS, i) -> node[i].entry = 0
         :: else
         fi
     }
@@ -303,50 +324,92 @@ inline begin_term() {
 #define IS_FAULT (!WITHIN(members & ~restarted, next_members) || !WITHIN(records & ~restarted, next_records))
 inline change_nodes() {
     faults = faults + IS_FAULT;
-    was_stable = IS_STABLE;
+    was_placed = IS_PLACED;
     returned = next_members & (~members | restarted);
     members = next_members;
     ADD(lost, wiped & members & placed);
     split_ranks();
+    lagging = (lagging | returned & records | ~members) & next_records;
     if
     :: next_records != records || restarted & members ->
-        EACH(i) { rank_after_hints[i] = rank[i] }
-        ADD(unverified, returned);
+        if
+        :: !WITHIN(records, next_records) || restarted & members || next_records & ~records & ring ->
+            EACH(i) { rank_after_hints[i] = rank[i] }  /* Hints may be lost. */
+            ADD(unverified, lagging); CUT(lagging, members)
+        :: else
+        fi;
+        ADD(unverified, returned | lagging);
 #ifndef NO_REVERIFICATION
-        unverified = (was_stable -> unverified | next_records & ~members : next_records);
-#else
-        ADD(unverified, next_records & ~members | (is_lagging -> next_records : 0));
+        /* A fallback verifies too; see Replica.term_began. */
+        EACH(i) { ADD(unverified, (!was_placed || node[i].entry && !HAS(placed, i) -> BIT(i) & next_records : 0)) }
 #endif
-        records = next_records; is_moving = true; is_sent = false; is_lagging = (members != records)
-    :: else -> is_lagging = true
+        records = next_records; is_moving = true; is_sent = false
+    :: else
     fi;
     begin_term()
 }
 
-/* _Succession._with_progress */
-#define IS_QUIET(n)   (n >= NODES || !HAS(members, n) || !node[n].waiting)
-#define IS_CAUGHT_UP  (!((hinted | restarted) & members) && IS_QUIET(0) && IS_QUIET(1) && IS_QUIET(2) && IS_QUIET(3))
-#define IS_HANDED_OFF (is_moving && !(unverified & members) && (IS_DELIVERED || primary == NOBODY && !is_lagging))
-inline record_progress() {
+/* Progress.owed of these nodes together. */
+inline collect_debts(debtors) {
+    owed = 0;
+    EACH(i) { ADD(owed, (HAS(debtors, i) -> node[i].owed | (node[i].waiting -> CONCERNED(i) : 0) : 0)) }
+}
+
+/* lagging.recovered and lagging.with_ranks_restored. The node's own work may take any time. */
+#define RANK(n) (HAS(ring, n) -> rank[n] : NODES)
+inline recover(n) {
+    d_step {
+        HAS(lagging & members, n) && !(restarted & members);
+        collect_debts(members);
+#ifndef NO_ABSENT_DEBTORS
+        EACH(i) { ADD(owed, (HAS(records & ~members, i) && RANK(i) < RANK(n % NODES) -> BIT(n) : 0)) }
+#endif
+        if
+        :: !HAS(owed, n) ->
+            CUT(lagging, BIT(n));
+            EACH(i) { standing[i] = 5 * rank_after_hints[i] + (HAS(records & ~lagging, i) -> 0 : 1 + rank[i]) }
+            rank_by_standing();
+            returned = 0; begin_term()
+        :: else
+        fi;
+        skip
+    }
+}
+
+/* lagging.has_handed_off, _Succession._after_handoff and lagging.would_lose_writes */
+#define IS_HANDED_OFF (is_moving && !(unverified & members) && (IS_DELIVERED || primary == NOBODY && !lagging))
+inline end_handoff() {
+    collect_debts(lagging);
+    j = owed;
+    collect_debts(members);
+    ADD(j, owed & ~lagging);
+    collect_debts(inherited);
+    ADD(j, owed);
+#ifndef NO_EARLIER_OWNERS
+    collect_debts(placed & members);
+    ADD(j, (WITHIN(TARGETS, lagging) -> owed & TARGETS : 0));
+#endif
     if
-    :: IS_HANDED_OFF ->
+    :: j  /* Not yet. */
+    :: else ->
         is_moving = false; is_sent = false;
         if
-        :: primary != NOBODY -> placed = OWNERS(records); lost = 0; EACH(i) { rank_after_hints[i] = 0 }
+        :: primary != NOBODY ->
+            ring = records; placed = OWNERS(ring); lost = 0;
+            EACH(i) { rank_after_hints[i] = 0; standing[i] = HAS(lagging, i); ADD(inherited, (node[i].owed != 0) << i) }
+            rank_by_standing()
         :: else  /* Placement.awaited */
-        fi
-    :: else
+        fi;
+        returned = 0; begin_term()
     fi;
-    EACH(i) { rank[i] = rank_after_hints[i] }
-    is_lagging = false; returned = 0;
-    begin_term()
+    skip
 }
 
 init {
     byte n, next_members, next_records;
     atomic {
         d_step {
-            records = ALL & ~JOINING; members = records; placed = OWNERS(records); lineage[1] = BIT(1);
+            records = ALL & ~JOINING; members = records; ring = records; placed = OWNERS(ring); lineage[1] = BIT(1);
             adopt();
             EACH(i) { node[i].entry = HAS(placed, i) }
             skip
@@ -374,6 +437,7 @@ init {
             next_members = 0; next_records = 0
         }
     }
-    :: d_step { members == records && IS_CAUGHT_UP && (is_lagging || IS_HANDED_OFF); record_progress() }
+    :: recover(0) :: recover(1) :: recover(2) :: recover(3)
+    :: d_step { members == records && !restarted && IS_HANDED_OFF; end_handoff() }
     od
 }

@@ -35,6 +35,7 @@ def verify(folder: Path, model: str, defines: str, optimization: str) -> str:
         ("merge", ""),
         ("reservation", ""),
         ("replication", "NODES=3 COPIES=2 WRITES=2 FAULTS=2"),
+        pytest.param("replication", "NODES=3 COPIES=2 WRITES=1 FAULTS=3 JOINING=1", marks=pytest.mark.soak),
         pytest.param("replication", "NODES=4 COPIES=3 WRITES=2 FAULTS=1 JOINING=1", marks=pytest.mark.soak),
     ],
 )
@@ -78,6 +79,9 @@ def test_no_reachable_state_has_an_anomaly(tmp_path: Path, model: str, bounds: s
         ("replication", "NO_ABSENCE ANOMALIES=RESURRECTION FAULTS=1 WRITES=1"),
         ("replication", "NO_REVERIFICATION ANOMALIES=RESURRECTION WRITES=1"),
         ("replication", "NO_LANES ANOMALIES=RESURRECTION FAULTS=1 WRITES=1 JOINING=4"),
+        ("replication", "NO_ABSENT_DEBTORS WRITES=1"),
+        ("replication", "NO_POSTPONING ANOMALIES=BEGUN_ANEW FAULTS=1 WRITES=0 JOINING=1"),
+        ("replication", "NO_EARLIER_OWNERS WRITES=1 JOINING=1"),
         ("replication", "NO_CONFIRMATION ANOMALIES=STALE_READ FAULTS=1 WRITES=1"),
         ("replication", "NO_OVERWRITE ANOMALIES=LOST_UPDATE"),
         ("replication", "NO_REFUSAL ANOMALIES=BEGUN_ANEW WRITES=0"),

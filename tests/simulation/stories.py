@@ -9,9 +9,11 @@ from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from random import Random
+from typing import Any
 from unittest.mock import patch
 
 from cacheservice.node.cluster import flushes
+from cacheservice.node.replication.repair import HintedHandoff
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from tests.simulation.full_memory import FullMemory, full_namespaces, full_shares
 from tests.simulation.history import (
@@ -82,6 +84,23 @@ class Story:
         for _ in range(6):
             await self._nemesis.stall(self._random.uniform(0.3, 1.3))
             await self._pause(0.5)
+
+    async def laggards(self) -> None:
+        """Nodes stall and the ring changes while others are still catching up, as in a large cluster."""
+        random, deliver = self._random, HintedHandoff._deliver
+
+        async def stalls() -> None:
+            for _ in range(4):
+                await self._nemesis.stall(random.uniform(0.7, 1.5))
+                await asyncio.sleep(random.uniform(0, 3))
+
+        async def deliver_late(*arguments: Any) -> bool:
+            return random.random() < 0.3 and await deliver(*arguments)
+
+        self.world.lag_seconds = lambda _: random.choice((0, 0, 2, 6))
+        change = partial(self._nemesis.restart, 1) if self._kind.has_disks else self._nemesis.change_ring
+        with patch.object(HintedHandoff, "_deliver", deliver_late):
+            await self._together(stalls, stalls, change)
 
     async def links(self) -> None:
         await self._in_turn(self._nemesis.stall, self._nemesis.outage, self._nemesis.cut)
@@ -314,6 +333,9 @@ class Kind:
 
 KINDS = {
     "stalls": Kind(Story.stalls),
+    "laggards": Kind(Story.laggards, min_nodes=5),
+    "laggards-disks": Kind(Story.laggards, min_nodes=5, has_disks=True, workload=TransactionWorkload),
+    "laggards-strict": Kind(Story.laggards, min_nodes=5, is_strict=True, workload=LargeWorkload),
     "links": Kind(Story.links),
     "ring": Kind(Story.ring),
     "absences": Kind(Story.absences, has_disks=True, max_nodes=5),

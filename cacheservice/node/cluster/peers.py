@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 
+from xxhash import xxh3_64_intdigest
+
 from cacheservice.clock import Clock
 from cacheservice.membership import Member, State
 from cacheservice.node.cluster.configuration import Lifeline
@@ -25,6 +27,10 @@ class ClusterView:
     """Members that have announced that they stop."""
     starting: frozenset[str] = field(default_factory=frozenset)
     """Members that have not entered the ring yet."""
+    failure_domains: dict[str, str] = field(default_factory=dict)
+    """The failure domain of each member that has one, whatever its state."""
+    digest: int = 0
+    """A hash of the addresses of the `active` members."""
 
     def owners(self, key: str) -> tuple[str, ...]:
         """Returns the nodes that should hold `key`, the primary first."""
@@ -52,6 +58,8 @@ class ViewBuilder:
             frozenset(holding),
             frozenset(member.node_id for member in members if member.state is State.LEFT),
             frozenset(member.node_id for member in members if member.is_reachable).difference(holding),
+            {member.node_id: member.failure_domain for member in members if member.failure_domain},
+            xxh3_64_intdigest(" ".join(sorted([member.address for member in holding.values()])).encode()),
         )
 
     def _updated(self, ring: Ring, members: Iterable[Member]) -> Ring:

@@ -28,6 +28,7 @@ from cacheservice.node.cluster.configuration import (
     Reservation,
     Status,
     count_domains,
+    dense_ranks,
 )
 from cacheservice.ring import RingMember, shared_ring
 
@@ -81,15 +82,20 @@ def next_reservation(
     return reservation if is_valid else None
 
 
-def with_hints_delivered(placed: Placement, records: Mapping[str, MemberRecord]) -> Placement:
-    """Returns the reserved placement in which exactly the nodes in `records` are up to date."""
-    ranks = {each: int(each not in records) for each in placed.ranks}
-    disks = {each: records[each].disk for each in ranks if each in records}
-    # A worker that stood in for another before it left has caught up only on its own keys.
-    stand_ins = (
-        placed.stand_ins if _ids(placed.stand_ins).isdisjoint(disks.keys() - placed.disks.keys()) else ()
+def with_absentees_away(placed: Placement, staying: Collection[str], lagging: Collection[str]) -> Placement:
+    """Returns the reserved placement after a partial handoff. The nodes that leave owe nothing."""
+    ranks = dense_ranks({each: (each not in staying, each in lagging) for each in placed.ranks})
+    return replace(
+        placed, disks={each: disk for each, disk in placed.disks.items() if each in staying}, ranks=ranks
     )
-    return replace(placed, disks=disks, ranks=ranks, ranks_after_hints=ranks, stand_ins=stand_ins)
+
+
+def with_entries_of(placed: Placement, caught_up: Mapping[str, MemberRecord]) -> Placement:
+    """Returns the reserved placement in which the entries of absentees that have caught up count again."""
+    returned = {each: caught_up[each].disk for each in sorted(caught_up.keys() - placed.disks.keys())}
+    # A worker that stood in for another before it left has caught up only on its own keys.
+    stand_ins = placed.stand_ins if _ids(placed.stand_ins).isdisjoint(returned) else ()
+    return replace(placed, disks={**placed.disks, **returned}, stand_ins=stand_ins)
 
 
 def after_handoff(current: Configuration) -> Reservation | None:

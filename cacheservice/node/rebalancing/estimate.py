@@ -9,16 +9,12 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Collection
-from itertools import islice
 from typing import Protocol
 
 from cacheservice.errors import format_names
 from cacheservice.node.cluster.configuration import Estimate, Status
 from cacheservice.node.cluster.ownership import Ownership
-from cacheservice.node.rebalancing.plan import MAX_BATCH_KEYS, Round
-from cacheservice.node.shard.shard import Shard
-from cacheservice.store import Store
-from cacheservice.util.steps import Steps, chunks
+from cacheservice.node.rebalancing.plan import Round
 
 _log = logging.getLogger(__name__)
 
@@ -32,9 +28,6 @@ MIN_SHARE = 0.05
 SLOW_WINDOW_MS = 10_000
 """A shorter window must cover MIN_SHARE of the work, because the first round takes long to get going."""
 ALMOST_DONE = 0.99
-SAMPLED_SEGMENTS = 3
-VISIT_COST = 0.03
-"""Roughly the time to look at an entry, as a share of the time to send one."""
 BYTES_PER_ENTRY = 500
 """Roughly the size that doubles the time to send an entry."""
 
@@ -86,7 +79,7 @@ class HandoffMeter:
         self._accepted_before = self._accepted_before_round = sender.accepted
         self._taken = sender.accepted + sender.staged_parts
         self._to_verify = self._walked = self._out_of_sync = 0
-        self._to_visit = self._visited = self._round_copies = 0
+        self._round_copies = 0
         self._to_move = self._moved = self._round_work = 0.0
         """In the unit of `_work`."""
         self._is_finishing = self._had_obstacle = False
@@ -105,26 +98,15 @@ class HandoffMeter:
         self._walked += walked
         self._out_of_sync += out_of_sync
         self._to_verify = max(self._to_verify or stored, self._walked)
-        self._advanced()
+        self.advanced()
 
-    async def sending_begins(self, shard: Shard, ownership: Ownership, parts: Collection[Store]) -> None:
-        """Finds out from a sample how many entries of these partitions have a receiver.
-
-        The share of entries visited would mislead: a primary's entries are hotter, and so come first.
-        """
-        moving = 0.0
-        for part in [each for each in parts if len(each)]:
-            sample = Round(self._node_id, ownership)
-            for _, keys in islice(part.keys_from(), SAMPLED_SEGMENTS):
-                async for some in Steps(shard.scheduler, "handoff", chunks(keys, MAX_BATCH_KEYS)):
-                    sample.add(some)
-            moving += _work(len(part), part.bytes) * len(sample.keys) / max(1, sample.visited)
-        self._to_visit, self._to_move = max(1, sum(map(len, parts))), moving
+    def sending_begins(self, entries: int, mean_bytes: int) -> None:
+        """Takes the number of entries that have a receiver."""
+        self._to_move = _work(max(1, entries), entries * mean_bytes)
         self._samples.clear()
 
     def round_began(self, round_: Round, *, is_repeat: bool) -> None:
         """`is_repeat` says that all entries have had their first visit."""
-        self._visited += round_.visited
         self._round_work = _work(len(round_.keys), round_.bytes)
         self._round_copies = sum(
             len(keys) for (_, in_sync), keys in round_.by_receiver.items() if not in_sync
@@ -134,9 +116,9 @@ class HandoffMeter:
     def round_ended(self) -> None:
         self._moved += self._round_work
         self._round_work = 0.0
-        self._advanced()
+        self.advanced()
 
-    def _advanced(self) -> None:
+    def advanced(self) -> None:
         self.obstacle, self._advanced_at = "", None
 
     def read(self, now: int, pause: str, *, is_complete: bool) -> Estimate:
@@ -160,24 +142,21 @@ class HandoffMeter:
         return Estimate(self._handoff, self._done, self._left_ms(now))
 
     def _share_sent(self) -> float:
-        if self._is_finishing or not self._to_visit:
+        if self._is_finishing or not self._to_move:
             return float(self._is_finishing)
         # At a low rate, a round takes many seconds.
         of_round = min(
             1.0, (self._sender.accepted - self._accepted_before_round) / max(1, self._round_copies)
         )
         moved = self._moved + of_round * self._round_work
-        done = moved + VISIT_COST * self._visited
-        to_move = max(self._to_move, self._moved + self._round_work)
-        left = to_move - moved + VISIT_COST * max(1, self._to_visit - self._visited)
-        return done / (done + left)
+        return ALMOST_DONE * moved / max(self._to_move, self._moved + self._round_work)
 
     def _left_ms(self, now: int) -> int | None:
         if self._is_finishing:
             return 0
-        if not self._to_visit and 2 * self._out_of_sync <= self._walked:
+        if not self._to_move and 2 * self._out_of_sync <= self._walked:
             return None  # Most of the work is in the second phase.
-        share = self._share_sent() if self._to_visit else self._walked / self._to_verify
+        share = self._share_sent() if self._to_move else self._walked / self._to_verify
         samples = self._samples
         if not samples or share > samples[-1][1]:
             samples.append((now, share))
@@ -226,8 +205,8 @@ class Estimator:
             self._parts.clear()
             self._began_at = self._working_at = now
             self._done, self._has_entries, self._logged_at = 0.0, False, None
-        if current.is_lagging:
-            pause = "a node has yet to get the writes that it missed"
+        if not self._ownership.is_well:
+            pause = f"{self._node_id} has yet to get the writes that it missed"
         self.own = self._parts[self._node_id] = meter.read(
             now, pause, is_complete=completed == current.handoff
         )
@@ -254,6 +233,8 @@ class Estimator:
             obstacles.insert(0, f"{format_names(away)} {'is' if len(away) == 1 else 'are'} away")
         if least < 1:
             self._working_at = now
+        elif current.lagging:
+            obstacles.append(f"{format_names(sorted(current.lagging))} must catch up first")
         elif now - self._working_at >= STALL_MS:
             obstacles.append("all entries are sent, but the nodes have not agreed on the new ring")
         if obstacles:

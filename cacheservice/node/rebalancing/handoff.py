@@ -5,14 +5,15 @@ missed writes drops every entry that differs from the primary's. When all nodes 
 target ring the present one, and each node drops the entries that it no longer owns.
 
 Writes go to the new owners from the first term of a handoff on, so only the entries of that moment have to be
-sent. Marks in the store remember which they are. So each is visited once, although reads reorder them between
-the passes, and an interrupted handoff goes on with the marks that are left:
+sent. One walk marks those that have a receiver, in a large cluster few. So each is visited once, although
+reads reorder them between the passes, and an interrupted handoff goes on with the marks that are left:
 
+    TAKEN                stays on this node and has no receiver, so the passes and the purge skip it
     _UNSENT              not visited yet
     _TO_CHECK, _REFUSED  to be visited again at the end
-    TAKEN                visited, and stays on this node, so the purge skips it
-    NO_MARK              nothing to send, but the purge must look at it: it leaves this node, or is new
+    NO_MARK              nothing to send, but the purge must look at it: it is sent, leaves, or is new
 
+A node pauses while it lags itself. A key with an excluded owner keeps its mark, and its pass is repeated.
 There is no final comparison of all keys, so a receiver must never confirm an entry that it has not stored.
 
 A partial handoff (cluster/reservations.py) sends only retained entries. It verifies and drops only those, and
@@ -33,10 +34,12 @@ from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.rebalancing.estimate import HandoffMeter
+from cacheservice.node.rebalancing.hints import Hints
 from cacheservice.node.rebalancing.missed_keys import MissedKeys
 from cacheservice.node.rebalancing.plan import (
     MAX_BATCH_KEYS,
     Round,
+    Selection,
     drop_unowned,
     evictable_and_durable,
     mark_keys,
@@ -51,7 +54,7 @@ from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tasks import resolve
 from cacheservice.ring import shared_ring
 from cacheservice.store import PartitionedStore, Store
-from cacheservice.store.marks import NO_MARK
+from cacheservice.store.marks import NO_MARK, TAKEN
 from cacheservice.util.steps import Steps, chunks
 
 _log = logging.getLogger(__name__)
@@ -101,7 +104,7 @@ _PASSES = (
 
 
 class _Interrupted(Exception):
-    """The term has ended. The work resumes where it was, unless another handoff has begun."""
+    """The term has ended, or must end first. The work resumes where it was, unless another handoff begins."""
 
 
 class _NoRoom(Exception):
@@ -119,6 +122,7 @@ class Handoff:
         transfer: Transfer,
         refusals: Refusals,
         missed: MissedKeys,
+        fallback_keys: Hints,
         is_paused: Callable[[], bool],
         on_progress: Callable[[], None],
     ) -> None:
@@ -140,6 +144,7 @@ class Handoff:
         self._transfer = transfer
         self._refusals = refusals
         self._missed = missed
+        self._fallback_keys = fallback_keys
         self._retaining = PartitionedStore(Store(1), partitions_with(shard, is_retained=True))
         """The partitions that a partial handoff walks."""
         self._is_paused = is_paused
@@ -150,7 +155,8 @@ class Handoff:
         self._left: int | None = None
         """Number of entries that are _UNSENT or _REFUSED, at most; None until they are marked."""
         self._position = 0
-        """The position in the store at which `_purge` resumes."""
+        """The position in the store at which `_purge` or `_select` resumes."""
+        self._selected = 0
         self._wake = asyncio.Event()
         self.wake = self._wake.set
 
@@ -165,9 +171,9 @@ class Handoff:
             if self.has_unowned:  # This node may own some of these keys again.
                 self._ownership.stale_below = current.first_version
             self.has_unowned |= before.is_moving and before.target != current.target
-            if before.is_stable and self._ownership.joined and not self._ownership.stale_below:
+            if before.is_placed and self._ownership.joined and not self._ownership.stale_below:
                 self.verified = current.handoff  # This node has missed no write.
-            self._passes_done = self._position = self.refused = 0
+            self._passes_done = self._position = self._selected = self.refused = 0
             self._left = None
             self.meter = HandoffMeter(self._node_id, current.handoff, self._transfer)
         if not current.is_moving and (before.is_moving or current.handoff != before.handoff):
@@ -223,8 +229,7 @@ class Handoff:
                 self.wake()
 
     async def _work(self, current: Configuration) -> None:
-        # While a node lags, other nodes stand in as its keys' primaries, and would send only some of them.
-        if not self._ownership.joined or current.is_lagging or self._is_paused():
+        if not self._ownership.is_well or self._is_paused():
             return
         if not current.is_moving:
             if self.has_unowned:
@@ -239,21 +244,39 @@ class Handoff:
             self._on_progress()
         store = self._store(is_partial=current.is_partial)
         if self._left is None:
-            if len(self._shard.store):
-                await asyncio.sleep(PAUSE_SECONDS)
-            await self.meter.sending_begins(self._shard, self._ownership, store.parts.values())
-            self._left = await self._run_marking(current.term, store.mark_all(_UNSENT))
+            await self._select(current.term, store)
         while self._passes_done < len(_PASSES):
             await self._send_marked(current.term, _PASSES[self._passes_done])
             if self._passes_done == QUARTERS - 1:  # Only now, because other keys may have become hot.
                 await self._run_marking(current.term, store.mark_hottest(_TO_CHECK, 1 / QUARTERS))
             self._passes_done += 1
+        if not current.is_whole:
+            return
         await self._send_tombstones(current.term)
         await self._send_completions(current.term)
         await self._sync_disk()
         self._check(current.term)
         self.completed = current.handoff
         self._on_progress()
+
+    async def _select(self, term: int, store: Store | PartitionedStore) -> None:
+        """Marks the entries that have a receiver, and sets `_left`."""
+        if not self._position:
+            if len(self._shard.store):
+                await asyncio.sleep(PAUSE_SECONDS)
+            await self._run_marking(term, store.mark_all(TAKEN))
+        selection = Selection(self._shard, self._ownership, _UNSENT)
+        async for position, keys in self._steps(store.keys_from(self._position)):
+            async for part in self._steps(chunks(keys, MAX_BATCH_KEYS)):
+                self._check(term)
+                self._selected += selection.mark(self._moving(part))
+            self._check(term)
+            self._position = position
+            self.meter.advanced()
+        self._check(term)
+        self._left = self._selected
+        size = sum([part.bytes for part in store.parts.values()])
+        self.meter.sending_begins(self._left, size // max(1, len(store)))
 
     def _store(self, *, is_partial: bool) -> Store | PartitionedStore:
         return self._retaining if is_partial else self._shard.store
@@ -304,11 +327,17 @@ class Handoff:
         unverified: dict[str, dict[str, int]] = {}
         async for part in self._steps(chunks(out_of_sync, DROPS_PER_STEP)):
             self._check(term)
-            self.dropped_unowned += drop_unowned(self._shard, self._ownership, part, unverified)
+            if not all(self._ownership.holders(key).primary for key in part):
+                raise _Interrupted
+            spare = [key for key in part if not self._is_fallback(key)] if self._fallback_keys else part
+            self.dropped_unowned += drop_unowned(self._shard, self._ownership, spare, unverified)
         for primary, versions in unverified.items() if verifies else ():
             await self._verify(primary, versions, term)
         self._check(term)
         return len(out_of_sync)
+
+    def _is_fallback(self, key: str) -> bool:
+        return key in self._fallback_keys and self._node_id not in self._ownership.holders(key).owners
 
     async def _verify(self, primary: str, versions: dict[str, int], term: int) -> None:
         """Discards the entries that differ from the primary's, unless a write has replaced them meanwhile.
@@ -348,6 +377,7 @@ class Handoff:
         store = self._store(is_partial=self._ownership.configuration.is_partial)
         marked = store.take_marked(pass_.mark, pass_.share)
         keys: list[str] | None = []
+        is_complete = True
         while keys is not None:
             round_ = Round(self._node_id, self._ownership)
             try:
@@ -356,16 +386,20 @@ class Handoff:
                     self._check(term)
                     if (keys := next(marked, None)) is None:
                         break
-                    leaving = round_.add(self._moving(keys))
+                    mark_keys(self._shard, keys, NO_MARK)
+                    postponed = round_.add(self._moving(keys))
+                    mark_keys(self._shard, postponed, pass_.mark)
+                    is_complete = is_complete and not postponed
                     round_.measure(self._shard)
-                    mark_keys(self._shard, leaving, NO_MARK)
-                postponed = await self._send_round(term, round_, pass_)
+                refused = await self._send_round(term, round_, pass_)
             except (_Interrupted, _NoRoom, PeerUnreachable):
                 await self._mark(round_.keys, pass_.mark)
                 raise
             assert self._left is not None
-            self._left += postponed - (0 if pass_.mark == _TO_CHECK else round_.visited)
+            self._left += refused - (0 if pass_.mark == _TO_CHECK else round_.visited)
             self.meter.round_ended()
+        if not is_complete:
+            raise _Interrupted
 
     async def _send_round(self, term: int, round_: Round, pass_: _Pass) -> int:
         """Sends a round, and marks the entries that need another visit. Returns how many are _REFUSED."""
@@ -410,7 +444,7 @@ class Handoff:
                     if holders.absentee and not (holders.in_sync or self._missed.may_have(key)):
                         continue  # Its absence here must not remove the entry that the absentee has.
                     for target in holders.targets if holders.primary == self._node_id else ():
-                        if target != self._node_id and target not in holders.in_sync:
+                        if target != self._node_id and target not in holders.after_hints:
                             by_node.setdefault(target, []).append(key)
             for node_id, wanted in by_node.items():
                 self._check(term)

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 from typing import Final
 
-from cacheservice.node.budgets import UNRESTRICTED, Budgets, text_bytes
+from cacheservice.node.budgets import UNRESTRICTED, Budget, Budgets, text_bytes
 
 HINT_PART: Final = 8
 """A set of hints takes at most one part in so many of the memory."""
@@ -21,18 +21,22 @@ _BUCKETS: Final = 1_024
 """Number of tables for the keys. A single one of millions would hold up the node whenever it grows."""
 
 
+def hint_budget(budgets: Budgets, resource: str) -> Budget:
+    return budgets.add_held(resource, max(MIN_LIMIT_BYTES, budgets.memory.max_bytes // HINT_PART))
+
+
 class Hints:
     """Keys in no order. The value is looked up when it is sent.
 
     Keys beyond the budget are counted in `dropped`, and set `has_gap` until `clear` is called.
     """
 
-    def __init__(self, budgets: Budgets, resource: str) -> None:
+    def __init__(self, budget: Budget) -> None:
         self.dropped = 0
         self.has_gap = False
         self._buckets: dict[int, dict[str, None]] = {}
         self._count = 0
-        self._budget = budgets.add_held(resource, max(MIN_LIMIT_BYTES, budgets.memory.max_bytes // HINT_PART))
+        self._budget = budget
 
     def add(self, key: str) -> None:
         if key in self:

@@ -101,15 +101,15 @@ class LargeCopies:
         """The running copies, which must be cancelled when the node stops."""
         return list(self._copies.values())
 
-    @property
-    def is_awaited(self) -> bool:
-        """Whether a node must not count as in sync yet, because it has missed a write of such a key."""
-        return any(
-            copy.is_missed
+    def owed(self) -> set[str]:
+        """Returns the nodes that must not count as in sync yet, because they have missed such a key."""
+        return {
+            copy.node_id
+            for copy in self._copies
+            if copy.is_missed
             and (copy.state is not _State.REFUSED or self._ownership.is_strict(copy.key))
             and copy.node_id not in self._ownership.holders(copy.key).in_sync
-            for copy in self._copies
-        )
+        }
 
     async def prepare(self, node_id: str, change: Change, *, if_room: bool) -> Change | None:
         """Sends the node what it lacks of a large collection, and returns the change that completes it.

@@ -14,7 +14,7 @@ from typing import Final
 
 from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.ownership import Holders, Ownership
-from cacheservice.node.rebalancing.hints import Hints
+from cacheservice.node.rebalancing.hints import Hints, hint_budget
 from cacheservice.node.shard.shard import Shard
 from cacheservice.util.steps import chunks
 
@@ -25,7 +25,7 @@ class MissedKeys:
     """This node's list, and how far it has been delivered in the present handoff."""
 
     def __init__(self, shard: Shard, ownership: Ownership) -> None:
-        self.keys = Hints(shard.budgets, "missed keys")
+        self.keys = Hints(hint_budget(shard.budgets, "missed keys"))
         self.undelivered: list[str] = []
         """The next keys for `is_due` to judge; empty once all are delivered."""
         self._rest: Iterator[list[str]] = iter(())
@@ -50,14 +50,14 @@ class MissedKeys:
             self.keys.record_gap()
 
     def term_began(self, before: Configuration) -> None:
-        """Begins the delivery anew if the holders may have changed."""
+        """Begins the delivery anew with each handoff, because the holders have changed."""
         current = self._ownership.configuration
         reservation = current.reservation
         if reservation is None and not current.is_partial:
             self.clear()
-        if reservation is None or not current.is_lagging:
+        if reservation is None:
             self._rest, self.undelivered = iter(()), []
-        elif current.handoff != before.handoff or current.records != before.records:
+        elif current.handoff != before.handoff:
             # Absentees that return also get the results for retries, which are in no snapshot. After a loss,
             # the state that travels with them could be the absence of an entry that only the absentee has.
             is_return = reservation.is_replicated and not reservation.lost
@@ -75,6 +75,19 @@ class MissedKeys:
             freed += len(buckets.pop())
         if buckets:
             self._shard.scheduler.call_soon("repair", partial(self._free, buckets))
+
+    def owed(self) -> list[str]:
+        """Returns the absentees until the delivery has ended."""
+        reservation = self._ownership.configuration.reservation
+        return list(reservation.absentees) if reservation is not None and self.undelivered else []
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether the delivery would skip keys: a holder is excluded, or others serve for this node."""
+        ownership = self._ownership
+        return not (
+            ownership.configuration.is_whole and (ownership.is_well or self._shard.node_id in self.owed())
+        )
 
     def is_due(self, key: str) -> bool:
         """Whether this node must have the key's state sent: to a returned absentee, or to new stand-ins."""

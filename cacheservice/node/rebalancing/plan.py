@@ -16,6 +16,7 @@ from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import Store, is_compressed
 from cacheservice.store.entry import FLAGS, Packed, contents_bytes, version_of
+from cacheservice.store.marks import NO_MARK, TAKEN
 
 
 class Round:
@@ -23,7 +24,7 @@ class Round:
 
     def __init__(self, node_id: str, ownership: Ownership) -> None:
         self.visited = 0
-        """Number of keys that were added, whether they have a receiver or not."""
+        """Number of keys that were added and not postponed, whether they have a receiver or not."""
         self.keys: list[str] = []
         """The keys that have a receiver."""
         self.bytes = 0
@@ -33,13 +34,12 @@ class Round:
         """The keys by node, and by whether it is in sync for them, and so is likely to have their entries."""
         self._node_id = node_id
         self._ownership = ownership
-        self._leaving: list[str] = []
+        self._postponed: list[str] = []
         self._lists: dict[Holders, list[list[str]]] = {}
 
     def add(self, keys: list[str]) -> list[str]:
-        """Adds keys, and returns those that this node does not own in the target ring."""
-        self.visited += len(keys)
-        self._leaving.clear()
+        """Adds keys, and returns those that are postponed, because they have an excluded owner."""
+        self._postponed.clear()
         for key in keys:
             holders = self._ownership.holders(key)
             lists = self._lists.get(holders)
@@ -47,7 +47,8 @@ class Round:
                 lists = self._lists[holders] = self._lists_for(holders)
             for each in lists:
                 each.append(key)
-        return self._leaving.copy()
+        self.visited += len(keys) - len(self._postponed)
+        return self._postponed.copy()
 
     def measure(self, shard: Shard) -> None:
         """Adds the entries of the latest `keys` to `bytes`."""
@@ -59,17 +60,54 @@ class Round:
         self._measured = len(self.keys)
 
     def _lists_for(self, holders: Holders) -> list[list[str]]:
-        """Returns the lists that a key belongs in: `keys`, some of `by_receiver`, and `_leaving`."""
-        leaving = [] if self._node_id in holders.targets else [self._leaving]
-        if holders.primary != self._node_id and not holders.is_merging:
-            return leaving
-        # The next primary counts even if it is in sync, because a full replica evicts entries that are read.
-        lists = [
-            self.by_receiver.setdefault((each, each in holders.in_sync), [])
-            for each in holders.targets
-            if each != self._node_id and (each not in holders.in_sync or each == holders.targets[0])
-        ]
-        return [self.keys, *lists, *leaving] if lists else leaving
+        """Returns the lists that a key belongs in: `_postponed`, or `keys` and some of `by_receiver`."""
+        if holders.excluded:
+            return [self._postponed]
+        receivers = receivers_of(self._node_id, holders)
+        lists = [self.by_receiver.setdefault((each, each in holders.after_hints), []) for each in receivers]
+        return [self.keys, *lists] if lists else []
+
+
+def receivers_of(node_id: str, holders: Holders) -> list[str]:
+    """Returns the nodes to which this one hands a key's entry. It must not lag, and no owner be excluded."""
+    # A primary in place of a lagging node sends nothing, since that node may be back before the end.
+    is_sender = holders.primary == node_id and holders.after_hints[:1] in ([], [node_id])
+    if not (is_sender or holders.is_merging):
+        return []
+    # The next primary counts even if it is in sync, because a full replica evicts entries that are read.
+    return [
+        each
+        for each in holders.targets
+        if each != node_id and (each not in holders.after_hints or each == holders.targets[0])
+    ]
+
+
+class Selection:
+    """Picks the entries that a handoff concerns, by their keys' positions alone. Valid for one term."""
+
+    def __init__(self, shard: Shard, ownership: Ownership, mark: int) -> None:
+        self._shard = shard
+        self._ownership = ownership
+        self._mark = mark
+        self._marks: dict[Holders, int] = {}
+
+    def mark(self, keys: list[str]) -> int:
+        """Marks the keys that may have a receiver, and counts them. Others that leave lose their marks."""
+        count = 0
+        for key in keys:
+            holders = self._ownership.holders(key)
+            mark = self._marks.get(holders)
+            if mark is None:
+                mark = self._marks[holders] = self._mark_for(holders)
+            if mark != TAKEN:
+                self._shard.store.mark(key, mark)
+                count += mark == self._mark
+        return count
+
+    def _mark_for(self, holders: Holders) -> int:
+        if holders.excluded or receivers_of(self._shard.node_id, holders):
+            return self._mark
+        return TAKEN if self._shard.node_id in holders.targets else NO_MARK
 
 
 def partitions_with(shard: Shard, *, is_retained: bool) -> dict[str, Store]:
@@ -111,7 +149,7 @@ def add_by_replica(
     """Adds the keys of which this node is the primary to the lists of the replicas that should have them."""
     for key in keys:
         holders = ownership.holders(key)
-        if holders.primary == shard.node_id:
+        if holders.primary == shard.node_id and not holders.has_lagging:
             for replica in holders.replicas:
                 if replica not in holders.stand_ins or shard.namespaces.of(key).is_retained:
                     by_replica.setdefault(replica, []).append(key)
@@ -146,12 +184,13 @@ def add_by_primary(
 def not_in_sync(node_id: str, ownership: Ownership, keys: list[str]) -> list[str]:
     """Returns the keys for which the node may have missed writes, or will.
 
-    Keys without a primary are left out, because their entries may turn out to be the last copies.
+    Keys without a primary are left out, because their entries may turn out to be the last copies; but not if
+    they have an excluded owner, which may return as their primary.
     """
     found: list[str] = []
     for key in keys:
         holders = ownership.holders(key)
-        if holders.primary and node_id not in holders.in_line:
+        if (holders.primary or holders.excluded) and node_id not in holders.in_line:
             found.append(key)
     return found
 

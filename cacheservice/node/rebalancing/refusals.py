@@ -13,7 +13,8 @@ from collections.abc import Iterable
 
 from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.ownership import Ownership
-from cacheservice.node.rebalancing.hints import Hints
+from cacheservice.node.rebalancing.debts import Debts
+from cacheservice.node.rebalancing.hints import Hints, hint_budget
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
 
@@ -21,12 +22,12 @@ from cacheservice.node.shard.shard import Shard
 class Refusals:
     """Tracks the copies that replicas had no room for. Only for noeviction keys that are not strict."""
 
-    def __init__(self, shard: Shard, ownership: Ownership, agreement: Agreement, hints: Hints) -> None:
+    def __init__(self, shard: Shard, ownership: Ownership, agreement: Agreement, hints: Debts) -> None:
         self.lacks_room = False
         """Whether a new owner lacks a journaled entry, so that the present owners must keep their keys."""
         self.count = 0
         """Number of copies that were refused."""
-        self.failed = Hints(shard.budgets, "refused writes")
+        self.failed = Hints(hint_budget(shard.budgets, "refused writes"))
         """The keys of writes that failed because a replica was full. As hints, they would block handoffs."""
         self._shard = shard
         self._ownership = ownership
@@ -55,7 +56,7 @@ class Refusals:
             self._full[node_id] = self._full.get(node_id, frozenset()) | {self._shard.store.part_of(key)}
         if node_id in holders.in_line or node_id not in holders.owners:
             return
-        if self._ownership.configuration.is_lagging:
+        if node_id in self._ownership.configuration.lagging:
             self._hints.record_gap()  # Hints cannot bring it up to date, so a handoff must begin.
         if self._is_journaled(key):
             self.lacks_room = True

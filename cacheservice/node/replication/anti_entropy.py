@@ -34,7 +34,7 @@ HOT_DIVISOR = 4
 
 
 class _Interrupted(Exception):
-    """The term has ended, or the entries are moving."""
+    """The term has ended, the entries are moving, or this node lags."""
 
 
 class AntiEntropy:
@@ -106,8 +106,8 @@ class AntiEntropy:
 
         Raises PeerUnreachable or _Interrupted.
         """
-        term = self._ownership.term
-        self._check(term)
+        handoff = self._ownership.configuration.handoff
+        self._check(handoff)
         for part in self._shard.store.parts.values():
             evictions = part.stats.evictions
             async for keys in Steps(
@@ -115,8 +115,8 @@ class AntiEntropy:
             ):
                 if not keys:
                     continue
-                await self._repair(keys, term, are_read=True)
-                await self._report_as_replica(keys, term)
+                await self._repair(keys, handoff, are_read=True)
+                await self._report_as_replica(keys, self._ownership.term)
                 paced, evictions = len(keys) - (part.stats.evictions - evictions), part.stats.evictions
                 await asyncio.sleep(max(0, paced) / READ_KEYS_PER_SECOND)
 
@@ -143,8 +143,8 @@ class AntiEntropy:
 
     async def _sweep(self, *, has_moved: bool) -> int:
         """Restores missing copies into the replicas' free memory. Returns the number of keys looked at."""
-        term, parts, seen = self._ownership.term, self._shard.store.parts, 0
-        self._check(term)
+        handoff, parts, seen = self._ownership.configuration.handoff, self._shard.store.parts, 0
+        self._check(handoff)
         refusals = self._refusals.count
         is_thorough = has_moved or self._refusals.lacks_room or refusals != self._swept_refusals
         for name, part in parts.items():
@@ -152,8 +152,8 @@ class AntiEntropy:
             async for keys in Steps(
                 self._shard.scheduler, "repair", _grouped(hottest) if has_moved and part.evicts else ()
             ):
-                await self._repair(keys, term, are_read=True)
-            seen += await self._sweep_part(name, part, term, is_thorough=is_thorough)
+                await self._repair(keys, handoff, are_read=True)
+            seen += await self._sweep_part(name, part, handoff, is_thorough=is_thorough)
         self._refusals.swept(name for name, count in self.under_replicated.items() if count)
         self._swept_refusals = refusals
         return seen
@@ -164,7 +164,7 @@ class AntiEntropy:
         oldest = min(sorted(versions)[-count:], default=0)
         return [key for rank, key in enumerate(ranked) if rank < count or versions[rank] >= oldest]
 
-    async def _sweep_part(self, name: str, part: Store, term: int, *, is_thorough: bool) -> int:
+    async def _sweep_part(self, name: str, part: Store, handoff: int, *, is_thorough: bool) -> int:
         """Repairs a partition's segments until a replica is full. Returns the number of keys seen."""
         # Unless `is_thorough`, it stops after the first segment if that lacked no copy.
         is_thorough = is_thorough or self.under_replicated[name] > 0
@@ -173,7 +173,7 @@ class AntiEntropy:
             self._shard.scheduler, "repair", part.ranked_keys_around(self._positions[name])
         ):
             self._positions[name] = position
-            lacked, missing = await self._repair(keys, term, are_read=False)
+            lacked, missing = await self._repair(keys, handoff, are_read=False)
             seen += len(keys)
             is_thorough = is_thorough or lacked > 0
             if missing or not is_thorough:
@@ -192,19 +192,29 @@ class AntiEntropy:
         self._samples[name] = (all_missing, all_seen) if missing else (0.0, 0.0)
         self.under_replicated[name] = missing and max(missing, int(all_missing * entries / all_seen))
 
-    async def _repair(self, keys: Sequence[str], term: int, *, are_read: bool) -> tuple[int, int]:
+    async def _repair(self, keys: Sequence[str], handoff: int, *, are_read: bool) -> tuple[int, int]:
         """Sends the replicas the entries that they lack. Returns how many they lacked before, and now."""
+        while True:  # In a large cluster, no term lasts for a whole sweep.
+            self._check(handoff)
+            term = self._ownership.term
+            try:
+                return await self._repair_in(term, keys, are_read=are_read)
+            except (PeerUnreachable, _Interrupted):
+                if term == self._ownership.term:
+                    raise
+
+    async def _repair_in(self, term: int, keys: Sequence[str], *, are_read: bool) -> tuple[int, int]:
         lacked, missing = 0, set[str]()
         by_replica: dict[str, list[str]] = {}
         async for part in Steps(self._shard.scheduler, "repair", chunks(keys)):
             add_by_replica(self._shard, self._ownership, part, by_replica)
-        self._check(term)
+        self._check_term(term)
         for node_id, own in by_replica.items():
             lacking = await self._transfer.lacking(node_id, own, term, are_used=are_read)
-            self._check(term)
+            self._check_term(term)
             lacked += len(lacking)
             missing |= await self._send(node_id, lacking, term, if_room=not are_read)
-        self._check(term)
+        self._check_term(term)
         return lacked, len(missing)
 
     async def _send(self, node_id: str, keys: Sequence[str], term: int, *, if_room: bool) -> set[str]:
@@ -221,17 +231,25 @@ class AntiEntropy:
                     missing.add(key)
 
         async for batch, _ in Steps(self._shard.scheduler, "repair", batches(fitting())):
-            self._check(term)
+            self._check_term(term)
             sent = [each.key for each in batch]
             missing.update(await self._transfer.send(node_id, sent, term, if_room=if_room))
-            self._check(term)
+            self._check_term(term)
             refused_size = min([refused_size, *(_size(each) for each in batch if each.key in missing)])
         return missing
 
-    def _check(self, term: int) -> None:
+    def _check(self, handoff: int) -> None:
         current = self._ownership.configuration
-        is_settled = self._ownership.joined and not (current.is_moving or current.is_lagging)
-        if term != current.term or not is_settled or self._is_paused():
+        if (
+            handoff != current.handoff
+            or current.is_moving
+            or not self._ownership.is_well
+            or self._is_paused()
+        ):
+            raise _Interrupted
+
+    def _check_term(self, term: int) -> None:
+        if term != self._ownership.term:
             raise _Interrupted
 
 

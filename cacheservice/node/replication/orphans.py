@@ -17,7 +17,7 @@ import asyncio
 from collections.abc import Callable
 
 from cacheservice.errors import NotReady
-from cacheservice.node.cluster.configuration import covering
+from cacheservice.node.cluster.configuration import Configuration, covering
 from cacheservice.node.cluster.in_flight import InFlight
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
@@ -61,12 +61,13 @@ class Orphans:
         self._in_flight = in_flight
         self._has_offers = has_offers
 
-    def term_began(self) -> None:
+    def term_began(self, before: Configuration) -> None:
         current, joined = self._ownership.configuration, self._ownership.joined
-        is_needed = current.is_lagging or current.reservation or current.may_be_split
+        has_told_all = current.is_whole and current.records == before.records
+        is_needed = not has_told_all or current.reservation or current.may_be_split
         self.scanned = covering([*self.scanned, *current.scanned]) if is_needed else ()
         if joined and joined != self._joined:
-            self.due, self._position, self._joined = current.scanned, 0, joined
+            self.due, self._position, self._joined = covering([*self.due, *current.scanned]), 0, joined
 
     def may_exist(self, prefix: str) -> bool:
         """Whether entries with the prefix can be evicted."""
@@ -107,8 +108,8 @@ class Orphans:
         return await self._prune((prefix,), term, position, timeout_ms)
 
     async def catch_up(self) -> None:
-        """Prunes what is `due`, once no node is excluded. Raises NotReady; the next call then continues."""
-        while self.due and self._ownership.configuration.is_whole:
+        """Prunes what is `due`, while its keys have primaries. Raises NotReady; the next call continues."""
+        while self.due and not self._ownership.configuration.awaits_excluded(self._shard.node_id):
             self._position = await self._prune(self.due, self._ownership.term, self._position, TIMEOUT_MS)
             if not self._position:
                 self.due = ()

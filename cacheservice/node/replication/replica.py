@@ -7,12 +7,13 @@ from itertools import groupby
 
 from cacheservice.errors import NotOnDisk, NotReady
 from cacheservice.node.cluster.agreement import Agreement
+from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.deferred import MaybeDeferred
 from cacheservice.node.observer import CommitObserver
 from cacheservice.node.operations import ABSENCE, CHECK, UNRESOLVED, WRITE, Change, bytes_in, contents_in
 from cacheservice.node.rebalancing.colder import LARGE_BYTES, displace_colder, oldest_in_use
-from cacheservice.node.rebalancing.hints import Hints
+from cacheservice.node.rebalancing.hints import Hints, hint_budget
 from cacheservice.node.rebalancing.spare_replicas import SpareReplicas
 from cacheservice.node.replication.replicator import Replicator
 from cacheservice.node.shard import large, merging, transactions
@@ -46,10 +47,10 @@ class Replica:
         was_scanned: Callable[[str], bool],
     ) -> None:
         """`has_offers` tells whether this node has yet to offer its writes from a network partition."""
-        self.fallback_keys = Hints(shard.budgets, "fallback keys")
+        self.fallback_keys = Hints(hint_budget(shard.budgets, "fallback keys"))
         """Keys that this node has stored as the fallback for an excluded owner."""
         self._former_fallbacks: list[str] = []
-        """Fallback keys whose owners have caught up. Their entries are yet to be dropped."""
+        """Fallback keys whose owners may have caught up. Their entries are yet to be dropped."""
         self._former_below = 0
         """Entries of `_former_fallbacks` from this version on were written later, and stay."""
         self.observer = CommitObserver()
@@ -202,10 +203,13 @@ class Replica:
                     self._shard.discard(change.key, is_replaced=True)
         return changes
 
-    def term_began(self, is_new_handoff: bool) -> None:
+    def term_began(self, before: Configuration) -> None:
         """Drops the entries that this node held as a fallback, once their owners have caught up."""
         ownership, fallback_keys = self._ownership, self.fallback_keys
-        if ownership.joined and (is_new_handoff or not ownership.configuration.is_lagging):
+        current = ownership.configuration
+        is_new_handoff = current.handoff != before.handoff
+        has_recovered = not (current.lagging and before.lagging <= current.lagging)
+        if ownership.joined and (is_new_handoff or (has_recovered and not fallback_keys.has_gap)):
             self._former_fallbacks.extend(fallback_keys)
             self._former_below = ownership.first_version
             fallback_keys.clear()
@@ -220,7 +224,9 @@ class Replica:
             return
         for key in keys[-KEYS_PER_STEP:]:
             holders, version = self._ownership.holders(key), shard.version(key)
-            if holders.primary and self._node_id not in holders.owners and version < self._former_below:
+            if holders.has_lagging and self._node_id not in holders.owners:
+                self.fallback_keys.add(key)
+            elif holders.primary and self._node_id not in holders.owners and version < self._former_below:
                 shard.drop_unowned(key)
             else:  # This node may be a stand-in now. A partial handoff verifies only the listed keys.
                 self._replicator.missed.written(key, holders)

@@ -20,7 +20,7 @@ from cacheservice.node.cluster.peers import LATE_PERCENT, attempt_ms, failure_wa
 from cacheservice.node.cluster.replies import PendingReply, reply_to
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.operations import ABSENCE, CHECK, NO_BASE, NOT_APPLIED, Change, GroupMark, bytes_in
-from cacheservice.node.rebalancing.hints import Hints
+from cacheservice.node.rebalancing.debts import Debts
 from cacheservice.node.rebalancing.large_copies import LargeCopies
 from cacheservice.node.rebalancing.missed_keys import MissedKeys
 from cacheservice.node.rebalancing.pacer import Pacer
@@ -107,7 +107,7 @@ class Replicator:
         """A replica counts as late after `timeout_ms`, or after half of the write's own timeout."""
         self.failures = 0
         """Number of changes that a replica has missed or refused."""
-        self.hints = Hints(shard.budgets, "hints")
+        self.hints = Debts(shard, ownership)
         """Keys on which the owners may disagree: one was excluded, or a write was not acknowledged."""
         self.missed = MissedKeys(shard, ownership)
         self.forked = ForkedWrites(shard, clock, ownership)
@@ -135,6 +135,15 @@ class Replicator:
     @property
     def writes_in_flight(self) -> int:
         return len(self._writes)
+
+    def owed(self) -> set[str]:
+        """Returns the nodes that may lack a state which this one has yet to send, or to have confirmed."""
+        owed = self.copies.owed().union(self.missed.owed(), *self.hints.by_creditors)
+        # Only the report with a promise decides, and by then most writes have finished.
+        for write in () if self._ownership.is_serving() else self._writes:
+            for change in write.changes:
+                owed |= self.hints.concerned(change.key)
+        return owed
 
     def replicate(
         self, changes: Sequence[Change], timeout_ms: int, takeover: Takeover | None = None, charge: int = 0
@@ -220,9 +229,9 @@ class Replicator:
                     for node_id in holders.replicas:
                         by_node.setdefault(node_id, []).append(row)
                 self.missed.written(change.key, holders)
-                if holders.needs_hint:
+                if holders.excluded:
                     self.failures += 1
-                    self.hints.add(change.key)
+                    self.hints.add_for(holders.excluded, change.key)
         if grouped:
             self._start_groups(write, delivery, self._complete_groups(write, grouped), by_node)
         else:

@@ -38,7 +38,7 @@ class WrittenKeys:
         is_split = self._shard.source_versions.is_split
         # A new node may take keys from this one, which would then miss their writes.
         is_broken = has_rejoined or not self._ring.issuperset([each.node_id for each in current.target])
-        if self._layout is not None and (is_broken or (current.is_stable and not is_split)):
+        if self._layout is not None and (is_broken or (current.is_placed and not is_split)):
             self._shard.changes.listeners.remove(self)
             self._layout, self._bits = None, bytearray()
         if self._layout is None and is_split and not has_rejoined:

@@ -453,7 +453,7 @@ class NodeMetrics:
             "cacheservice.handoff.pending",
             "",
             "1 while a handoff is in progress, or a node is excluded, awaited or catching up, otherwise 0.",
-            int(bool(node.awaited())),
+            int(bool(node.awaited() or node.ownership.configuration.lagging)),
         )
         series.gauge(
             "cacheservice.reservation.remaining",

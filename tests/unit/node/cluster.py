@@ -140,7 +140,8 @@ class Cluster:
                 node.is_balanced
                 and node.ownership.is_serving()
                 and node.ownership.configuration.members == self.nodes.keys()
-                and node.progress().is_caught_up
+                and (progress := node.progress()).is_caught_up
+                and not (progress.owed or progress.has_backlog)
                 and not (node.handoff.has_unowned or node.agreement.unreachable.keys() & self.nodes)
                 for node in self.nodes.values()
             )

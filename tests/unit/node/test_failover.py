@@ -170,7 +170,7 @@ async def test_a_replica_that_is_down_does_not_fail_the_write_unless_asked_to(cl
     answer = await cluster.one("n2", Set(key, b"v"))
     assert isinstance(answer, SetResult)
     assert answer.replicas == 1
-    assert cluster.nodes["n2"].replicator.failures == 2  # It was executed again without a majority.
+    assert cluster.nodes["n2"].replicator.failures == 3  # Twice without a majority, and once as a hint.
     refused = await cluster.one("n2", Set(key, b"w", min_replicas=2))
     assert isinstance(refused, TooFewReplicas)
     assert refused.metadata == {"replicas": "1", "min_replicas": "2"}

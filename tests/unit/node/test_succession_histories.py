@@ -233,7 +233,9 @@ class History:
             promise = self.running[name].vote._replace(promised=term)
             self.vote(name, Vote(term, proposal, name in committing) if name in accepting else promise)
             self.update(
-                name, progress=Progress(), is_new=self.running[name].is_new and name not in committing
+                name,
+                progress=Progress(has_backlog=True),
+                is_new=self.running[name].is_new and name not in committing,
             )
         groups = {"accept": accepting, "commit": committing, "dead": survey.dead, "forget": survey.forgotten}
         outcome = " ".join(f"{label}={''.join(sorted(names))}" for label, names in groups.items() if names)
