@@ -140,6 +140,7 @@ class PeerServiceExchangeRequest(_message.Message):
     ENQUEUE_FIELD_NUMBER: _builtins.int
     WAKE_FIELD_NUMBER: _builtins.int
     SCRIPTS_FIELD_NUMBER: _builtins.int
+    MISSED_FIELD_NUMBER: _builtins.int
     TERM_FIELD_NUMBER: _builtins.int
     TRACEPARENTS_FIELD_NUMBER: _builtins.int
     COMPRESSED_FIELD_NUMBER: _builtins.int
@@ -238,6 +239,10 @@ class PeerServiceExchangeRequest(_message.Message):
         """Changes or lists the Lua scripts that the receiver knows. Idempotent."""
 
     @_builtins.property
+    def missed(self) -> Global___MissedRequest:
+        """Fetches the invalidations that the sender has missed before it joined in `term`. Idempotent."""
+
+    @_builtins.property
     def traceparents(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The spans on whose behalf this is asked, as W3C `traceparent`. The receiver records the first 16."""
 
@@ -276,17 +281,18 @@ class PeerServiceExchangeRequest(_message.Message):
         enqueue: Global___EnqueueRequest | None = ...,
         wake: Global___WakeRequest | None = ...,
         scripts: Global___ScriptsRequest | None = ...,
+        missed: Global___MissedRequest | None = ...,
         term: _builtins.int = ...,
         traceparents: _abc.Iterable[_builtins.str] | None = ...,
         compressed: _cache_pb2.CompressedValues | None = ...,
         deadline_ms: _builtins.int = ...,
         flat: Global___FlatPeerRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "compressed", b"compressed", "enqueue", b"enqueue", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "header", b"header", "held", b"held", "hints", b"hints", "invalidate", b"invalidate", "offer", b"offer", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request", b"request", "scan", b"scan", "scripts", b"scripts", "stage", b"stage", "topics", b"topics", "wake", b"wake"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "compressed", b"compressed", "enqueue", b"enqueue", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "header", b"header", "held", b"held", "hints", b"hints", "invalidate", b"invalidate", "missed", b"missed", "offer", b"offer", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request", b"request", "scan", b"scan", "scripts", b"scripts", "stage", b"stage", "topics", b"topics", "wake", b"wake"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "compressed", b"compressed", "deadline_ms", b"deadline_ms", "enqueue", b"enqueue", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "header", b"header", "held", b"held", "hints", b"hints", "invalidate", b"invalidate", "offer", b"offer", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request", b"request", "request_id", b"request_id", "scan", b"scan", "scripts", b"scripts", "stage", b"stage", "term", b"term", "timeout_ms", b"timeout_ms", "topics", b"topics", "traceparents", b"traceparents", "wake", b"wake"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "compressed", b"compressed", "deadline_ms", b"deadline_ms", "enqueue", b"enqueue", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "header", b"header", "held", b"held", "hints", b"hints", "invalidate", b"invalidate", "missed", b"missed", "offer", b"offer", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request", b"request", "request_id", b"request_id", "scan", b"scan", "scripts", b"scripts", "stage", b"stage", "term", b"term", "timeout_ms", b"timeout_ms", "topics", b"topics", "traceparents", b"traceparents", "wake", b"wake"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["forward", "replicate", "held", "hand_over", "reading", "invalidate", "scan", "owned", "topics", "agree", "hints", "offer", "regions", "export", "stage", "enqueue", "wake", "scripts"]  # noqa: Y015
+    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["forward", "replicate", "held", "hand_over", "reading", "invalidate", "scan", "owned", "topics", "agree", "hints", "offer", "regions", "export", "stage", "enqueue", "wake", "scripts", "missed"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
 
@@ -595,6 +601,7 @@ class PeerServiceExchangeResponse(_message.Message):
     STAGE_FIELD_NUMBER: _builtins.int
     WAITERS_FIELD_NUMBER: _builtins.int
     SCRIPTS_FIELD_NUMBER: _builtins.int
+    MISSED_FIELD_NUMBER: _builtins.int
     FLAT_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     RING_EPOCH_FIELD_NUMBER: _builtins.int
@@ -669,6 +676,10 @@ class PeerServiceExchangeResponse(_message.Message):
         """The response to `scripts`."""
 
     @_builtins.property
+    def missed(self) -> Global___MissedResponse:
+        """The response to `missed`."""
+
+    @_builtins.property
     def flat(self) -> _cache_pb2.FlatResponse:
         """The response to `flat`; its batch_id is the request_id. No other field is set."""
 
@@ -695,17 +706,18 @@ class PeerServiceExchangeResponse(_message.Message):
         stage: Global___StageResponse | None = ...,
         waiters: Global___WaitersResponse | None = ...,
         scripts: Global___ScriptsResponse | None = ...,
+        missed: Global___MissedResponse | None = ...,
         flat: _cache_pb2.FlatResponse | None = ...,
         error: _status_pb2.Status | None = ...,
         ring_epoch: _builtins.int = ...,
         takes_compressed: _builtins.bool = ...,
         clock_ms: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "error", b"error", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "held", b"held", "invalidate", b"invalidate", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "response", b"response", "scan", b"scan", "scripts", b"scripts", "stage", b"stage", "topics", b"topics", "waiters", b"waiters"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "error", b"error", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "held", b"held", "invalidate", b"invalidate", "missed", b"missed", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "response", b"response", "scan", b"scan", "scripts", b"scripts", "stage", b"stage", "topics", b"topics", "waiters", b"waiters"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "clock_ms", b"clock_ms", "error", b"error", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "held", b"held", "invalidate", b"invalidate", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request_id", b"request_id", "response", b"response", "ring_epoch", b"ring_epoch", "scan", b"scan", "scripts", b"scripts", "stage", b"stage", "takes_compressed", b"takes_compressed", "topics", b"topics", "waiters", b"waiters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "clock_ms", b"clock_ms", "error", b"error", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "held", b"held", "invalidate", b"invalidate", "missed", b"missed", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request_id", b"request_id", "response", b"response", "ring_epoch", b"ring_epoch", "scan", b"scan", "scripts", b"scripts", "stage", b"stage", "takes_compressed", b"takes_compressed", "topics", b"topics", "waiters", b"waiters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_response: _TypeAlias = _typing.Literal["forward", "replicate", "held", "hand_over", "reading", "invalidate", "scan", "owned", "topics", "agree", "regions", "export", "stage", "waiters", "scripts", "flat", "error"]  # noqa: Y015
+    _WhichOneofReturnType_response: _TypeAlias = _typing.Literal["forward", "replicate", "held", "hand_over", "reading", "invalidate", "scan", "owned", "topics", "agree", "regions", "export", "stage", "waiters", "scripts", "missed", "flat", "error"]  # noqa: Y015
     _WhichOneofArgType_response: _TypeAlias = _typing.Literal["response", b"response"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_response) -> _WhichOneofReturnType_response | None: ...
 
@@ -1605,25 +1617,135 @@ class InvalidateRequest(_message.Message):
 
     RANGE_TOMBSTONES_FIELD_NUMBER: _builtins.int
     CALLER_FIELD_NUMBER: _builtins.int
+    ORIGIN_FIELD_NUMBER: _builtins.int
     caller: _builtins.str
     """The application that has asked for it, for the causes of misses; empty if it is sent late."""
     @_builtins.property
     def range_tombstones(self) -> _containers.RepeatedCompositeFieldContainer[Global___RangeTombstone]:
         """At most 10,000."""
 
+    @_builtins.property
+    def origin(self) -> Global___InvalidationOrigin:
+        """Who brings them to the other members. With it, there may be no range tombstones."""
+
     def __init__(
         self,
         *,
         range_tombstones: _abc.Iterable[Global___RangeTombstone] | None = ...,
         caller: _builtins.str = ...,
+        origin: Global___InvalidationOrigin | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["origin", b"origin"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "range_tombstones", b"range_tombstones"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "origin", b"origin", "range_tombstones", b"range_tombstones"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___InvalidateRequest: _TypeAlias = InvalidateRequest  # noqa: Y015
+
+@_typing.final
+class InvalidationOrigin(_message.Message):
+    """The sender of range tombstones. It numbers its broadcasts; one is settled once all members have confirmed it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PROCESS_FIELD_NUMBER: _builtins.int
+    TERM_FIELD_NUMBER: _builtins.int
+    SETTLED_BELOW_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    BEGAN_IN_FIELD_NUMBER: _builtins.int
+    IS_FOR_RELAY_FIELD_NUMBER: _builtins.int
+    process: _builtins.int
+    """Identifies the sender's process."""
+    term: _builtins.int
+    """The sender's term."""
+    settled_below: _builtins.int
+    """The broadcasts with lower numbers are settled."""
+    number: _builtins.int
+    """The number of this broadcast."""
+    began_in: _builtins.int
+    """The term in which it began."""
+    is_for_relay: _builtins.bool
+    """True: this is no broadcast, and the receiver is to make one of the range tombstones that are new to it."""
+    def __init__(
+        self,
+        *,
+        process: _builtins.int = ...,
+        term: _builtins.int = ...,
+        settled_below: _builtins.int = ...,
+        number: _builtins.int = ...,
+        began_in: _builtins.int = ...,
+        is_for_relay: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["began_in", b"began_in", "is_for_relay", b"is_for_relay", "number", b"number", "process", b"process", "settled_below", b"settled_below", "term", b"term"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___InvalidationOrigin: _TypeAlias = InvalidationOrigin  # noqa: Y015
+
+@_typing.final
+class MissedRequest(_message.Message):
+    """Asks for a page of the range tombstones that the sender may lack."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COMPLETE_IN_FIELD_NUMBER: _builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
+    complete_in: _builtins.int
+    """The last term in which the sender was a member and had all range tombstones; 0 asks for all."""
+    after: _builtins.int
+    """The next_after of the page before; 0 for the first."""
+    def __init__(
+        self,
+        *,
+        complete_in: _builtins.int = ...,
+        after: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "complete_in", b"complete_in"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MissedRequest: _TypeAlias = MissedRequest  # noqa: Y015
+
+@_typing.final
+class MissedResponse(_message.Message):
+    """A page of range tombstones."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RANGE_TOMBSTONES_FIELD_NUMBER: _builtins.int
+    NEXT_AFTER_FIELD_NUMBER: _builtins.int
+    HAS_GAP_FIELD_NUMBER: _builtins.int
+    FORGOTTEN_FIELD_NUMBER: _builtins.int
+    next_after: _builtins.int
+    """0 on the last page."""
+    has_gap: _builtins.bool
+    """Whether some that belong here are known to have been dropped."""
+    forgotten: _builtins.int
+    """The highest version of the dropped ones; 0 if it is known that none belongs here."""
+    @_builtins.property
+    def range_tombstones(self) -> _containers.RepeatedCompositeFieldContainer[Global___RangeTombstone]:
+        """At most 1,000, the oldest first."""
+
+    def __init__(
+        self,
+        *,
+        range_tombstones: _abc.Iterable[Global___RangeTombstone] | None = ...,
+        next_after: _builtins.int = ...,
+        has_gap: _builtins.bool = ...,
+        forgotten: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["forgotten", b"forgotten", "has_gap", b"has_gap", "next_after", b"next_after", "range_tombstones", b"range_tombstones"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MissedResponse: _TypeAlias = MissedResponse  # noqa: Y015
 
 @_typing.final
 class InvalidateResponse(_message.Message):
@@ -1655,12 +1777,18 @@ class InvalidateResponse(_message.Message):
     DISK_ERROR_FIELD_NUMBER: _builtins.int
     IS_UNSAVED_FIELD_NUMBER: _builtins.int
     IS_STARTING_FIELD_NUMBER: _builtins.int
+    TERM_FIELD_NUMBER: _builtins.int
+    IS_RELAYING_FIELD_NUMBER: _builtins.int
     disk_error: _builtins.str
     """Set if the receiver's disk fails, and may still have covered entries with journal = "write"."""
     is_unsaved: _builtins.bool
     """Whether the receiver's disk fails, and lacks range tombstones that concern such namespaces, with or without entries."""
     is_starting: _builtins.bool
     """Whether the receiver still reads its files, and will log the range tombstones only afterwards."""
+    term: _builtins.int
+    """The receiver's term after it has recorded them."""
+    is_relaying: _builtins.bool
+    """Whether the receiver has yet to settle range tombstones of earlier terms, or of other nodes."""
     @_builtins.property
     def removed_by(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """Number of removed entries of which the receiver is the primary, by tag or prefix."""
@@ -1672,10 +1800,12 @@ class InvalidateResponse(_message.Message):
         disk_error: _builtins.str = ...,
         is_unsaved: _builtins.bool = ...,
         is_starting: _builtins.bool = ...,
+        term: _builtins.int = ...,
+        is_relaying: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk_error", b"disk_error", "is_starting", b"is_starting", "is_unsaved", b"is_unsaved", "removed_by", b"removed_by"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk_error", b"disk_error", "is_relaying", b"is_relaying", "is_starting", b"is_starting", "is_unsaved", b"is_unsaved", "removed_by", b"removed_by", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -304,7 +304,7 @@ def test_an_invalidation_is_not_applied_without_the_holders_of_journaled_keys(is
 
         def send_without_holders(*arguments: Any) -> Any:
             lose_holders()
-            return send(*arguments[:2], 1_000)
+            return send(*arguments[:3], 1_000)
 
         if is_midway:
             sender.send_now = send_without_holders

@@ -42,7 +42,7 @@ def overload(monkeypatch: pytest.MonkeyPatch) -> None:
         await remove(*arguments)
 
     async def lose_some(
-        host: SimNode, node_id: str, tombstones: Sequence[RangeTombstone], *, timeout_ms: int
+        host: SimNode, node_id: str, tombstones: Sequence[RangeTombstone], **options: Any
     ) -> Applied:
         if (
             len(tombstones) == 1
@@ -51,7 +51,7 @@ def overload(monkeypatch: pytest.MonkeyPatch) -> None:
         ):
             lost.add((node_id, tombstones[0]))
             raise PeerUnreachable(node_id, "overloaded", maybe_executed=False)
-        return await invalidate(host, node_id, tombstones, timeout_ms=timeout_ms)
+        return await invalidate(host, node_id, tombstones, **options)
 
     monkeypatch.setattr(Sweeps, "remove", remove_slowly)
     monkeypatch.setattr(SimNode, "invalidate", lose_some)

@@ -165,9 +165,9 @@ class Peers:
 
         Gossip keeps a crashed node in the ring for half a minute if no third node confirms the suspicion.
         """
-        return all(self._has_stopped(each.node_id) for each in self.view.ring.members)
+        return all(self.has_stopped(each.node_id) for each in self.view.ring.members)
 
-    def _has_stopped(self, node_id: str) -> bool:
+    def has_stopped(self, node_id: str) -> bool:
         """Whether the node's port is closed and its lifeline has ended, as for `Survey.stopped`."""
         if not self.unreachable.get(node_id):
             return False

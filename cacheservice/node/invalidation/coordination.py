@@ -2,7 +2,7 @@
 
 An invalidation becomes a range tombstone: a version above every write acknowledged before. Each node records
 it, hides its matching entries up to that version, and rejects older ones that were still in flight.
-See sender.py for how it reaches them, and sweeper.py for how they free the memory.
+See sender.py and catch_up.py for how it reaches them, and sweeper.py for how they free the memory.
 """
 
 from __future__ import annotations
@@ -27,17 +27,19 @@ from cacheservice.errors import (
     NotOnDisk,
     NotReady,
 )
-from cacheservice.node.cluster.agreement import HEARTBEAT_MS, Agreement
+from cacheservice.node.cluster.agreement import HEARTBEAT_MS, READ_LEASE_MS, Agreement
 from cacheservice.node.cluster.configuration import Configuration, Flush
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers
-from cacheservice.node.cluster.transport import PeerUnreachable, Transport
+from cacheservice.node.cluster.transport import Origin, PeerUnreachable, Transport
 from cacheservice.node.deferred import Deferred
 from cacheservice.node.invalidation.batcher import BatchResult, Invalidation, InvalidationBatcher
+from cacheservice.node.invalidation.catch_up import CatchUp, hold_all_copies
 from cacheservice.node.invalidation.flusher import Flusher
-from cacheservice.node.invalidation.sender import RangeTombstoneSender
+from cacheservice.node.invalidation.sender import Broadcast, RangeTombstoneSender, Span
 from cacheservice.node.invalidation.sweeper import Sweeper
 from cacheservice.node.observer import ClusterObserver
+from cacheservice.node.rebalancing.debts import Debts
 from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.stats.traffic import CALLER
@@ -62,6 +64,8 @@ MAX_SYNC_MS = 10_000
 SWEEP_WAIT_DIVISOR = 4
 """A node waits for its sweeps for this part of a request's timeout, which is half of the caller's time."""
 SWEEPS_PER_STEP = 32
+LAPSE_MS = READ_LEASE_MS + HEARTBEAT_MS
+"""Time after their exclusion for which nodes may serve. They confirm each other until a heartbeat fails."""
 _DURABLE_KINDS = {RangeKind.TAG: RangeKind.DURABLE_TAG, RangeKind.PREFIX: RangeKind.DURABLE_PREFIX}
 
 
@@ -126,10 +130,16 @@ class Invalidations:
         clock: Clock,
         ownership: Ownership,
         agreement: Agreement,
-        sender: RangeTombstoneSender,
+        hints: Debts,
         forward_timeout_ms: int,
     ) -> None:
-        self.sender = sender
+        self.sender = RangeTombstoneSender(
+            shard.range_tombstones, clock, transport, peers, ownership, agreement
+        )
+        self.catch_up = CatchUp(
+            shard, sweeps, transport, ownership, agreement, self.sender, hints, self._apply_missed
+        )
+        self._hints = hints
         self._sweeper = Sweeper(shard, sweeps, ownership.is_primary)
         self.flusher = Flusher(shard, clock, ownership, agreement, self._sweeper.begin)
         self.observer = ClusterObserver()
@@ -149,21 +159,25 @@ class Invalidations:
 
     def record(self, tombstone: RangeTombstone) -> None:
         """Records a range tombstone that was made or restored here, so that the other nodes get it, too."""
+        after = self._shard.range_tombstones.added
         self._shard.add_range_tombstone(tombstone)
-        self.sender.require([tombstone])
+        self.sender.relay(Span(after, self._shard.range_tombstones.added))
+        if not self._shard.disk.is_open:
+            self.catch_up.restored(tombstone)
 
     def open_disk(self) -> None:
         """Logs the range tombstones that have arrived since the start. Call it once the logs are attached."""
         self._unawaited_sync = self._shard.disk.open()
 
-    def term_began(self, before: Configuration) -> None:
+    def term_began(self, before: Configuration, *, is_unbroken: bool) -> None:
         current = self._ownership.configuration
         self._shard.source_versions.term_began(
             current.first_version,
             is_split=self._may_have_other_side(),
             has_new_member=not before.keeps_members_of(current),
         )
-        self.sender.term_began(before)
+        self.catch_up.term_began(before, is_unbroken=is_unbroken)
+        self.sender.term_began(before, is_unbroken=is_unbroken)
         self.flusher.term_began()
 
     def _may_have_other_side(self) -> bool:
@@ -343,6 +357,9 @@ class Invalidations:
             return self.next_version(max(versions, default=0), 0, [])
 
         processes = self.sender.processes()
+        if self._ownership.is_serving():
+            silent = self._peers.unreachable.keys() - self._ownership.configuration.members
+            unreachable |= dict.fromkeys(sorted(silent & processes.keys()), True)
         self.next_version(0, open_ms, announced)
         version = await highest_version(0, open_ms, announced)
         # All clocks must pass the version first, or a range tombstone that is late would remove later writes.
@@ -358,6 +375,7 @@ class Invalidations:
         # That is so if the announcement has expired or missed a member, because an edit may have escaped.
         tombstones, unreachable = announcement.tombstones, announcement.unreachable
         covered = self._require_available(tombstones)
+        after = self._shard.range_tombstones.added
         self._add(tombstones)
         left_ms = deadline - self._clock.now_ms()
         durable = self._shard.disk.wait_for_range_tombstones(tombstones, max(1, left_ms))
@@ -365,7 +383,8 @@ class Invalidations:
         sweep, fail_at = self._sweeper.begin(tombstones), max(give_up_at, announcement.closed_at)
         publish_at = self._clock.now_ms() + left_ms // 2 // SWEEP_WAIT_DIVISOR
         try:
-            remote = await self._send(others, tombstones, deadline, fail_at)
+            with self.sender.broadcast(after) as broadcast:
+                remote = await self._send(broadcast, others, tombstones, deadline, fail_at)
         except BaseException:
             self._sweeper.publish_now([sweep])
             raise
@@ -378,6 +397,8 @@ class Invalidations:
             await self._save_version(tombstones[0].version, saved, fail_at)
         if await self._await_refused_keys(covered, give_up_at, is_complete=is_complete):
             is_complete = False  # The node that has returned needs a pass too.
+        if is_complete and Guarantee.VOLATILE in covered:
+            await self._outlast_leases(applied, give_up_at)
         for node_id, each in applied.items():
             if each.disk_error and is_complete:
                 reason = f"invalidated, but not on the disk of {node_id}: {each.disk_error}"
@@ -390,7 +411,12 @@ class Invalidations:
         return BatchResult(removed, tuple(unreachable)), is_complete
 
     async def _send(
-        self, node_ids: list[str], tombstones: list[RangeTombstone], deadline: int, fail_at: int
+        self,
+        broadcast: Broadcast,
+        node_ids: list[str],
+        tombstones: list[RangeTombstone],
+        deadline: int,
+        fail_at: int,
     ) -> dict[str, Applied]:
         """Sends range tombstones until each node has applied them or is excluded. Returns the responses.
 
@@ -400,10 +426,30 @@ class Invalidations:
         applied: dict[str, Applied] = {}
         while True:
             timeout_ms = max(1, (deadline - self._clock.now_ms()) // 2)
-            applied |= await self.sender.send_now(asked, tombstones, timeout_ms)
+            applied |= await self.sender.send_now(broadcast, asked, tombstones, timeout_ms)
             failed = [node_id for node_id in node_ids if node_id not in applied]
             if not (asked := await self._until_excluded(failed, fail_at, term)):
-                return applied
+                break
+        # A member of a later term may have fetched from one of these nodes just before that has confirmed.
+        while self._ownership.term < broadcast.confirmed_in:
+            if self._clock.now_ms() >= fail_at:
+                raise NotReady("not all nodes confirmed the invalidation in time")
+            await self._agreement.changed(fail_at - self._clock.now_ms())
+        return applied
+
+    async def _outlast_leases(self, confirmed: Collection[str], give_up_at: int) -> None:
+        """Waits while excluded nodes may still read and write keys among themselves. Raises NotReady."""
+        while True:
+            current = self._ownership.configuration
+            excluded = current.records.keys() - current.members
+            unaware = [each for each in excluded if not (each in confirmed or self._peers.has_stopped(each))]
+            left_ms = LAPSE_MS - min(map(self._agreement.excluded_for_ms, unaware), default=LAPSE_MS)
+            if left_ms <= 0 or not hold_all_copies(current, excluded):
+                return
+            if self._clock.now_ms() >= give_up_at:
+                reason = f"not invalidated everywhere: {', '.join(sorted(unaware))} may still serve; retry"
+                raise NotReady(reason, **{INVALIDATION_KEY: APPLIED})
+            await self._agreement.changed(min(left_ms, give_up_at - self._clock.now_ms()))
 
     async def _await_refused_keys(
         self, covered: set[Guarantee], give_up_at: int, *, is_complete: bool
@@ -414,7 +460,10 @@ class Invalidations:
         """
 
         def refuses_keys() -> bool:
-            return any(map(self._ownership.configuration.refuses_keys, covered))
+            # In a majority, others know of it too, and holders of default keys fetch it before they serve.
+            current = self._ownership.configuration
+            awaited = covered if current.volatile.is_minority else covered - {Guarantee.VOLATILE}
+            return any(map(current.refuses_keys, awaited))
 
         if not refuses_keys():
             return False
@@ -534,37 +583,73 @@ class Invalidations:
         self._shard.source_versions.announcements.add(tombstones, version, within_ms, self._shard.account())
         return version
 
-    async def apply(self, tombstones: Sequence[RangeTombstone], timeout_ms: int = MAX_SYNC_MS) -> Applied:
+    async def apply(
+        self,
+        tombstones: Sequence[RangeTombstone],
+        timeout_ms: int = MAX_SYNC_MS,
+        origin: Origin | None = None,
+    ) -> Applied:
         """Applies tag and prefix invalidations from another node, which waits for `timeout_ms`.
 
         Raises NotReady for a version that this node's clock cannot follow, a slow disk, or too many sweeps.
         """
-        self._sweeper.check_room(is_from_peer=True)
-        durable = None
-        sweeps: list[Sweep] = []
-        for _, group in groupby(tombstones, lambda tombstone: (tombstone.kind, tombstone.version)):
-            together = list(group)
-            if new := self._add(together):
-                sweeps.append(self._sweeper.begin(new))
-                if len(sweeps) % SWEEPS_PER_STEP == 0:
-                    await self._shard.scheduler.pause("repair")
-            elif together[0].version > self._shard.latest_version:
-                raise NotReady("this node's clock is too far behind to apply the invalidation")
-            # A known range tombstone may still be on its way to the disk.
-            durable = self._shard.disk.wait_for_range_tombstones(together, MAX_SYNC_MS) or durable
+        sweeps = await self._begin_sweeps(tombstones, origin)
+        # A known range tombstone may still be on its way to the disk.
+        durable = self._shard.disk.wait_for_range_tombstones(tombstones, MAX_SYNC_MS)
         # Clients may also still have copies of its entries.
         running = filter(None, map(self._shard.unswept.sweep_of, tombstones))
         await self._sweeper.publish([*sweeps, *running], timeout_ms // SWEEP_WAIT_DIVISOR)
         removed: Counter[str] = Counter()
         for sweep in sweeps:
             removed.update(sweep.removed)
-        return await self._applied(removed, tombstones, durable)
+        applied = await self._applied(removed, tombstones, durable)
+        return applied._replace(term=self._ownership.term, is_relaying=self.sender.has_backlog)
+
+    async def _apply_missed(self, tombstones: Sequence[RangeTombstone]) -> None:
+        """Like `apply`, but default keys do not wait for the disk; see `is_syncing`."""
+        if sweeps := await self._begin_sweeps(tombstones, None):
+            self._unawaited_sync = self._shard.disk.sync()
+            wait_ms = 0 if self._agreement.is_lease_withheld else self._forward_timeout_ms
+            await self._sweeper.publish(sweeps, wait_ms // SWEEP_WAIT_DIVISOR)
+
+    async def _begin_sweeps(self, tombstones: Sequence[RangeTombstone], origin: Origin | None) -> list[Sweep]:
+        if tombstones:
+            self._sweeper.check_room(is_from_peer=True)
+        elif origin is not None:
+            self._note_origin(origin, [], [])
+        sweeps: list[Sweep] = []
+        for _, group in groupby(tombstones, lambda tombstone: (tombstone.kind, tombstone.version)):
+            together = list(group)
+            new = self._add(together)
+            if origin is not None:
+                self._note_origin(origin, together, new)
+            if new:
+                sweeps.append(self._sweeper.begin(new))
+                if len(sweeps) % SWEEPS_PER_STEP == 0:
+                    await self._shard.scheduler.pause("repair")
+            elif together[0].version > self._shard.latest_version:
+                raise NotReady("this node's clock is too far behind to apply the invalidation")
+        return sweeps
+
+    def _note_origin(
+        self, origin: Origin, tombstones: list[RangeTombstone], new: list[RangeTombstone]
+    ) -> None:
+        """Records who will bring range tombstones that were just added to the other members."""
+        table = self._shard.range_tombstones
+        span = Span(max(0, table.added - len(new)), table.added)
+        if origin.is_for_relay:
+            self.sender.relay(span)
+            if not tombstones:  # The sender asks whether all is settled, also what this node had before.
+                self.sender.give_up_on_outsiders()
+            return
+        if len(new) < len(tombstones) and (serials := list(filter(None, map(table.serial, tombstones)))):
+            span = Span(min(serials) - 1, max(serials))
+            self.catch_up.unsettle(origin.began_in, span.after)
+        self.sender.received(origin, span if tombstones else None)
 
     def _add(self, tombstones: list[RangeTombstone]) -> list[RangeTombstone]:
         """Records range tombstones, and returns the new ones."""
-        new = [each for each in tombstones if self._shard.add_range_tombstone(each)]
-        self.sender.keep_for_absentees(new)
-        return new
+        return [each for each in tombstones if self._shard.add_range_tombstone(each)]
 
     async def _applied(
         self, removed: Counter[str], tombstones: Sequence[RangeTombstone], durable: Deferred[str] | None
@@ -589,9 +674,14 @@ class Invalidations:
         """Whether the disk still lacks range tombstones that it received while excluded or starting."""
         return self._unawaited_sync is not None and not self._unawaited_sync.done()
 
-    async def propagate(self, timeout_ms: int) -> None:
-        """Sends range tombstones to the nodes that lack them. Must be called often."""
-        await self.sender.send_backlogs(timeout_ms)
+    async def run(self, on_fetched: Callable[[], None]) -> None:
+        """Sends and fetches the range tombstones that members lack; never returns."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self.catch_up.run(self._forward_timeout_ms, on_fetched))
+            await self.sender.run(self._forward_timeout_ms, self._hints.record_gap)
+
+    def expire(self) -> None:
+        """Must be called often."""
         self._shard.source_versions.announcements.prune()
         self._shard.source_versions.is_split &= self._may_have_other_side()
         self.recently_dead()

@@ -1,93 +1,118 @@
-"""Sends range tombstones to the other nodes, and knows which nodes still lack some.
+"""Brings range tombstones to all members, even if the node that has made them is lost halfway.
 
-`send_now` serves a client that waits. It bypasses the backlogs, so that the count of removed entries is the
-client's own, and no other sweep delays it. All else that a peer may lack is in that peer's backlog, which
-`send_backlogs` delivers in batches.
+Their coordinator repeats a *broadcast* to the members that have not confirmed it. Once all members of a term
+have, it is *settled*, and the coordinator tells them so. Until then, each keeps a *receipt*. If the
+coordinator is lost, they pass what they have receipts for to one member, the *relay*, which broadcasts it.
 
-A peer has caught up once it has what was in its backlog when the term began. What a member misses later need
-not count: that invalidation is acknowledged only after another term has excluded the member.
-
-An absentee keeps its backlog, also across its restart. Every node fills one for it, so a crash loses nothing.
+Nothing is kept for a node that is no member: it fetches what it has missed; see catch_up.py. Broadcasts and
+receipts hold no range tombstones, only their serial numbers in this node's table.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
-from itertools import islice
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from functools import reduce
+from typing import NamedTuple
 
+from cacheservice.clock import Clock
+from cacheservice.node.cluster.agreement import HEARTBEAT_MS, Agreement
 from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers
-from cacheservice.node.cluster.transport import PeerUnreachable, Transport
-from cacheservice.node.shard.tombstones import (
-    FLUSHED_KINDS,
-    RANGE_TOMBSTONE_BYTES,
-    Applied,
-    RangeTombstone,
-    RangeTombstones,
-    range_tombstone_bytes,
-)
-from cacheservice.store.account import MemoryAccount
+from cacheservice.node.cluster.transport import Origin, PeerUnreachable, Transport
+from cacheservice.node.shard.tombstones import Applied, RangeTombstone, RangeTombstones
 
 TOMBSTONES_PER_REQUEST = 1_000
-RELAYED_TOMBSTONES = 16_000
-"""Most recent range tombstones that are relayed when a member is lost. A node relays each only once."""
+MAX_RECEIPTS = 16
+"""Number of receipts for one sender, beyond which the latest are combined."""
+MEMBER_SETTLES_MS = 30_000
+OUTSIDER_SETTLES_MS = 1_000
+"""Times after which a sender counts as lost. No term tells of the loss of one that is no member."""
 
 
-def _travels(tombstone: RangeTombstone) -> bool:
-    """Whether a range tombstone is sent to other nodes. One that ends a gradual flush is not."""
-    # The other side of a partition would lose all its covered entries at once.
-    return tombstone.kind not in FLUSHED_KINDS.values()
+class Span(NamedTuple):
+    """The rows of the table whose serial numbers are above `after`, and not above `until`."""
+
+    after: int
+    until: int
+
+    def including(self, other: Span | None) -> Span:
+        return self if other is None else Span(min(self.after, other.after), max(self.until, other.until))
 
 
-class _Backlog:
-    """The range tombstones that one process may lack, the oldest first."""
+class _Receipt(NamedTuple):
+    number: int
+    span: Span
+    received_at: int
 
-    def __init__(self, tombstones: Iterable[RangeTombstone]) -> None:
-        self.tombstones = dict.fromkeys(filter(_travels, tombstones))
-        self.due = len(self.tombstones)
-        """The process has caught up once this many have been delivered."""
-        self.size = sum(map(range_tombstone_bytes, self.tombstones))
 
-    def extend(self, tombstones: Iterable[RangeTombstone]) -> None:
-        new = dict.fromkeys(each for each in tombstones if _travels(each) and each not in self.tombstones)
-        self.tombstones.update(new)
-        self.size += sum(map(range_tombstone_bytes, new))
+@dataclass(slots=True, eq=False)
+class Broadcast:
+    """Range tombstones that this node must bring to all members."""
 
-    def delivered(self, tombstones: Sequence[RangeTombstone]) -> None:
-        for tombstone in tombstones:
-            del self.tombstones[tombstone]
-            self.size -= range_tombstone_bytes(tombstone)
-        self.due = max(0, self.due - len(tombstones))
+    number: int
+    span: Span
+    began_in: int
+    confirmed: dict[str, int] = field(default_factory=dict)
+    """The nodes that have them, each with its `MemberRecord.process`."""
+    confirmed_in: int = 0
+    """The latest term in which a member has confirmed. It may have members that this node does not know."""
+    is_due: bool = False
+    """Whether no node may become a primary again before it is settled."""
+
+    def including(self, other: Broadcast) -> Broadcast:
+        return Broadcast(
+            min(self.number, other.number),
+            self.span.including(other.span),
+            min(self.began_in, other.began_in),
+            dict(self.confirmed.items() & other.confirmed.items()),
+            max(self.confirmed_in, other.confirmed_in),
+            self.is_due or other.is_due,
+        )
+
+
+def by_seniority(current: Configuration) -> list[str]:
+    """Returns the members, beginning with those that have missed the least. The first is the relay."""
+    records, ranks = current.records, current.volatile.ranks
+    return sorted(
+        current.members, key=lambda each: (records[each].joined, each not in ranks, ranks.get(each), each)
+    )
 
 
 class RangeTombstoneSender:
-    """Sends range tombstones that are already in this node's table."""
+    """Sends range tombstones that are already in this node's table. `run` must run in the background."""
 
     def __init__(
         self,
         table: RangeTombstones,
-        memory: MemoryAccount,
+        clock: Clock,
         transport: Transport,
         peers: Peers,
         ownership: Ownership,
-        on_gap: Callable[[], None],
+        agreement: Agreement,
     ) -> None:
-        """Calls `on_gap` if a node will never get a range tombstone, so all entries must be compared."""
         self._table = table
-        self._memory = memory
-        self._charged = 0
+        self._clock = clock
         self._transport = transport
         self._peers = peers
         self._ownership = ownership
-        self._on_gap = on_gap
-        self._backlogs: dict[tuple[str, int], _Backlog] = {}
-        """By node id and `MemberRecord.process`."""
-        self._relayed = 0
-        """`RangeTombstones.added` when a member was last lost."""
-        self._added_while_whole = self._whole_until = 0
-        """`RangeTombstones.added`, and the version, at the end of the last term without excluded nodes."""
+        self._agreement = agreement
+        self._next_number = 1
+        self._awaited: list[Broadcast] = []
+        """The broadcasts for which clients wait."""
+        self._backlog: list[Broadcast] = []
+        """The others that are not settled."""
+        self._untold: dict[str, int] = {}
+        """By node, the number of the last broadcast for which it may have a receipt."""
+        self._receipts: dict[tuple[str, int], list[_Receipt]] = {}
+        """By the sender's id and process, the oldest first."""
+        self._for_relay: Span | None = None
+        self._passed_on: tuple[Span, str, int] | None = None
+        """What a relay has got, with its id and its `MemberRecord.joined`."""
+        self._has_work = asyncio.Event()
 
     def processes(self) -> dict[str, int]:
         """Returns the other nodes that hold keys, each with its `MemberRecord.process`, or else 0."""
@@ -95,122 +120,206 @@ class RangeTombstoneSender:
         others = self._peers.view.active.union(records) - {self._peers.node_id}
         return {node_id: records[node_id].process if node_id in records else 0 for node_id in sorted(others)}
 
-    def term_began(self, before: Configuration) -> None:
-        """Requires the backlogs to be delivered. If a member was lost, adds the latest range tombstones."""
-        # The lost member may have sent its range tombstones to only some of the nodes.
-        self._update_peers()
-        current, relayed = self._ownership.configuration, []
-        if current.away.keys() & (before.records.keys() - before.members):
-            # Only their coordinators have queued those that the absentee has missed while it was excluded.
-            self.keep_for_absentees(self._table.latest(self._table.added - self._added_while_whole))
-            if self._table.forgotten >= self._whole_until:
-                self._on_gap()
-        if before.is_whole:
-            self._added_while_whole, self._whole_until = self._table.added, current.first_version
-        if not current.keeps_members_of(before):
-            relayed = self._table.latest(min(RELAYED_TOMBSTONES, self._table.added - self._relayed))
-            self._relayed = self._table.added
-        self.require(relayed)
+    @property
+    def has_backlog(self) -> bool:
+        """Whether members may lack range tombstones of earlier terms, or of lost nodes, that this one has."""
+        return self._for_relay is not None or any(each.is_due for each in self._backlog)
 
-    def require(self, tombstones: Sequence[RangeTombstone]) -> None:
-        """Queues range tombstones that every node must have before it has caught up."""
-        for peer in self._backlogs:
-            self._queue(peer, tombstones)
-            self._backlogs[peer].due = len(self._backlogs[peer].tombstones)
+    def settled_until(self) -> int:
+        """Returns a serial number up to which all members have the rows of this node's table."""
+        spans = [each.span for each in (*self._awaited, *self._backlog)]
+        spans += [each.span for receipts in self._receipts.values() for each in receipts]
+        return min((each.after for each in (*spans, self._for_relay) if each), default=self._table.added)
 
-    def keep_for_absentees(self, tombstones: Sequence[RangeTombstone]) -> None:
-        """Queues range tombstones that are new on this node for the nodes whose places are reserved."""
-        for peer in self._absentees().items():
-            self._queue(peer, tombstones)
+    def term_began(self, before: Configuration, *, is_unbroken: bool) -> None:
+        current = self._ownership.configuration
+        for sender in list(self._receipts):
+            if not (is_unbroken and 0 < current.joined(*sender) <= before.term):
+                self._give_up_on(sender)
+        self._backlog = [each for each in self._backlog if not self._is_settled(each)]
+        for broadcast in self._backlog:
+            broadcast.is_due = True
+        self._has_work.set()
 
-    def _absentees(self) -> dict[str, int]:
-        """Returns the `Absentee.process` of each absentee other than this node."""
-        reservation = self._ownership.configuration.reservation
-        absentees = {} if reservation is None else reservation.absentees
-        return {
-            node_id: each.process for node_id, each in absentees.items() if node_id != self._peers.node_id
-        }
+    # The coordinator.
 
-    def lacking(self) -> list[str]:
-        """Returns the nodes that have not caught up."""
-        return [node_id for (node_id, _), backlog in self._backlogs.items() if backlog.due]
+    @contextmanager
+    def broadcast(self, after: int) -> Iterator[Broadcast]:
+        """Begins to broadcast the rows after a serial number. `run` sends what `send_now` has left."""
+        broadcast = self._begin(Span(after, self._table.added))
+        self._awaited.append(broadcast)
+        try:
+            yield broadcast
+        finally:
+            self._awaited.remove(broadcast)
+            if not self._is_settled(broadcast):
+                self._backlog.append(broadcast)
 
     async def send_now(
-        self, node_ids: list[str], tombstones: list[RangeTombstone], timeout_ms: int
+        self, broadcast: Broadcast, node_ids: list[str], tombstones: list[RangeTombstone], timeout_ms: int
     ) -> dict[str, Applied]:
-        """Returns the response of each node that has applied the range tombstones.
+        """Sends a whole broadcast, and returns the response of each node that has applied it."""
+        processes = self.processes()
+        applied = await self._send(broadcast, node_ids, tombstones, timeout_ms)
+        broadcast.confirmed |= {each: processes.get(each, 0) for each in applied}
+        return applied
 
-        All other nodes get them later, even if the caller is cancelled.
-        """
-        applied: dict[str, Applied] = {}
-        try:
-            results = await asyncio.gather(
-                *(self._request(each, tombstones, timeout_ms) for each in node_ids)
-            )
-            responses = zip(node_ids, results, strict=True)
-            applied = {each: result for each, result in responses if result and not result.is_starting}
-            return applied
-        finally:
-            for peer in self._backlogs:
-                if peer[0] not in applied:
-                    self._queue(peer, tombstones)
+    def _begin(self, span: Span, *, is_due: bool = False) -> Broadcast:
+        self._next_number += 1
+        return Broadcast(self._next_number - 1, span, self._ownership.term, is_due=is_due)
 
-    async def send_backlogs(self, timeout_ms: int) -> None:
-        """Sends the reachable nodes what is queued. One task must call it often."""
-        self._update_peers()
-        waiting = [peer for peer, backlog in self._backlogs.items() if backlog.tombstones]
-        await asyncio.gather(*(self._drain(peer[0], self._backlogs[peer], timeout_ms) for peer in waiting))
+    def _lacking(self, broadcast: Broadcast) -> list[str]:
+        return [
+            node_id
+            for node_id, record in self._ownership.configuration.records.items()
+            if record.joined and record.process != broadcast.confirmed.get(node_id)
+            if node_id != self._peers.node_id
+        ]
 
-    def _update_peers(self) -> None:
-        """Keeps a backlog for each other process. That of a new process starts with the whole table."""
-        absentees = self._absentees()
-        self._backlogs = {
-            (node_id, absentees.get(node_id, process)): backlog
-            for (node_id, process), backlog in self._backlogs.items()
-        }
-        peers = (self.processes() | absentees).items()
-        tombstones = list(self._table) if peers - self._backlogs.keys() else []
-        self._backlogs = {peer: self._backlogs.get(peer) or _Backlog(tombstones) for peer in peers}
-        self._charge()
+    def _is_settled(self, broadcast: Broadcast) -> bool:
+        return broadcast.confirmed_in <= self._ownership.term and not self._lacking(broadcast)
 
-    def _charge(self) -> None:
-        """Charges the memory of the largest backlog, since all backlogs share their range tombstones."""
-        size = max((backlog.size for backlog in self._backlogs.values()), default=0)
-        self._memory.charge_held(size - self._charged)
-        self._charged = size
+    def _origin(self, number: int = 0, began_in: int = 0) -> Origin:
+        unsettled = min((each.number for each in (*self._awaited, *self._backlog)), default=self._next_number)
+        own = self._peers.node_id, self._agreement.process
+        return Origin(*own, self._ownership.term, unsettled, number, began_in)
 
-    def _queue(self, peer: tuple[str, int], tombstones: Sequence[RangeTombstone]) -> None:
-        """Adds range tombstones to a backlog. If that grows to twice the table, the table replaces it."""
-        backlog = self._backlogs[peer]
-        backlog.extend(tombstones)
-        if backlog.size > 2 * self._table.size + TOMBSTONES_PER_REQUEST * RANGE_TOMBSTONE_BYTES:
-            self._backlogs[peer] = _Backlog(self._table)
-            has_record = peer[1] > 0
-            if has_record and any(each.version <= self._table.forgotten for each in backlog.tombstones):
-                self._on_gap()
-        self._charge()
+    async def _send(
+        self, broadcast: Broadcast, node_ids: list[str], tombstones: list[RangeTombstone], timeout_ms: int
+    ) -> dict[str, Applied]:
+        origin = self._origin(broadcast.number, broadcast.began_in)
+        self._untold |= {each: max(broadcast.number, self._untold.get(each, 0)) for each in node_ids}
+        applied = await self._request_all(node_ids, tombstones, timeout_ms, origin)
+        for node_id in applied.keys() & self._ownership.configuration.members:
+            broadcast.confirmed_in = max(broadcast.confirmed_in, applied[node_id].term)
+        return applied
 
-    async def _drain(self, node_id: str, backlog: _Backlog, timeout_ms: int) -> None:
-        for _ in range(0, len(backlog.tombstones), TOMBSTONES_PER_REQUEST):
-            batch = list(islice(backlog.tombstones, TOMBSTONES_PER_REQUEST))
-            # A node that has stepped aside may have written its snapshot already.
-            if node_id in self._peers.unreachable or node_id in self._ownership.configuration.away:
+    # The receiver.
+
+    def received(self, origin: Origin, span: Span | None) -> None:
+        """Takes note of a request, whose range tombstones are within `span`."""
+        sender = origin.node_id, origin.process
+        receipts = self._receipts.pop(sender, [])
+        if origin.term <= self._ownership.term:  # A later term may lack members of this one.
+            receipts = [each for each in receipts if each.number >= origin.settled_below]
+        if span is not None:
+            receipt = _Receipt(origin.number, span, self._clock.now_ms())
+            if len(receipts) == MAX_RECEIPTS:
+                last = receipts.pop()
+                receipt = last._replace(
+                    number=max(last.number, origin.number), span=span.including(last.span)
+                )
+            receipts.append(receipt)
+        if receipts:
+            self._receipts[sender] = receipts
+
+    def relay(self, span: Span) -> None:
+        """Has rows brought to all members that no other node may be sending."""
+        if span.after < span.until:
+            self._for_relay = span.including(self._for_relay)
+            self._has_work.set()
+
+    def give_up_on_outsiders(self, after_ms: int = 0) -> None:
+        """Relays what is unsettled for that long and comes from no member, or for far too long."""
+        current, now = self._ownership.configuration, self._clock.now_ms()
+        for sender, receipts in list(self._receipts.items()):
+            if now - receipts[0].received_at >= (MEMBER_SETTLES_MS if current.joined(*sender) else after_ms):
+                self._give_up_on(sender)
+
+    def _give_up_on(self, sender: tuple[str, int]) -> None:
+        for receipt in self._receipts.pop(sender):
+            self.relay(receipt.span)
+
+    # The background.
+
+    async def run(self, timeout_ms: int, on_gap: Callable[[], None]) -> None:
+        """Calls `on_gap` if a member will never get a range tombstone, so all entries must be compared."""
+        while True:
+            self._has_work.clear()
+            self.give_up_on_outsiders(OUTSIDER_SETTLES_MS)
+            had_backlog = self.has_backlog
+            if self._for_relay is not None and self._ownership.joined:
+                await self._pass_on(self._for_relay, timeout_ms)
+            if self._backlog:
+                await self._send_backlog(timeout_ms, on_gap)
+            if had_backlog and not self.has_backlog:
+                self._agreement.reconsider()
+            if self._untold:
+                await self._tell_settled(timeout_ms)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(HEARTBEAT_MS / 1_000):
+                    await self._has_work.wait()
+
+    async def _pass_on(self, span: Span, timeout_ms: int) -> None:
+        """Sends rows to the relay. They stay this node's concern until that has settled them."""
+        current = self._ownership.configuration
+        relay, origin = by_seniority(current)[0], self._origin()._replace(is_for_relay=True)
+        if relay == self._peers.node_id:
+            self._backlog.append(self._begin(span, is_due=True))
+            self._for_relay = None
+            return
+        passed = span, relay, current.records[relay].joined
+        for page in self._pages(span) if passed != self._passed_on else ():
+            if await self._request(relay, page, timeout_ms, origin) is None:
                 return
-            applied = await self._request(node_id, batch, timeout_ms)
-            if node_id in self._ownership.configuration.away:
-                return
-            # A failing disk must not keep its node from leaving. After a restart, it gets the whole table.
-            if applied is None or (
-                applied.disk_error and self._ownership.configuration.is_in_target(node_id)
-            ):
-                return
-            backlog.delivered(batch)
+        self._passed_on = passed
+        applied = await self._request(relay, [], timeout_ms, origin)
+        is_done = applied and applied.term == origin.term and not applied.is_relaying
+        if is_done and span == self._for_relay:
+            self._for_relay = self._passed_on = None
+
+    async def _send_backlog(self, timeout_ms: int, on_gap: Callable[[], None]) -> None:
+        # What is not due stays apart, so that a stream of failures does not keep nodes from catching up.
+        due = [each for each in self._backlog if each.is_due]
+        others = [each for each in self._backlog if not each.is_due]
+        self._backlog = [reduce(Broadcast.including, each) for each in (due, others) if each]
+        for broadcast in list(self._backlog):
+            processes, stays = self.processes(), self._ownership.configuration.is_in_target
+            node_ids = [each for each in self._lacking(broadcast) if each not in self._peers.unreachable]
+            for page in self._pages(broadcast.span):
+                if not node_ids:
+                    break
+                applied = await self._send(broadcast, node_ids, page, timeout_ms)
+                # A failing disk must not keep its node from leaving.
+                node_ids = [each for each in applied if not (applied[each].disk_error and stays(each))]
+            if node_ids and 0 < broadcast.span.after < self._table.dropped_until:
+                on_gap()
+            broadcast.confirmed |= {each: processes[each] for each in node_ids}
+        self._backlog = [each for each in self._backlog if not self._is_settled(each)]
+
+    async def _tell_settled(self, timeout_ms: int) -> None:
+        """Ends the receipts for the last broadcasts. Each broadcast does that for those before it."""
+        origin, known = self._origin(), self.processes()
+        self._untold = {each: number for each, number in self._untold.items() if each in known}
+        told = [each for each, number in self._untold.items() if number < origin.settled_below]
+        members = self._ownership.configuration.members - self._peers.unreachable.keys()
+        applied = await self._request_all([each for each in told if each in members], [], timeout_ms, origin)
+        for node_id, each in applied.items():
+            if each.term >= origin.term and self._untold[node_id] < origin.settled_below:
+                del self._untold[node_id]
+
+    def _pages(self, span: Span) -> Iterator[list[RangeTombstone]]:
+        after = span.after
+        while after < span.until:
+            page, after = self._table.page(after, span.until, TOMBSTONES_PER_REQUEST)
+            if page:
+                yield page
+
+    async def _request_all(
+        self, node_ids: Sequence[str], tombstones: list[RangeTombstone], timeout_ms: int, origin: Origin
+    ) -> dict[str, Applied]:
+        results = await asyncio.gather(
+            *(self._request(each, tombstones, timeout_ms, origin) for each in node_ids)
+        )
+        responses = zip(node_ids, results, strict=True)
+        return {each: result for each, result in responses if result and not result.is_starting}
 
     async def _request(
-        self, node_id: str, tombstones: list[RangeTombstone], timeout_ms: int
+        self, node_id: str, tombstones: list[RangeTombstone], timeout_ms: int, origin: Origin
     ) -> Applied | None:
         try:
-            return await self._transport.invalidate(node_id, tombstones, timeout_ms=timeout_ms)
+            return await self._transport.invalidate(node_id, tombstones, origin=origin, timeout_ms=timeout_ms)
         except PeerUnreachable as failure:
-            self._peers.failed(failure, timeout_ms)
+            if tombstones:
+                self._peers.failed(failure, timeout_ms)
             return None

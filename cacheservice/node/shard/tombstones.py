@@ -273,6 +273,10 @@ class Applied(NamedTuple):
     """Whether a disk error kept them out of its journal, even if they cover no entry there."""
     is_starting: bool = False
     """Whether it cannot log them before it has read its files. Its former process must then be excluded."""
+    term: int = 0
+    """Its term after it has recorded them."""
+    is_relaying: bool = False
+    """Its `RangeTombstoneSender.has_backlog`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -293,12 +297,22 @@ def covered_policies(tombstone: RangeTombstone, namespaces: Namespaces) -> list[
 
 
 def range_tombstone_bytes(tombstone: RangeTombstone) -> int:
-    """Returns the memory that a range tombstone is charged in a table or backlog."""
+    """Returns the memory that a range tombstone is charged."""
     return RANGE_TOMBSTONE_BYTES + text_bytes(tombstone.pattern)
 
 
 _KINDS_BY_MARK = {chr(kind): kind for kind in RangeKind}
 """A range tombstone's row is named by the mark of its kind, and its pattern."""
+
+
+def _from_rows(rows: list[tuple[str, int]]) -> list[RangeTombstone]:
+    return [RangeTombstone(_KINDS_BY_MARK[name[0]], name[1:], version) for name, version in rows]
+
+
+def _travels(kind: RangeKind) -> bool:
+    """Whether such a range tombstone is sent to other nodes. One that ends a gradual flush is not."""
+    # The other side of a partition would lose all its covered entries at once.
+    return kind not in FLUSHED_KINDS.values()
 
 
 def group_of(kind: RangeKind, pattern: str) -> tuple[int, RangeKind]:
@@ -329,6 +343,10 @@ class RangeTombstones:
         self._budgets = budgets or Budgets()
         self.forgotten = 0
         """Highest version of the invalidations that are no longer remembered; see `forgotten_for`."""
+        self.dropped_until = 0
+        """Highest serial number of those among them that other nodes may need."""
+        self.reserved_at: int | None = None
+        """The time at which a reservation began. What its absentees may have missed does not expire."""
         self._forgotten: dict[tuple[RangeKind, str], int] = {}
         """Highest version of the dropped range tombstones, by kind and by their application's key prefix."""
         self._doubted_until: dict[tuple[RangeKind, str], int] = {}
@@ -351,8 +369,12 @@ class RangeTombstones:
 
     @property
     def added(self) -> int:
-        """Number of range tombstones that have ever been recorded."""
+        """Number of range tombstones that have ever been recorded, and so the serial number of the last."""
         return self._table.added
+
+    def serial(self, tombstone: RangeTombstone) -> int:
+        """Returns the serial number of the range tombstone, or of one that has replaced it; or else 0."""
+        return self._table.serial(chr(tombstone.kind) + tombstone.pattern)
 
     @property
     def keeps_all(self) -> bool:
@@ -483,10 +505,20 @@ class RangeTombstones:
                 return True
         return False
 
-    def latest(self, count: int) -> list[RangeTombstone]:
-        """Returns the range tombstones that were added last, the oldest first."""
-        rows = self._table.latest(count)
-        return [RangeTombstone(_KINDS_BY_MARK[name[0]], name[1:], version) for name, version in rows]
+    def matches_later(self, key: str, tags: Sequence[str], serial: int, version: int) -> bool:
+        """Whether a range tombstone above this serial number and this version matches the key or a tag."""
+        for length, kind in self._groups:
+            if _travels(kind) and not spares(kind, key, self._namespaces):
+                for pattern in tags if length < 0 else [key[:length]]:
+                    name = chr(kind) + pattern
+                    if self._table.serial(name) > serial and self._table.version(name) > version:
+                        return True
+        return False
+
+    def page(self, after: int, until: int, count: int) -> tuple[list[RangeTombstone], int]:
+        """Returns range tombstones for other nodes, like `VersionTable.page`."""
+        rows, last = self._table.page(after, until, count)
+        return [each for each in _from_rows(rows) if _travels(each.kind)], last
 
     @property
     def size(self) -> int:
@@ -494,21 +526,26 @@ class RangeTombstones:
         return self._table.budget.total
 
     def __iter__(self) -> Iterator[RangeTombstone]:
-        return iter(self.latest(self._table.count))
+        return iter(_from_rows(self._table.latest(self._table.count)))
 
     def __len__(self) -> int:
         return self._table.count
 
     def expire(self) -> bool:
         """Drops a bounded number of expired range tombstones; returns whether there may be more."""
-        self._doubted_names.expire(self._clock.now_ms())
-        return self._table.count > 0 and self._table.expire(self._clock.now_ms())
+        now = self._clock.now_ms()
+        self._doubted_names.expire(now)
+        if self.reserved_at is not None:  # An absentee may have been excluded for a while before.
+            now = min(now, self.reserved_at + RANGE_TOMBSTONE_MS // 2)
+        return self._table.count > 0 and self._table.expire(now)
 
     def _dropped(self, name: str, version: int, time: int) -> None:
         kind, pattern = _KINDS_BY_MARK[name[0]], name[1:]
         scope = self._scope_of(kind, pattern)
         self._forgotten[scope] = max(self._forgotten.get(scope, 0), version)
         self.forgotten = max(self.forgotten, version)
+        if _travels(kind):
+            self.dropped_until = max(self.dropped_until, self._table.last_dropped)
         if self._clock.now_ms() < time + DOUBT_MS:
             self._overflows_until = max(self._overflows_until, time + DOUBT_MS)
             if not self._is_old(version):

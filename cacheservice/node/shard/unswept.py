@@ -48,6 +48,7 @@ class Unswept:
         self._changes = changes
         self._groups: dict[tuple[int, RangeKind], dict[str, _Row]] = {}
         """The highest range tombstone of each pattern, by `group_of`."""
+        self._hidden: dict[Callable[[str, bytes], bool], Callable[[str], None]] = {}
         for part in parts:
             part.on_invalid = self._removed
 
@@ -70,6 +71,15 @@ class Unswept:
         self._update_store()
         if not sweep.is_published:
             self._publish(sweep)
+
+    def hide(self, is_outdated: Callable[[str, bytes], bool], on_removed: Callable[[str], None]) -> None:
+        """Also hides the entries that pass a test, until `stop_hiding`. The caller sweeps them."""
+        self._hidden[is_outdated] = on_removed
+        self._update_store()
+
+    def stop_hiding(self, is_outdated: Callable[[str, bytes], bool]) -> None:
+        del self._hidden[is_outdated]
+        self._update_store()
 
     def publish_early(self, sweeps: list[Sweep]) -> None:
         """Tells the change feed of unpublished sweeps now, so that copies of their entries go too."""
@@ -109,21 +119,27 @@ class Unswept:
         return highest if spares(row.tombstone.kind, key, self._namespaces) else row
 
     def _update_store(self) -> None:
-        self.is_empty = not self._groups
+        self.is_empty = not (self._groups or self._hidden)
         for part in self._parts:
             part.is_invalid = None if self.is_empty else self._covers
 
     def _covers(self, key: str, packed: bytes) -> bool:
         row = self._highest(key, tags_of(packed))
-        return row is not None and source_version_of(packed) <= row.version
+        if row is not None and source_version_of(packed) <= row.version:
+            return True
+        return len(self._hidden) > 0 and any(is_outdated(key, packed) for is_outdated in self._hidden)
 
     def _removed(self, key: str, packed: bytes) -> None:
         row = self._highest(key, tags_of(packed))
-        if row is not None:
+        if row is not None and source_version_of(packed) <= row.version:
             row.sweep.removed[row.tombstone.pattern] += row.sweep.counts(key, row.tombstone)
-            if not row.sweep.is_published:
-                for notify in self._changes.on_removal:
-                    notify(key)
+            if row.sweep.is_published:
+                return
+        else:
+            for on_removed in self._hidden.values():
+                on_removed(key)
+        for notify in self._changes.on_removal:
+            notify(key)
 
 
 def _plain(sweep: Sweep) -> list[RangeTombstone]:

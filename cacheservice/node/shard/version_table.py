@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable
 from heapq import heappop, heappush, heapreplace, merge
 from itertools import islice
@@ -18,6 +19,7 @@ EXPIRATIONS_PER_STEP: Final = 50
 
 _VERSION_BITS: Final = 64
 _TIME_BITS: Final = 44
+_SERIAL_SHIFT: Final = _VERSION_BITS + _TIME_BITS
 _VERSION_MASK: Final = (1 << _VERSION_BITS) - 1
 _TIME_MASK: Final = (1 << _TIME_BITS) - 1
 _BATCH_PART: Final = 64
@@ -121,7 +123,9 @@ class VersionTable:
     ) -> None:
         self.count = 0
         self.added = 0
-        """Number of rows that have ever been put."""
+        """Number of rows that have ever been put, and so the *serial number* of the latest."""
+        self.last_dropped = 0
+        """The serial number of the row that `on_drop` has got last."""
         self.budget = budgets.add_table(resource, self._evict)
         self._budgets = budgets
         self._began = now
@@ -143,6 +147,10 @@ class VersionTable:
         """Returns when the name's row was put; None if it has none."""
         row = self._row(name)
         return self._time_in(row) if row else None
+
+    def serial(self, name: str) -> int:
+        """Returns the serial number of the name's row; 0 if it has none."""
+        return self._row(name) >> _SERIAL_SHIFT
 
     def put(self, name: str, version: int, now: int, account: str) -> None:
         """Adds or replaces a row, as the newest. Call `trim` after the last one."""
@@ -188,6 +196,23 @@ class VersionTable:
         newest = merge(*[reversed(part.by_name.items()) for part in parts], key=itemgetter(1), reverse=True)
         return [(name, row & _VERSION_MASK) for name, row in islice(newest, count)][::-1]
 
+    def page(self, after: int, until: int, count: int) -> tuple[list[tuple[str, int]], int]:
+        """Returns the first `count` names and versions with serial numbers above `after` and up to `until`.
+
+        Also returns the `after` of the next page, which is `until` if there is none.
+        """
+        low, high = after + 1 << _SERIAL_SHIFT, until + 1 << _SERIAL_SHIFT
+        runs = []
+        for rows in self._by_account.values():
+            for part in rows.parts.values():
+                newest = list(islice(reversed(part.by_name.values()), max(0, self.added - after)))[::-1]
+                start = bisect_left(newest, low)
+                names = list(islice(reversed(part.by_name), len(newest) - start))[: -count - 1 : -1]
+                runs.append(zip(newest[start : bisect_left(newest, high)], names, strict=False))
+        found = list(islice(merge(*runs), count))
+        last = found[-1][0] >> _SERIAL_SHIFT if len(found) == count else until
+        return [(name, row & _VERSION_MASK) for row, name in found], last
+
     def expire(self, now: int) -> bool:
         """Drops a bounded number of expired rows; returns whether there may be more."""
         if now < self._expires_at or self.budget.is_exempt:
@@ -220,6 +245,7 @@ class VersionTable:
         rows = self._by_account[account]
         name, row = rows.oldest()
         self._remove(rows, name)
+        self.last_dropped = row >> _SERIAL_SHIFT
         if self._on_drop is not None:
             self._on_drop(name, row & _VERSION_MASK, self._time_in(row))
         return True

@@ -10,6 +10,7 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 
 from cacheservice.errors import CacheServiceError, InvalidArgument
 from cacheservice.keys import DATABASE_0_TAG
+from cacheservice.node.cluster.transport import Origin
 from cacheservice.node.operations import (
     Operation,
     Result,
@@ -131,6 +132,18 @@ def result_from_proto(result: peer_pb2.OperationResult) -> Result:
     if kind == "transaction":
         return TransactionResult(list(result.transaction.response))
     return from_status(result.error) if kind == "error" else decode.key_result(kind, result)
+
+
+def origin_to_proto(origin: Origin) -> peer_pb2.InvalidationOrigin:
+    fields = origin._asdict()
+    del fields["node_id"]  # The header has it.
+    return peer_pb2.InvalidationOrigin(**fields)
+
+
+def origin_from_proto(node_id: str, sent: peer_pb2.InvalidationOrigin) -> Origin:
+    return Origin(
+        node_id, sent.process, sent.term, sent.settled_below, sent.number, sent.began_in, sent.is_for_relay
+    )
 
 
 def range_tombstone_to_proto(tombstone: RangeTombstone) -> peer_pb2.RangeTombstone:

@@ -84,6 +84,7 @@ class PeerServicer:
             "hints": Call(exchange.hints),
             "reading": Call(exchange.reading),
             "invalidate": Call(exchange.in_task(self._invalidate)),
+            "missed": Call(exchange.in_task(self._missed)),
             "offer": Call(exchange.in_task(self._offer)),
             "agree": Call(exchange.in_task(self._agree)),
             "regions": Call(exchange.in_task(partial(regions, exchange.replica_bounds))),
@@ -191,14 +192,27 @@ class PeerServicer:
         return _Response()
 
     async def _invalidate(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:
-        decode.batch_size("range_tombstones", request.invalidate.range_tombstones)
+        origin = None
+        if request.invalidate.HasField("origin"):
+            origin = peer_codec.origin_from_proto(request.header.from_node, request.invalidate.origin)
+        if request.invalidate.range_tombstones or origin is None:
+            decode.batch_size("range_tombstones", request.invalidate.range_tombstones)
         tombstones = list(map(peer_codec.range_tombstone_from_proto, request.invalidate.range_tombstones))
         CALLER.set(request.invalidate.caller)
         applied = await self._node.invalidations.apply(
-            tombstones, request.timeout_ms or self._default_timeout_ms
+            tombstones, request.timeout_ms or self._default_timeout_ms, origin
         )
         fields = applied._asdict()
         return _Response(invalidate=peer_pb2.InvalidateResponse(removed_by=fields.pop("removed"), **fields))
+
+    async def _missed(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:
+        asked, timeout_ms = request.missed, request.timeout_ms or self._default_timeout_ms
+        page = await self._node.invalidations.catch_up.missed(
+            request.header.from_node, asked.complete_in, asked.after, request.term, timeout_ms
+        )
+        fields = page._asdict()
+        tombstones = map(peer_codec.range_tombstone_to_proto, fields.pop("tombstones"))
+        return _Response(missed=peer_pb2.MissedResponse(range_tombstones=tombstones, **fields))
 
     async def _scripts(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:
         return _Response(scripts=self._handle_scripts(request.scripts))

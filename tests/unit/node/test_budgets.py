@@ -166,6 +166,13 @@ def test_a_version_table_beside_a_dict(steps: list[tuple[str, int, int, int]]) -
             table.remove(name)
         assert {each: (table.version(each), table.time(each)) for each in table.names()} == model
         assert table.latest(3) == [(each, row[0]) for each, row in model.items()][-3:]
+        after, until, paged = number, table.added - pause, []
+        while after < until:
+            rows, after = table.page(after, until, 2)
+            paged += rows
+        assert paged == [
+            (each, row[0]) for each, row in model.items() if number < table.serial(each) <= until
+        ]
         assert table.budget.total == table.count * (ROW_BYTES + 2) == len(model) * (ROW_BYTES + 2)
 
 

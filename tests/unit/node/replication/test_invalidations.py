@@ -49,6 +49,10 @@ def tombstones_sent(cluster: Cluster) -> list[tuple[str, str, int]]:
     ]
 
 
+def fetched(cluster: Cluster) -> list[tuple[str, int]]:
+    return [(each.source, len(each.items)) for each in cluster.requests if each.name == "missed"]
+
+
 def held(cluster: Cluster) -> set[str]:
     return {key for key in KEYS if cluster.holders(key)}
 
@@ -130,17 +134,16 @@ async def test_a_node_whose_responses_were_lost_is_told_later(cluster: Cluster) 
     cluster.mute.clear()
     cluster.requests.clear()
     await asyncio.sleep(1)
-    assert {target for _, target, _ in tombstones_sent(cluster)} == {"n4"}
+    assert fetched(cluster) == [("n4", 1)]
     assert held(cluster) == set()
 
 
-async def test_each_node_gets_only_the_invalidations_that_it_lacks(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(sending, "RELAYED_TOMBSTONES", 0)
+async def test_each_node_gets_only_the_invalidations_that_it_lacks(cluster: Cluster) -> None:
     await invalidate(cluster, "n1", RangeKind.TAG, "one")
+    await asyncio.sleep(0.3)
     cluster.cut_off = {"n3"}
     await invalidate(cluster, "n1", RangeKind.TAG, "two")
+    await asyncio.sleep(0.3)
     cluster.cut_off = {"n3", "n4"}
     for tag in ("three", "four"):
         with pytest.raises(NoOwnerReachable, match="not invalidated everywhere"):
@@ -148,20 +151,17 @@ async def test_each_node_gets_only_the_invalidations_that_it_lacks(
     cluster.cut_off = set()
     cluster.requests.clear()
     await asyncio.sleep(1)
-    assert sorted(tombstones_sent(cluster)) == [("n1", "n3", 3), ("n1", "n4", 2)]
+    assert (sorted(fetched(cluster)), tombstones_sent(cluster)) == ([("n3", 3), ("n4", 2)], [])
 
 
-async def test_a_returning_node_gets_all_remembered_invalidations(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(sending, "RELAYED_TOMBSTONES", 1)
+async def test_a_returning_node_gets_all_remembered_invalidations(cluster: Cluster) -> None:
     for tag in ("one", "two", "three"):
         await invalidate(cluster, "n1", RangeKind.TAG, tag)
     cluster.crash("n4")
     cluster.add("n4")
     cluster.requests.clear()
     await asyncio.sleep(1)
-    assert set(tombstones_sent(cluster)) == {("n1", "n2", 1), ("n1", "n3", 1), ("n1", "n4", 3)}
+    assert (fetched(cluster), tombstones_sent(cluster)) == ([("n4", 3)], [])
     assert len(cluster.nodes["n4"].shard.range_tombstones) == 3
 
 
@@ -175,7 +175,7 @@ async def test_many_invalidations_are_sent_in_bounded_batches(
     cluster.cut_off.clear()
     cluster.requests.clear()
     await asyncio.sleep(1)
-    assert tombstones_sent(cluster) == [("n1", "n4", 2), ("n1", "n4", 2), ("n1", "n4", 1)]
+    assert fetched(cluster) == [("n4", 2), ("n4", 2), ("n4", 1)]
 
 
 @pytest.mark.parametrize(("via", "timeout_ms"), [("n1", 20_000), ("n4", 20_000), ("n1", 1_000)])
@@ -198,7 +198,7 @@ async def test_a_handoff_ends_although_sweeps_always_outlast_the_timeout(
         call = cluster.nodes[via].invalidations.invalidate(RangeKind.PREFIX, "", timeout_ms)
         calls.append(asyncio.create_task(call))
     was_balanced = restarted.is_balanced
-    lacking = [each for node in cluster.nodes.values() for each in node.invalidations.sender.lacking()]
+    lacking = [name for name, node in cluster.nodes.items() if node.invalidations.sender.has_backlog]
     await asyncio.gather(*calls)
     assert lacking == []
     assert was_balanced
@@ -498,16 +498,6 @@ async def test_an_excluded_node_misses_more_range_tombstones_than_the_table_hold
     assert held(cluster) == set()
 
 
-async def test_range_tombstones_are_relayed_once_however_often_a_member_stalls(cluster: Cluster) -> None:
-    for tags in ("abc", "d", ""):
-        for tag in tags:
-            await invalidate(cluster, "n2", RangeKind.TAG, tag)
-        cluster.requests.clear()
-        await cluster.exclude("n4")
-        await cluster.heal()
-        assert sum(count for _, target, count in tombstones_sent(cluster) if target == "n3") == len(tags)
-
-
 async def test_a_drained_node_acknowledges_no_range_tombstone_that_only_its_backlog_would_deliver(
     cluster: Cluster,
 ) -> None:
@@ -532,11 +522,13 @@ async def test_a_node_is_excluded_and_back_while_a_range_tombstone_is_in_flight(
     invalidations, is_back = cluster.nodes["n1"].invalidations, asyncio.Event()
     request = invalidations.sender._request
 
-    async def miss_n2(node_id: str, tombstones: list[RangeTombstone], timeout_ms: int) -> Applied | None:
+    async def miss_n2(
+        node_id: str, tombstones: list[RangeTombstone], timeout_ms: int, origin: Any
+    ) -> Applied | None:
         if timeout_ms < 5_000 or is_back.is_set():
-            return await request(node_id, tombstones, timeout_ms)
+            return await request(node_id, tombstones, timeout_ms, origin)
         await is_back.wait()
-        return None if node_id == "n2" else await request(node_id, tombstones, timeout_ms)
+        return None if node_id == "n2" else await request(node_id, tombstones, timeout_ms, origin)
 
     monkeypatch.setattr(invalidations.sender, "_request", miss_n2)
     if not is_announced:
@@ -550,10 +542,7 @@ async def test_a_node_is_excluded_and_back_while_a_range_tombstone_is_in_flight(
     assert held(cluster) == set()
 
 
-async def test_a_coordinator_dies_with_the_backlog_of_an_excluded_node(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(sending, "RELAYED_TOMBSTONES", 0)
+async def test_a_coordinator_dies_with_the_backlog_of_an_excluded_node(cluster: Cluster) -> None:
     await cluster.exclude("n2")
     await invalidate(cluster, "n1", RangeKind.TAG, "t")
     cluster.crash("n1")

@@ -236,7 +236,7 @@ async def test_a_failed_invalidation_spares_a_later_edit(
             with suppress(NotReady):
                 other.next_version(0, 100, [*ALL_THAT_FIT, FILLER])
         await cluster.one("n1", Increment(KEY))
-    await cluster.until(lambda: not any(each.tombstones for each in failing.sender._backlogs.values()))
+    await cluster.until(lambda: not failing.sender._backlog)
     assert len(cluster.holders(KEY)) == 3
     assert await cluster.values("n1", [KEY]) == [b"1000001"]
 

@@ -160,6 +160,7 @@ async def test_the_transport_sends_every_call_with_the_present_header(
         "replicate": lambda: transport.replicate("n1", [], term=1, **patient),
         "reading": lambda: transport.next_version("n1", **patient),
         "invalidate": lambda: transport.invalidate("n1", [], **patient),
+        "missed": lambda: transport.missed("n1", 0, 0, term=1, **patient),
         "held": lambda: transport.held("n1", [], term=1, are_used=False, **patient),
         "hand_over": lambda: transport.hand_over(
             "n1", [], if_room=False, term=1, sender_entries=0, **patient
