@@ -807,7 +807,7 @@ class NodeStatus(_message.Message):
     has_journal_gap: _builtins.bool
     """True if the journal that it replayed may lack acknowledged writes."""
     is_caught_up: _builtins.bool
-    """True if it has the invalidations that it missed."""
+    """False while it is late with a gradual flush."""
     has_backlog: _builtins.bool
     """True if it has work that may concern any node."""
     view_digest: _builtins.int

@@ -248,7 +248,7 @@ def test_an_excluded_node_has_not_caught_up_while_it_holds_overdue_entries(secon
         def observed() -> None:
             term_began()
             if late.node.ownership.joined:
-                reports.append((late.node_id not in late.node.progress().owed, len(late.node.shard.store)))
+                reports.append((late.node.progress().is_caught_up, len(late.node.shard.store)))
 
         held = len(late.node.shard.store)
         late.node.flusher.term_began = observed  # type: ignore[method-assign]
