@@ -11,6 +11,7 @@ from contextlib import suppress
 from copy import copy
 from typing import Any
 
+from cacheservice.client.loading.executor_calls import track_executor_calls
 from cacheservice.client.loading.load import Completion, Load, consume_exception, is_cancelled
 from cacheservice.client.loading.read_through import Loader, ReadThrough
 from cacheservice.client.loading.single_flight import SingleFlight
@@ -109,6 +110,7 @@ class AsyncReadThrough(ReadThrough):
         A cancelled loader may still return or raise. That outcome may be incomplete, so it is neither cached
         nor reported as a failure.
         """
+        track_executor_calls()
         cancellations = _count_cancellations()
         try:
             async with asyncio.timeout(None) as scope:

@@ -491,9 +491,7 @@ class Leases:
 
     def release(self, key: str, token: bytes) -> bool:
         """Ends a load that its caller gave up, so that another may load. False if the token is unknown."""
-        load = self._end(key, token)
-        if load is not None and load.place is not None:  # Its loader is still running.
-            self._keep_place(key, load, load.place.overdue_at)
+        load = self._give_up(key, token)
         if load is not None and load.is_inherited:
             # The other waiting callers have used up their time too, and would inherit the lease for ever.
             past = self._unstored.rows.get(key) or UnstoredLoads()
@@ -513,7 +511,7 @@ class Leases:
     def fail(self, release: Release, policy: NamespacePolicy) -> bool:
         """Ends a load that has failed. Returns False if the token is unknown."""
         key, token, error = release.key, release.lease_token, release.error
-        load, now = self._end(key, token), self._clock.now_ms()
+        load, now = self._give_up(key, token), self._clock.now_ms()
         if load is None or load.is_exclusive:
             return load is not None
         past = self._unstored.rows.get(key) or UnstoredLoads()
@@ -528,6 +526,12 @@ class Leases:
             self._record(key, past, load, error, None if past.slow_failures else AwaitedLoad.FAILED)
         self.stats.failed += 1
         return True
+
+    def _give_up(self, key: str, token: bytes) -> _Load | None:
+        load = self._end(key, token)
+        if load is not None and load.place is not None:  # Its loader is still running.
+            self._keep_place(key, load, load.place.overdue_at)
+        return load
 
     def _record(
         self,

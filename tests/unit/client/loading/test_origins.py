@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import pickle
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack, suppress
 from contextvars import Context
+from threading import Event
 from typing import Any
 
 import pytest
+from asgiref.sync import sync_to_async
 
 from cacheservice import Client
 from cacheservice.client.client import ClientHost
@@ -207,3 +211,51 @@ async def test_a_writer_takes_no_place(connect: Connect, stack: AsyncExitStack) 
 
     await cache.write_through("a", b"v", write)
     assert origin.calls == [["b"]]
+
+
+@pytest.mark.parametrize("in_outage", [False, True])
+@pytest.mark.parametrize("ending", ["cancelled", "swallowed", "timed out"])
+async def test_a_query_in_a_thread_keeps_the_place_of_its_loader(
+    connect: Connect, stack: AsyncExitStack, ending: str, in_outage: bool
+) -> None:
+    settings: dict[str, Any] = {"max_concurrent_loads": 1, "lease_seconds": 600}
+    if in_outage:
+        cache = await after_nodes_have_gone(connect, "direct", **settings)
+    else:
+        cache = await connect((await stack.enter_async_context(LocalCluster(1, **settings))).addresses)
+    began, may_end, timeout, origin = Event(), Event(), asyncio.timeout(None), Origin(a=b"next")
+    stack.callback(may_end.set)
+
+    def query() -> None:
+        began.set()
+        may_end.wait()
+
+    async def load(_: str) -> bytes:
+        with suppress(*[asyncio.CancelledError] * (ending == "swallowed")):
+            async with timeout:
+                await (
+                    asyncio.to_thread(query) if in_outage else sync_to_async(query, thread_sensitive=False)()
+                )
+        return b"fallback"
+
+    call = asyncio.create_task(cache.get_or_load("a", load))
+    await until(began.is_set)
+    if ending == "timed out":
+        timeout.reschedule(0)
+    else:
+        call.cancel()
+    await asyncio.gather(call, return_exceptions=True)
+    with pytest.raises(OriginBusy):
+        await cache.get_or_load("b", origin.load, wait=0.05)
+    may_end.set()
+    assert await cache.get_or_load("a", origin.load) == b"next"
+
+
+async def test_a_loader_may_use_an_executor_that_pickles(cache: Client) -> None:
+    class Pickling(ThreadPoolExecutor):
+        def submit(self, function: Any, /, *arguments: Any, **_: Any) -> Any:
+            return super().submit(pickle.loads(pickle.dumps(function)), *arguments)
+
+    with Pickling() as pool:
+        loop = asyncio.get_running_loop()
+        assert await cache.get_or_load("a", lambda key: loop.run_in_executor(pool, str.encode, key)) == b"a"

@@ -308,3 +308,12 @@ def test_a_storm_is_reported_and_does_not_become_usual() -> None:
         at.clock.advance(30_001)
     assert reports == [False] * 20 + [True, False, False]
     assert (origin.concurrency.usual(at.clock.now_ms() / 1_000), origin.concurrency.highest()) == (1, 40)
+
+
+def test_a_failed_loaders_query_keeps_its_place_beyond_a_short_lease() -> None:
+    at = limited(1)
+    lease = reading.get(at.shard, Get("a", lease=TO_LOAD | SHORT_FIRST)).lease
+    assert lease is not None
+    at.do(Release("a", lease.token, "timeout", still_loading=True))
+    at.clock.advance(2_000)
+    assert admitted(at) == 0
