@@ -100,8 +100,8 @@ def _poll(shard: Shard, operation: Get, now: int) -> GetResult:
         decided = leases.decision(key, ticket, operation.lease, shard.load_limits.of(key))
     if decided is not None:
         decided.served_by = shard.node_id
-        if decided.lease is not None and shard.settling.window_end(key, (), now) is not None:
-            decided.lease = Lease(decided.lease.token, decided.lease.lease_ms, recently_changed=True)
+        if decided.lease is not None:
+            decided.lease = _with_settling(shard, key, decided.lease, now)
         return decided
     granted = failure or _lease(shard, key, packed, outcome, now, operation.lease, ticket)
     if packed is not None and (outcome is GetOutcome.STALE or isinstance(granted, LoadFailure)):
@@ -372,17 +372,21 @@ def _lease(
     is_early = packed is not None and outcome in (GetOutcome.HIT, GetOutcome.ABSENT)
     if packed is not None and is_early and not _is_due_early(shard, key, packed, now, wanted):
         return None
-    is_unsettled = shard.settling.window_end(key, (), now) is not None
-    if is_early and is_unsettled:
+    if is_early and shard.settling.window_end(key, (), now) is not None:
         return None  # The new entry would not outlive the window.
     limit = shard.load_limits.of(key) if wanted & TO_LOAD else None
     lease = shard.leases.take(key, wanted, policy.lease_ms, limit, packed is not None, ticket)
-    if is_unsettled and isinstance(lease, Lease):
-        return Lease(lease.token, lease.lease_ms, recently_changed=True)
-    if is_early:
-        shard.leases.stats.early += isinstance(lease, Lease)
-        return lease if isinstance(lease, Lease) else None
-    return lease
+    if not isinstance(lease, Lease):
+        return None if is_early else lease
+    shard.leases.stats.early += is_early
+    return _with_settling(shard, key, lease, now)
+
+
+def _with_settling(shard: Shard, key: str, lease: Lease, now: int) -> Lease:
+    """Tells the lease's holder if the key is in a settle window."""
+    if shard.settling.window_end(key, (), now) is None:
+        return lease
+    return Lease(lease.token, lease.lease_ms, recently_changed=True)
 
 
 def _is_due_early(shard: Shard, key: str, packed: bytes, now: int, wanted: int) -> bool:
