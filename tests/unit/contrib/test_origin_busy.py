@@ -13,6 +13,7 @@ from django.conf import settings
 from django.http import HttpRequest, HttpResponse
 from fastapi import FastAPI, Response
 
+from cacheservice.client.loading.load import enclosing_loads
 from cacheservice.contrib import failed_writes
 from cacheservice.contrib.django import CacheServiceCache, OriginBusyMiddleware
 from cacheservice.contrib.fastapi import ResponseCache, origin_busy_handler
@@ -107,3 +108,18 @@ async def test_a_route_whose_response_cannot_be_cached_needs_a_place_too(node: s
         refused = await browser.get("/")
         may_end.set()
         assert ((await slow).status_code, refused.status_code) == (404, 503)
+
+
+@pytest.mark.parametrize("key", ["c", "c" * 4_000], ids=["short", "longest"])
+@pytest.mark.filterwarnings("ignore::django.core.cache.CacheKeyWarning")
+def test_the_key_of_a_failed_write_is_loaded_within_its_prefix(
+    node: str, monkeypatch: pytest.MonkeyPatch, key: str
+) -> None:
+    monkeypatch.setattr(failed_writes, "RETRY_SECONDS", 3_600)
+    cache = cache_at(node)
+    usual = cache.get_or_set(key, lambda: enclosing_loads()[0].key)
+    with open_circuit(cache):
+        cache.delete(key)
+    throwaway = cache.get_or_set(key, lambda: enclosing_loads()[0].key)
+    assert cache.get(key) == throwaway != usual
+    assert str(throwaway).startswith(str(usual)[:1_000])
