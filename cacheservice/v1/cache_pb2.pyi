@@ -470,7 +470,6 @@ class LeaseOptions(_message.Message):
     UNBRAKED_FIELD_NUMBER: _builtins.int
     REFRESH_DUE_FIELD_NUMBER: _builtins.int
     TOKENLESS_FIELD_NUMBER: _builtins.int
-    LOADS_ANYWAY_FIELD_NUMBER: _builtins.int
     wait_ms: _builtins.int
     """How long to wait for another caller's load, 0 to 60,000 milliseconds. The call's deadline must allow for it. A
     node with too many waiting callers responds at once.
@@ -504,10 +503,8 @@ class LeaseOptions(_message.Message):
     """True: the caller has a copy, and has drawn its early refresh; see GetResponse.refresh_ms. The node does not draw again."""
     tokenless: _builtins.bool
     """True: the caller will store the value without the token, as a Redis client does. Any write of the key then frees
-    the load's place.
+    the load's place. Beside a load that is older than redis_load_wait_seconds, it gets a lease too, or is held back.
     """
-    loads_anyway: _builtins.bool
-    """True: a tokenless caller has stopped waiting for the key's load, and will load too unless it is held back."""
     def __init__(
         self,
         *,
@@ -521,11 +518,10 @@ class LeaseOptions(_message.Message):
         unbraked: _builtins.bool = ...,
         refresh_due: _builtins.bool = ...,
         tokenless: _builtins.bool = ...,
-        loads_anyway: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["exclusive", b"exclusive", "joins_query", b"joins_query", "loads_anyway", b"loads_anyway", "query_id", b"query_id", "refresh_due", b"refresh_due", "short_first", b"short_first", "spares_origin", b"spares_origin", "tokenless", b"tokenless", "unbraked", b"unbraked", "verifies", b"verifies", "wait_ms", b"wait_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["exclusive", b"exclusive", "joins_query", b"joins_query", "query_id", b"query_id", "refresh_due", b"refresh_due", "short_first", b"short_first", "spares_origin", b"spares_origin", "tokenless", b"tokenless", "unbraked", b"unbraked", "verifies", b"verifies", "wait_ms", b"wait_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from random import randrange
 from typing import Any, TypeAlias
 
 from cacheservice.errors import CacheServiceError
@@ -12,7 +11,6 @@ from cacheservice.frontends.grpc.unary import KeyServicer, caller_of
 from cacheservice.rpc.server import Context, Pipeline, PipelineContext, time_left_ms
 from cacheservice.server.codecs import decode, encode
 from cacheservice.server.gateway import (
-    QUERY_SHIFT,
     Delete,
     Gateway,
     Get,
@@ -22,6 +20,7 @@ from cacheservice.server.gateway import (
     RangeKind,
     RenewResult,
     Result,
+    as_one_query,
     resolve,
 )
 from cacheservice.v1 import cache_pb2 as pb
@@ -59,7 +58,7 @@ class CacheServicer(KeyServicer):
         nearest = decode.is_nearest(request.read_preference)
         lease, wait_ms = decode.wanted_lease(request), decode.lease_wait_ms(request)
         if lease and not request.lease.query_id:
-            lease |= randrange(1, 1 << 32) << QUERY_SHIFT
+            lease = as_one_query(lease)
         results = await self._execute_batch(
             "keys",
             decode.keys_with_tickets(request),

@@ -11,18 +11,16 @@ connection, and may include the awaited SET.
 from __future__ import annotations
 
 import asyncio
-from random import randrange
 from time import monotonic
 from typing import Any
 
 from cacheservice.errors import CacheServiceError, OriginBusy, format_key
 from cacheservice.frontends.resp.connection import Connection, Port
+from cacheservice.frontends.resp.errors import error_reply
 from cacheservice.frontends.resp.requests import GET, Request
 from cacheservice.resp.protocol import Encoded, Error, Reply, encode
 from cacheservice.server.gateway import (
     BLANK_TICKET,
-    LOADS_ANYWAY,
-    QUERY_SHIFT,
     TO_LOAD,
     TOKENLESS,
     BudgetedTable,
@@ -30,6 +28,7 @@ from cacheservice.server.gateway import (
     GetOutcome,
     GetResult,
     Result,
+    as_one_query,
     resolve,
     text_bytes,
 )
@@ -40,6 +39,7 @@ EXEMPTION_BYTES = 400
 PAUSE_SECONDS = 10.0
 """Time for which nobody waits for a key after a wait in vain, unless it is hit. Some are never written."""
 
+_LEASE = TO_LOAD | TOKENLESS
 _ANY_CLIENT = 0
 _NILS = (encode(None, 2), encode(None, 3))
 
@@ -77,66 +77,52 @@ class StampedeGuard:
         connection.budget.hold(size)
         try:
             results = await self._read(connection, list(missed.values()), 0)
-            if len(requests) == 1 and results and _may_wait(results[0]):
-                results = await self._wait(connection, missed[0]) or results
-            await self._stop_waiting(connection, list(missed.values()), results)
+            if len(requests) == 1 and _may_wait(results[0]):
+                results = [await self._wait(connection, missed[0], results[0])]
         finally:
             connection.budget.free(size)
-        for (row, key), result in zip(missed.items(), results, strict=False):
-            if isinstance(result, GetResult):
-                # A value that was written since the miss is newer than the replies behind it.
-                is_new = result.outcome is GetOutcome.HIT and result.lease is None
-                if is_new and requests[row].colocated_in and row < len(replies) - 1:
-                    self._port.stats.protected_misses["unprotected"] += 1
-                else:
-                    replies[row] = encode(self._value(connection, key, result), connection.version)
+        for (row, key), result in zip(missed.items(), results, strict=True):
+            # A value that was written since the miss is newer than the replies behind it.
+            is_new = isinstance(result, GetResult) and result.outcome is GetOutcome.HIT and not result.lease
+            if is_new and requests[row].colocated_in and row < len(replies) - 1:
+                self._port.stats.protected_misses["unprotected"] += 1
+            else:
+                replies[row] = encode(self._value(connection, key, result), connection.version)
         return Encoded(b"".join(replies))
 
-    async def _stop_waiting(self, connection: Connection, keys: list[str], results: list[Result]) -> None:
-        """Asks for places for the misses whose keys others are still loading. A nil starts another load."""
-        rows = [
-            row
-            for row, (key, result) in enumerate(zip(keys, results, strict=False))
-            if isinstance(result, GetResult) and result.is_awaited and not result.is_held_back
-            if self._gateway.limits_loads(key) and not self._is_exempt(key, connection.id)
-        ]
-        if rows:
-            found = await self._read(connection, [keys[row] for row in rows], 0, LOADS_ANYWAY)
-            for row, result in zip(rows, found, strict=False):
-                results[row] = result
-
-    async def _read(
-        self, connection: Connection, keys: list[str], wait_ms: int, flags: int = 0
-    ) -> list[Result]:
-        """Returns no results if the request is refused, so that the keys remain misses."""
+    async def _read(self, connection: Connection, keys: list[str], wait_ms: int) -> list[Result]:
+        """Reads with leases, and with a ticket, so that statistics do not count the misses again."""
         # The misses of a pipeline are one load: the program handles them one after the other, or together.
-        lease = TO_LOAD | TOKENLESS | (randrange(1, 1 << 32) << QUERY_SHIFT if len(keys) > 1 else 0)
-        reads = [
-            Get(key, lease=lease | flags, ticket=BLANK_TICKET) for key in keys
-        ]  # They have been counted.
+        lease = as_one_query(_LEASE) if len(keys) > 1 else _LEASE
+        reads = [Get(key, lease=lease, ticket=BLANK_TICKET) for key in keys]
         timeout_ms = self._gateway.default_timeout_ms + wait_ms
         try:
             return await resolve(self._gateway.execute(connection.caller, reads, timeout_ms, wait_ms))
-        except CacheServiceError:
-            return []
+        except CacheServiceError as error:
+            return [error for _ in keys]
 
-    async def _wait(self, connection: Connection, key: str) -> list[Result]:
+    async def _wait(self, connection: Connection, key: str, first: Result) -> Result:
         interrupted = connection.next_input()
         if interrupted.done() or self._is_exempt(key, connection.id) or self._is_exempt(key, _ANY_CLIENT):
-            return []
+            return first
         wait_ms = self._gateway.load_wait_ms(connection.caller, key)
         read = self._port.spawn(self._read(connection, [key], wait_ms))
         either: list[asyncio.Future[Any]] = [read, interrupted]
         await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
         if read.cancel():
-            return []
-        if any(_may_wait(each) and not self._refusal(key, each) for each in read.result()):
+            return first
+        [result] = read.result()
+        if _may_wait(result) and self._gateway.limits_loads(key):
+            [result] = await self._read(connection, [key], 0)  # The last shared poll may be outdated.
+        if _may_wait(result) and not self._refusal(key, result):
+            if self._refusal(key, first):
+                return first  # The place has gone to another caller of the key.
             self._add_exemption(key, _ANY_CLIENT, PAUSE_SECONDS)
-        return read.result()
+        return result
 
-    def _value(self, connection: Connection, key: str, result: GetResult) -> bytes | Error | None:
+    def _value(self, connection: Connection, key: str, result: Result) -> bytes | Error | None:
         counts = self._port.stats.protected_misses
-        if result.lease is not None:
+        if isinstance(result, GetResult) and result.lease is not None:
             # The loader may look again, as after taking a lock, and must not wait for itself.
             wait_ms = self._gateway.load_wait_ms(connection.caller, key)
             self._add_exemption(key, connection.id, wait_ms / 1_000)
@@ -145,14 +131,20 @@ class StampedeGuard:
         if (refusal := self._refusal(key, result)) and not self._is_exempt(key, connection.id):
             counts["refused"] += 1
             return refusal
-        outcome = {GetOutcome.HIT: "fresh", GetOutcome.STALE: "stale"}.get(result.outcome)
-        counts[outcome or "unprotected"] += 1
-        return bytes(result.value) if outcome else None
+        if isinstance(result, GetResult) and result.outcome in (GetOutcome.HIT, GetOutcome.STALE):
+            counts["fresh" if result.outcome is GetOutcome.HIT else "stale"] += 1
+            return bytes(result.value)
+        counts["unprotected"] += 1
+        return None
 
     def _refusal(self, key: str, result: Result) -> Error | None:
         """Returns the error for a miss that gets no place under a stated limit. A nil would start a load."""
+        if not self._gateway.limits_loads(key):
+            return None
+        if isinstance(result, CacheServiceError):
+            return error_reply(result)
         failure = result.load_failure if isinstance(result, GetResult) and result.is_held_back else None
-        if failure is None or not self._gateway.limits_loads(key):
+        if failure is None:
             return None
         return Error(f"ERR {format_key(key)} must not be loaded now: {failure.error} ({OriginBusy.reason})")
 

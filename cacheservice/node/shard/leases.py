@@ -39,7 +39,6 @@ from cacheservice.node.operations import (
     BLANK_TICKET,
     EXCLUSIVE,
     JOINS_QUERY,
-    LOADS_ANYWAY,
     QUERY_SHIFT,
     SHORT_FIRST,
     TOKENLESS,
@@ -269,7 +268,7 @@ class Leases:
             each.is_awaited |= self._precedes(ticket, each.number)
         is_extra = len(running) >= MAX_VOID_LOADS or any(not load.is_void for load in running)
         if is_extra and not self._admits_extra(running, wanted, now):
-            return self._load_anyway(key, held, wanted, lease_ms, now) if wanted & LOADS_ANYWAY else None
+            return self._load_beside(key, held, wanted, has_entry, now) if wanted & TOKENLESS else None
         if delay := self._hold_back(key, wanted, limit, ticket, has_entry, now):
             return delay
         load = self._begin_load(key, held, len(running), wanted, lease_ms, ticket, now)
@@ -292,7 +291,10 @@ class Leases:
         load.is_awaited = ticket > 0 or bool(held.loads) or key in self._unstored.rows
         while len(held.loads) >= MAX_TOKENS:
             oldest = min(held.loads, key=_expiry)
-            if self.origins.of(key).stated_limit and self.holds_place(key, oldest.token):
+            is_counted = self.holds_place(key, oldest.token) or (
+                oldest.is_tokenless and now < oldest.expires_at
+            )
+            if self.origins.of(key).stated_limit and is_counted:
                 break  # The limit bounds them.
             held.loads.remove(oldest)
         held.loads.append(load)
@@ -331,22 +333,25 @@ class Leases:
         self._extra = [load for load in self._extra if now < min(load.expires_at, load.overdue_at)]
         return len(self._extra) < MAX_EXTRA_LOADS
 
-    def _load_anyway(
-        self, key: str, held: _KeyLoads, wanted: int, lease_ms: int, now: int
+    def _load_beside(
+        self, key: str, held: _KeyLoads, wanted: int, has_entry: bool, now: int
     ) -> Lease | LoadFailure | None:
         """Gives a Redis caller a place beside the key's slow load. One key gets about half of the places.
 
-        Returns None if it needs none: the load is young, or nobody seems to write the key.
+        Returns None if it needs none: the load is young, or a whole lease has passed without a write.
         """
-        rule, seconds, running = self.origins.of(key).rule, now / 1_000, held.running(now)
-        is_free = rule.admits(seconds)
-        is_young = now < running[0].began + self._namespaces.of(key).load_wait_ms
-        is_unwritten = any(load.place is not None and load.token not in rule.places for load in held.loads)
-        if (is_young or is_unwritten) and not rule.queue_stands(seconds):
+        policy, running = self._namespaces.of(key), held.running(now)
+        if not policy.max_concurrent_loads:
             return None
-        if not is_free or len(held.loads) > rule.share / 2:
-            return LoadFailure(rule.reason(seconds), MAX_RETRY_MS, may_wait=True)
-        return Lease(self._begin_load(key, held, 0, wanted, lease_ms, BLANK_TICKET, now).token, lease_ms)
+        rule, seconds = self.origins.of(key).rule, now / 1_000
+        is_unwritten = any(load.is_tokenless and load.expires_at <= now for load in held.loads)
+        is_slow = now >= running[0].began + policy.load_wait_ms and not is_unwritten
+        if not (is_slow or rule.queue_stands(seconds)):
+            return None
+        if has_entry or not is_slow or len(running) > rule.share / 2 or not rule.admits(seconds):
+            return LoadFailure(rule.reason(seconds), MIN_RETRY_MS, may_wait=True)
+        load = self._begin_load(key, held, 0, wanted, policy.lease_ms, BLANK_TICKET, now)
+        return Lease(load.token, policy.lease_ms)
 
     def _hold_back(
         self, key: str, wanted: int, limit: LoadLimit | None, ticket: int, has_entry: bool, now: int

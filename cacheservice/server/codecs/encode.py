@@ -10,7 +10,6 @@ from cacheservice.node.export.entries import EntryPage, entry_of
 from cacheservice.node.operations import (
     EXCLUSIVE,
     JOINS_QUERY,
-    LOADS_ANYWAY,
     QUERY_SHIFT,
     REFRESH_DUE,
     SHORT_FIRST,
@@ -406,7 +405,6 @@ def _fill_get_request(request: pb.GetRequest, operation: Get) -> None:
             request.lease.unbraked = True
         if operation.lease & TOKENLESS:
             request.lease.tokenless = True
-            request.lease.loads_anyway = operation.lease & LOADS_ANYWAY > 0
         if operation.lease & JOINS_QUERY:
             request.lease.joins_query = True
         if query_id := operation.lease >> QUERY_SHIFT:

@@ -732,10 +732,8 @@ type LeaseOptions struct {
 	// True: the caller has a copy, and has drawn its early refresh; see GetResponse.refresh_ms. The node does not draw again.
 	RefreshDue bool `protobuf:"varint,9,opt,name=refresh_due,json=refreshDue,proto3" json:"refresh_due,omitempty"`
 	// True: the caller will store the value without the token, as a Redis client does. Any write of the key then frees
-	// the load's place.
-	Tokenless bool `protobuf:"varint,10,opt,name=tokenless,proto3" json:"tokenless,omitempty"`
-	// True: a tokenless caller has stopped waiting for the key's load, and will load too unless it is held back.
-	LoadsAnyway   bool `protobuf:"varint,11,opt,name=loads_anyway,json=loadsAnyway,proto3" json:"loads_anyway,omitempty"`
+	// the load's place. Beside a load that is older than redis_load_wait_seconds, it gets a lease too, or is held back.
+	Tokenless     bool `protobuf:"varint,10,opt,name=tokenless,proto3" json:"tokenless,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -836,13 +834,6 @@ func (x *LeaseOptions) GetRefreshDue() bool {
 func (x *LeaseOptions) GetTokenless() bool {
 	if x != nil {
 		return x.Tokenless
-	}
-	return false
-}
-
-func (x *LeaseOptions) GetLoadsAnyway() bool {
-	if x != nil {
-		return x.LoadsAnyway
 	}
 	return false
 }
@@ -7322,7 +7313,7 @@ var File_cacheservice_v1_cache_proto protoreflect.FileDescriptor
 
 const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\n" +
-	"\x1bcacheservice/v1/cache.proto\x12\x0fcacheservice.v1\x1a!cacheservice/v1/collections.proto\x1a\x17google/rpc/status.proto\"\xe1\x02\n" +
+	"\x1bcacheservice/v1/cache.proto\x12\x0fcacheservice.v1\x1a!cacheservice/v1/collections.proto\x1a\x17google/rpc/status.proto\"\xbe\x02\n" +
 	"\fLeaseOptions\x12\x17\n" +
 	"\await_ms\x18\x01 \x01(\rR\x06waitMs\x12#\n" +
 	"\rspares_origin\x18\x02 \x01(\bR\fsparesOrigin\x12\x1f\n" +
@@ -7337,8 +7328,7 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\vrefresh_due\x18\t \x01(\bR\n" +
 	"refreshDue\x12\x1c\n" +
 	"\ttokenless\x18\n" +
-	" \x01(\bR\ttokenless\x12!\n" +
-	"\floads_anyway\x18\v \x01(\bR\vloadsAnyway\"\x87\x01\n" +
+	" \x01(\bR\ttokenless\"\x87\x01\n" +
 	"\vLoadFailure\x12\x14\n" +
 	"\x05error\x18\x01 \x01(\tR\x05error\x12$\n" +
 	"\x0eretry_after_ms\x18\x02 \x01(\rR\fretryAfterMs\x12\x19\n" +

@@ -4,6 +4,8 @@ import asyncio
 
 import pytest
 
+from cacheservice.errors import Overloaded
+from cacheservice.node.lease_waits import LeaseWaits
 from cacheservice.store import is_provisional, load_ms_of
 from tests.unit.frontends.resp.clients import RedisCluster, redis_cluster
 from tests.unit.server.internals import lease_polls_started, node_of
@@ -94,3 +96,16 @@ async def test_a_miss_without_a_place_waits_for_one_or_is_refused() -> None:
         for reply in await shared.pipeline("GET d", "GET e"):
             assert "(max_concurrent_loads) (ORIGIN_BUSY)" in str(reply)
         assert [await loader("SET a v"), await waiter.receive()] == [b"OK", None]
+
+
+async def test_an_overloaded_node_answers_nil_only_without_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def refuse(*_: object) -> None:
+        raise Overloaded("too many requests")
+
+    monkeypatch.setattr(LeaseWaits, "wait_for_loads", refuse)
+    namespaces = {"limited": {"max_concurrent_loads": 9}}
+    async with redis_cluster(redis_load_wait_seconds=60, lease_seconds=600, namespaces=namespaces) as cluster:
+        loader, other = await cluster.connect(), await cluster.connect()
+        await loader.pipeline("GET a", "GET limited:a")
+        assert await other("GET a") is None
+        assert "too many requests" in str(await other("GET limited:a"))

@@ -10,7 +10,6 @@ import pytest
 from cacheservice.node.operations import (
     EXCLUSIVE,
     JOINS_QUERY,
-    LOADS_ANYWAY,
     QUERY_SHIFT,
     SHORT_FIRST,
     TO_LOAD,
@@ -191,7 +190,7 @@ def test_a_load_without_a_token_ends_with_a_write_or_when_a_later_one_is_quick()
 
 
 def test_redis_callers_that_stop_waiting_for_a_slow_load_need_places() -> None:
-    at, read = limited(12), Get("a", lease=TO_LOAD | TOKENLESS | LOADS_ANYWAY)
+    at, read = limited(12), Get("a", lease=TO_LOAD | TOKENLESS)
     assert [reading.get(at.shard, read).lease is None for _ in range(2)] == [False, True]
     at.clock.advance(500)
     assert [reading.get(at.shard, read).is_held_back for _ in range(7)] == [False] * 6 + [True]
@@ -317,3 +316,15 @@ def test_a_failed_loaders_query_keeps_its_place_beyond_a_short_lease() -> None:
     at.do(Release("a", lease.token, "timeout", still_loading=True))
     at.clock.advance(2_000)
     assert admitted(at) == 0
+
+
+def test_quick_loads_let_a_slow_keys_redis_callers_pass_only_after_a_whole_lease() -> None:
+    at = Fixture(replace(POLICY, max_concurrent_loads=12, load_wait_ms=100))
+    read, results = Get("a", lease=TO_LOAD | TOKENLESS), []
+    for number in range(9):
+        results.append(reading.get(at.shard, read))
+        at.clock.advance(101)
+        at.do(Set(f"quick{number}", b"v", lease_token=at.token(f"quick{number}")))
+    assert [each.is_held_back for each in results] == [False] * 7 + [True] * 2
+    at.clock.advance(LEASE_MS - 9 * 101)
+    assert not reading.get(at.shard, read).is_held_back

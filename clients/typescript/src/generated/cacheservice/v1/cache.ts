@@ -125,7 +125,6 @@ export interface LeaseOptions {
   unbraked: boolean;
   refreshDue: boolean;
   tokenless: boolean;
-  loadsAnyway: boolean;
 }
 
 export interface LoadFailure {
@@ -723,7 +722,6 @@ function createBaseLeaseOptions(): LeaseOptions {
     unbraked: false,
     refreshDue: false,
     tokenless: false,
-    loadsAnyway: false,
   };
 }
 
@@ -758,9 +756,6 @@ export const LeaseOptions: MessageFns<LeaseOptions> = {
     }
     if (message.tokenless !== false) {
       writer.uint32(80).bool(message.tokenless);
-    }
-    if (message.loadsAnyway !== false) {
-      writer.uint32(88).bool(message.loadsAnyway);
     }
     return writer;
   },
@@ -858,14 +853,6 @@ export const LeaseOptions: MessageFns<LeaseOptions> = {
             message.tokenless = reader.bool();
             continue;
           }
-          case 11: {
-            if (tag !== 88) {
-              break;
-            }
-
-            message.loadsAnyway = reader.bool();
-            continue;
-          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -893,7 +880,6 @@ export const LeaseOptions: MessageFns<LeaseOptions> = {
     message.unbraked = object.unbraked ?? false;
     message.refreshDue = object.refreshDue ?? false;
     message.tokenless = object.tokenless ?? false;
-    message.loadsAnyway = object.loadsAnyway ?? false;
     return message;
   },
 };
