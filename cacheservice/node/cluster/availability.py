@@ -401,7 +401,8 @@ def _busy_origins(facts: Facts) -> Iterator[Problem]:
         yield Problem(
             Cause.PILING_UP,
             f"slow {loads(facts.piling_up)} have piled up, and nothing limits them",
-            "if the database suffers, set max_concurrent_loads; `cacheservice stats` suggests a number",
+            "if the database suffers, set max_concurrent_loads; `cacheservice stats` suggests a number"
+            " once it has seen ordinary traffic",
         )
 
 

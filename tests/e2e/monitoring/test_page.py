@@ -20,7 +20,7 @@ from cacheservice.client import Client
 from cacheservice.resp.scripting import DISABLED
 from cacheservice.server.app import NodeServer
 from cacheservice.telemetry.latency import CallWaits
-from cacheservice.testing import NodeProcess, free_port
+from cacheservice.testing import LocalCluster, NodeProcess, free_port
 from cacheservice.v1 import cache_pb2 as pb
 from tests.e2e.monitoring.conftest import WAIT_MS
 from tests.e2e.processes import wait_settled
@@ -342,3 +342,15 @@ async def test_a_region_that_cannot_be_reached_is_shown(stack: AsyncExitStack, b
     await browser_page.goto(f"http://127.0.0.1:{node.http_port}/")
     await expect(browser_page.locator("#health")).to_contain_text("Replication to region us is failing")
     await expect(browser_page.locator("#regions tr.bad td")).to_contain_text(["us", "failing"])
+
+
+async def test_an_origin_at_its_limit_is_marked(stack: AsyncExitStack, browser_page: Page) -> None:
+    nodes = LocalCluster(1, http_listen="127.0.0.1:0", max_concurrent_loads=1, lease_seconds=600)
+    await stack.enter_async_context(nodes)
+    cache = await stack.enter_async_context(Client(nodes.addresses))
+    for key in "abc":
+        load = cache.get_or_load(key, lambda _: asyncio.Future[bytes](), wait=600)
+        stack.callback(asyncio.create_task(load).cancel)
+    await browser_page.goto(f"http://127.0.0.1:{nodes.servers['n1'].http_port}/")
+    await expect(browser_page.locator("#origins tr.warning")).to_contain_text("(default)")
+    await expect(browser_page.locator("#health")).to_contain_text("callers may be refused", timeout=30_000)
