@@ -1,6 +1,6 @@
 """Whether a database survives a cold start and an outage, and what a limit on loads costs otherwise.
 
-docs/benchmarks/storms.md describes the three parts. They take about 25 minutes, one minute and 15 minutes.
+docs/benchmarks/storms.md describes the three parts. They take about 25 minutes, one minute and 20 minutes.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ class Runner:
             for each in scenarios
             if OF_SUGGESTED.keys() & each.sides
         ]
-        for trial, seen in self._run(calm):
+        for trial, seen in self._run(calm, self.at_once):
             results[trial.scenario.name].suggested = seen.suggested
         groups = [
             [Trial(result.scenario, side, result.limit(side), seed) for side in result.scenario.sides]
@@ -72,16 +72,18 @@ class Runner:
             if result.suggested or OF_SUGGESTED.keys().isdisjoint(result.scenario.sides)
             for seed in range(result.scenario.runs)
         ]
-        for trial, seen in self._run(groups):
+        together = [group for group in groups if not group[0].scenario.runs_alone]
+        alone = [[trial] for trial in chain(*groups) if trial.scenario.runs_alone]
+        for trial, seen in self._run(together, self.at_once) + self._run(alone, 1):
             results[trial.scenario.name].runs[trial.side].append(seen)
         return [result for result in results.values() if result.runs]
 
-    def _run(self, groups: list[list[Trial]]) -> list[tuple[Trial, Seen]]:
+    def _run(self, groups: list[list[Trial]], at_once: int) -> list[tuple[Trial, Seen]]:
         """Runs each group's trials together. If one is starved, all are repeated with less company."""
         done = []
         for attempt in range(1, ATTEMPTS + 1):
             waiting, groups = groups, []
-            for batch in batches(waiting, self.at_once // attempt):
+            for batch in batches(waiting, at_once // attempt):
                 seen = iter(asyncio.run(run(list(chain(*batch)), NODES)))
                 for group in batch:
                     sides = list(islice(seen, len(group)))
@@ -203,9 +205,10 @@ def print_hot_key(results: list[Result]) -> None:
 
 
 def print_healthy(results: list[Result]) -> None:
-    print_header("Reads failed / their p99", "scenario", "suggestion", *results[0].runs)
+    print_header("Reads failed / their p99", "scenario", "suggestion", *results[0].scenario.sides)
     for result in results:
-        cells = (" / ".join(read_cells(runs)) for runs in result.runs.values())
+        sides = [result.runs.get(side) for side in result.scenario.sides]
+        cells = (" / ".join(read_cells(runs)) if runs else "" for runs in sides)
         print_row(result.scenario.name, str(result.suggested), *cells)
 
 

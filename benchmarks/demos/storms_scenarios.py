@@ -23,6 +23,8 @@ class Scenario:
     """Time for which requests are made before the trouble, and not counted."""
     sides: Sequence[str] = ("defaults", *OF_SUGGESTED, "brake")
     runs: int = 1
+    runs_alone: bool = False
+    """Whether its sides run one after another, because each needs the whole machine."""
 
     # The users
     rate: float = 100
@@ -87,7 +89,7 @@ HOT_KEY = _hot("hot key", rate=1_000, keys=1, ttl=2, loaders=[(1, 0, 1 / 8)], de
 _api = partial(Scenario, rate=20, keys=20_000)
 _threads = partial(Scenario, threads=16, connections=16, other_work=0.08)
 _quick = [(1, 0.01, 0)]
-_workers = partial(Scenario, clients=50, threads=1)
+_workers = partial(Scenario, clients=50, threads=1, runs_alone=True)
 HEALTHY = [
     Scenario("as usual"),
     Scenario("60 clients", clients=60, rate=200, other_rate=5, keys=1_250, cores=4),

@@ -35,3 +35,14 @@ def test_all_sides_of_a_starved_run_are_repeated(
     storms.print_stories(storms.Runner().measure([Scenario("tiny", sides=("a third", "Valkey"))]))
 
     assert "| tiny | a third (3) | 10 % | 0.20 |" in capsys.readouterr().out
+
+
+def test_the_sides_of_a_heavy_scenario_run_one_after_another(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def one(trials: list[Trial], _: int) -> list[Seen]:
+        assert len(trials) == 1
+        return [Seen(suggested=9)]
+
+    monkeypatch.setattr(storms, "run", one)
+    [result] = storms.Runner().measure([Scenario("heavy", runs_alone=True)])
+
+    assert tuple(result.runs) == result.scenario.sides
