@@ -53,6 +53,8 @@ from cacheservice.membership.state import GossipState, LocalHealth, Outbox
 from cacheservice.membership.view import MemberTable
 
 _MAX_PINGS_IN_FLIGHT = 100
+SYNC_FANOUT = 8
+"""About how many nodes exchange full views with one node at a time. With all, its work would be quadratic."""
 
 
 class Membership:
@@ -157,7 +159,7 @@ class Membership:
                 self._challenge.on_send_failed(node_id, self._now)
             case SeedsResolved(addresses):
                 self._seeds = addresses
-                self._join()
+                self._join(SYNC_FANOUT)
                 self._join_pause = self._config.join_interval_ms
                 self._next_search = min(self._next_search, self._now + self._join_pause)
             case PeerFailed(node_id):
@@ -299,8 +301,10 @@ class Membership:
     def _peer_differs(self, node_id: str) -> None:
         member = self._view.get(node_id)
         if member is not None and self._now - self._asked_at >= self._config.reconcile_interval_ms:
-            self._asked_at = self._now
-            self._outbox.send(member, Sync(self.members, reply_wanted=True))
+            self._asked_at, peers = self._now, self._view.peer_count
+            # All members may notice it at once, as when that node proposes a term.
+            if peers <= SYNC_FANOUT or self._rng.randrange(peers) < SYNC_FANOUT:
+                self._outbox.send(member, Sync(self.members, reply_wanted=True))
 
     def _sync_interval(self) -> int:
         """Returns the time to the next full exchange, with jitter.
@@ -326,7 +330,7 @@ class Membership:
         self._join_pause = longer if is_joining else config.join_interval_ms
         self._next_search = self._now + interval // 2 + self._rng.randrange(interval)
         if is_joining:
-            self._join()
+            self._join(len(seeds))
         elif seeds:
             self._sync_with(self._rng.choice(seeds))
         if dead:
@@ -334,8 +338,9 @@ class Membership:
             recent = dead[-config.recent_dead :]
             self._sync_with(self._rng.choice(recent if self._rng.random() < 0.5 else dead).address)
 
-    def _join(self) -> None:
-        for address in self._unknown_seeds():
+    def _join(self, most: int) -> None:
+        seeds = self._unknown_seeds()
+        for address in seeds if len(seeds) <= most else self._rng.sample(seeds, most):
             self._sync_with(address)
 
     def _sync_with(self, address: str) -> None:

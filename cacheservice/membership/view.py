@@ -22,6 +22,7 @@ class MemberTable:
         self._max_members = max_members
         self._max_departed = max_departed
         self._members: dict[str, Member] = {}
+        self._ordered: tuple[Member, ...] = ()
         self._local_id = local.node_id
         self._peers: list[str] = []
         self._peer_index: dict[str, int] = {}
@@ -40,7 +41,8 @@ class MemberTable:
     @property
     def members(self) -> tuple[Member, ...]:
         """All members, ordered by node id, including those that died or left."""
-        return tuple(self._members[node_id] for node_id in sorted(self._members))
+        self._ordered = self._ordered or tuple(map(self._members.__getitem__, sorted(self._members)))
+        return self._ordered
 
     @property
     def peer_count(self) -> int:
@@ -59,7 +61,7 @@ class MemberTable:
     def put(self, member: Member) -> None:
         """Adds a member, or replaces its record."""
         before = self._members.get(member.node_id)
-        self._members[member.node_id] = member
+        self._members[member.node_id], self._ordered = member, ()
         if before is not None and before.is_reachable:
             self.digest ^= _digest(before)
         if member.is_reachable:

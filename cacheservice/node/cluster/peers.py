@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from xxhash import xxh3_64_intdigest
 
 from cacheservice.clock import Clock
-from cacheservice.membership import Member, State
+from cacheservice.membership import Member, Phase, State
 from cacheservice.node.cluster.configuration import Lifeline
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.ring import DEFAULT_REPLICATION_FACTOR, Ring, RingMember, shared_member, shared_ring
@@ -50,14 +50,19 @@ class ViewBuilder:
         return self._ring
 
     def view_of(self, members: Collection[Member]) -> ClusterView:
-        holding = {member.node_id: member for member in members if member.is_in_ring or member.is_established}
-        self._ring = self._updated(self._ring, (m for m in holding.values() if m.is_in_ring))
+        # Few members are in another state, so only those are classified.
+        alive, serving = State.ALIVE, Phase.SERVING
+        others = [each for each in members if each.state is not alive or each.phase is not serving]
+        outside = {each.node_id: each for each in others if not each.is_in_ring}
+        idle = {node_id: each for node_id, each in outside.items() if not each.is_established}
+        holding = {each.node_id: each for each in members if each.node_id not in idle}
+        self._ring = self._updated(self._ring, [each for each in members if each.node_id not in outside])
         return ClusterView(
             self._ring,
-            frozenset(member.node_id for member in members if member.state is State.DEAD),
+            frozenset(node_id for node_id, each in idle.items() if each.state is State.DEAD),
             frozenset(holding),
-            frozenset(member.node_id for member in members if member.state is State.LEFT),
-            frozenset(member.node_id for member in members if member.is_reachable).difference(holding),
+            frozenset(node_id for node_id, each in idle.items() if each.state is State.LEFT),
+            frozenset(node_id for node_id, each in idle.items() if each.is_reachable),
             {member.node_id: member.failure_domain for member in members if member.failure_domain},
             xxh3_64_intdigest(" ".join(sorted([member.address for member in holding.values()])).encode()),
         )

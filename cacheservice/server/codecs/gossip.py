@@ -16,6 +16,7 @@ from cacheservice.v1 import cluster_pb2, peer_pb2
 _MAX_NAME = 300
 _MAX_COUNTER = 2**62
 _MAX_ACCUSERS = 16
+_MAX_CACHED_BYTES = 1_024
 _MAX_VIRTUAL_NODES = 4096
 _MAX_REPLICATION_FACTOR = 5
 """Upper bound of the setting replication_factor. _MAX_VIRTUAL_NODES is that of the setting vnodes."""
@@ -87,6 +88,22 @@ def member_from_proto(member: cluster_pb2.Member) -> Member:
     )
 
 
+# Views and rumours mostly repeat records that this node has converted before.
+_encoded = lru_cache(maxsize=1_024)(member_to_proto)
+
+
+@lru_cache(maxsize=1_024)
+def _parsed(data: bytes) -> Member | None:
+    member = cluster_pb2.Member.FromString(data)
+    return member_from_proto(member) if _is_valid(member) else None
+
+
+def _decoded(member: cluster_pb2.Member) -> Member | None:
+    """Returns None for an invalid member."""
+    data = member.SerializeToString()
+    return _parsed(data) if len(data) <= _MAX_CACHED_BYTES else _parsed.__wrapped__(data)
+
+
 def message_to_proto(message: gossip.Message) -> peer_pb2.GossipMessage:
     proto = peer_pb2.GossipMessage(rumours=map(_rumour_to_proto, message.rumours), digest=message.digest)
     match message.body:
@@ -101,7 +118,7 @@ def message_to_proto(message: gossip.Message) -> peer_pb2.GossipMessage:
             proto.ping_request.node_id = node_id
             proto.ping_request.address = address
         case gossip.Sync(members, reply_wanted):
-            proto.sync.members.extend(map(member_to_proto, members))
+            proto.sync.members.extend(map(_encoded, members))
             proto.sync.reply_wanted = reply_wanted
         case None:
             pass
@@ -126,7 +143,7 @@ def message_from_proto(proto: peer_pb2.GossipMessage) -> gossip.Message:
                 raise InvalidArgument.of("ping_request", "a node id and HOST:PORT", repr(str(asked)))
             body = gossip.PingRequest(asked.sequence, asked.node_id, asked.address)
         case "sync":
-            members = tuple(map(member_from_proto, filter(_is_valid, proto.sync.members)))
+            members = tuple(filter(None, map(_decoded, proto.sync.members)))
             body = gossip.Sync(members, proto.sync.reply_wanted)
         case None:
             body = None
@@ -135,16 +152,17 @@ def message_from_proto(proto: peer_pb2.GossipMessage) -> gossip.Message:
     return gossip.Message(body, rumours, proto.digest)
 
 
+@lru_cache(maxsize=1_024)
 def _rumour_to_proto(rumour: gossip.Rumour) -> peer_pb2.Rumour:
-    return peer_pb2.Rumour(member=member_to_proto(rumour.member), accusers=sorted(rumour.accusers))
+    return peer_pb2.Rumour(member=_encoded(rumour.member), accusers=sorted(rumour.accusers))
 
 
 def _rumours(rumours: Iterable[peer_pb2.Rumour]) -> Iterable[gossip.Rumour]:
     """Decodes rumours, skipping invalid members, so that states added in later versions do no harm."""
     for rumour in rumours:
-        if _is_valid(rumour.member):
+        if member := _decoded(rumour.member):
             accusers = [name for name in rumour.accusers[:_MAX_ACCUSERS] if len(name) <= _MAX_NAME]
-            yield gossip.Rumour(member_from_proto(rumour.member), frozenset(accusers))
+            yield gossip.Rumour(member, frozenset(accusers))
 
 
 @lru_cache(maxsize=10_000)

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from cacheservice.errors import NotReady
+from cacheservice.membership import Member
 from cacheservice.node.node import Node
 from cacheservice.node.shard.namespaces import Guarantee, NamespacePolicy
 from cacheservice.rpc.server import Context
@@ -32,6 +33,7 @@ class ClusterServicer:
         self.changed = node.agreement.on_majority_change = self._notifier.changed
         self.close = self._notifier.close
         self._clients = clients
+        self._encoded: tuple[tuple[Member, ...], bytes] = (), b""
         self._origins = [
             pb.OriginSettings(
                 name=name,
@@ -60,16 +62,12 @@ class ClusterServicer:
         raise NotReady("this node is about to stop")
 
     def _topology(self) -> pb.Topology:
-        return pb.Topology(
+        topology = pb.Topology(
             cluster_id=self._settings.cluster_id,
             ring_epoch=self._node.ring_epoch(),
             node_id=self._settings.node_id,
             virtual_nodes=self._node.ring.virtual_nodes,
             replication_factor=self._node.ring.replication_factor,
-            members=[
-                gossip_codec.member_to_proto(member, self._gossip.reason(member.node_id))
-                for member in self._gossip.members
-            ],
             protected_keys=pb.ProtectedKeys(
                 **self._keys_with(lambda policy: policy.guarantee is not Guarantee.VOLATILE)
             ),
@@ -78,6 +76,18 @@ class ClusterServicer:
             retained_keys=pb.KeySet(**self._keys_with(lambda policy: policy.is_retained)),
             lacks_majority=self._node.agreement.lacks_majority,
         )
+        topology.MergeFromString(self._encoded_members())
+        return topology
+
+    def _encoded_members(self) -> bytes:
+        """Returns a topology with only the members, which are encoded once for all watchers."""
+        members = self._gossip.members
+        if members is not self._encoded[0]:
+            protos = [
+                gossip_codec.member_to_proto(each, self._gossip.reason(each.node_id)) for each in members
+            ]
+            self._encoded = members, pb.Topology(members=protos).SerializeToString()
+        return self._encoded[1]
 
     def _loading_clients(self) -> int:
         """A node that is the primary of no loaded key estimates them: each client watches a random node."""

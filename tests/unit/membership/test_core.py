@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from cacheservice.errors import ClusterIdMismatch, NodeIdMismatch
 from cacheservice.membership import Member, Membership, MembershipConfig, Phase, State
+from cacheservice.membership.core import SYNC_FANOUT
 from cacheservice.membership.messages import (
     Ack,
     Leave,
@@ -346,3 +347,21 @@ def test_news_in_any_order_leaves_the_same_latest_word(news: list[Member], rando
             harness.hear("b", None, item)
         views.add(harness.core.get("x"))
     assert len(views) == 1
+
+
+MANY = [f"n{number}" for number in range(50)]
+
+
+def test_few_of_many_members_exchange_views_with_one_whose_ring_differs() -> None:
+    cores = [Harness(*MANY, seed=seed) for seed in range(len(MANY))]
+    for each in cores:
+        each.tick_until(CONFIG.reconcile_interval_ms)
+    syncs = sum(len(sent(each.core.handle(PeerDiffers("n0"), each.now), Sync)) for each in cores)
+    assert 0 < syncs < 2 * SYNC_FANOUT
+
+
+def test_all_of_many_seeds_are_asked_only_if_a_few_do_not_respond() -> None:
+    harness = Harness()
+    seeds = SeedsResolved(tuple(f"{each}:1" for each in MANY))
+    assert len(sent(harness.core.handle(seeds, harness.now), Sync)) == SYNC_FANOUT
+    assert len(sent(harness.tick_until(CONFIG.join_interval_ms), Sync)) == len(MANY)
