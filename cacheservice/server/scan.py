@@ -272,7 +272,7 @@ class ClusterScan:
         def add_key(key: str, kind: str) -> None:
             add(key=key, collection="" if kind == "value" else kind)
 
-        if self._node.shard.is_restoring(prefix) and listing.is_primary_of_any(prefix):
+        if self._node.shard.is_restoring(prefix) and await listing.is_primary_of_any(prefix):
             page.unreachable.append(self._node.node_id)
         matches = _matcher(request) if request.patterns else None
         if not request.read_only:
