@@ -367,8 +367,10 @@ class Ring:
 
     def share_of(self, node_id: str) -> float:
         """Returns one node's share, from its own tokens alone; 0 if it is no member."""
+        if node_id not in self.by_id:
+            return 0.0
         circle, length = self._placed(), 0
-        for token in set(_sorted_circle({node_id: self._counts.get(node_id, 0)}).tokens):
+        for token in set(_sorted_circle({node_id: self._counts[node_id]}).tokens):
             index = circle.index_of(token, node_id)
             length += token - circle.tokens[index - 1] + (0 if index else 2**64)
         return length / 2**64

@@ -115,7 +115,7 @@ class NodeStatus:
     def current(self) -> Availability:
         facts = facts_of(self._node, self._starting(), self._name_of)
         facts = replace(facts, missing_pods=self._missing_pods(), not_ready=self._not_ready())
-        if facts != self._facts:  # While a node is away, an assessment walks the whole ring.
+        if facts != self._facts:  # While nodes are away, an assessment looks at their arcs.
             self._facts, self._assessed = facts, assess(facts)
         return self._debouncer.lasting(self._assessed, self._clock.now_ms())
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from functools import lru_cache
 
 from cacheservice.keys import namespace_of
@@ -41,6 +42,14 @@ def ring_of(topology: Topology) -> Ring:
         if is_in_ring(m)
     )
     return _shared_ring(members, topology.virtual_nodes, topology.replication_factor)
+
+
+def preparation_of(topology: Topology) -> Iterator[bool]:
+    """Returns `Ring.preparation`; no steps for an invalid topology, which `Placement` refuses."""
+    try:
+        return ring_of(topology).preparation()
+    except ValueError:
+        return iter(())
 
 
 @lru_cache(maxsize=4)

@@ -9,7 +9,7 @@ from typing import Any
 
 from cacheservice.client.cluster import sides
 from cacheservice.client.cluster.channel import Backoff, NodeStubs
-from cacheservice.client.cluster.placement import Placement
+from cacheservice.client.cluster.placement import Placement, preparation_of
 from cacheservice.rpc.channel import CallFailed
 from cacheservice.telemetry.otel import untraced_context
 from cacheservice.util.futures import UPKEEP
@@ -107,7 +107,7 @@ class TopologyWatch:
                             break
                         is_reachable = True
                         backoff.reset()
-                        self._offer(response.topology)
+                        await self._offer(response.topology)
                 except CallFailed:
                     continue
                 finally:
@@ -124,9 +124,11 @@ class TopologyWatch:
         except CallFailed:
             return
         if self._is_ours(address, response.topology):
-            self._offer(response.topology)
+            await self._offer(response.topology)
 
-    def _offer(self, topology: Topology) -> None:
+    async def _offer(self, topology: Topology) -> None:
+        for _ in () if self._zone is None else preparation_of(topology):
+            await asyncio.sleep(0)  # Calls keep the earlier routes meanwhile, and nodes forward them.
         if not sides.loses_majority(self.placement, topology):
             self._apply(topology)
         if self._zone is None:
@@ -139,7 +141,7 @@ class TopologyWatch:
         while self._without_majority is not None:
             found = await self._find_majority(self._without_majority)
             if found is not None and found.cluster_id == self.cluster_id:
-                self._offer(found)
+                await self._offer(found)
                 self._move_watch(found)
             elif self._without_majority and sides.loses_majority(self.placement, self._without_majority):
                 self._apply(self._without_majority)

@@ -5,7 +5,7 @@ Only the search for a majority has a thread, because it waits for nodes that are
 
 from __future__ import annotations
 
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Iterator
 from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 from cacheservice.client.cluster import sides
 from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.client.cluster.nodes import Nodes
-from cacheservice.client.cluster.placement import Placement
+from cacheservice.client.cluster.placement import Placement, preparation_of
 from cacheservice.errors import CacheServiceError
 from cacheservice.rpc.channel import BlockingChannel, real_time
 from cacheservice.telemetry.otel import untraced_context
@@ -121,12 +121,23 @@ class BlockingNodes(Nodes):
     def _apply(self, topology: Topology, zone: str | None) -> None:
         if zone is None:
             self.topology_seen = topology
-        elif topology != self.topology_seen:
+        elif self.placement is None or not topology == self.topology_seen == self.placement.topology:
+            if next(steps := preparation_of(topology), False):
+                # Calls keep the earlier routes meanwhile, and nodes forward them.
+                self.topology_seen = topology
+                try_start_thread(partial(self._prepare, steps, topology, zone), "cacheservice ring")
+                return
             placement = Placement(topology, zone)
             self.set_members(placement.addresses, topology.cluster_id)
             # After a long pause all members may have moved. A load balancer's address still leads to them.
             self.addresses = list(dict.fromkeys([*self.targets, *placement.addresses]))
             self.placement, self.topology_seen = placement, topology
+
+    def _prepare(self, steps: Iterator[bool], topology: Topology, zone: str) -> None:
+        """Builds a ring with many new members, and applies it unless a call has fetched a newer topology."""
+        if all(steps) and self.topology_seen is topology:
+            with suppress(ValueError):
+                self._apply(topology, zone)
 
     def _discard(self, node: NodeStubs) -> None:
         run_to_completion(node.close())

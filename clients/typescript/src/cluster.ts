@@ -4,6 +4,7 @@ import { Connection, type Listener } from "./connection.js";
 import { UnauthenticatedError, type CacheError } from "./errors.js";
 import { CacheServiceClient } from "./generated/cacheservice/v1/cache.js";
 import { ClusterServiceClient, MemberState, type Topology } from "./generated/cacheservice/v1/cluster.js";
+import { Pacer } from "./pacer.js";
 import { namespaceOf, prepareHash, Ring, ringMembers } from "./ring.js";
 
 const MIN_REFRESH_MS = 250;
@@ -45,7 +46,10 @@ export class Cluster {
   readonly #connections = new Map<string, Connection>();
   /** Connections to former members. They get no new calls, and are closed when idle. */
   readonly #departed = new Set<Connection>();
+  readonly #pacer = new Pacer();
   #ring?: Ring;
+  /** The next step of building a ring. Calls keep the earlier one meanwhile, and nodes forward them. */
+  #building?: NodeJS.Immediate;
   #canHash = false;
   /** The addresses of the ring's members. */
   #members = new Set<string>();
@@ -64,7 +68,7 @@ export class Cluster {
     this.#startAll();
     void prepareHash().then((canHash) => {
       this.#canHash = canHash;
-      if (canHash && this.#topology) this.#ring = new Ring(this.#topology);
+      if (canHash && this.#topology) this.#build(Ring.build(this.#topology));
     });
   }
 
@@ -149,6 +153,7 @@ export class Cluster {
   }
 
   close(): void {
+    clearImmediate(this.#building);
     this.#stopSearch?.();
     for (const connection of [...this.connections, ...this.#departed]) connection.close();
     this.#connections.clear();
@@ -194,22 +199,27 @@ export class Cluster {
 
   /** Asks any address for its topology. Returns a function that must be called to end the call and its channel. */
   #ask(address: string, onEnd: (topology?: Topology) => void): () => void {
-    const known = this.#connections.get(address)?.stub;
-    const stub = known ? this.stub(ClusterServiceClient, known) : this.#dial(ClusterServiceClient, address);
-    const options = { deadline: Date.now() + SEARCH_MS };
-    const call = stub.describe({}, new grpc.Metadata(), options, (_, response) => onEnd(response?.topology));
-    return () => {
-      call.cancel();
-      if (!known) stub.close();
+    let stop = () => this.#pacer.cancel(ask);
+    const ask = () => {
+      const known = this.#connections.get(address)?.stub;
+      const stub = known ? this.stub(ClusterServiceClient, known) : this.#dial(ClusterServiceClient, address);
+      const options = { deadline: Date.now() + SEARCH_MS };
+      const call = stub.describe({}, new grpc.Metadata(), options, (_, response) => onEnd(response?.topology));
+      stop = () => {
+        call.cancel();
+        if (!known) stub.close();
+      };
     };
+    this.#pacer.run(ask);
+    return () => stop();
   }
 
   #apply(topology: Topology): void {
     const addresses = ringMembers(topology).map((member) => member.address);
     if (!addresses.length) return;
-    const hasMoved = this.#ring?.members.some((member, index) => member.address !== addresses[index]);
+    const hasMoved = [...this.#members].some((address, index) => address !== addresses[index]);
     if (this.#canHash && (hasMoved || topology.ringEpoch !== this.#topology?.ringEpoch))
-      this.#ring = new Ring(topology);
+      this.#build(Ring.build(topology, this.#ring));
     // A node that is the primary of no loaded key has counted no client.
     topology.loadingClients ||= this.#topology?.loadingClients ?? 0;
     this.#topology = topology;
@@ -222,6 +232,13 @@ export class Cluster {
       this.#departed.add(connection);
     }
     this.#closeDeparted();
+  }
+
+  #build(steps: Generator<void, Ring>): void {
+    clearImmediate(this.#building);
+    const step = steps.next();
+    if (step.done) this.#ring = step.value;
+    else this.#building = setImmediate(() => this.#build(steps));
   }
 
   #closeDeparted(): void {
@@ -238,7 +255,8 @@ export class Cluster {
 
   #connect(address: string): void {
     if (this.#connections.has(address)) return;
-    this.#connections.set(address, new Connection(address, this.#dial(CacheServiceClient, address), this.listener));
+    const dial = () => this.#dial(CacheServiceClient, address);
+    this.#connections.set(address, new Connection(address, dial, this.listener, this.#pacer));
   }
 
   #dial<S>(service: Service<S>, address: string): S {

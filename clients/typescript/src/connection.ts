@@ -10,6 +10,7 @@ import { DeadlineExceededError, UnauthenticatedError, UnavailableError, type Cac
 import * as pb from "./generated/cacheservice/v1/cache.js";
 import { CUT_OFF, fromCall, fromStatus, INCONCLUSIVE, isTransient } from "./status.js";
 import { decodeResponse } from "./wire.js";
+import type { Pacer } from "./pacer.js";
 
 const MAX_MESSAGE_CALLS = 1000;
 const MAX_MESSAGE_BYTES = 1024 * 1024;
@@ -46,6 +47,7 @@ export interface Listener {
 export class Connection {
   /** Why the last stream ended. */
   error?: CacheError;
+  #stub?: pb.CacheServiceClient;
   #stream?: grpc.ClientDuplexStream<pb.ExchangeRequest, pb.ExchangeResponse>;
   /** The clock of the stream's node. The stream counts as open once it is known. */
   #clock?: NodeClock;
@@ -65,13 +67,18 @@ export class Connection {
 
   constructor(
     readonly address: string,
-    readonly stub: pb.CacheServiceClient,
+    private readonly dial: () => pb.CacheServiceClient,
     private readonly listener: Listener,
+    private readonly pacer: Pacer,
   ) {}
+
+  get stub(): pb.CacheServiceClient {
+    return (this.#stub ??= this.dial());
+  }
 
   /** Opens the stream, unless that was done before. */
   start(): void {
-    if (!this.#stream && !this.#reopening) this.#open();
+    if (!this.#stream && !this.#reopening) this.pacer.run(this.#open);
   }
 
   get isOpen(): boolean {
@@ -126,10 +133,11 @@ export class Connection {
     clearTimeout(this.#reopening);
     this.#cancelStream();
     for (const { rpc } of this.#unaryCalls) if (rpc) rpc.cancel();
-    this.stub.close();
+    this.pacer.cancel(this.#open);
+    this.#stub?.close();
   }
 
-  #open(): void {
+  readonly #open = (): void => {
     const { path, requestSerialize } = pb.CacheServiceService.exchange;
     const stream = (this.#stream = this.stub.makeBidiStreamRequest(path, requestSerialize, decodeResponse));
     stream.on("metadata", (headers: Metadata) => {
@@ -148,7 +156,7 @@ export class Connection {
     stream.on("end", () => {
       if (stream === this.#stream) this.#reopen(new UnavailableError(`${this.address} is stopping`), false);
     });
-  }
+  };
 
   #cancelStream(): void {
     const stream = this.#stream;
@@ -160,7 +168,7 @@ export class Connection {
     this.error = error;
     this.#failures = this.isOpen ? 1 : this.#failures + 1;
     this.#cancelStream();
-    this.#reopening = setTimeout(() => this.#open(), backoff(this.#failures, MAX_RECONNECT_PAUSE_MS));
+    this.#reopening = setTimeout(() => this.pacer.run(this.#open), backoff(this.#failures, MAX_RECONNECT_PAUSE_MS));
     const calls = [...this.#inFlight.values()].flatMap((batch) => (batch.isExpired ? [] : batch.calls));
     this.#inFlight.clear();
     this.#bytesInFlight = 0;

@@ -5,6 +5,8 @@ const STATES = [MemberState.ALIVE, MemberState.WARMING, MemberState.SUSPECT];
 const PHASES = [MemberPhase.WARMING, MemberPhase.SERVING];
 /** Stands for all keys of Redis's database 0 among the colocated namespaces. */
 const DATABASE_0 = "@db0";
+/** About how many tokens one step of `Ring.build` hashes and sorts. */
+export const STEP_TOKENS = 2048;
 
 let hasher: IHasher | undefined;
 
@@ -25,39 +27,96 @@ export function position(key: string): bigint {
   return hash(closing > opening + 1 ? key.slice(opening + 1, closing) : key);
 }
 
+interface Point {
+  token: bigint;
+  owner: number;
+}
+
 /** Consistent hashing with virtual nodes (Karger et al., STOC 1997), as the nodes compute it. */
 export class Ring {
   readonly members: Member[];
-  readonly #tokens: BigUint64Array;
-  readonly #owners: Member[];
+  /** The number of tokens of each member. */
+  readonly #counts: number[];
+  #tokens = new BigUint64Array();
+  /** For each token, an index into `members`. */
+  #owners = new Uint32Array();
   /** The namespaces whose keys all have the position of the name. */
   readonly #colocated: Set<string>;
 
-  constructor(topology: Topology) {
+  private constructor(topology: Topology) {
     this.members = ringMembers(topology);
     this.#colocated = new Set(this.members.flatMap((member) => member.colocated));
-    const points = this.members.flatMap((member) =>
-      Array.from({ length: member.weight * (member.virtualNodes || topology.virtualNodes) }, (_, index) => ({
-        token: hash(`${member.nodeId}#${index}`),
-        member,
-      })),
-    );
-    points.sort((a, b) => Number(a.token - b.token));
-    this.#tokens = BigUint64Array.from(points, (point) => point.token);
-    this.#owners = points.map((point) => point.member);
+    this.#counts = this.members.map((member) => member.weight * (member.virtualNodes || topology.virtualNodes));
+  }
+
+  /** Builds a ring in steps, between which the event loop can run. It reuses the tokens of an earlier ring. */
+  static *build(topology: Topology, earlier?: Ring): Generator<void, Ring> {
+    const ring = new Ring(topology);
+    const kept = new Set(earlier && ring.#copy(earlier));
+    let points: Point[] = [];
+    for (const [owner, { nodeId }] of ring.members.entries()) {
+      for (let index = 0; !kept.has(owner) && index < ring.#counts[owner]; index++) {
+        if (points.length === STEP_TOKENS) {
+          ring.#insert(points);
+          points = [];
+          yield;
+        }
+        points.push({ token: hash(`${nodeId}#${index}`), owner });
+      }
+    }
+    ring.#insert(points);
+    return ring;
+  }
+
+  /** Takes the tokens of the members that both rings have, and returns their indexes. */
+  #copy(earlier: Ring): number[] {
+    const byId = new Map(this.members.map(({ nodeId }, index) => [nodeId, index]));
+    const indexes = earlier.members.map(({ nodeId }, old) => {
+      const index = byId.get(nodeId) ?? -1;
+      return this.#counts[index] === earlier.#counts[old] ? index : -1;
+    });
+    const [tokens, owners] = [earlier.#tokens.slice(), earlier.#owners.slice()];
+    let length = 0;
+    for (let at = 0; at < tokens.length; at++) {
+      if (indexes[owners[at]] < 0) continue;
+      tokens[length] = tokens[at];
+      owners[length++] = indexes[owners[at]];
+    }
+    [this.#tokens, this.#owners] = [tokens.subarray(0, length), owners.subarray(0, length)];
+    return indexes.filter((index) => index >= 0);
+  }
+
+  #insert(points: Point[]): void {
+    points.sort((a, b) => (a.token < b.token ? -1 : a.token > b.token ? 1 : 0));
+    let end = this.#tokens.length;
+    const [tokens, owners] = [new BigUint64Array(end + points.length), new Uint32Array(end + points.length)];
+    tokens.set(this.#tokens);
+    owners.set(this.#owners);
+    for (let index = points.length - 1; index >= 0; index--) {
+      const start = this.#after(points[index].token);
+      tokens.copyWithin(start + index + 1, start, end)[start + index] = points[index].token;
+      owners.copyWithin(start + index + 1, start, end)[start + index] = points[index].owner;
+      end = start;
+    }
+    [this.#tokens, this.#owners] = [tokens, owners];
   }
 
   /** Returns the member with the first token after the key's position. */
   primary(key: string): Member | undefined {
     if (this.members.length < 2) return this.members[0];
     const wanted = this.#colocated.size ? this.#position(key) : position(key);
+    return this.members[this.#owners[this.#after(wanted) % this.#owners.length]];
+  }
+
+  /** Returns the index of the first token above the position, or else the number of tokens. */
+  #after(wanted: bigint): number {
     let low = 0;
     for (let high = this.#tokens.length; low < high;) {
       const middle = (low + high) >>> 1;
       if (this.#tokens[middle] > wanted) high = middle;
       else low = middle + 1;
     }
-    return this.#owners[low % this.#owners.length];
+    return low;
   }
 
   #position(key: string): bigint {

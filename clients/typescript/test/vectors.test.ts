@@ -2,7 +2,7 @@ import { readFileSync } from "node:fs";
 import { beforeAll, expect, test } from "vitest";
 import { MemberPhase, MemberState, Topology } from "../src/generated/cacheservice/v1/cluster.js";
 import { Origin, type Place } from "../src/origin.js";
-import { position, prepareHash, Ring } from "../src/ring.js";
+import { position, prepareHash, Ring, STEP_TOKENS } from "../src/ring.js";
 import { compress, decompress, json } from "../src/values.js";
 
 const read = (name: string): Record<string, Record<string, any>[]> =>
@@ -10,6 +10,14 @@ const read = (name: string): Record<string, Record<string, any>[]> =>
 const hex = (digits: string) => Buffer.from(digits, "hex");
 const ring = read("ring");
 const values = read("values");
+
+function build(topology: Topology, earlier?: Ring): { built: Ring; steps: number } {
+  const building = Ring.build(topology, earlier);
+  for (let steps = 1; ; steps++) {
+    const step = building.next();
+    if (step.done) return { built: step.value, steps };
+  }
+}
 
 beforeAll(async () => expect(await prepareHash()).toBe(true));
 
@@ -23,8 +31,19 @@ test.each(ring.rings)("primaries: $name", ({ topology, owners }) => {
     state: MemberState[member.state.replace("MEMBER_STATE_", "")],
     phase: MemberPhase[member.phase.replace("MEMBER_PHASE_", "")],
   }));
-  const built = new Ring(Topology.create({ virtualNodes: topology.virtualNodes, members }));
+  const { built } = build(Topology.create({ virtualNodes: topology.virtualNodes, members }));
   for (const key of Object.keys(owners)) expect(built.primary(key)?.nodeId, key).toBe(owners[key][0]);
+});
+
+test("a ring is built in steps, and a change of few members takes one", () => {
+  const serving = { state: MemberState.ALIVE, phase: MemberPhase.SERVING, weight: 1 };
+  const all = Array.from({ length: 41 }, (_, index) => ({ ...serving, nodeId: `n${index}` }));
+  const first = build(Topology.create({ virtualNodes: 256, members: all.slice(1) }));
+  const changed = Topology.create({ virtualNodes: 256, members: [...all.slice(0, 30), { ...all[35], weight: 2 }] });
+  const [updated, fresh] = [build(changed, first.built), build(changed)];
+  expect([first.steps, updated.steps]).toEqual([(40 * 256) / STEP_TOKENS, 1]);
+  const primaries = (built: Ring) => Array.from({ length: 5000 }, (_, key) => built.primary(`${key}`)?.nodeId);
+  expect(primaries(updated.built)).toEqual(primaries(fresh.built));
 });
 
 test.each(values.compression)("compression: $name", ({ plain, stored, exact }) => {

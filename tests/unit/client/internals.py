@@ -22,8 +22,10 @@ from cacheservice.client.loading.write_behind import WriteBehind
 from cacheservice.client.locks import Lock
 from cacheservice.client.sync import forking
 from cacheservice.client.sync.multiplexer import Multiplexer
+from cacheservice.client.sync.nodes import BlockingNodes
 from cacheservice.client.topics import Subscription
 from cacheservice.errors import Overloaded, Unavailable
+from cacheservice.v1.cluster_pb2 import Topology
 
 
 def router_of(cache: Client) -> Router:
@@ -90,6 +92,14 @@ async def renew_now(cache: Client, lock: Lock) -> None:
 
 async def refresh_now(watch: TopologyWatch, address: str) -> None:
     await watch._refresh(address, epoch=1)
+
+
+async def offer_topology(watch: TopologyWatch, topology: Topology) -> None:
+    await watch._offer(topology)
+
+
+def apply_topology(nodes: BlockingNodes, topology: Topology) -> None:
+    nodes._apply(topology, "")
 
 
 def check_streams_now(cache: Client) -> None:

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Callable
 from typing import Any, cast
+
+import pytest
 
 from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.client.cluster.placement import Placement
 from cacheservice.client.cluster.topology import TopologyWatch
+from cacheservice.client.sync import nodes as blocking
 from cacheservice.membership import Member
 from cacheservice.node.cluster.peers import ViewBuilder
 from cacheservice.server.codecs import gossip as gossip_codec
@@ -18,7 +23,7 @@ from cacheservice.v1.cluster_pb2 import (
     DescribeResponse,
     Topology,
 )
-from tests.unit.client.internals import refresh_now
+from tests.unit.client.internals import apply_topology, offer_topology, refresh_now
 from tests.unit.client.scripted import Teller
 
 
@@ -94,3 +99,29 @@ async def test_a_node_of_another_cluster_at_a_members_address_is_not_believed() 
     await ask("member", "theirs", "c")
     await ask("target", "new", "d")
     assert placed == [["a"], ["b"], ["d"]]
+
+
+def many_members(name: str) -> Topology:
+    teller = Teller()
+    teller.tell({f"{name}-{number}:1": MEMBER_STATE_ALIVE for number in range(40)})
+    return teller.topology()
+
+
+async def test_other_tasks_run_while_a_large_ring_is_built() -> None:
+    watch = TopologyWatch([], list, lambda _: cast("NodeStubs", None), lambda _: None)
+    offering, turns = asyncio.create_task(offer_topology(watch, many_members("async"))), 0
+    while not offering.done():
+        await asyncio.sleep(0)
+        turns += 1
+    assert turns == 3
+    assert watch.placement is not None
+
+
+def test_a_blocking_call_does_not_wait_for_a_large_ring(monkeypatch: pytest.MonkeyPatch) -> None:
+    threads: list[Callable[[], None]] = []
+    monkeypatch.setattr(blocking, "try_start_thread", lambda work, _: threads.append(work))
+    nodes, topology = blocking.BlockingNodes(["target:1"], 1), many_members("blocking")
+    apply_topology(nodes, topology)
+    assert (nodes.topology_seen, nodes.placement) == (topology, None)
+    threads.pop()()
+    assert len(nodes.addresses) == 41
