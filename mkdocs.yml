@@ -139,6 +139,7 @@ nav:
       - design/loading.md
       - Regions: design/regions.md
       - Membership: design/membership.md
+      - design/many-members.md
       - Storage engine: design/storage.md
       - Large collections: design/collections.md
       - Transports: design/transports.md

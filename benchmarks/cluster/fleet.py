@@ -8,6 +8,7 @@ reads   a hot key, and get_many of one and two keys, beside lone gets
 worker  the connections of one client
 
 Without a name: all. Nodes have TLS and rights unless --plain is given.
+`fleet members` simulates up to 200 nodes instead, and has a --help of its own.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ import multiprocessing
 import os
 import resource
 import signal
+import sys
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
@@ -237,6 +239,8 @@ PARTS: dict[str, Callable[[Ours, argparse.Namespace], Any]] = {
 
 
 def main() -> None:
+    if sys.argv[1:2] == ["members"]:
+        os.execv(sys.executable, [sys.executable, "-m", "tests.simulation.measure_fleet", *sys.argv[2:]])
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("parts", nargs="*", metavar="part")
     parser.add_argument("--nodes", type=int, default=3)

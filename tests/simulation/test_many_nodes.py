@@ -1,14 +1,20 @@
-"""The cost of a failure grows linearly with the cluster. 100 nodes are the largest size that is tested."""
+"""The cost of a failure grows linearly with the cluster. measure_fleet.py has the times."""
 
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
+from unittest.mock import patch
 
 import pytest
 
 from cacheservice.node.cluster.agreement import HEARTBEAT_MS
 from cacheservice.node.operations import Set, SetResult
+from cacheservice.server.codecs import configuration as codec
+from tests.simulation import cpu_time
+from tests.simulation.fleet_events import Events, Plan
 from tests.simulation.scenarios import simulate
+from tests.simulation.virtual_time import Process, run
 from tests.simulation.world import World
 
 SECONDS = 15
@@ -34,3 +40,48 @@ def test_a_lost_node_fails_no_write_and_costs_each_node_few_messages(nodes: int)
         assert world.agreement_messages - before - heartbeats < 45 * nodes
 
     simulate(nodes, story)
+
+
+def outcomes(plan: Plan, *names: str) -> list[Counter[str]]:
+    async def story() -> list[Counter[str]]:
+        events, found = Events(plan), []
+        for name in names:
+            if name != "cold":
+                await events.prepare()
+            found.append(await events.run(name))
+        events.fleet.stop()
+        return found
+
+    return run(story())
+
+
+@pytest.mark.slow
+def test_a_proposal_is_encoded_once_and_not_sent_back() -> None:
+    with patch.object(codec, "_configuration_to_proto", wraps=codec._configuration_to_proto) as encode:
+        [term] = outcomes(Plan(24, virtual_nodes=8), "term")
+    terms = [call.args[0].term for call in encode.call_args_list]
+    assert len(terms) == len(set(terms))
+    assert term["agreement messages"] < 5 * 24
+    assert term["agreement bytes"] < 24 * 24 * 60
+    assert term["status bytes"] < 200 * term["status messages"]
+
+
+@pytest.mark.slow
+def test_machines_start_and_restart_with_few_polls_and_exclude_nobody() -> None:
+    total = sum(outcomes(Plan(3, 6, restarts=1, virtual_nodes=8), "cold", "roll"), Counter[str]())
+    assert (total["ended"], total["excluded"], total["failed calls"]) == (2, 0, 0)
+    assert total["poll messages"] < 45 * 18
+
+
+def test_charged_work_delays_only_its_own_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    began: list[float] = []
+    monkeypatch.setattr(cpu_time, "thread_time", lambda: len(began))  # Each callback takes a second.
+    loop, busy, other = cpu_time.ChargingLoop(), Process(), Process()
+    loop.is_charging = True
+    for process in (busy, busy, busy, other):
+        loop.call_soon(lambda: began.append(round(loop.time())), context=process.context)
+    loop.run_until_complete(asyncio.sleep(5))
+    loop.close()
+    assert began == [0, 0, 1, 2]
+    core = loop.cores[busy]
+    assert (core.seconds, core.longest_step, core.longest_turn) == pytest.approx((3, 1, 2))
