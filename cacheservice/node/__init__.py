@@ -9,6 +9,7 @@ The modules here use these words, in addition to those of ARCHITECTURE.md:
 - voters: the nodes among which a majority is counted. A proposed term's *participants* become its members.
 - hint: a key that an owner may have missed a write of. Its state is sent again when that owner is back.
 - lagging: said of a node from its exclusion until it has caught up. Any other member is *well*.
+  Its hints are *owed* to it, and it is their *creditor*.
 - handoff: the transfer of entries to their owners in the *target ring*, after nodes have joined or left.
 - reservation: keeps the places of *absentees*, which are silent or restart. *Stand-ins* get their writes, and
   handoffs are *partial*: they move only *retained* entries, which may exist nowhere else.

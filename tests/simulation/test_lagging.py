@@ -12,6 +12,7 @@ from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.operations import Get, Set
 from cacheservice.node.rebalancing.handoff import Handoff
 from cacheservice.node.replication.repair import HintedHandoff
+from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from tests.simulation.scenarios import call, isolate, key_of, simulate, until
 from tests.simulation.virtual_time import run
 from tests.simulation.world import World
@@ -132,7 +133,10 @@ def test_a_handoff_goes_on_while_a_node_is_excluded() -> None:
         stall = asyncio.create_task(world.stand_still(world.nodes["n2"], 4))
         await until(lambda: not current(world).is_whole)
         new = world.start("n6").node
-        await until(lambda: len(new.shard.store))
+        await until(lambda: new.ownership.joined)
+        holders = {key: new.ownership.holders(key) for key in KEYS}
+        well = {key for key, each in holders.items() if "n6" in each.targets and not each.excluded}
+        await until(lambda: set(new.shard.store) == well)
         assert not current(world).is_whole
         await stall
         await world.until_whole(10)
@@ -173,3 +177,17 @@ def test_the_workers_of_a_machine_restart_in_one_change(
         world.stop()
 
     run(story())
+
+
+@pytest.mark.slow
+def test_a_node_that_cannot_recover_for_its_disk_holds_up_no_join() -> None:
+    async def story(world: World) -> None:
+        world.disks.full.add("n2")
+        await write_all(world, b"v")
+        await asyncio.sleep(3)
+        await miss(world, "n2", key_of(world, "n2", "n1"))
+        await asyncio.sleep(3)
+        assert current(world).lagging == {"n2"}
+        await join(world)
+
+    simulate(3, story, Namespaces(NamespacePolicy(journal=JournalMode.SECOND)), has_disks=True)

@@ -1,4 +1,4 @@
-"""Decides when a node that was excluded counts as up to date again, whatever the other nodes do.
+"""Decides when a node that was excluded counts as up to date again, while others are still behind.
 
 A node *lags* from its exclusion until it has caught up. Meanwhile it ranks behind the nodes that were well
 for longer, and their hints for it are *owed* to it. In a large cluster some node always lags, so neither a
@@ -8,6 +8,8 @@ recovery nor a handoff waits for all of them. The rules, as in tests/model/repli
    excluded nodes that rank ahead of it, because they may have been its keys' primaries, with hints for it.
 2. A handoff can end while members lag. They then share the last rank, and so are in sync for the keys that
    only they own. Therefore neither they nor these keys' earlier owners may owe them anything.
+
+Both wait while a member cannot tell whom it owes: see `Progress.has_backlog` and `dropped_hints`.
 """
 
 from __future__ import annotations
@@ -15,7 +17,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from cacheservice.node.cluster.configuration import Configuration, Placement, Progress, dense_ranks
+from cacheservice.node.cluster.configuration import (
+    Configuration,
+    Placement,
+    Progress,
+    count_domains,
+    dense_ranks,
+)
 from cacheservice.ring import shared_ring
 
 
@@ -58,7 +66,10 @@ def has_handed_off(current: Configuration, node_id: str, report: Progress) -> bo
         return not report.owed and current.is_in_target(node_id)
     if report.owed and not (report.owed <= current.lagging and current.is_in_target(node_id)):
         return False
-    return report.is_caught_up
+    # A reservation relies on the nodes of one failure domain owing each other nothing.
+    return report.is_caught_up and all(
+        count_domains(current.target, {node_id, each}) > 1 for each in report.owed
+    )
 
 
 def would_lose_writes(

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from itertools import chain
 
 from cacheservice.node.cluster.ownership import Ownership
-from cacheservice.node.rebalancing.hints import Hints, hint_budget
+from cacheservice.node.rebalancing.hints import Hints, free_in_steps, hint_budget
 from cacheservice.node.shard.shard import Shard
 
 
@@ -19,6 +19,7 @@ class Debts:
         self.has_gap = False
         self._inherited: set[frozenset[str]] = set()
         self._node_id = shard.node_id
+        self._scheduler = shard.scheduler
         self._ownership = ownership
         self._budget = hint_budget(shard.budgets, "hints")
 
@@ -35,7 +36,7 @@ class Debts:
         hints = self.by_creditors.get(creditors) or Hints(self._budget)
         hints.add(key)
         self.has_gap |= hints.has_gap
-        if hints:
+        if len(hints) > 0:
             self.by_creditors[creditors] = hints
 
     def has(self, creditors: frozenset[str], key: str) -> bool:
@@ -45,12 +46,12 @@ class Debts:
     def remove(self, creditors: frozenset[str], keys: list[str]) -> None:
         if (hints := self.by_creditors.get(creditors)) is not None:
             hints.remove(keys)
-            if not hints:
+            if len(hints) == 0:
                 del self.by_creditors[creditors]
                 self._inherited.discard(creditors)
 
     def keys_moved(self) -> None:
-        """Notes that a handoff has ended."""
+        """Notes that a handoff has ended, or another has replaced it."""
         self._inherited = set(self.by_creditors)
 
     @property
@@ -63,8 +64,10 @@ class Debts:
         self.has_gap = True
 
     def clear(self) -> None:
+        free_in_steps(
+            self._scheduler, [bucket for each in self.by_creditors.values() for bucket in each.clear()]
+        )
         self.by_creditors, self._inherited, self.has_gap = {}, set(), False
-        self._budget.resize(0)
 
     def __iter__(self) -> Iterator[str]:
         return chain.from_iterable(self.by_creditors.values())

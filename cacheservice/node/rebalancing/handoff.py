@@ -246,7 +246,10 @@ class Handoff:
         if self._left is None:
             await self._select(current.term, store)
         while self._passes_done < len(_PASSES):
-            await self._send_marked(current.term, _PASSES[self._passes_done])
+            if not await self._send_marked(current.term, _PASSES[self._passes_done]):
+                for pass_ in _PASSES[self._passes_done + 1 : QUARTERS]:
+                    await self._send_marked(current.term, pass_)
+                return
             if self._passes_done == QUARTERS - 1:  # Only now, because other keys may have become hot.
                 await self._run_marking(current.term, store.mark_hottest(_TO_CHECK, 1 / QUARTERS))
             self._passes_done += 1
@@ -372,8 +375,8 @@ class Handoff:
         async for part in self._steps(chunks(keys, MAX_BATCH_KEYS)):
             mark_keys(self._shard, part, mark)
 
-    async def _send_marked(self, term: int, pass_: _Pass) -> None:
-        """Does one pass, in rounds. If it fails, the next call continues it."""
+    async def _send_marked(self, term: int, pass_: _Pass) -> bool:
+        """Does one pass, in rounds. Returns False if keys are postponed. The next call continues it."""
         store = self._store(is_partial=self._ownership.configuration.is_partial)
         marked = store.take_marked(pass_.mark, pass_.share)
         keys: list[str] | None = []
@@ -398,8 +401,7 @@ class Handoff:
             assert self._left is not None
             self._left += refused - (0 if pass_.mark == _TO_CHECK else round_.visited)
             self.meter.round_ended()
-        if not is_complete:
-            raise _Interrupted
+        return is_complete
 
     async def _send_round(self, term: int, round_: Round, pass_: _Pass) -> int:
         """Sends a round, and marks the entries that need another visit. Returns how many are _REFUSED."""

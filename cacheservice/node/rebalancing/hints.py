@@ -6,10 +6,12 @@ DeCandia et al., "Dynamo: Amazon's Highly Available Key-value Store", SOSP 2007.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from functools import partial
 from itertools import chain, islice
 from typing import Final
 
 from cacheservice.node.budgets import UNRESTRICTED, Budget, Budgets, text_bytes
+from cacheservice.util.scheduler import Scheduler
 
 HINT_PART: Final = 8
 """A set of hints takes at most one part in so many of the memory."""
@@ -17,6 +19,7 @@ MIN_LIMIT_BYTES: Final = 8 << 20
 """What it may take on any node."""
 HINT_BYTES: Final = 120
 """Approximate size of a hint without its key."""
+FREED_PER_STEP: Final = 2_000
 _BUCKETS: Final = 1_024
 """Number of tables for the keys. A single one of millions would hold up the node whenever it grows."""
 
@@ -85,6 +88,15 @@ class Hints:
 
     def __len__(self) -> int:
         return self._count
+
+
+def free_in_steps(scheduler: Scheduler, buckets: list[dict[str, None]]) -> None:
+    """Frees what `Hints.clear` has returned."""
+    freed = 0
+    while buckets and freed < FREED_PER_STEP:
+        freed += len(buckets.pop())
+    if buckets:
+        scheduler.call_soon("repair", partial(free_in_steps, scheduler, buckets))
 
 
 def _oldest(bucket: dict[str, None], count: int) -> list[str]:

@@ -8,17 +8,13 @@ See cluster/reservations.py.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from functools import partial
 from itertools import chain
-from typing import Final
 
 from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.ownership import Holders, Ownership
-from cacheservice.node.rebalancing.hints import Hints, hint_budget
+from cacheservice.node.rebalancing.hints import Hints, free_in_steps, hint_budget
 from cacheservice.node.shard.shard import Shard
 from cacheservice.util.steps import chunks
-
-FREED_PER_STEP: Final = 2_000
 
 
 class MissedKeys:
@@ -67,14 +63,7 @@ class MissedKeys:
 
     def clear(self) -> None:
         """Forgets all keys, and frees them in steps, because there may be millions."""
-        self._free(self.keys.clear())
-
-    def _free(self, buckets: list[dict[str, None]]) -> None:
-        freed = 0
-        while buckets and freed < FREED_PER_STEP:
-            freed += len(buckets.pop())
-        if buckets:
-            self._shard.scheduler.call_soon("repair", partial(self._free, buckets))
+        free_in_steps(self._shard.scheduler, self.keys.clear())
 
     def owed(self) -> list[str]:
         """Returns the absentees until the delivery has ended."""

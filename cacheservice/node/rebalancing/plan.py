@@ -149,7 +149,7 @@ def add_by_replica(
     """Adds the keys of which this node is the primary to the lists of the replicas that should have them."""
     for key in keys:
         holders = ownership.holders(key)
-        if holders.primary == shard.node_id and not holders.has_lagging:
+        if holders.primary == shard.node_id and not holders.excluded:
             for replica in holders.replicas:
                 if replica not in holders.stand_ins or shard.namespaces.of(key).is_retained:
                     by_replica.setdefault(replica, []).append(key)

@@ -196,6 +196,9 @@ class AntiEntropy:
         """Sends the replicas the entries that they lack. Returns how many they lacked before, and now."""
         while True:  # In a large cluster, no term lasts for a whole sweep.
             self._check(handoff)
+            if not (are_read or self._ownership.configuration.is_whole):  # It would overlook missing copies.
+                await asyncio.sleep(PAUSE_SECONDS)
+                continue
             term = self._ownership.term
             try:
                 return await self._repair_in(term, keys, are_read=are_read)

@@ -49,7 +49,7 @@ class Replica:
         """`has_offers` tells whether this node has yet to offer its writes from a network partition."""
         self.fallback_keys = Hints(hint_budget(shard.budgets, "fallback keys"))
         """Keys that this node has stored as the fallback for an excluded owner."""
-        self._former_fallbacks: list[str] = []
+        self._former_fallbacks: list[dict[str, None]] = []
         """Fallback keys whose owners may have caught up. Their entries are yet to be dropped."""
         self._former_below = 0
         """Entries of `_former_fallbacks` from this version on were written later, and stay."""
@@ -210,19 +210,21 @@ class Replica:
         is_new_handoff = current.handoff != before.handoff
         has_recovered = not (current.lagging and before.lagging <= current.lagging)
         if ownership.joined and (is_new_handoff or (has_recovered and not fallback_keys.has_gap)):
-            self._former_fallbacks.extend(fallback_keys)
+            self._former_fallbacks.extend(fallback_keys.clear())
             self._former_below = ownership.first_version
-            fallback_keys.clear()
             if is_new_handoff and self._former_fallbacks:
                 ownership.stale_below = ownership.first_version  # It may have missed writes of them.
             self._drop_former_fallbacks()
 
     def _drop_former_fallbacks(self) -> None:
         """Drops some of the entries, and queues a step for the rest. If excluded, waits for a later term."""
-        shard, keys = self._shard, self._former_fallbacks
-        if not self._ownership.joined:
-            return
-        for key in keys[-KEYS_PER_STEP:]:
+        shard, buckets = self._shard, self._former_fallbacks
+        for _ in range(KEYS_PER_STEP):
+            if not (buckets and self._ownership.joined):
+                return
+            key = buckets[-1].popitem()[0]
+            if not buckets[-1]:
+                buckets.pop()
             holders, version = self._ownership.holders(key), shard.version(key)
             if holders.has_lagging and self._node_id not in holders.owners:
                 self.fallback_keys.add(key)
@@ -230,9 +232,7 @@ class Replica:
                 shard.drop_unowned(key)
             else:  # This node may be a stand-in now. A partial handoff verifies only the listed keys.
                 self._replicator.missed.written(key, holders)
-        del keys[-KEYS_PER_STEP:]
-        if keys:
-            shard.scheduler.call_soon("repair", self._drop_former_fallbacks)
+        shard.scheduler.call_soon("repair", self._drop_former_fallbacks)
 
     def versions(
         self, keys: Sequence[str], sender: str, term: int, *, are_used: bool, timeout_ms: int
