@@ -188,6 +188,19 @@ def test_the_other_owner_recovers_only_after_the_primary_has_fetched(traffic: Tr
     simulate(5, story)
 
 
+def test_no_lease_is_awaited_of_nodes_that_know_of_their_exclusion(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def story(world: World) -> None:
+        isolate(world, "n2", "n3")
+        invalidation = invalidate(world, "n1", "t")
+        await until(lambda: len(knowing(world)) == 3)
+        own = world.nodes["n1"].address
+        world.network.cut = {link for link in world.network.cut if own not in link}
+        assert (await invalidation).unreachable == ("n2", "n3")
+
+    monkeypatch.setattr("cacheservice.node.invalidation.coordination.LAPSE_MS", 60_000)
+    simulate(5, story)
+
+
 def test_half_of_the_nodes_acknowledge_no_invalidation_of_keys_that_they_lack() -> None:
     async def story(world: World) -> None:
         isolate(world, "n2", "n3")

@@ -440,16 +440,19 @@ class Invalidations:
     async def _outlast_leases(self, confirmed: Collection[str], give_up_at: int) -> None:
         """Waits while excluded nodes may still read and write keys among themselves. Raises NotReady."""
         while True:
-            current = self._ownership.configuration
-            excluded = current.records.keys() - current.members
-            unaware = [each for each in excluded if not (each in confirmed or self._peers.has_stopped(each))]
-            left_ms = LAPSE_MS - min(map(self._agreement.excluded_for_ms, unaware), default=LAPSE_MS)
-            if left_ms <= 0 or not hold_all_copies(current, excluded):
+            unaware = {
+                node_id: for_ms
+                for node_id, for_ms in self._agreement.unaware().items()
+                if not (node_id in confirmed or self._peers.has_stopped(node_id))
+            }
+            left_ms = LAPSE_MS - min(unaware.values(), default=LAPSE_MS)
+            if left_ms <= 0 or not hold_all_copies(self._ownership.configuration, set(unaware)):
                 return
             if self._clock.now_ms() >= give_up_at:
                 reason = f"not invalidated everywhere: {', '.join(sorted(unaware))} may still serve; retry"
                 raise NotReady(reason, **{INVALIDATION_KEY: APPLIED})
-            await self._agreement.changed(min(left_ms, give_up_at - self._clock.now_ms()))
+            self._agreement.tell_term(unaware)
+            await self._agreement.changed(min(left_ms, HEARTBEAT_MS // 10, give_up_at - self._clock.now_ms()))
 
     async def _await_refused_keys(
         self, covered: set[Guarantee], give_up_at: int, *, is_complete: bool
