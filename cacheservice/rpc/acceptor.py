@@ -110,11 +110,15 @@ def _resolve(future: asyncio.Future[None]) -> None:
 
 
 class ConnectionPool:
-    """The number of clients for which the ports of a node have memory together."""
+    """The number of connections for which the ports of a node have memory together."""
 
     def __init__(self) -> None:
         self.ports: list[Acceptor] = []
         self.capacity = sys.maxsize
+        self.max_peers = 0
+        """So many connections from other nodes count against no port's limit. They still take memory."""
+        self.count_outgoing: Callable[[], int] = int
+        """Returns the number of connections to other nodes."""
 
     def resize(self, capacity: int) -> None:
         """Sets the capacity. Call it regularly: a port does not notice that another has made room."""
@@ -123,13 +127,14 @@ class ConnectionPool:
             port.admit_waiting()
 
     def limit_of(self, port: Acceptor) -> int:
-        """Returns how many clients the other ports leave to this one."""
+        """Returns how many clients the other ports and the peers leave to this one."""
         kept = self.capacity // PORT_PART
         others = sum(max(kept, each.count_admitted()) for each in self.ports if each is not port)
-        return max(kept, self.capacity - others)
+        peers = self.count_outgoing() + sum(each.count_peers() for each in self.ports)
+        return max(kept, self.capacity - others - peers)
 
     def count_open(self) -> int:
-        return sum(port.count_open() for port in self.ports)
+        return self.count_outgoing() + sum(port.count_open() for port in self.ports)
 
 
 class Acceptor(ABC):
@@ -169,6 +174,9 @@ class Acceptor(ABC):
         return len(self._begun) + max(0, len(self._handshakes) - len(self._begun)) // WAITING_PART
 
     def count_admitted(self) -> int:
+        return 0
+
+    def count_peers(self) -> int:
         return 0
 
     def admit_waiting(self) -> None:  # noqa: B027

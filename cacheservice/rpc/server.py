@@ -325,6 +325,8 @@ class ServerOptions(NamedTuple):
     """Counts the TLS handshakes that fail. grpcio does not report those that it refuses itself."""
     reserved_services: tuple[str, ...] = ()
     """The services, beside those with priority, that a few connections beyond the limit may call."""
+    peer_services: tuple[str, ...] = ()
+    """The services of other nodes, whose connections do not count against that limit."""
 
 
 class Server(Protocol):

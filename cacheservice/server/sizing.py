@@ -44,7 +44,7 @@ def connection_reserve(worker: Settings) -> int:
     left = int(worker.memory_limit / KERNEL_FACTOR) - process_bytes(worker) + usual
     # A max_memory that leaves nothing must not lock the clients out. This is less than the kernel's margin.
     least = min(usual, worker.memory_limit // 16)
-    return min(worker.all_connections_bytes, max(least, left))
+    return max(least, left)
 
 
 def _usual_connections_bytes(settings: Settings) -> int:

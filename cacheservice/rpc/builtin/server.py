@@ -54,7 +54,10 @@ class BuiltinServer:
         if max_connections is not None:
             reason = f"{max_connections:,} clients are connected to this node already (max_connections)"
             paths = self._priority_paths + tuple(f"/{service}/" for service in options.reserved_services)
-            limit = ConnectionLimit(max_connections, paths, _too_many(reason), _too_many(_NO_MEMORY))
+            of_peers = tuple(f"/{service}/" for service in options.peer_services)
+            limit = ConnectionLimit(
+                max_connections, paths, _too_many(reason), _too_many(_NO_MEMORY), of_peers
+            )
         self._http2 = Server(
             self._methods.handlers,
             options.max_message_bytes,

@@ -43,6 +43,8 @@ class ConnectionLimit(NamedTuple):
     """Encoded trailers for all other calls on connections beyond the limit."""
     memory_refusal: bytes = b""
     """The same if it is memory that the server lacks."""
+    peer_paths: tuple[str, ...] = ()
+    """Path prefixes of the calls between nodes. A trusted connection with no others is outside the limit."""
 
 
 def reserve_of(max_connections: int) -> int:

@@ -75,6 +75,10 @@ class Server(Acceptor):
         """Rejected connections that are being closed, the oldest first."""
         self._admitted: set[Http2Protocol] = set()
         """Connections within the limit."""
+        self._unused: set[Http2Protocol] = set()
+        """Connections that have made no call yet."""
+        self._peers: set[Http2Protocol] = set()
+        """Connections of other nodes, which are neither within the limit nor beyond it."""
 
     async def go_away(self) -> None:
         """Stops listening, sends GOAWAY, and waits up to GOAWAY_SECONDS for the clients to acknowledge it.
@@ -117,6 +121,9 @@ class Server(Acceptor):
     def count_admitted(self) -> int:
         return len(self._admitted)
 
+    def count_peers(self) -> int:
+        return len(self._peers)
+
     def admit_waiting(self) -> None:
         while self._over_limit and not self._is_full():
             self._admit(next(iter(self._over_limit)))
@@ -139,11 +146,12 @@ class Server(Acceptor):
 
     def _identify(self, protocol: Http2Protocol, stream: Stream) -> None:
         """Assigns a connection to its caller's account. One beyond the limit may then displace another."""
-        if self._accounts[protocol] == UNKNOWN_CALLERS:
+        if self._account_of is not None and self._accounts[protocol] == UNKNOWN_CALLERS:
             self._assign(protocol, stream)
-            if self._accounts[protocol] == UNKNOWN_CALLERS:
-                return
-        if protocol in self._over_limit:
+        self._classify(protocol, stream)
+        if protocol in self._peers or (self._account_of and self._accounts[protocol] == UNKNOWN_CALLERS):
+            return
+        if self._account_of is not None and protocol in self._over_limit:
             own = self._by_account[self._accounts[protocol]]
             largest = max((held for account, held in self._by_account.items() if account), key=len)
             if len(largest) > len(own) + 1:
@@ -152,11 +160,28 @@ class Server(Acceptor):
         else:
             protocol.connection.identify = None
 
+    def _classify(self, protocol: Http2Protocol, stream: Stream) -> None:
+        """Exempts a connection from the limit for as long as all its calls are those of a node."""
+        paths = () if self._limit is None else self._limit.peer_paths
+        is_peer = self._is_trusted(protocol) and stream.headers.get(":path", "").startswith(paths)
+        if is_peer and protocol in self._unused and len(self._peers) < self._pool.max_peers:
+            self._peers.add(protocol)
+            self._over_limit.pop(protocol, None)
+            protocol.connection.is_over_limit = False
+            if self._vacate(protocol):
+                self.admit_waiting()
+        elif protocol in self._peers and not is_peer:
+            self._peers.remove(protocol)
+            self._place(protocol)
+        self._unused.discard(protocol)
+
+    def _is_trusted(self, protocol: Http2Protocol) -> bool:
+        return self._account_of is None or self._accounts[protocol] == ""
+
     def _check_next_call(self, protocol: Http2Protocol) -> None:
         """Makes a connection forget what it knows about its caller."""
         protocol.connection.headers.forget()
-        if self._account_of is not None:
-            protocol.connection.identify = partial(self._identify, protocol)
+        protocol.connection.identify = partial(self._identify, protocol)
 
     def _assign(self, protocol: Http2Protocol, stream: Stream) -> None:
         """Moves a connection to the account that the credentials of one of its calls have now."""
@@ -186,14 +211,18 @@ class Server(Acceptor):
 
     def _is_expendable(self, protocol: Http2Protocol) -> bool:
         """Whether a connection beyond the limit must yield to a newer one: it is idle, or not trusted."""
-        is_untrusted = self._account_of is not None and self._accounts[protocol] != ""
-        return is_untrusted or not protocol.connection.streams
+        return not (self._is_trusted(protocol) and protocol.connection.streams)
 
     def _opened(self, protocol: Http2Protocol) -> None:
-        limit = self._limit
+        self._unused.add(protocol)
         self._open.add(protocol)
         self._accounts[protocol] = UNKNOWN_CALLERS
         self._check_next_call(protocol)
+        self._place(protocol)
+
+    def _place(self, protocol: Http2Protocol) -> None:
+        """Admits a connection, or else keeps it beyond the limit if there is room."""
+        limit = self._limit
         if limit is None or not self._is_full():
             self._admit(protocol)
             return
@@ -219,7 +248,8 @@ class Server(Acceptor):
             pop_oldest(self._rejected).abort()
 
     def _closed(self, protocol: Http2Protocol) -> None:
-        self._open.discard(protocol)
+        for connections in (self._open, self._unused, self._peers):
+            connections.discard(protocol)
         self._over_limit.pop(protocol, None)
         self._rejected.pop(protocol, None)
         if self._vacate(protocol):

@@ -31,6 +31,10 @@ REFUSAL_SECONDS = (0.1, 1.0)
 """Bounds of the time after a failed attempt to connect during which new requests fail at once."""
 REDIAL_SECONDS = 0.25
 """Interval between attempts to connect to a node that does not respond."""
+IDLE_SECONDS = 15.0
+"""A stream is closed after one to two such times without a request."""
+OPENING_SECONDS = 2.0
+"""Time for the first handshakes with a new member, which may have those of all other nodes to perform."""
 
 
 OpenStream = Callable[[Callable[[bytes], None], Callable[[], None]], Awaitable[ClientCall]]
@@ -53,6 +57,25 @@ class PeerStream:
         self._open_stream = open_stream
         self.requests = RequestBatcher(self._start, on_silence)
         self._task: asyncio.Task[None] | None = None
+        self._opens_by = 0.0
+        self._checked_at = -1
+        """`messages_sent` at the last call of `has_been_idle`."""
+
+    def open_ahead(self) -> None:
+        """Opens the stream before its first request."""
+        if not self.requests.is_running:
+            self.requests.is_running = True
+            self._opens_by = asyncio.get_running_loop().time() + OPENING_SECONDS
+            self._start()
+
+    def opening_ms(self) -> int:
+        """Returns the time that `open_ahead` may still take. It says nothing against the peer."""
+        return max(0, round(1_000 * (self._opens_by - asyncio.get_running_loop().time())))
+
+    def has_been_idle(self) -> bool:
+        """Whether nothing was sent since the last call, and no caller waits."""
+        before, self._checked_at = self._checked_at, self.requests.messages_sent
+        return before == self._checked_at and all(each.done() for each in self.requests.outstanding)
 
     def _start(self) -> None:
         # The stream outlives the call that opens it, so its logs must not inherit that call's trace.
@@ -88,6 +111,7 @@ class PeerStream:
         began = time.monotonic()
         try:
             stream = await self._open_stream(self.requests.receive, self.requests.wake)
+            self._opens_by = 0.0
             self.requests.opened(stream)
             await stream.finished()
             reason, maybe_executed = "it is about to stop", False
@@ -138,7 +162,7 @@ class PeerStreams(dict[tuple[str, str, str], PeerStream]):
 
 
 class PeerChannels:
-    """Pool of connections to other nodes. They open at first use; `retain` closes unneeded ones."""
+    """Pool of connections to other nodes. They open at first use; `retain` and `close_idle` close them."""
 
     def __init__(
         self,
@@ -212,6 +236,18 @@ class PeerChannels:
         for key, channel in list(self._temporary.items()):
             if not (self._users[channel] or channel.is_connecting):
                 self._close_soon(self._temporary.pop(key), ())
+
+    def count(self) -> int:
+        """Returns about how many connections are open."""
+        return len(self.streams) + len(self.streams.retired) + len(self._open) + len(self._temporary)
+
+    async def close_idle(self, kept: Collection[str]) -> None:
+        """Closes the unused streams whose purpose is not in `kept`; never returns."""
+        while True:
+            await asyncio.sleep(IDLE_SECONDS)
+            for key in [key for key in self.streams if key[2] not in kept]:
+                if key in self.streams and self.streams[key].has_been_idle():
+                    await self.streams.pop(key).close()
 
     def _close_soon(self, channel: Channel | None, streams: Iterable[PeerStream]) -> None:
         task = asyncio.create_task(_close(channel, streams))

@@ -292,6 +292,10 @@ class RequestBatcher:
         """Whether nothing was queued or in flight when the latest request was submitted."""
 
     @property
+    def messages_sent(self) -> int:
+        return self._last_id
+
+    @property
     def are_waiting(self) -> bool:
         return any(not request.done() for request in self._pending)
 

@@ -156,7 +156,7 @@ def test_connections_get_what_max_memory_leaves() -> None:
     derived, _ = resolve_max_memory(asked, 512 * MiB, 64 * GiB)
     assert 1_000 <= connection_reserve(derived) // asked.idle_connection_bytes < 1_100
     lower = derived.model_copy(update={"max_memory": 64 * MiB})
-    assert connection_reserve(lower) == connection_reserve(asked) == 100 * MiB
+    assert connection_reserve(lower) > connection_reserve(asked) == 100 * MiB
 
 
 def test_without_a_limit_the_default_stays() -> None:

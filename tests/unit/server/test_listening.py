@@ -87,6 +87,17 @@ async def test_beyond_max_connections_only_probes_and_operators_are_answered(
     assert (await health.Check(HealthCheckRequest())).status == HealthCheckResponse.SERVING
 
 
+async def test_other_nodes_take_no_place_of_a_client(stack: AsyncExitStack) -> None:
+    full = await started(stack, max_connections=1)
+    other = await started(stack, node_id="n2", seeds=(address_of(full),))
+    await settled(full, other)
+    cache: Any = CacheServiceStub(await channel_to(stack, full))
+    assert (await cache.Set(SetRequest(key="k"), timeout=20)).replicas == 2
+    [port] = full._pool.ports
+    assert port.count_peers() >= 3
+    assert full._pool.limit_of(port) <= full._pool.capacity - port.count_peers() - 3
+
+
 async def test_health_is_answered_while_other_calls_wait(start: Start, stack: AsyncExitStack) -> None:
     server = await start()
     channel = await channel_to(stack, server)

@@ -204,6 +204,27 @@ async def test_a_full_server_does_not_wait_for_a_frozen_client(stack: AsyncExitS
     assert await client.is_closed()
 
 
+async def test_a_bounded_number_of_peers_is_outside_the_limit_until_they_call_as_clients(
+    stack: AsyncExitStack,
+) -> None:
+    made, pool = (
+        Echoes(limit=ConnectionLimit(5, (METHOD,), b"", peer_paths=(METHOD,))),
+        acceptor.ConnectionPool(),
+    )
+    stack.push_async_callback(made.close)
+    made.share(pool)
+    port, pool.max_peers = made.listen(), 2
+    clients = [await connected(stack, port) for _ in range(3)]
+    for client in clients:
+        client.call()
+        assert await client.echoes()
+    assert (made.count_peers(), made.count_admitted()) == (2, 1)
+    clients[0].call(3, "/other/Method")
+    clients[0].call(5)
+    assert await clients[0].echoes()
+    assert (made.count_peers(), made.count_admitted()) == (1, 2)
+
+
 async def test_clients_are_asked_to_connect_anew_in_time(
     port: int, stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:

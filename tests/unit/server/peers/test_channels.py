@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import Awaitable
 from contextlib import AsyncExitStack
 from functools import partial
@@ -13,19 +14,22 @@ import grpc
 import pytest
 
 from cacheservice.clock import SystemClock
+from cacheservice.node.cluster.configuration import Message
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import TO_LOAD, Change, Get, Set
 from cacheservice.rpc.deadlines import CLOCK_HEADER, clock_ms
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.server.peers import requests
-from cacheservice.server.peers.channels import PeerChannels, pause_after
-from cacheservice.server.peers.dispatcher import LARGE_BYTES
+from cacheservice.server.peers.channels import IDLE_SECONDS, PeerChannels, pause_after
+from cacheservice.server.peers.dispatcher import AGREEMENT, KEPT_STREAMS, LARGE_BYTES
 from cacheservice.server.peers.requests import CustomRequest
 from cacheservice.server.peers.transport import GrpcTransport
 from cacheservice.store import Entry
 from cacheservice.v1 import peer_pb2
 from cacheservice.v1.peer_pb2_grpc import PeerServiceServicer, add_PeerServiceServicer_to_server
+from tests.loop_time import let_pass
 from tests.unit.server.codecs.copies import changes_in
+from tests.waiting import until
 
 SMALL, LARGE = 1, 2
 """Versions of copies."""
@@ -93,6 +97,46 @@ async def test_a_small_copy_does_not_wait_for_a_large_one(
         assert not copies[0].done()
         peer.may_answer.set()
         assert await copies[0] == [LARGE]
+
+
+async def test_an_idle_stream_is_closed_unless_nodes_are_judged_by_it(
+    stack: AsyncExitStack, peer: Peer, address: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cacheservice.rpc.http2.protocol.KEEPALIVE_SECONDS", 600)
+    channels = PeerChannels(1 << 24)
+    stack.push_async_callback(channels.close)
+    transport = GrpcTransport("c", "n1", channels, SystemClock(), Bounds(1 << 20, 2))
+    transport.set_addresses({"n2": address})
+    stack.callback(asyncio.create_task(channels.close_idle(KEPT_STREAMS)).cancel)
+    await transport.replicate("n2", [Change.of("k", Entry(b"", SMALL, 0))], term=1, timeout_ms=60_000)
+    peer.was_asked.clear()
+    awaited = asyncio.create_task(transport.pass_hints("n2", ["k"], term=1, timeout_ms=600_000))
+    await peer.was_asked.wait()
+    for _ in range(3):
+        await let_pass(IDLE_SECONDS)
+    peer.may_answer.set()
+    await awaited
+    await let_pass(IDLE_SECONDS)
+    await until(peer.has_ended.is_set)
+    assert [purpose for *_, purpose in channels.streams] == ["copies"]
+    await transport.pass_hints("n2", ["k"], term=1, timeout_ms=60_000)
+
+
+async def test_the_first_handshake_does_not_use_up_the_time_of_a_ping(
+    stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cacheservice.server.peers.channels.OPENING_SECONDS", 600)
+    monkeypatch.setattr("cacheservice.rpc.http2.channel.HANDSHAKE_SECONDS", 600)
+    address = f"127.0.0.1:{stack.enter_context(socket.create_server(('127.0.0.1', 0))).getsockname()[1]}"
+    channels = PeerChannels(1 << 24)
+    stack.push_async_callback(channels.close)
+    transport = GrpcTransport("c", "n1", channels, SystemClock(), Bounds(1 << 20, 2))
+    transport.set_addresses({"new": address, "known": address})
+    channels.streams[address, "new", AGREEMENT].open_ahead()
+    first = asyncio.create_task(transport.agree("new", Message(0), timeout_ms=1))
+    with pytest.raises(PeerUnreachable, match="in time"):
+        await transport.agree("known", Message(0), timeout_ms=50)
+    assert first.cancel()
 
 
 async def test_only_requests_that_may_be_repeated_are_abandoned(
