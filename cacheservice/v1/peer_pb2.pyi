@@ -1426,7 +1426,7 @@ class AgreeRequest(_message.Message):
     """True if the sender asks all nodes for their statuses, and will propose a term if one is due."""
     @_builtins.property
     def participants(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """With `ballot`: the nodes that are asked to promise."""
+        """With `ballot`: the nodes that are asked to promise. With `is_poll`: those that are late."""
 
     def __init__(
         self,

@@ -148,7 +148,7 @@ class Events:
                 self._tasks.create_task(self._stall_briefly(rng.choice(self._ready(fleet.nodes)).node_id))
             if joiner is None and now() >= join_at:
                 joiner = fleet.start(f"n{self._size + 1}").node
-            if joiner and joiner.is_balanced:
+            if joiner and joiner.ownership.joined and not joiner.ownership.configuration.is_moving:
                 self._outcome.setdefault("join ms", round(1_000 * (now() - join_at)))
             host = self._rng.choice(self._ready(fleet.nodes))
             work = partial(host.node.invalidations.invalidate, RangeKind.TAG, f"tag:{now()}", TIMEOUT_MS)
@@ -186,6 +186,7 @@ class Events:
         await self.fleet.stand_still(self.fleet.nodes[name], 1)
 
     async def _stall_briefly(self, name: str) -> None:
+        await asyncio.sleep(self._rng.uniform(0, 0.5))  # Not in step with the invalidations.
         await self._stall(name)
         await asyncio.sleep(2)
         self._affected.discard(name)

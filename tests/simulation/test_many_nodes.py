@@ -9,9 +9,11 @@ from unittest.mock import patch
 import pytest
 
 from cacheservice.node.cluster.agreement import HEARTBEAT_MS
+from cacheservice.node.cluster.configuration import Message
 from cacheservice.node.operations import Set, SetResult
 from cacheservice.server.codecs import configuration as codec
 from tests.simulation import cpu_time
+from tests.simulation.fleet import Fleet
 from tests.simulation.fleet_events import Events, Plan
 from tests.simulation.scenarios import simulate
 from tests.simulation.virtual_time import Process, run
@@ -71,6 +73,23 @@ def test_machines_start_and_restart_with_few_polls_and_exclude_nobody() -> None:
     total = sum(outcomes(Plan(3, 6, restarts=1, virtual_nodes=8), "cold", "roll"), Counter[str]())
     assert (total["ended"], total["excluded"], total["failed calls"]) == (2, 0, 0)
     assert total["poll messages"] < 45 * 18
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("late", "is_polling"), [((), True), (("n3",), False)])
+def test_a_suspicion_yields_only_to_a_poll_with_a_late_node(late: tuple[str, ...], is_polling: bool) -> None:
+    async def story() -> None:
+        await (fleet := Fleet(0, virtual_nodes=8)).gather(10)
+        await asyncio.sleep(1)
+        fleet.counts.clear()
+        agreement = fleet.nodes["n2"].node.agreement
+        agreement.suspect("n3")
+        await agreement.handle("n1", Message(0, participants=frozenset(late), is_poll=True))
+        await asyncio.sleep(1)
+        fleet.stop()
+        assert fleet.counts["poll messages"] == 9 * is_polling
+
+    run(story())
 
 
 def test_charged_work_delays_only_its_own_process(monkeypatch: pytest.MonkeyPatch) -> None:
