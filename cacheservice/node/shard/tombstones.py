@@ -301,6 +301,7 @@ def range_tombstone_bytes(tombstone: RangeTombstone) -> int:
     return RANGE_TOMBSTONE_BYTES + text_bytes(tombstone.pattern)
 
 
+_RUN_LENGTH = 256
 _KINDS_BY_MARK = {chr(kind): kind for kind in RangeKind}
 """A range tombstone's row is named by the mark of its kind, and its pattern."""
 
@@ -361,6 +362,8 @@ class RangeTombstones:
         self._clock = clock
         self._unswept = unswept
         self._table = VersionTable(self._budgets, "fences", clock.now_ms(), RANGE_TOMBSTONE_MS, self._dropped)
+        self._runs: dict[int, list[str]] = {}
+        """The names of the rows in their order, by serial number divided by _RUN_LENGTH."""
         self._groups: dict[tuple[int, RangeKind], int] = {}
         """The number of rows by `group_of`, the shortest prefixes first.
 
@@ -399,10 +402,19 @@ class RangeTombstones:
             self._groups[group] += 1
         elif table.version(name) >= tombstone.version:
             return False
+        else:
+            self._unlist(name, table.serial(name))
         self._highest = max(self._highest, tombstone.version)
         table.put(name, tombstone.version, now, self._budgets.accounts.of(tombstone.pattern))
+        self._runs.setdefault(table.added // _RUN_LENGTH, []).append(name)
         table.trim()
         return True
+
+    def _unlist(self, name: str, serial: int) -> None:
+        run = self._runs[serial // _RUN_LENGTH]
+        run.remove(name)
+        if not run:
+            del self._runs[serial // _RUN_LENGTH]
 
     def _is_surplus(self, tombstone: RangeTombstone, now: int) -> bool:
         """Whether a range tombstone that is new here need not be stored, because the table is full.
@@ -516,9 +528,20 @@ class RangeTombstones:
         return False
 
     def page(self, after: int, until: int, count: int) -> tuple[list[RangeTombstone], int]:
-        """Returns range tombstones for other nodes, like `VersionTable.page`."""
-        rows, last = self._table.page(after, until, count)
-        return [each for each in _from_rows(rows) if _travels(each.kind)], last
+        """Returns the first `count` for other nodes, with serial numbers above `after` and up to `until`.
+
+        Also returns the `after` of the next page, which is `until` if there is none.
+        """
+        rows: list[tuple[str, int]] = []
+        for number, run in self._runs.items():
+            if after // _RUN_LENGTH <= number <= until // _RUN_LENGTH:
+                for name in run:
+                    serial = self._table.serial(name)
+                    if after < serial <= until and _travels(_KINDS_BY_MARK[name[0]]):
+                        rows.append((name, self._table.version(name)))
+                        if len(rows) == count:
+                            return _from_rows(rows), serial
+        return _from_rows(rows), until
 
     @property
     def size(self) -> int:
@@ -540,6 +563,7 @@ class RangeTombstones:
         return self._table.count > 0 and self._table.expire(now)
 
     def _dropped(self, name: str, version: int, time: int) -> None:
+        self._unlist(name, self._table.last_dropped)
         kind, pattern = _KINDS_BY_MARK[name[0]], name[1:]
         scope = self._scope_of(kind, pattern)
         self._forgotten[scope] = max(self._forgotten.get(scope, 0), version)

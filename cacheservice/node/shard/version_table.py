@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections.abc import Callable
 from heapq import heappop, heappush, heapreplace, merge
 from itertools import islice
@@ -195,23 +194,6 @@ class VersionTable:
         parts = [part for rows in self._by_account.values() for part in rows.parts.values()]
         newest = merge(*[reversed(part.by_name.items()) for part in parts], key=itemgetter(1), reverse=True)
         return [(name, row & _VERSION_MASK) for name, row in islice(newest, count)][::-1]
-
-    def page(self, after: int, until: int, count: int) -> tuple[list[tuple[str, int]], int]:
-        """Returns the first `count` names and versions with serial numbers above `after` and up to `until`.
-
-        Also returns the `after` of the next page, which is `until` if there is none.
-        """
-        low, high = after + 1 << _SERIAL_SHIFT, until + 1 << _SERIAL_SHIFT
-        runs = []
-        for rows in self._by_account.values():
-            for part in rows.parts.values():
-                newest = list(islice(reversed(part.by_name.values()), max(0, self.added - after)))[::-1]
-                start = bisect_left(newest, low)
-                names = list(islice(reversed(part.by_name), len(newest) - start))[: -count - 1 : -1]
-                runs.append(zip(newest[start : bisect_left(newest, high)], names, strict=False))
-        found = list(islice(merge(*runs), count))
-        last = found[-1][0] >> _SERIAL_SHIFT if len(found) == count else until
-        return [(name, row & _VERSION_MASK) for row, name in found], last
 
     def expire(self, now: int) -> bool:
         """Drops a bounded number of expired rows; returns whether there may be more."""

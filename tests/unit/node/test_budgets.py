@@ -166,14 +166,21 @@ def test_a_version_table_beside_a_dict(steps: list[tuple[str, int, int, int]]) -
             table.remove(name)
         assert {each: (table.version(each), table.time(each)) for each in table.names()} == model
         assert table.latest(3) == [(each, row[0]) for each, row in model.items()][-3:]
-        after, until, paged = number, table.added - pause, []
-        while after < until:
-            rows, after = table.page(after, until, 2)
-            paged += rows
-        assert paged == [
-            (each, row[0]) for each, row in model.items() if number < table.serial(each) <= until
-        ]
         assert table.budget.total == table.count * (ROW_BYTES + 2) == len(model) * (ROW_BYTES + 2)
+
+
+def test_pages_have_the_range_tombstones_that_are_neither_replaced_nor_evicted(shard: Shard) -> None:
+    table = shard.range_tombstones
+    shard.budgets.by_resource["fences"].limit = 200 * ROW_BYTES
+    for number in range(1_100):
+        invalidate(shard, str(number if number % 3 else number % 7), RangeKind.TAG)
+    after, until, paged = table.dropped_until + 1, table.added - 1, []
+    expected = [each for each in table if after < table.serial(each) <= until]
+    while after < until:
+        page, after = table.page(after, until, 7)
+        paged += page
+    assert table.dropped_until > 0
+    assert paged == expected != []
 
 
 def test_a_batch_of_deletions_is_charged_to_the_account_of_each_key(shard: Shard) -> None:
