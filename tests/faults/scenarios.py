@@ -6,6 +6,7 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
+from itertools import cycle
 from pathlib import Path
 from signal import SIGCONT, SIGKILL, SIGSTOP, SIGTERM, Signals
 
@@ -59,6 +60,12 @@ def pause(seconds: float) -> Fault:
         cluster.send(SIGCONT, host)
 
     return fault
+
+
+def in_turn(*faults: Fault) -> Fault:
+    """Returns a fault that is the next of these each time."""
+    turns = cycle(faults)
+    return lambda cluster, host: next(turns)(cluster, host)
 
 
 def fill_disks(count: int, seconds: float, then: Fault | None = None) -> Fault:
@@ -257,4 +264,12 @@ SCENARIOS = {
     "full-kill": Scenario(restart(SIGKILL), flags=("--max-memory", "8MiB", *COMPRESSION), is_full=True),
     "full-pause": Scenario(pause(4), 4, ("--max-memory", "4MiB", *COMPRESSION), is_full=True, cuts_off=True),
     "workers-kill": Scenario(restart(SIGKILL), 3, ("--workers", "2", *COMPRESSION), hosts=2),
+    "workers-24": Scenario(
+        in_turn(pause(3), restart(SIGKILL), restart(SIGTERM)),
+        8,
+        ("--workers", "4", "--data-dir", "data"),
+        hosts=6,
+        ballast=100_000,
+        cuts_off=True,
+    ),
 }
