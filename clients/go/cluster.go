@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"math/rand/v2"
 	"net/url"
 	"slices"
 	"sync"
@@ -128,7 +129,7 @@ func (c *cluster) refreshFrom(n *node) {
 // refreshShare keeps the client's share of each origin up to date, which changes without a new ring epoch.
 func (c *cluster) refreshShare(n *node) {
 	pause := sharePause
-	if !slices.ContainsFunc(c.view.Load().origins, func(o *pb.OriginSettings) bool { return o.MaxConcurrentLoads > 0 }) {
+	if !c.view.Load().hasLimit() {
 		pause *= 5 // Nodes get a limit only by a restart.
 	}
 	if last := c.shareAskedAt.Load(); last == nil || time.Since(*last) >= pause {
@@ -138,7 +139,10 @@ func (c *cluster) refreshShare(n *node) {
 }
 
 // followTopology serves refreshFrom until the client is closed. While the view lacks a majority, it searches for one.
+// Under a limit it asks even while the client is idle: once an outage has begun, it is too late to learn its share.
 func (c *cluster) followTopology() {
+	var source *node // Of the view, unless the last request has failed.
+	var idle <-chan time.Time
 	nextSearch := time.After(0)
 	for {
 		var search <-chan time.Time
@@ -155,15 +159,24 @@ func (c *cluster) followTopology() {
 				}
 			}
 			nextSearch = time.After(probePause)
+		case <-idle:
+			if source == nil || source.avoided.Load() {
+				source = c.pick(fmt.Sprint(rand.Int()), nil)
+			}
+			c.refreshFrom(source)
 		case n := <-c.outdated:
 			topology, err := n.describe()
 			if err == nil {
 				err = c.adopt(c.preferMajority(topology))
 			}
-			if err != nil {
+			if source = n; err != nil {
+				source = nil
 				c.log.Debug("cacheservice: could not refresh the topology", "address", n.address, "error", err)
 			}
 			sleep(c.life, refreshPause)
+			if c.view.Load().hasLimit() {
+				idle = time.After(sharePause)
+			}
 		}
 	}
 }

@@ -47,6 +47,9 @@ var (
 	ErrLoadFailed = kind(codes.Aborted, "LOAD_FAILED", "load failed")
 	// ErrOriginBusy means that max_concurrent_loads, max_loads_per_second or the brake has kept the loader from running.
 	// Do not query the database instead. It also matches ErrLoadFailed.
+	//
+	// If it occurs while the database is idle, look for a [Loader] that calls GetOrLoad with the request's context
+	// instead of its own. That call needs a second place, so such loaders can hold all places and wait for each other.
 	ErrOriginBusy = kind(codes.Aborted, "ORIGIN_BUSY", "the origin is busy")
 )
 

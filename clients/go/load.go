@@ -38,6 +38,8 @@ const (
 //
 // If it ignores its context, its value is stored even after the caller's has ended. So a loader that uses the caller's
 // context directly, or a transaction that ends with it, must return the error that this causes.
+//
+// Pass its context to its own calls of GetOrLoad. Only then are they part of its load; see [ErrOriginBusy].
 type Loader[T any] func(ctx context.Context) (T, error)
 
 // RecentlyChanged tells a [Loader], from its context, whether its key may have been deleted or invalidated within the

@@ -80,9 +80,11 @@ func TestOutageHasTheLatestShareAndRefusesAfterTenSeconds(t *testing.T) {
 			time.Sleep(time.Minute)
 			origins := []*pb.OriginSettings{{MaxConcurrentLoads: 6}}
 			n.topology.Store(&pb.Topology{Members: []*pb.Member{member}, VirtualNodes: 1, Origins: origins, LoadingClients: streams})
-			must(f.cache.GetOrLoad(f.ctx, f.key, f.never))
+			if streams == 2 { // Once it knows of the limit, it needs no call to learn of other clients.
+				must(f.cache.GetOrLoad(f.ctx, f.key, f.never))
+			}
 		}
-		time.Sleep(time.Second)
+		time.Sleep(3 * time.Second)
 		n.SetDown(true)
 		f.cache.Get(f.ctx, f.key)
 		var refused atomic.Int32

@@ -58,6 +58,10 @@ func (o *outageOrigins) admit(key string) (freePlace, *pb.LoadFailure) {
 	}, nil
 }
 
+func (v *view) hasLimit() bool {
+	return slices.ContainsFunc(v.origins, func(o *pb.OriginSettings) bool { return o.MaxConcurrentLoads > 0 })
+}
+
 // originOf returns nil until a node has responded.
 func (v *view) originOf(namespace string) *pb.OriginSettings {
 	if len(v.origins) == 0 {

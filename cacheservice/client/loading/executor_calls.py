@@ -11,14 +11,19 @@ import asyncio
 from collections.abc import Callable
 from concurrent.futures import Executor
 from contextlib import suppress
-from functools import partial
+from functools import partial, update_wrapper
+from inspect import iscoroutinefunction
+from threading import get_ident
 from typing import Any
 
 from cacheservice.client.loading.load import Flight, enclosing_loads
+from cacheservice.v1.cluster_pb2 import Topology
 
 
-def track_executor_calls() -> None:
-    """Makes the running loop maintain `Flight.executor_calls`. Calls outside loaders pass unchanged."""
+def track_executor_calls(topology: Topology) -> None:
+    """Makes the running loop maintain `Flight.executor_calls`, if the nodes have a limit or a brake."""
+    if not any(origin.max_concurrent_loads or origin.load_brake for origin in topology.origins):
+        return
     loop: Any = asyncio.get_running_loop()
     if getattr(loop.run_in_executor, "func", None) is not _run_in_executor:
         with suppress(AttributeError):  # A loop that is written in C may take no attributes.
@@ -29,7 +34,9 @@ def _run_in_executor(
     original: Callable[..., Any], executor: Executor | None, func: Callable[..., Any], *args: Any
 ) -> Any:
     flights = enclosing_loads()
-    return original(executor, _TrackedCall(func, flights) if flights else func, *args)
+    if flights and callable(func) and not iscoroutinefunction(func):  # The loop may want to reject others.
+        func = _TrackedCall(func, flights)
+    return original(executor, func, *args)
 
 
 class _TrackedCall:
@@ -38,15 +45,22 @@ class _TrackedCall:
     def __init__(self, function: Callable[..., Any], flights: list[Flight]) -> None:
         self._function = function
         self._flights = flights
+        update_wrapper(self, function, updated=())
 
-    def __call__(self, *arguments: Any) -> Any:
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._function, name)
+
+    def __repr__(self) -> str:
+        return repr(self._function)
+
+    def __call__(self, /, *arguments: Any, **keywords: Any) -> Any:
         for flight in self._flights:
-            flight.executor_calls.append(self)
+            flight.executor_calls.append(get_ident())
         try:
-            return self._function(*arguments)
+            return self._function(*arguments, **keywords)
         finally:
             for flight in self._flights:
-                flight.executor_calls.remove(self)
+                flight.executor_calls.remove(get_ident())
                 if not flight.executor_calls and flight.on_calls_ended is not None:
                     flight.on_calls_ended(flight)
 

@@ -110,7 +110,7 @@ class AsyncReadThrough(ReadThrough):
         A cancelled loader may still return or raise. That outcome may be incomplete, so it is neither cached
         nor reported as a failure.
         """
-        track_executor_calls()
+        track_executor_calls(self.loads.backend.host.known_topology())
         cancellations = _count_cancellations()
         try:
             async with asyncio.timeout(None) as scope:

@@ -1,4 +1,5 @@
-import { clearTimeout, setTimeout } from "node:timers";
+import { performance } from "node:perf_hooks";
+import { clearInterval, clearTimeout, setInterval, setTimeout } from "node:timers";
 import * as grpc from "@grpc/grpc-js";
 import { Connection, type Listener } from "./connection.js";
 import { UnauthenticatedError, type CacheError } from "./errors.js";
@@ -55,6 +56,8 @@ export class Cluster {
   #members = new Set<string>();
   #topology?: Topology;
   #refreshedAt = -Infinity;
+  /** Runs under max_concurrent_loads, even without calls: once an outage has begun, it is too late to ask. */
+  #shareTimer?: NodeJS.Timeout;
   /** The latest topology if it lacks a majority, whether it is applied or waits for a search. */
   #withoutMajority?: Topology;
   /** Ends the search for a majority, or the pause after it. */
@@ -129,8 +132,7 @@ export class Cluster {
   /** Asks a node for the topology if it has reported another ring epoch, or if the last answer is old. */
   refresh(connection: Connection, now: number, ringEpoch?: bigint): void {
     const isCurrent = this.#topology && this.#topology.ringEpoch === ringEpoch;
-    const hasLimit = this.#topology?.origins.some((origin) => origin.maxConcurrentLoads > 0);
-    const longest = hasLimit ? SHARE_REFRESH_MS : MAX_REFRESH_MS;
+    const longest = this.#hasLimit ? SHARE_REFRESH_MS : MAX_REFRESH_MS;
     if (now < this.#refreshedAt + (isCurrent ? longest : MIN_REFRESH_MS)) return;
     this.#refreshedAt = now;
     const options = { deadline: Date.now() + this.settings.timeoutMs };
@@ -153,11 +155,22 @@ export class Cluster {
   }
 
   close(): void {
+    clearInterval(this.#shareTimer);
     clearImmediate(this.#building);
     this.#stopSearch?.();
     for (const connection of [...this.connections, ...this.#departed]) connection.close();
     this.#connections.clear();
     this.#departed.clear();
+  }
+
+  get #hasLimit(): boolean {
+    return this.#topology?.origins.some((origin) => origin.maxConcurrentLoads > 0) ?? false;
+  }
+
+  #refreshShare(): void {
+    const now = performance.now();
+    const healthy = this.connections.filter((each) => each.isHealthy(now));
+    if (healthy.length) this.refresh(healthy[Math.floor(Math.random() * healthy.length)], now);
   }
 
   #trusts(connection: Connection, { clusterId }: Topology): boolean {
@@ -223,6 +236,8 @@ export class Cluster {
     // A node that is the primary of no loaded key has counted no client.
     topology.loadingClients ||= this.#topology?.loadingClients ?? 0;
     this.#topology = topology;
+    clearInterval(this.#shareTimer);
+    if (this.#hasLimit) this.#shareTimer = setInterval(() => this.#refreshShare(), SHARE_REFRESH_MS).unref();
     this.#members = new Set(addresses);
     // The targets stay, because the members' own addresses may be unreachable from here.
     const wanted = new Set([...addresses, ...this.settings.targets]);

@@ -39,7 +39,10 @@ const HELD_BACK = Symbol();
 /**
  * Loads a value from its origin; null or undefined means that there is none. The signal aborts with the caller's,
  * after `loadTimeoutMs`, or when the client closes. The loader should then stop, and its result is discarded,
- * because it may be incomplete. If it ignores the signal, its value is stored even after its caller has left.
+ * because it may be incomplete.
+ *
+ * If it uses neither that signal nor its caller's, its value is stored even after its caller has left. So a loader that
+ * is cut short in another way, as by a third signal or a transaction that ends with the request, must throw.
  */
 export type Loader<T> = (
   signal: AbortSignal,
@@ -81,8 +84,10 @@ export interface Job<T> {
   unwanted?: AbortSignal;
   /** Notes that its loader heeds a signal. Only then may the caller's abort have cut its result short. */
   heed?: () => void;
-  /** Set while its loader runs, even after it was told to stop. Resolves when it has ended. */
+  /** Set while its loader runs, even after it was told to stop. Resolves when its place may be freed. */
   loading?: Promise<void>;
+  /** The jobs whose loaders are running within its own, and so in its place. */
+  nested?: Set<Job<unknown>>;
   /** The loader's result, from before it is stored. */
   loaded?: Loaded;
   /** The cached entry, if the load only verifies it. No other caller shares such a load. */
@@ -117,7 +122,9 @@ class Flight {
 
 /** The jobs of any client within whose loaders the present code runs, as far as they are in `calling`. */
 const enclosing = new AsyncLocalStorage<Job<unknown>[]>();
-const calling = new Map<Job<unknown>, Loads>();
+/** Weak, because a loader may never end. */
+const calling = new WeakMap<Job<unknown>, Loads>();
+let runningLoaders = 0;
 
 function enclosingJobs(): Job<unknown>[] {
   return enclosing.getStore()?.filter((job) => calling.has(job)) ?? [];
@@ -142,7 +149,7 @@ async function asWait<T>(wait: Promise<T>): Promise<T> {
 }
 
 export function isInLoader(): boolean {
-  return calling.size > 0 && enclosingJobs().length > 0;
+  return runningLoaders > 0 && enclosingJobs().length > 0;
 }
 
 /** Loads each missing value once, as docs/reference/client-protocol.md#leases describes. */
@@ -485,28 +492,34 @@ export class Loads {
     if (unwanted) subscriptions.push(onAbort(unwanted, () => leave(unwanted.reason)));
     const expire = () => giveUp(new DeadlineExceededError(`the loader took over ${loadTimeoutMs} ms`));
     const timer = setTimeout(expire, loadTimeoutMs);
-    const jobs = [...enclosingJobs(), job];
+    const outer = enclosingJobs();
+    for (const each of outer) (each.nested ??= new Set()).add(job);
     calling.set(job, this);
-    const end = (hasReturned: boolean) => {
+    runningLoaders++;
+    const end = async (hasReturned: boolean) => {
+      calling.delete(job);
+      if (!--runningLoaders) enclosing.disable(); // Before Node.js 24, it slows down all promises.
+      const hasSucceeded = hasReturned && !signal.aborted;
+      // An aborted nested call rejects at once, while its query may go on.
+      if (!hasSucceeded) for (const each of job.nested ?? []) await each.loading;
+      for (const each of outer) each.nested!.delete(job);
       job.loading = undefined;
-      job.freePlace?.(job.waited?.ms ?? 0, hasReturned && !signal.aborted);
+      job.freePlace?.(job.waited?.ms ?? 0, hasSucceeded);
     };
     let result;
     try {
       stop.signal.throwIfAborted();
       const context = { recentlyChanged: lease?.recentlyChanged ?? false };
-      result = Promise.resolve(enclosing.run(jobs, loader, stop.signal, context));
+      result = Promise.resolve(enclosing.run([...outer, job], loader, stop.signal, context));
       job.loading = result.then(
         () => end(true),
         () => end(false),
       );
       return await abortable(result, signal);
     } finally {
-      if (!result) end(false);
+      if (!result) void end(false);
       clearTimeout(timer);
       for (const unsubscribe of subscriptions) unsubscribe();
-      calling.delete(job);
-      if (!calling.size) enclosing.disable(); // Before Node.js 24, it slows down all promises.
     }
   }
 

@@ -14,7 +14,7 @@ import { AbandonedWrites } from "../src/abandoned.js";
 import { Call, Effect } from "../src/call.js";
 import { Cluster } from "../src/cluster.js";
 import { CacheServiceClient, GetRequest } from "../src/generated/cacheservice/v1/cache.js";
-import { Topology } from "../src/generated/cacheservice/v1/cluster.js";
+import { ClusterServiceClient, Topology } from "../src/generated/cacheservice/v1/cluster.js";
 import { CollectionServiceClient, SetAddRequest } from "../src/generated/cacheservice/v1/collections.js";
 import {
   bytes,
@@ -312,6 +312,55 @@ test("a caller that is held back gives up after ten seconds, unless it has asked
   await expect(usual).rejects.toThrow(OriginBusyError);
   advance(10_000); // The rest after the hung load.
   expect(await patient).toBe(2);
+});
+
+async function withOnePlace(): Promise<Client> {
+  const [cache] = await inOutage();
+  const limited = Topology.create({ origins: [{ maxConcurrentLoads: 1 }] });
+  const topology = vi.spyOn(Cluster.prototype, "topology", "get").mockReturnValue(limited);
+  onTestFinished(() => topology.mockRestore());
+  return cache;
+}
+
+test("a nested query that outlasts its aborted call keeps the outer loader's place", async () => {
+  const [cache, controller] = [await withOnePlace(), new AbortController()];
+  const finish = await new Promise<(value: number) => void>((started) => {
+    const outer = (signal: AbortSignal) => cache.getOrLoad("inner", () => new Promise(started), { signal });
+    cache.getOrLoad("outer", outer, { signal: controller.signal }).catch(() => {});
+  });
+  controller.abort();
+  await new Promise(setImmediate);
+  await expect(cache.getOrLoad(key, () => 2, { waitMs: 0 })).rejects.toThrow(OriginBusyError);
+  finish(1);
+  expect(await cache.getOrLoad(key, () => 2)).toBe(2);
+});
+
+test("a loader that was told to stop does not queue behind its own place", async () => {
+  const [cache, controller] = [await withOnePlace(), new AbortController()];
+  const nested = new Promise((resolve, reject) => {
+    const outer = async () => {
+      controller.abort();
+      await new Promise(setImmediate);
+      await cache.getOrLoad("inner", () => 1, { waitMs: 0 }).then(resolve, reject);
+    };
+    cache.getOrLoad("outer", outer, { signal: controller.signal }).catch(() => {});
+  });
+  expect(await nested).toBe(1);
+});
+
+test("under a limit, an idle client keeps asking for its share", async () => {
+  const stubs = ClusterServiceClient.prototype as ClusterServiceClient;
+  const { describe } = stubs;
+  const asked = vi.spyOn(stubs, "describe");
+  onTestFinished(() => asked.mockRestore());
+  asked.mockImplementation(function (this: ClusterServiceClient, request, metadata, options, respond) {
+    return describe.call(this, request, metadata, options, (error, response) => {
+      if (response) response.topology!.origins[0].maxConcurrentLoads = 1;
+      respond(error, response);
+    });
+  });
+  connect({}, TARGET.split(",")[0]);
+  await vi.waitUntil(() => asked.mock.calls.length > 1, timeoutMs);
 });
 
 test("waiting for the loads of many keys takes few unary calls", async () => {

@@ -8,13 +8,14 @@ from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, suppress
 from contextvars import Context
+from functools import partial
 from threading import Event
 from typing import Any
 
 import pytest
 from asgiref.sync import sync_to_async
 
-from cacheservice import Client
+from cacheservice import Client, SyncClient
 from cacheservice.client.client import ClientHost
 from cacheservice.errors import OriginBusy
 from cacheservice.explain.key import describe_key
@@ -77,6 +78,13 @@ async def after_nodes_have_gone(connect: Connect, routing: str, **settings: Any)
         cache = await connect(cluster.addresses, routing=routing)
         await cache.get_or_load("post:first", Origin().load)
         await until(lambda: ClientHost(cache).known_topology().cluster_id)
+    return cache
+
+
+async def with_settings(connect: Connect, stack: AsyncExitStack, **settings: Any) -> Client:
+    cache = await connect((await stack.enter_async_context(LocalCluster(1, **settings))).addresses)
+    await cache.get("connects")
+    await until(lambda: ClientHost(cache).known_topology().cluster_id)
     return cache
 
 
@@ -222,7 +230,7 @@ async def test_a_query_in_a_thread_keeps_the_place_of_its_loader(
     if in_outage:
         cache = await after_nodes_have_gone(connect, "direct", **settings)
     else:
-        cache = await connect((await stack.enter_async_context(LocalCluster(1, **settings))).addresses)
+        cache = await with_settings(connect, stack, **settings)
     began, may_end, timeout, origin = Event(), Event(), asyncio.timeout(None), Origin(a=b"next")
     stack.callback(may_end.set)
 
@@ -251,7 +259,60 @@ async def test_a_query_in_a_thread_keeps_the_place_of_its_loader(
     assert await cache.get_or_load("a", origin.load) == b"next"
 
 
-async def test_a_loader_may_use_an_executor_that_pickles(cache: Client) -> None:
+async def test_a_cancelled_loaders_thread_does_not_queue_behind_its_own_place(
+    connect: Connect, stack: AsyncExitStack
+) -> None:
+    cache = await with_settings(connect, stack, max_concurrent_loads=1, lease_seconds=600)
+    began, may_go_on, nested = Event(), Event(), list[object]()
+    stack.callback(may_go_on.set)
+
+    def query() -> None:
+        began.set()
+        may_go_on.wait()
+        with SyncClient(cache.nodes.targets, timeout=60) as blocking:
+            try:
+                nested.append(blocking.get_or_load("inner", lambda _: b"v", wait=0))
+            except OriginBusy as error:
+                nested.append(error)
+
+    call = asyncio.create_task(cache.get_or_load("outer", lambda _: asyncio.to_thread(query)))
+    await until(began.is_set)
+    call.cancel()
+    await asyncio.wait([call])
+    may_go_on.set()
+    await until(lambda: nested)
+    assert nested == [b"v"]
+
+
+@pytest.mark.parametrize("has_brake", [False, True])
+async def test_the_loop_is_changed_only_if_places_count(
+    connect: Connect, stack: AsyncExitStack, has_brake: bool
+) -> None:
+    cache, loop = await with_settings(connect, stack, load_brake=has_brake), asyncio.get_running_loop()
+    before = loop.run_in_executor
+    await cache.get_or_load("a", Origin().load)
+    assert (loop.run_in_executor != before) == has_brake
+
+
+async def test_the_loop_sees_a_loaders_functions_as_they_are(
+    connect: Connect, stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cache, loop = await with_settings(connect, stack, load_brake=True), asyncio.get_running_loop()
+
+    async def load(_: str) -> None:
+        seen: Any = partial(loop.run_in_executor, None)
+        assert (seen(len).__name__, seen(len).__module__, repr(seen(len))) == ("len", "builtins", repr(len))
+        assert seen(partial(len)).func is len
+        assert seen(load) is load
+
+    with monkeypatch.context() as patch:
+        patch.setattr(loop, "run_in_executor", lambda _, function: function)
+        await cache.get_or_load("a", load)
+
+
+async def test_a_loader_may_use_an_executor_that_pickles(connect: Connect, stack: AsyncExitStack) -> None:
+    cache = await with_settings(connect, stack, max_concurrent_loads=1)
+
     class Pickling(ThreadPoolExecutor):
         def submit(self, function: Any, /, *arguments: Any, **_: Any) -> Any:
             return super().submit(pickle.loads(pickle.dumps(function)), *arguments)
