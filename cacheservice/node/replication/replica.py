@@ -244,6 +244,12 @@ class Replica:
             for key in keys:
                 self._shard.store.warm(key)
         versions = self._shard.versions(keys)
+        if self._ownership.configuration.is_moving and self._shard.tombstones.may_exist:
+            # An absence leaves a tombstone with the removed entry's version, which must not verify a copy.
+            for row, key in enumerate(keys):
+                holders = self._ownership.holders(key)
+                if holders.primary == self._node_id and sender not in holders.in_line:
+                    versions[row] = self._shard.stored_version(key)
         if self._shard.disk.failure and all(map(self._ownership.is_primary, keys)):
             return versions  # The sender only verifies its copies, so that it can take over from this node.
         return self._shard.disk.when_durable(keys, versions, timeout_ms, _reject_not_durable, is_handoff=True)

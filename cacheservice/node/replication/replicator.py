@@ -156,6 +156,8 @@ class Replicator:
         late_ms = max(self._min_wait_ms, attempt_ms(timeout_ms, self._timeout_ms))
         write = _Write(changes, now, now + late_ms, now + timeout_ms * 9 // 10)
         write.is_listed = self.forked.is_listing
+        if write.is_listed:  # At once, or an offered copy would replace the write while it is in flight.
+            self.forked.committed(changes, now)
         write.takeover = takeover
         self._writes[write] = None
         if charge:
