@@ -60,6 +60,13 @@ async def report_of(node: NodeServer) -> dict[str, Any]:
     return found
 
 
+async def open_paused(page: Page, node: NodeServer) -> None:
+    """Opens the page with its clock stopped. Only its first figures are those since the nodes started."""
+    await page.clock.install(time=0)
+    await page.clock.pause_at(86_400)
+    await page.goto(f"http://127.0.0.1:{node.http_port}/")
+
+
 async def test_the_report_has_what_all_nodes_say_and_no_keys(stack: AsyncExitStack) -> None:
     first, second = await cluster(stack)
     report = await report_of(first)
@@ -131,9 +138,7 @@ async def test_misses_are_shown_by_cause_with_advice(stack: AsyncExitStack, brow
         await cache.invalidate_prefix("user:")
         await cache.get_many([f"user:{number}" for number in range(4)])
         await cache.get_many([f"{HOSTILE}:{number}" for number in range(150)])
-    await browser_page.clock.install(time=0)
-    await browser_page.clock.pause_at(86_400)  # So the figures stay those since the start.
-    await browser_page.goto(f"http://127.0.0.1:{node.http_port}/")
+    await open_paused(browser_page, node)
     await expect(browser_page.locator("#misses td:first-child")).to_have_text([HOSTILE, "user"])
     causes = ["100 % not seen before", "75 % invalidated by prefix, 25 % not seen before"]
     await expect(browser_page.locator("#misses td:last-child")).to_have_text(causes)
@@ -187,9 +192,7 @@ async def test_the_figures_are_those_since_the_start_and_then_of_the_last_minute
 
     for number in range(4):
         await cache.get(f"missing:{number}")
-    await browser_page.clock.install(time=0)
-    await browser_page.clock.pause_at(86_400)
-    await browser_page.goto(f"http://127.0.0.1:{first.http_port}/")
+    await open_paused(browser_page, first)
     await shows(seconds_later=0, saved="6.0 s", ratio="75.0 %")
     members = (await report_of(first))["members"]
     shares = [f"{member['node_id']} {100 * member['share']:.1f} %" for member in members]
@@ -241,7 +244,7 @@ async def test_the_page_shows_what_each_service_saves(
     while not (await report_of(first))["big_keys"]:
         pass
     await browser_page.set_viewport_size({"width": 1_100, "height": 700})
-    await browser_page.goto(f"http://127.0.0.1:{first.http_port}/")
+    await open_paused(browser_page, first)
     await browser_page.locator("#callers").get_by_role("button").first.click()
     await expect(browser_page.locator("#callers")).to_contain_text("login")
     await expect(browser_page.locator("#loads")).to_contain_text("concurrent database quer")
