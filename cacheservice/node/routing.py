@@ -166,7 +166,7 @@ class Router:
         if primary == self.node_id:
             return primary if ownership.is_serving() else None
         if primary and primary not in unreachable and primary not in self._agreement.unreachable:
-            return primary
+            return primary if ownership.joined or self._agreement.confirm_reachable(primary) else None
         if primary and not ownership.joined and budget.hops_left == MAX_HOPS:
             # An excluded node may lack only the link to the primary, which all members have.
             return self._first_reachable(

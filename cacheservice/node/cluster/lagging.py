@@ -17,13 +17,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from cacheservice.node.cluster.configuration import (
-    Configuration,
-    Placement,
-    Progress,
-    count_domains,
-    dense_ranks,
-)
+from cacheservice.node.cluster.configuration import Configuration, Placement, Progress, dense_ranks
 from cacheservice.ring import shared_ring
 
 
@@ -67,8 +61,9 @@ def has_handed_off(current: Configuration, node_id: str, report: Progress) -> bo
     if report.owed and not (report.owed <= current.lagging and current.is_in_target(node_id)):
         return False
     # A reservation relies on the nodes of one failure domain owing each other nothing.
+    domains = current.target_domains
     return report.is_caught_up and all(
-        count_domains(current.target, {node_id, each}) > 1 for each in report.owed
+        each in domains and domains[each] != domains[node_id] for each in report.owed
     )
 
 

@@ -70,6 +70,6 @@ def _is_urgent(current: Configuration, draft: Configuration) -> bool:
         or current.may_be_split
         or draft.placements.keys() != current.placements.keys()
         or any(map(current.refuses_keys, current.placements))
-        or any(flush.version == draft.first_version for flush in draft.flushes)
+        or draft.begins_flush
         or draft.unsent_to != current.unsent_to
     )
