@@ -54,6 +54,12 @@ def test_the_same_seed_gives_the_same_trace() -> None:
     assert run(tell("overflow", 0))[0].trace == run(tell("overflow", 0))[0].trace
 
 
+def test_each_mutant_names_a_function_and_a_kind_of_story() -> None:
+    for rule, mutant in MUTANTS.items():
+        assert callable(getattr(mutant.owner, mutant.function, None)), rule
+        assert mutant.kind in KINDS, rule
+
+
 @pytest.mark.simulation
 @pytest.mark.parametrize("rule", MUTANTS)
 def test_a_story_fails_without_each_safeguard(rule: str) -> None:

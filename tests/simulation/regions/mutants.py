@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from cacheservice.node.invalidation import coordination
 from cacheservice.node.outbox_records import OutboxRecord
 from cacheservice.node.regions import regions
 from cacheservice.node.regions.arrival import Arrival
@@ -15,6 +14,7 @@ from cacheservice.node.regions.outbox.outbox import UNNEEDED, Outbox
 from cacheservice.node.regions.outbox.recorder import Recorder
 from cacheservice.node.regions.outbox_replication import OutboxReplication
 from cacheservice.node.regions.warming import Warming
+from cacheservice.node.shard import unswept
 
 
 class Mutant(NamedTuple):
@@ -47,5 +47,5 @@ MUTANTS = {
     "halves-send-no-values": Mutant(Authority, "may_send_values", True, "halves"),
     "leases-are-outwaited": Mutant(Authority, "term_began", None, "paused"),
     "warming": Mutant(Warming, "begin", None, "warming"),
-    "local-keys-are-spared": Mutant(coordination, "spares", False, "regional"),
+    "local-keys-are-spared": Mutant(unswept, "spares", False, "regional"),
 }
