@@ -63,7 +63,7 @@ class OutboxRecord:
         self.path = path
         """The regions that the change has passed, beginning with the one where it was made."""
         self.version = version
-        """The version of the key's entry in this cluster; 0 for a removal that is handed on uncommitted."""
+        """The version of the key's entry in this cluster; 0 for a removal that must be applied again."""
         self.serial = serial
         """The primary's latest version when it queued the record. Replicas trim their records by it."""
         self.known = known

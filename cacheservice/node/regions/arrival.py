@@ -57,9 +57,19 @@ class Arrival:
     """Applies one message, whose sender read its values at `read_at` or later, by this node's clock."""
 
     def __init__(
-        self, shard: Shard, outbox: Outbox, peer: Peer, read_at: int, now: int, is_suspect: bool
+        self,
+        shard: Shard,
+        outbox: Outbox,
+        peer: Peer,
+        read_at: int,
+        now: int,
+        is_suspect: bool,
+        listed_since: int,
     ) -> None:
-        """`is_suspect`: this node is comparing its entries because of a gap that the sender may lack."""
+        """`is_suspect`: this node is comparing its entries because of a gap that the sender may lack.
+
+        `listed_since` is that of the present `Configuration`.
+        """
         self.changes: list[Change] = []
         self.positions: list[int] = []
         """The position of the record that caused each change."""
@@ -70,6 +80,7 @@ class Arrival:
         self._read_at = read_at
         self._now = now
         self._compared_at = PENDING if is_suspect else outbox.compared_at(peer)
+        self._listed_since = listed_since
         self._position = 0
         self._sent_path: tuple[str, ...] = ()
         self._path: tuple[str, ...] = ()
@@ -109,7 +120,9 @@ class Arrival:
     def _remove(self, record: OutboxRecord) -> None:
         slot = self._outbox.slot_of(record)
         if slot is not None and is_repetition(record, slot.record):
-            self._repeat(record, slot, None)
+            # To list the key's present state instead would turn a later edit into a plain write.
+            is_unlisted = slot.is_unlisted(self._listed_since)
+            self._repeat(record, slot, removal(self._shard, record.name, self._now) if is_unlisted else None)
         else:
             stamp = record.stamp if slot is None else max(record.stamp, slot.record.stamp)
             self._shard.version_above(stamp)
@@ -210,7 +223,7 @@ class Arrival:
         """Handles a record that has arrived before. It is acknowledged only once the replicas have it."""
         if record.stamp == slot.record.stamp:
             self._outbox.acknowledge_all(record.path, slot, self._now)
-        if change is not None or not slot.is_committed:
+        if change is not None or not slot.is_committed or slot.is_unlisted(self._listed_since):
             self._commit(change or merging.confirmation(self._shard, record.name), slot)
 
     def _relay(self, record: OutboxRecord, stamp: int, written: int, change: Change) -> None:
@@ -222,7 +235,9 @@ class Arrival:
         self._commit(change, self._outbox.add(own, self._now))
 
     def _commit(self, change: Change, slot: Slot | None = None) -> None:
-        if slot is not None and self._outbox.is_pending(slot):
-            change.carry(slot.record)
+        if slot is not None:
+            slot.listed_since = self._listed_since
+            if self._outbox.is_pending(slot):
+                change.carry(slot.record)
         self.changes.append(change)
         self.positions.append(self._position)

@@ -110,7 +110,7 @@ class OutboxReplication:
     def term_began(self, before: Configuration) -> None:
         outbox, ownership, current = self._outbox, self._ownership, self._ownership.configuration
         outbox.horizon = self._clock.now_ms()
-        records = self._strays + self._release_slots()
+        records = self._strays + self._release_slots(before)
         for primary in self.backups.primaries():
             is_same = current.records.get(primary) == before.records.get(primary)
             copies = self.backups.records_of(primary)
@@ -156,18 +156,17 @@ class OutboxReplication:
                 return True
         return placed.has_lost_keys()
 
-    def _release_slots(self) -> list[OutboxRecord]:
+    def _release_slots(self, before: Configuration) -> list[OutboxRecord]:
         """Removes and returns the records of keys with another primary. Shares the rest with new holders."""
         outbox, released = self._outbox, []
+        has_lost = before.may_be_split and before.volatile.diverged_at(self._ownership.configuration.volatile)
         for slot in outbox.slots():
             record, is_pending = slot.record, outbox.is_pending(slot)
             if record.kind < TAG and not self._ownership.is_primary(record.name):
                 if is_pending:
-                    record = (
-                        _with_version(record, 0)
-                        if record.kind == REMOVAL and not slot.is_committed
-                        else record
-                    )
+                    winner_may_lack = has_lost and slot.is_unlisted(before.listed_since)
+                    if record.kind == REMOVAL and (winner_may_lack or not slot.is_committed):
+                        record = _with_version(record, 0)
                     released.append(record.reissued(0, outbox.known(slot)))
                 outbox.remove(slot)
             elif is_pending and (record.kind >= TAG or self._has_new_replica(record.name)):

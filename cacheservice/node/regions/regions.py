@@ -311,9 +311,10 @@ class Regions(ClusterObserver):
             )
         read_at = request.clocks.get(self._agreement.process, UNNEEDED)
         is_suspect = any(request.region not in path for path in self._comparison.paths())
-        arrival = Arrival(shard, self.outbox, self._peer(request.region), read_at, now, is_suspect)
+        peer, current = self._peer(request.region), self._ownership.configuration
+        arrival = Arrival(shard, self.outbox, peer, read_at, now, is_suspect, current.listed_since)
         arrival.apply(records, request.entries, request.action is Action.FILL)
-        if request.action is Action.DELIVER and self._ownership.configuration.may_be_split:
+        if request.action is Action.DELIVER and current.may_be_split:
             for change in arrival.changes:
                 change.mark_replacing()
         failed = await self._commit(arrival.changes, now + timeout_ms)

@@ -33,13 +33,15 @@ UNNEEDED: Final = -PENDING
 class Slot:
     """The latest record of one kind and name. Removals from different regions have separate slots."""
 
-    __slots__ = ("acked_at", "earlier", "floor", "is_committed", "lingers", "record", "size")
+    __slots__ = ("acked_at", "earlier", "floor", "is_committed", "lingers", "listed_since", "record", "size")
 
     def __init__(self, record: OutboxRecord, peers: int, lingers: bool) -> None:
         self.record = record
         self.acked_at = [UNNEEDED] * peers
         """By `Peer.index`, when this node learned that the region has applied the record."""
         self.is_committed = False
+        self.listed_since = 0
+        """`Configuration.listed_since` when the record arrived from another region; 0 if it was adopted."""
         self.earlier: Change | None = None
         """While the record is being committed: the last committed value, which is sent in its place."""
         # Otherwise a key that is written all the time would never have a committed value to send.
@@ -48,6 +50,13 @@ class Slot:
         self.lingers = lingers
         """Whether the slot is kept after its last acknowledgement, to refuse values that have crossed it."""
         self.size = SLOT_BYTES + PEER_BYTES * peers + text_bytes(record.name)
+
+    def is_unlisted(self, listed_since: int) -> bool:
+        """Whether the cluster may be split, and a merge would not carry the record's effect across.
+
+        A record from before the split may have reached only this side, even if this side has committed it.
+        """
+        return listed_since > 0 and self.listed_since != listed_since
 
 
 class Queue:
@@ -139,7 +148,7 @@ class Outbox:
             if record.over_ms and self.is_pending(slot):  # It must also stand for the invalidation before.
                 record = record.within(slot.record.over_ms)
             self._uncount(slot)
-            slot.record, slot.is_committed = record, False
+            slot.record, slot.is_committed, slot.listed_since = record, False, 0
         if len(record.path) > 1:
             slot.earlier, slot.floor = None, record.version
         self.size += slot.size
