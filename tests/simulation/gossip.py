@@ -90,6 +90,7 @@ class SimMember:
         self.cluster_id = cluster_id
         self.address = local.address
         self.clock_ahead = 0
+        self.seeds: tuple[str, ...] = ()
         self.inbox: list[Event] = []
         self.is_paused = False
         self.is_stopped = False
@@ -395,8 +396,10 @@ class GossipWorld:
         return self.now < node.excused_until or bool(self.network.sides)
 
     def _resolve(self, node: SimMember) -> None:
-        if not node.is_stopped:
-            node.handle(SeedsResolved(self.seeds.get(node.cluster_id, ())))
+        """Reports only a change of the addresses, as `Seeds.watch` does."""
+        if (seeds := self.seeds.get(node.cluster_id, ())) != node.seeds:
+            node.seeds = seeds
+            node.handle(SeedsResolved(seeds))
 
     def _serve(self, node: SimMember) -> None:
         if node.core.rival is None:
