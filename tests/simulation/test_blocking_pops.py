@@ -219,5 +219,5 @@ def test_each_job_is_taken_once_while_other_nodes_come_and_go(seed: int) -> None
             await world.until_whole(60)
         await producing
         await asyncio.sleep(3)
-        assert not any(each.done() for each in workers)
+        assert not [each.result() for each in workers if each.done()]
         assert sorted(map(int, taken)) == list(range(150))
