@@ -124,8 +124,11 @@ class ForkedWrites:
             if change.key in replaced or (is_deleted and not may_be_moved):
                 change.mark_replacing()
 
-    def committed(self, changes: Sequence[Change], began: int) -> None:
-        """Lists a primary's changes. For a journaled key, any write replaces the other side's."""
+    def sending(self, changes: Sequence[Change], began: int) -> None:
+        """Lists a primary's changes before they are sent, so that no offered copy replaces them in flight.
+
+        For a journaled key, any write replaces the other side's.
+        """
         for change in changes:
             is_durable = self._shard.namespaces.awaits_disk(change.key)
             if (change.delta or change).kind == WRITE if is_durable else change.replaces:

@@ -156,8 +156,6 @@ class Replicator:
         late_ms = max(self._min_wait_ms, attempt_ms(timeout_ms, self._timeout_ms))
         write = _Write(changes, now, now + late_ms, now + timeout_ms * 9 // 10)
         write.is_listed = self.forked.is_listing
-        if write.is_listed:  # At once, or an offered copy would replace the write while it is in flight.
-            self.forked.committed(changes, now)
         write.takeover = takeover
         self._writes[write] = None
         if charge:
@@ -218,6 +216,8 @@ class Replicator:
 
     def _start(self, write: _Write) -> None:
         """Sends a write's changes to their replicas, and adds a hint for each key with an excluded owner."""
+        if write.is_listed or self._ownership.is_minority:
+            self.forked.sending(write.original, write.began)
         delivery = write.delivery = Delivery()
         by_node: dict[str, list[int]] = {}
         grouped: dict[str, list[int]] = {}
@@ -559,8 +559,6 @@ class Replicator:
         if write.charge:
             self.window.release(write.charge)
         write.requests = {}
-        if write.is_listed or self._ownership.is_minority:
-            self.forked.committed(write.original, write.began)
         if write.waits is not None:
             write.waits.end(REPLICAS)
         if write.groups is not None:
