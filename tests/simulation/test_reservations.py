@@ -122,6 +122,25 @@ def test_a_former_stand_ins_results_for_retries_remove_no_entry() -> None:
     on_site(story)
 
 
+def test_entries_are_given_back_to_a_primary_that_is_slow_to_drop_its_outdated_ones() -> None:
+    async def story(site: Site) -> None:
+        site.node("n2").handoff._is_paused = lambda: True  # So no stand-in can take over.
+        before = deepcopy(site.allowed)
+        async with site.paused("n3"):
+            site.crash("n2")
+            site.world.start("n2")
+            handoff = site.node("n2").handoff
+            is_paused, handoff._is_paused = handoff._is_paused, lambda: True
+            await asyncio.sleep(2)
+        await asyncio.sleep(15)
+        handoff._is_paused = is_paused
+        handoff.wake()
+        await site.settle()
+        assert not [key for key in await site.lost(ITEMS) if site.allowed[key] == before[key]]
+
+    on_site(story)
+
+
 def test_a_deletion_overtakes_an_entry_that_is_given_back() -> None:
     async def story(site: Site) -> None:
         async with site.stopped("n3"):

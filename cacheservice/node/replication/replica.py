@@ -275,6 +275,8 @@ class Replica:
         if self._has_offers():
             raise NotReady("this node is still merging writes that it accepted during a partition")
         keys, _ = keys_and_versions(changes)
+        if self._is_too_early(keys):
+            raise NotReady("this node is still dropping its outdated entries")
         if self._shard.disk.refuses(keys):
             return [NOT_DURABLE] * len(keys)
         self._shard.store.reserve(sender_entries)
@@ -290,6 +292,14 @@ class Replica:
         else:
             versions = self._accept(list(changes), sender, if_room=if_room)
         return self._shard.disk.when_durable(keys, versions, timeout_ms, _reject_not_durable, is_handoff=True)
+
+    def _is_too_early(self, keys: list[str]) -> bool:
+        """Whether `Ownership.drop_stale` would still drop the entries that an absentee gives back."""
+        ownership, reservation = self._ownership, self._ownership.configuration.reservation
+        # Absentees give back while they verify, so two of them would wait for each other.
+        if not ownership.stale_below or reservation is None or self._node_id in reservation.absentees:
+            return False
+        return any(ownership.is_primary_after_loss(key) for key in keys)
 
     def _overtaken(self, keys: list[str], sender: str) -> set[str]:
         """Returns the keys that an absentee gives back, and that may have been written or scanned since."""
