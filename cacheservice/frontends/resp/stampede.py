@@ -128,7 +128,9 @@ class StampedeGuard:
             self._add_exemption(key, connection.id, wait_ms / 1_000)
             counts["load"] += 1
             return None
-        if (refusal := self._refusal(key, result)) and not self._is_exempt(key, connection.id):
+        if self._is_exempt(key, connection.id) and self._gateway.limits_loads(key):
+            self._exempt.remove(key)  # A pool lends the loader's connection to one reader after another.
+        elif refusal := self._refusal(key, result):
             counts["refused"] += 1
             return refusal
         if isinstance(result, GetResult) and result.outcome in (GetOutcome.HIT, GetOutcome.STALE):

@@ -10,6 +10,7 @@ from cacheservice.store import is_provisional, load_ms_of
 from tests.unit.frontends.resp.clients import RedisCluster, redis_cluster
 from tests.unit.server.internals import lease_polls_started, node_of
 from tests.unit.server.reports import stats_of, usage_of
+from tests.waiting import until
 
 
 async def until_waiting(cluster: RedisCluster, count: int) -> None:
@@ -109,3 +110,14 @@ async def test_an_overloaded_node_answers_nil_only_without_a_limit(monkeypatch: 
         await loader.pipeline("GET a", "GET limited:a")
         assert await other("GET a") is None
         assert "too many requests" in str(await other("GET limited:a"))
+
+
+async def test_under_a_limit_a_pooled_connection_passes_as_the_loader_only_once() -> None:
+    async with redis_cluster(
+        redis_load_wait_seconds=60, lease_seconds=600, max_concurrent_loads=9
+    ) as cluster:
+        pooled, other = await cluster.connect(), await cluster.connect()
+        assert [await pooled("GET a"), await pooled("GET a")] == [None, None]
+        reader = asyncio.create_task(pooled("GET a"))
+        await until(lambda: reader.done() or lease_polls_started(cluster.servers["n1"]))
+        assert [await other("SET a v"), await reader] == [b"OK", b"v"]
