@@ -66,6 +66,10 @@ LEASE_BYTES = 540
 LOAD_BYTES = 300
 TEXT_BYTES = 80
 TOO_MANY_LOADS = "too many other values are being loaded (max_loads_per_second)"
+NOT_WRITTEN = (
+    "its earlier readers have not written it yet; if they never do, give its namespace"
+    " redis_load_wait_seconds = 0 (max_concurrent_loads)"
+)
 MIN_RETRY_MS: Final = 20
 MAX_RETRY_MS: Final = 1_000
 """A caller that gets no place is told to ask again after about as long as its key has waited.
@@ -348,7 +352,9 @@ class Leases:
         is_slow = now >= running[0].began + policy.load_wait_ms and not is_unwritten
         if not (is_slow or rule.queue_stands(seconds)):
             return None
-        if has_entry or not is_slow or len(running) > rule.share / 2 or not rule.admits(seconds):
+        if is_slow and len(running) > rule.share / 2:
+            return LoadFailure(NOT_WRITTEN, MIN_RETRY_MS, may_wait=True)
+        if has_entry or not is_slow or not rule.admits(seconds):
             return LoadFailure(rule.reason(seconds), MIN_RETRY_MS, may_wait=True)
         load = self._begin_load(key, held, 0, wanted, policy.lease_ms, BLANK_TICKET, now)
         return Lease(load.token, policy.lease_ms)

@@ -326,5 +326,6 @@ def test_quick_loads_let_a_slow_keys_redis_callers_pass_only_after_a_whole_lease
         at.clock.advance(101)
         at.do(Set(f"quick{number}", b"v", lease_token=at.token(f"quick{number}")))
     assert [each.is_held_back for each in results] == [False] * 7 + [True] * 2
+    assert "redis_load_wait_seconds = 0" in str(results[-1].load_failure)
     at.clock.advance(LEASE_MS - 9 * 101)
     assert not reading.get(at.shard, read).is_held_back
