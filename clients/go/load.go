@@ -32,12 +32,15 @@ const (
 
 // A Loader reads a value from its origin, such as a database. It returns [ErrNotFound] if there is none.
 //
+// Use the context that it is given, and return an error, never a fallback, if the query is cut short. Apply fallbacks
+// to the result of [Cache.GetOrLoad], or they may be cached for all callers.
+//
 // It runs in the goroutine that has called [Cache.GetOrLoad], so it may use the request's memory and transaction, unless
 // the call has [InBackground]. Its context ends with the caller's, after Config.LoadTimeout, or when the client is
 // closed. It should then return, and its result is discarded, because it may be incomplete. A panic becomes an error.
 //
-// If it ignores its context, its value is stored even after the caller's has ended. So a loader that uses the caller's
-// context directly, or a transaction that ends with it, must return the error that this causes.
+// If it ignores its context, its value is stored even after the caller's has ended. The client cannot see that
+// another context, or the end of a transaction, has cut it short.
 //
 // Pass its context to its own calls of GetOrLoad. Only then are they part of its load; see [ErrOriginBusy].
 type Loader[T any] func(ctx context.Context) (T, error)
@@ -52,6 +55,8 @@ type recentlyChanged struct{}
 // processes loads, under a lease that it renews, and the others wait (Nishtala et al., "Scaling Memcache at Facebook",
 // NSDI 2013). If its context ends, one of them loads instead. If the key is written or invalidated during a load, the
 // loaded value is returned but not stored. So is a value that is too large or cannot be encoded, which is logged.
+//
+// A [Loader] that is cut short must return an error, because a fallback may be cached.
 //
 // One caller refreshes a value that is [Stale] or about to expire, and the others get the cached one. So does that
 // caller if its loader fails or its deadline passes. No loader outlives its call, except with [InBackground].

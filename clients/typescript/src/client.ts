@@ -116,6 +116,8 @@ export class Cache<T = unknown> {
    * In a namespace with the setting `verify`, the loader also runs for a share of the hits, to find stale values.
    * The nodes' max_concurrent_loads and load_brake limit how many loads run at a time, and the other callers wait.
    *
+   * A {@link Loader} that is cut short must throw, because a fallback may be cached.
+   *
    * Rejects with its own loader's error, with a LoadFailedError after two slow failures of others, or after `waitMs`
    * with a DeadlineExceededError, or an OriginBusyError if its load is held back.
    * A value that cannot be cached is returned, and reported to `onError`.

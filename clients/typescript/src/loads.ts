@@ -37,12 +37,15 @@ const MAX_ERROR_BYTES = 1024;
 const HELD_BACK = Symbol();
 
 /**
- * Loads a value from its origin; null or undefined means that there is none. The signal aborts with the caller's,
- * after `loadTimeoutMs`, or when the client closes. The loader should then stop, and its result is discarded,
- * because it may be incomplete.
+ * Loads a value from its origin; null or undefined means that there is none.
  *
- * If it uses neither that signal nor its caller's, its value is stored even after its caller has left. So a loader that
- * is cut short in another way, as by a third signal or a transaction that ends with the request, must throw.
+ * Use the signal that it is given, and throw, never return a fallback, if the query is cut short. Apply fallbacks
+ * outside `getOrLoad`, or they may be cached for all callers.
+ *
+ * The signal aborts with the caller's, after `loadTimeoutMs`, or when the client closes. The loader should then stop,
+ * and its result is discarded, because it may be incomplete. If it uses neither that signal nor its caller's, its value
+ * is stored even after its caller has left. The client cannot see that a third signal, or the end of a transaction,
+ * has cut it short.
  */
 export type Loader<T> = (
   signal: AbortSignal,

@@ -320,3 +320,27 @@ async def test_a_loader_may_use_an_executor_that_pickles(connect: Connect, stack
     with Pickling() as pool:
         loop = asyncio.get_running_loop()
         assert await cache.get_or_load("a", lambda key: loop.run_in_executor(pool, str.encode, key)) == b"a"
+
+
+@pytest.mark.parametrize("background", [False, True])
+async def test_a_threads_late_result_is_stored_only_through_its_loader(
+    connect: Connect, stack: AsyncExitStack, background: bool
+) -> None:
+    cache = await with_settings(connect, stack, max_concurrent_loads=1, lease_seconds=600)
+    began, may_end = Event(), Event()
+    stack.callback(may_end.set)
+
+    def query() -> bytes:
+        began.set()
+        may_end.wait()
+        return b"public secret"
+
+    async def load(_: str) -> bytes:
+        return (await asyncio.to_thread(query)).removesuffix(b" secret")
+
+    call = asyncio.create_task(cache.get_or_load("a", load, background=background))
+    await until(began.is_set)
+    call.cancel()
+    await asyncio.wait([call])
+    may_end.set()
+    assert await cache.get_or_load("a", Origin(a=b"next").load) == (b"public" if background else b"next")
