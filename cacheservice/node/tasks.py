@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
+from typing import Any
 
 from cacheservice.node.deferred import Deferred, MaybeDeferred, T, U
 
@@ -18,3 +20,18 @@ async def resolve(pending: MaybeDeferred[T]) -> T:
 async def chain(pending: Deferred[T], step: Callable[[T], MaybeDeferred[U]]) -> U:
     """Waits for a result, passes it to `step`, and waits for the result of `step`."""
     return await resolve(step(await resolve(pending)))
+
+
+class Tasks:
+    """Holds tasks until they end. The event loop itself has only weak references to them."""
+
+    def __init__(self) -> None:
+        self._running: dict[asyncio.Future[Any], None] = {}
+
+    def keep(self, task: asyncio.Future[Any]) -> None:
+        self._running[task] = None
+        task.add_done_callback(self._running.pop)
+
+    def cancel(self) -> None:
+        for task in self._running:
+            task.cancel()

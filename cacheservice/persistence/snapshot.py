@@ -18,8 +18,8 @@ from typing import TypeVar
 from cacheservice.clock import LOGICAL_BITS, Clock, uptime
 from cacheservice.errors import FailedPrecondition, NotReady, ResourceExhausted
 from cacheservice.membership import Member
-from cacheservice.node.cluster.agreement import VoteStorage
 from cacheservice.node.cluster.configuration import Configuration, Vote
+from cacheservice.node.cluster.votes import VoteStorage
 from cacheservice.node.node import Node
 from cacheservice.node.shard.rows import SnapshotRow
 from cacheservice.node.shard.shard import Shard

@@ -9,7 +9,6 @@ from dataclasses import replace
 from math import ceil
 
 from cacheservice.clock import Clock
-from cacheservice.node.cluster.agreement import HEARTBEAT_MS
 from cacheservice.node.cluster.availability import (
     DEBOUNCE_MS,
     EVICTED_HOURS,
@@ -25,6 +24,7 @@ from cacheservice.node.cluster.availability import (
     assess,
 )
 from cacheservice.node.cluster.configuration import Estimate
+from cacheservice.node.cluster.timeouts import HEARTBEAT_MS
 from cacheservice.node.node import Node
 from cacheservice.node.rebalancing.estimate import describe
 from cacheservice.node.shard.namespaces import Guarantee
@@ -57,15 +57,15 @@ def facts_of(node: Node, starting: str | None = None, name_of: Callable[[str], s
         is_member=ownership.joined > 0,
         has_read_lease=ownership.is_serving(),
         has_quorum=agreement.has_quorum,
-        patience_left_ms=agreement.patience_left_ms(),
-        reservation_left_seconds=ceil((agreement.reservation_left_ms() or 0) / 1_000),
+        patience_left_ms=agreement.absences.patience_left_ms(),
+        reservation_left_seconds=ceil((agreement.absences.reservation_left_ms() or 0) / 1_000),
         min_members=ownership.min_members,
         has_too_few_members=ownership.has_too_few_members,
         unreachable=frozenset(agreement.unreachable),
         recently_dead=frozenset(node.invalidations.recently_dead()),
-        failing_disks=frozenset(agreement.failing_disks.union(own_disk)),
-        slow_nodes=frozenset(agreement.slow_nodes | agreement.lateness.accused),
-        silent_seeds=frozenset(map(name_of, agreement.silent_seeds)),
+        failing_disks=frozenset(agreement.reports.failing_disks.union(own_disk)),
+        slow_nodes=frozenset(node.proposer.slow_nodes | agreement.lateness.accused),
+        silent_seeds=frozenset(map(name_of, agreement.seeds.silent)),
         is_flushing_after_merge=any(
             not each.request and each.elapsed_ms < each.over_ms for each in node.progress().flushes
         ),

@@ -93,7 +93,7 @@ inline commit() {
     }
 }
 
-/* Agreement._propose. The first phase is one step: a promise that comes early or is never used only keeps its
+/* Proposer._propose. The first phase is one step: a promise that comes early or is never used only keeps its
  * disk from accepting, and a delay does that too. */
 active [TERMS] proctype proposer() {
     byte ballot = _pid + 1, participants, latest;

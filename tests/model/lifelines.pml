@@ -1,4 +1,4 @@
-/* How one of two voters tells the other's crash from a partition: server/peers/lifelines.py, Agreement._poll,
+/* How one of two voters tells the other's crash from a partition: server/peers/lifelines.py, Proposer._poll,
  * and journaled_quorum in quorums.py. Property: only one node ever serves journaled keys alone.
  *
  * Any step may be delayed for ever, which covers stalls, cuts and lifelines that are reset. Between the nodes
@@ -36,7 +36,7 @@ proctype voter(bit id) {
     bool is_refused;              /* Agreement.unreachable */
     bool has_gone_on, has_ended;  /* The Lifeline to the other node. */
     do
-    /* Agreement._call */
+    /* Links.call */
     :: is_refused = OTHER.has_crashed
     :: atomic { middlebox == FIREWALL -> is_refused = true }
 

@@ -54,7 +54,7 @@ proctype partition(bit id) {
     :: d_step { IS_ASKED && OWN.quorum != MAJORITY -> OWN.has_waited = true }
     :: d_step { !has_newcomer -> has_newcomer = true; OWN.running = OWN.running | NEWCOMER }
 
-    /* Agreement._review */
+    /* Proposer.review */
     :: d_step {
         if
         :: 2 * VOTES > SIZE(OWN.voters) -> OWN.quorum = MAJORITY

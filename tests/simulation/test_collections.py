@@ -110,7 +110,7 @@ def test_collections_are_restored_from_the_journal_of_owner_or_replica(lost: str
         world.disks.lose(lost)
         await start_all(world, names, pause=1)
         await world.until_whole(60)
-        assert await world.nodes["n1"].node.agreement.forget([lost])  # It may have written alone.
+        assert await world.nodes["n1"].node.proposer.forget([lost])  # It may have written alone.
         await world.until_whole(60)
         await expect(world, MEMBERS)
 

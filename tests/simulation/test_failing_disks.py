@@ -227,7 +227,7 @@ def test_a_node_with_a_slow_disk_coordinates_but_lags_until_it_has_saved_its_ran
         world.disks.hung.add("n1")
         await asyncio.sleep(2)
         assert (await node.listing.configuration(node.now_ms())).members == {"n2", "n3"}
-        assert world.nodes["n2"].node.agreement.failing_disks == {"n1"}
+        assert world.nodes["n2"].node.agreement.reports.failing_disks == {"n1"}
         await node.invalidations.invalidate(RangeKind.TAG, "t", 1_000)
         node.shard.disk.journal.is_slow = False
         await asyncio.sleep(2)
@@ -295,7 +295,7 @@ def test_forgetting_the_last_holder_serves_the_newest_remaining_copy(is_stale_ke
         await restart(world, "n1", "n2", "n3")
         host = world.nodes["n3"]
         assert isinstance((await host.spawn(host.serve(Get(key), 1_000)))[0], Exception)
-        assert await host.spawn(host.node.agreement.forget(lost))
+        assert await host.spawn(host.node.proposer.forget(lost))
         assert bool((await call(world, "n3", Get(key))).value) == is_stale_kept
 
     simulate(3, story, JOURNALED)

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 
 async def forget(world: World, asked: str, *node_ids: str) -> None:
     host = world.nodes[asked]
-    assert await host.spawn(host.node.agreement.forget(node_ids))
+    assert await host.spawn(host.node.proposer.forget(node_ids))
 
 
 @pytest.mark.parametrize("returns", [True, False])

@@ -276,7 +276,7 @@ def test_keys_are_refused_until_their_nodes_are_forgotten(return_empty: bool) ->
             await world.until_whole(60)
             assert await counters.increment() == 0
             assert "cacheservice forget n2 n3" in str(assess(facts_of(survivor.node)).outages)
-            assert await survivor.node.agreement.forget(["n2", "n3"])
+            assert await survivor.node.proposer.forget(["n2", "n3"])
             await world.until_whole(30)
             assert await read(survivor, COUNTERS) == held
         finally:
@@ -362,7 +362,7 @@ def test_journaled_keys_are_served_again_after_disks_were_too_slow_to_store_vote
         try:
             await world.until_whole(30)
             with pytest.MonkeyPatch.context() as patch:
-                patch.setattr("cacheservice.node.cluster.agreement.SAVE_MS", 0)
+                patch.setattr("cacheservice.node.cluster.votes.SAVE_MS", 0)
                 node = world.nodes["n1"].node
                 node.agreement.end_term(node.ownership.term, "n2")
                 await asyncio.sleep(2)

@@ -8,8 +8,8 @@ from unittest.mock import patch
 
 import pytest
 
-from cacheservice.node.cluster.agreement import HEARTBEAT_MS
 from cacheservice.node.cluster.configuration import Message
+from cacheservice.node.cluster.timeouts import HEARTBEAT_MS
 from cacheservice.node.operations import Set, SetResult
 from cacheservice.server.codecs import configuration as codec
 from tests.simulation import cpu_time

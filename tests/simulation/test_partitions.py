@@ -147,7 +147,7 @@ def test_a_lost_ping_does_not_count_against_a_node_that_has_responded_since() ->
     async def story(world: World) -> None:
         agreement = world.nodes["n1"].node.agreement
         isolate(world, "n2")
-        lost = asyncio.create_task(agreement._call("n2", Message(0), 1_000))
+        lost = asyncio.create_task(agreement.links.call("n2", Message(0), 1_000))
         await asyncio.sleep(0.01)
         world.network.cut.clear()
         assert await lost is None

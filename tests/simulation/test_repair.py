@@ -136,14 +136,14 @@ def test_strict_keys_can_be_read_while_a_new_owner_has_no_room(caplog: pytest.Lo
 def test_the_slower_end_of_a_cut_link_does_not_exclude_the_faster(monkeypatch: pytest.MonkeyPatch) -> None:
     async def story(world: World) -> None:
         slow, fast = world.nodes["n2"], world.nodes["n1"]
-        key, propose = key_of(world, "n1", "n2"), slow.node.agreement._propose
+        key, propose = key_of(world, "n1", "n2"), slow.node.proposer._propose
 
         async def propose_late(survey: Survey, participants: frozenset[str], ballot: int) -> bool:
             monkeypatch.undo()
             await until(lambda: not fast.node.ownership.configuration.is_whole)
             return await propose(survey, participants, ballot + (1 << PROPOSER_BITS))
 
-        monkeypatch.setattr(slow.node.agreement, "_propose", propose_late)
+        monkeypatch.setattr(slow.node.proposer, "_propose", propose_late)
         world.network.part([slow.address], [fast.address])
         slow.node.agreement.suspect("n1")
         await asyncio.sleep(3)

@@ -178,7 +178,7 @@ def test_the_wait_for_a_silent_node_ends(event: str) -> None:
                     site.node("n1").shard.budgets.by_resource["missed keys"].limit = 0
                     await site.write(ITEMS)
                 case "forget":
-                    await site.host.node.agreement.forget(["n3"])
+                    await site.host.node.proposer.forget(["n3"])
                 case "join":
                     site.world.start("n5")
                 case "drain":

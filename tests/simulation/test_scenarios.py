@@ -103,7 +103,7 @@ class Story:
 
     async def forget(self, node_id: str, *lost: str) -> None:
         host = self.world.nodes[node_id]
-        assert await host.spawn(host.node.agreement.forget(lost))
+        assert await host.spawn(host.node.proposer.forget(lost))
 
     async def short_lists(self) -> None:
         """The nodes have room to list only a few written keys."""

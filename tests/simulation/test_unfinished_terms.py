@@ -77,7 +77,9 @@ def test_a_survivor_that_cannot_save_its_vote_does_not_serve_alone_after_the_oth
             world.crash(other)
             await asyncio.sleep(3)
             assert await counters.increment()
-            world.nodes[survivor].node.agreement._storage = replace(world.disks.votes[survivor], save=fail)
+            world.nodes[survivor].node.agreement.saver._storage = replace(
+                world.disks.votes[survivor], save=fail
+            )
             world.start(other)
             await asyncio.sleep(5)
             world.crash(survivor)

@@ -12,7 +12,7 @@ from enum import IntEnum, StrEnum
 from math import ceil, inf
 
 from cacheservice.errors import format_names
-from cacheservice.node.cluster.agreement import OVERDUE_MS, PATIENCE_MS
+from cacheservice.node.cluster.absences import OVERDUE_MS, PATIENCE_MS
 from cacheservice.node.cluster.configuration import MIN_STRICT_COPIES, Configuration, Placement
 from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.shard.namespaces import Guarantee

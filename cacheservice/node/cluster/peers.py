@@ -154,7 +154,7 @@ class Peers:
         self.node_id = node_id
         self.view = view
         self.unreachable: dict[str, bool] = {}
-        """The same object as `Agreement.unreachable`, which maintains it."""
+        """The same object as `Agreement.unreachable`. `Links` maintains it."""
         self.lifelines: dict[tuple[str, int], Lifeline] = {}
         """The last news from each voter, by node id and disk. `Agreement` maintains it."""
         self.probe = probe

@@ -19,9 +19,10 @@ from dataclasses import dataclass
 from itertools import groupby
 
 from cacheservice.errors import NotReady
-from cacheservice.node.cluster.agreement import HEARTBEAT_MS, Agreement
+from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.configuration import Configuration, count_domains
 from cacheservice.node.cluster.ownership import Ownership
+from cacheservice.node.cluster.timeouts import HEARTBEAT_MS
 from cacheservice.node.cluster.transport import Missed, PeerUnreachable, Transport
 from cacheservice.node.invalidation import sender as sending
 from cacheservice.node.invalidation.sender import RangeTombstoneSender, Span, by_seniority

@@ -27,10 +27,11 @@ from cacheservice.errors import (
     NotOnDisk,
     NotReady,
 )
-from cacheservice.node.cluster.agreement import HEARTBEAT_MS, READ_LEASE_MS, Agreement
+from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.configuration import Configuration, Flush
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers
+from cacheservice.node.cluster.timeouts import HEARTBEAT_MS, READ_LEASE_MS
 from cacheservice.node.cluster.transport import Origin, PeerUnreachable, Transport
 from cacheservice.node.deferred import Deferred
 from cacheservice.node.invalidation.batcher import BatchResult, Invalidation, InvalidationBatcher
@@ -442,7 +443,7 @@ class Invalidations:
         while True:
             unaware = {
                 node_id: for_ms
-                for node_id, for_ms in self._agreement.unaware().items()
+                for node_id, for_ms in self._agreement.absences.unaware().items()
                 if not (node_id in confirmed or self._peers.has_stopped(node_id))
             }
             left_ms = LAPSE_MS - min(unaware.values(), default=LAPSE_MS)

@@ -31,7 +31,7 @@ class Refusals:
         """The keys of writes that failed because a replica was full. As hints, they would block handoffs."""
         self._shard = shard
         self._ownership = ownership
-        self._full = agreement.full_namespaces
+        self._full = agreement.reports.full_namespaces
         self._hints = hints
         shard.full_replica = self._full_replica
 

@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 
 from cacheservice.clock import Clock
-from cacheservice.node.cluster.agreement import READ_LEASE_MS
 from cacheservice.node.cluster.configuration import Configuration
+from cacheservice.node.cluster.timeouts import READ_LEASE_MS
 
 LASTING_MS = 60_000
 """Time after which a minority assumes that the other nodes are lost, and sends values again."""

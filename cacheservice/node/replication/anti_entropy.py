@@ -77,7 +77,7 @@ class AntiEntropy:
 
     def dropped(self) -> int:
         """Returns a number that changes whenever a member drops or refuses an entry for lack of memory."""
-        return self._shard.dropped_for_room + sum(self._agreement.dropped_for_room.values())
+        return self._shard.dropped_for_room + sum(self._agreement.reports.dropped_for_room.values())
 
     async def _keep_following_reads(self) -> None:
         dropped, was_needed = 0, False

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from cacheservice.clock import Clock
 from cacheservice.errors import ClusterIdMismatch, FailedPrecondition, InvalidArgument, NotReady
-from cacheservice.node.cluster.agreement import HEARTBEAT_MS
+from cacheservice.node.cluster.timeouts import HEARTBEAT_MS
 from cacheservice.node.node import Node
 from cacheservice.node.shard.stats.traffic import TrafficCounters
 from cacheservice.node.shard.sweeps import NamespaceSize
@@ -209,7 +209,7 @@ class AdminServicer:
                 f"members that have their data cannot be forgotten: {', '.join(running)}"
             )
         for _ in range(FORGET_ATTEMPTS):
-            if await node.agreement.forget(node_ids):
+            if await node.proposer.forget(node_ids):
                 awaited = node.ownership.configuration.awaited()
                 if forgotten := sorted(
                     node_ids.intersection([*before.awaited(), *before.away]).difference(awaited)

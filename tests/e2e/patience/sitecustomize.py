@@ -16,7 +16,8 @@ CLIENT_TIMEOUT_SECONDS = 30
 LIMITS: dict[str, dict[str, float]] = {
     "cacheservice.cli.cluster": {"_SLOW_SECONDS": 600.0},
     "cacheservice.cli.connecting": {"TIMEOUT_SECONDS": 10.0},
-    "cacheservice.node.cluster.agreement": {"READ_LEASE_MS": 5_000, "SAVE_MS": 10_000},
+    "cacheservice.node.cluster.timeouts": {"READ_LEASE_MS": 5_000},
+    "cacheservice.node.cluster.votes": {"SAVE_MS": 10_000},
     "cacheservice.node.shard.leases": {"FIRST_PAUSE_MS": 3_000},
     "cacheservice.persistence.journal": {"STUCK_SECONDS": 20.0},
     "cacheservice.rpc.http2.channel": {"CONNECT_SECONDS": 5.0},

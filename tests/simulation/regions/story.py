@@ -9,7 +9,7 @@ from itertools import permutations
 from random import Random
 from typing import Any
 
-from cacheservice.node.cluster.agreement import READ_LEASE_MS
+from cacheservice.node.cluster.timeouts import READ_LEASE_MS
 from cacheservice.node.outbox_records import GAP
 from cacheservice.node.regions.messages import RegionsConfig
 from cacheservice.node.regions.modes import RegionMode, with_mode

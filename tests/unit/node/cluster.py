@@ -9,7 +9,7 @@ from random import Random
 from typing import Any, NamedTuple, Self, TypeVar
 
 from cacheservice.errors import NotReady
-from cacheservice.node.cluster.agreement import PATIENCE_MS
+from cacheservice.node.cluster.absences import PATIENCE_MS
 from cacheservice.node.cluster.configuration import Lifeline
 from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.cluster.transport import PeerUnreachable
@@ -95,7 +95,7 @@ class Cluster:
             self.reported.append,
             process=process,
         )
-        loops = node.agreement.run(), node.run_hinted_handoff(), node.handoff.run(), node.flusher.run()
+        loops = node.run_agreement(), node.run_hinted_handoff(), node.handoff.run(), node.flusher.run()
         self._tasks[name] = [asyncio.create_task(each) for each in loops]
         if self.region is not None:
             config, links = self.region

@@ -15,5 +15,5 @@ class NoTransport(DirectTransport):
 async def found_cluster(node: Node) -> Node:
     """Makes the node the only member of a new cluster. It then serves without any background task."""
     node.set_view(ClusterView(Ring([RingMember(node.node_id)]), active=frozenset({node.node_id})))
-    assert await node.agreement._review()
+    assert await node.proposer.review()
     return node

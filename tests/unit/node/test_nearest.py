@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from cacheservice.errors import NotReady
-from cacheservice.node.cluster.agreement import READ_LEASE_MS
+from cacheservice.node.cluster.timeouts import READ_LEASE_MS
 from cacheservice.node.deferred import Deferred
 from cacheservice.node.operations import Get, GetOutcome, GetResult, Result, Set
 from cacheservice.node.shard import writing

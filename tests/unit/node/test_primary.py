@@ -8,8 +8,8 @@ import pytest
 
 from cacheservice.clock import ManualClock
 from cacheservice.errors import FailedPrecondition, NotReady, OutcomeUnknown, TooFewMembers
-from cacheservice.node.cluster.agreement import READ_LEASE_MS
 from cacheservice.node.cluster.peers import RequestBudget
+from cacheservice.node.cluster.timeouts import READ_LEASE_MS
 from cacheservice.node.operations import Delete, Get, Increment, RateLimit, Set
 from tests.unit.node.cluster import Cluster, key_owned_by
 

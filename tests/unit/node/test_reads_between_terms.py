@@ -7,9 +7,9 @@ from dataclasses import replace
 
 import pytest
 
-from cacheservice.node.cluster.agreement import READ_LEASE_MS
 from cacheservice.node.cluster.configuration import Configuration, Flush, Message, Step
 from cacheservice.node.cluster.ownership import MAX_AWAITED_KEYS
+from cacheservice.node.cluster.timeouts import READ_LEASE_MS
 from cacheservice.node.node import Node
 from cacheservice.node.operations import Get, GetResult, Set
 from cacheservice.node.shard.tombstones import RangeKind

@@ -104,7 +104,7 @@ async def test_nodes_are_ready_while_they_read_their_snapshots_and_read_the_rest
     monkeypatch.setattr(restorer, "READ_AHEAD", 1)
     early: dict[str, Any] = {"data_dir": tmp_path, "restore_timeout_seconds": 0}
     await use(tmp_path, stop_with_another)
-    monkeypatch.setattr("cacheservice.node.cluster.agreement.OVERDUE_MS", 600_000)
+    monkeypatch.setattr("cacheservice.node.cluster.absences.OVERDUE_MS", 600_000)
     monkeypatch.setattr(SnapshotReader, "blocks", slowly)
     async with asyncio.timeout(60):
         # The first node serves its snapshot before the other is back.

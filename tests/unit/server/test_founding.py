@@ -63,7 +63,7 @@ async def test_a_node_that_starts_beside_a_silent_seed_is_a_minority_until_the_p
         node = (await joining(stack, node_id="n1", seeds=seeds))[0]._node
         await until(node.ownership.is_serving)
         assert node.ownership.is_minority
-        assert seeds[1] in node.agreement.silent_seeds
+        assert seeds[1] in node.agreement.seeds.silent
     await until(lambda: not node.ownership.is_minority)
 
 
@@ -114,7 +114,7 @@ async def test_the_round_that_admits_a_node_checks_the_seeds_itself(
     monkeypatch.setattr(app, "reason_to_wait", lambda *_, **__: asyncio.sleep(0, ""))
     server, _ = await joining(stack, node_id="n-1", data_dir=tmp_path, journal="write", **settings)
     await until(lambda: bool(server._node.ring.members))
-    assert not await server._node.agreement._review()
+    assert not await server._node.proposer.review()
     assert not server._node.ownership.term
 
 

@@ -1,0 +1,113 @@
+"""Measures for how long nodes have been missing, and decides when they are no longer waited for."""
+
+from __future__ import annotations
+
+from cacheservice.clock import Clock
+from cacheservice.node.cluster.configuration import (
+    Configuration,
+    Status,
+)
+from cacheservice.node.cluster.ownership import Ownership
+from cacheservice.node.cluster.peers import Peers
+from cacheservice.node.shard.namespaces import Guarantee
+
+OVERDUE_MS = 15_000
+"""Time after which an excluded node's keys get new owners, although gossip has not declared it dead."""
+RESTART_MS = 2_000
+"""Replaces OVERDUE_MS for a key's last holders if they have exited and have disks: all may be restarting."""
+PATIENCE_MS = 15_000
+"""Time for which clients must reach a side without a majority before it serves all default keys."""
+
+
+class Absences:
+    """The times of excluded nodes, of absentees (reservations.py), and of a missing majority."""
+
+    def __init__(self, clock: Clock, peers: Peers, ownership: Ownership) -> None:
+        self.excluded_since: dict[str, int] = {}
+        """When this node learned of each exclusion, its own included; read-only."""
+        self._clock = clock
+        self._peers = peers
+        self._ownership = ownership
+        self._aware: set[str] = set()
+        """The excluded nodes that are known to have left the terms in which they were members."""
+        self._away_since: dict[str, int] = {}
+        """When this node learned that each of `Configuration.away` had left."""
+        self._clients_seen: tuple[int, int] | None = None
+        """When clients first and last reached this node since it began to wait for silent voters."""
+
+    def term_began(self, before: Configuration, current: Configuration, *, is_unbroken: bool) -> None:
+        now, excluded = self._clock.now_ms(), sorted(current.records.keys() - current.members)
+        self.excluded_since = {node_id: self.excluded_since.get(node_id, now) for node_id in excluded}
+        self._aware.intersection_update(excluded if is_unbroken else ())
+        known = self._away_since if current.reserved_since == before.reserved_since else {}
+        self._away_since = {node_id: known.get(node_id, now) for node_id in current.away}
+        if not current.volatile.is_contested:
+            self._clients_seen = None
+
+    # Excluded nodes.
+
+    def learn(self, node_id: str, status: Status) -> None:
+        if node_id in self.excluded_since and status.vote.promised >= self._ownership.term:
+            self._aware.add(node_id)
+
+    def unaware(self) -> dict[str, int]:
+        """Returns the nodes that may not know that they are excluded, each with the milliseconds since."""
+        now = self._clock.now_ms()
+        return {each: now - since for each, since in self.excluded_since.items() if each not in self._aware}
+
+    def dead(self) -> frozenset[str]:
+        return self._peers.view.dead | self._peers.view.left
+
+    def overdue(self) -> frozenset[str]:
+        """Returns the excluded nodes that are no longer waited for."""
+        current, now = self._ownership.configuration, self._clock.now_ms()
+        overdue = {each for each, since in self.excluded_since.items() if now - since >= OVERDUE_MS}
+        if self.has_waited_enough():
+            overdue |= self._peers.unreachable.keys()
+        restart_ms = 0 if current.keeps_places else RESTART_MS  # Stand-ins have the retained entries.
+        ended = {
+            node_id
+            for node_id, since in self.excluded_since.items()
+            for process, disk, *_ in [current.records[node_id]]
+            if self._peers.unreachable.get(node_id) and (disk == process or now - since >= restart_ms)
+            if (lifeline := self._peers.lifelines.get((node_id, disk))) and lifeline.has_ended and process
+        }
+        if ended:  # Their volatile entries have ended with them.
+            overdue |= ended & current.awaited_holders[Guarantee.VOLATILE]
+        return frozenset(overdue)
+
+    # Absentees.
+
+    def away_ms(self) -> dict[str, int]:
+        return {each: self._clock.now_ms() - since for each, since in self._away_since.items()}
+
+    def reservation_left_ms(self) -> int | None:
+        """Returns the time for which absentees are still waited for; None if none is away."""
+        current = self._ownership.configuration
+        if current.reservation is None or not current.away:
+            return None
+        for node_id, absentee in current.away.items():
+            lifeline = self._peers.lifelines.get((node_id, absentee.disk))
+            if lifeline and lifeline.has_ended and not absentee.is_restarting:
+                return 0
+        return max(0, min(self._away_since.values()) + current.reservation.wait_ms - self._clock.now_ms())
+
+    # A missing majority.
+
+    def note_clients(self, now: int, *, has_quorum: bool) -> None:
+        ownership = self._ownership
+        if has_quorum and not ownership.is_contested:
+            self._clients_seen = None
+        elif ownership.has_clients:
+            self._clients_seen = (self._clients_seen or (now,))[0], now
+        ownership.has_clients = False
+
+    def patience_left_ms(self) -> int | None:
+        """Returns the time until this node serves without a majority; None while no client waits for that."""
+        if self._clients_seen is None:
+            return None
+        return max(0, self._clients_seen[0] + PATIENCE_MS - self._clock.now_ms())
+
+    def has_waited_enough(self) -> bool:
+        """Whether clients have kept calling for PATIENCE_MS while this node lacked a majority."""
+        return self._clients_seen is not None and self._clients_seen[1] >= self._clients_seen[0] + PATIENCE_MS
