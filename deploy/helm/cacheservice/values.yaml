@@ -59,7 +59,7 @@ persistence:
   # Refuses a size below 2.5 times max_memory, or 3.5 times with a journal. Turn it off if you have expanded the volume
   # claims of an existing release, whose `size` cannot change.
   checkSize: true
-  # Empty for the cluster's default storage class.
+  # Empty for global.storageClass, or else the cluster's default.
   storageClass: ""
 
 # As in a StatefulSet: Retain or Delete. With Delete, uninstalling or scaling to 0 deletes the only copies of all entries.
@@ -79,6 +79,9 @@ backup:
     schedule: "@daily"
     timeZone: ""
     activeDeadlineSeconds: 7200
+    # Added to those at the top level.
+    podAnnotations: {}
+    podLabels: {}
     resources:
       requests: {cpu: 100m, memory: 512Mi}
       limits: {memory: 512Mi}
@@ -134,8 +137,8 @@ tls:
     secretName: ""
     configMapName: ""
     key: ca.crt
-  # A secret with access.toml, which says who may do what (docs/operations/security.md). Without one, callers may use all keys;
-  # with a secretName of your own, they then have full access.
+  # A secret with access.toml, which says who may do what (docs/operations/security.md). Without one, callers may use all keys,
+  # and only a certificate for serverName makes a node or an operator.
   accessSecret: ""
 
 # Replication between regions, each of which is a release (docs/operations/regions.md). What is replicated is set by
@@ -254,6 +257,9 @@ metrics:
 # `helm template | kubectl apply`, which would start it at once.
 tests:
   enabled: false
+  # Added to those at the top level.
+  podAnnotations: {}
+  podLabels: {}
 
 # Pause of a rolling update after each pod is ready, so that a pod that crashes at once stops the update. It need not
 # grow with `memory`: a pod is ready only when it has its entries. Kubernetes 1.31.4 ignores it; 1.34.3 does not.
@@ -298,6 +304,9 @@ global:
   imageRegistry: ""
   # Names of secrets, in addition to imagePullSecrets.
   imagePullSecrets: []
+  # The class of the volumes that name none. Parent charts use either name; the first counts.
+  storageClass: ""
+  defaultStorageClass: ""
   compatibility:
     openshift:
       # Omits runAsUser, runAsGroup and fsGroup, which OpenShift assigns: auto (on OpenShift), force or disabled.
@@ -324,6 +333,9 @@ follow:
   tlsSecret: ""
   # Further flags of `cacheservice follow`, such as --max-wal=16GiB or --repeat-after=15s.
   extraArgs: []
+  # Added to those at the top level.
+  podAnnotations: {}
+  podLabels: {}
   # Rules of a NetworkPolicy that lead to the database.
   egress:
     - ports: [{port: 5432, protocol: TCP}, {port: 3306, protocol: TCP}]
@@ -357,7 +369,7 @@ clusterId: ""
 # Replaces the names that are made of release and chart.
 fullnameOverride: ""
 
-# As in a pod.
+# As in a pod, for all pods of the chart. Only the nodes get affinity.podAntiAffinity.
 imagePullSecrets: []
 nodeSelector: {}
 tolerations: []

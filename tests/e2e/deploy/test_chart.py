@@ -390,3 +390,34 @@ def test_variables_arrive_once_and_unexpanded(tool: Tool) -> None:
     made = charted(tool, f"--set={extra},settings.namespaces.a$$b.share=0.1")
     assert [each["name"] for each in the_pod(made)[1]["env"]].count("CACHESERVICE_POLICY") == 1
     assert (settings(made).policy, list(settings(made).namespaces)) == ("lfu", ["a$$b"])
+
+
+def test_all_pods_take_the_nodes_options_but_for_their_anti_affinity(tool: Tool) -> None:
+    made = charted(
+        tool,
+        "--set=backup.enabled=true,tests.enabled=true,follow.enabled=true,follow.mapping=x",
+        "--set=follow.urlSecret.name=db,podLabels.team=shop,priorityClassName=high",
+        "--set=podAnnotations.mesh=classic,backup.cronjob.podAnnotations.mesh=native",
+        '--set-json=affinity={"nodeAffinity": {"a": 1}, "podAntiAffinity": {"b": 2}}',
+    )
+    for kind in ("StatefulSet", "Deployment", "CronJob", "Pod"):
+        [found] = of_kind(made, kind)
+        pod = found["spec"].get("jobTemplate", found)["spec"].get("template", found)
+        assert pod["metadata"]["annotations"]["mesh"] == ("native" if kind == "CronJob" else "classic")
+        assert (pod["metadata"]["labels"]["team"], pod["spec"]["priorityClassName"]) == ("shop", "high")
+        assert "nodeAffinity" in pod["spec"]["affinity"]
+        assert ("podAntiAffinity" in pod["spec"]["affinity"]) == (kind == "StatefulSet")
+
+
+@pytest.mark.parametrize(
+    ("values", "classes"),
+    [
+        ("global.defaultStorageClass=a", ["a", "a"]),
+        ("global.defaultStorageClass=a,global.storageClass=b,persistence.storageClass=c", ["c", "b"]),
+    ],
+)
+def test_volumes_without_a_class_take_the_global_one(tool: Tool, values: str, classes: list[str]) -> None:
+    made = charted(tool, f"--set=persistence.enabled=true,backup.enabled=true,{values}")
+    claims = of_kind(made, "StatefulSet")[0]["spec"]["volumeClaimTemplates"]
+    claims += of_kind(made, "PersistentVolumeClaim")
+    assert [each["spec"]["storageClassName"] for each in claims] == classes

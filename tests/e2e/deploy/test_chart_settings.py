@@ -9,7 +9,7 @@ import yaml
 from pydantic import ValidationError
 
 from cacheservice.server.config import Settings
-from tests.e2e.deploy.rendering import CHART, Tool, charted, refusal, settings
+from tests.e2e.deploy.rendering import CHART, Tool, charted, refusal, settings, variables
 
 
 def flags(text: str) -> tuple[str, str]:
@@ -72,10 +72,9 @@ def test_retained_namespaces_must_state_their_times_to_live(tool: Tool, setting:
     assert f"jobs.{setting}" in refusal(tool, *flags(f"{setting}: 9, namespaces: {{jobs: {{{own}}}}}"))
 
 
-def test_optional_certificates_need_an_access_file(tool: Tool) -> None:
-    values = "--set=tls.enabled=true,tls.secretName=own,settings.tls_client_auth=optional"
-    assert "needs tls.accessSecret" in refusal(tool, values)
-    assert charted(tool, values, "--set=tls.accessSecret=rules")
+def test_a_certificate_of_ones_own_keeps_the_access_file(tool: Tool) -> None:
+    made = charted(tool, "--set=tls.enabled=true,tls.secretName=own,settings.tls_client_auth=optional")
+    assert variables(made)["CACHESERVICE_ACCESS_FILE"] == "/access/access.toml"
 
 
 def test_times_to_live_for_caches_reach_neither_sessions_nor_queues(tool: Tool) -> None:

@@ -188,11 +188,11 @@ Allows a full pod under load 2 MiB a second, a third of the rate at which an idl
 {{- end }}
 {{- end -}}
 
-{{/* The secret with the access file. The chart has one of its own if it knows the certificates, and callers show them. */}}
+{{/* The secret with the access file. The chart's own needs callers that show certificates. */}}
 {{- define "cacheservice.accessSecret" -}}
 {{- if .Values.tls.accessSecret -}}
 {{ .Values.tls.accessSecret }}
-{{- else if and (not .Values.tls.secretName) (ne (get (.Values.settings | default dict) "tls_client_auth") "none") -}}
+{{- else if ne (get (.Values.settings | default dict) "tls_client_auth") "none" -}}
 {{ include "cacheservice.fullname" . }}-access
 {{- end -}}
 {{- end }}

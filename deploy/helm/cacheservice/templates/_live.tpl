@@ -91,7 +91,7 @@ spec.replicas into the first revision, and a rollback would then undo `kubectl s
     {{- $size := .spec.resources.requests.storage -}}
     {{- $class := .spec.storageClassName | default "" -}}
     {{- $isSameSize := eq (include "cacheservice.mib" $size) (include "cacheservice.mib" $chosen.size) -}}
-    {{- if not (and $chosen.enabled $isSameSize (eq $class ($chosen.storageClass | default ""))) -}}
+    {{- if not (and $chosen.enabled $isSameSize (eq $class (include "cacheservice.storageClass" (list $ $chosen.storageClass)))) -}}
       {{- fail (printf "persistence: Kubernetes cannot change the volumes of statefulset/%s. Keep enabled=true, size=%s and storageClass=%q" $name $size $class) -}}
     {{- end -}}
   {{- else -}}

@@ -34,12 +34,39 @@ securityContext:
 imagePullSecrets:
   {{- uniq . | toYaml | nindent 2 }}
 {{- end }}
-{{- range $field := list "nodeSelector" "tolerations" }}
+{{- range $field := list "nodeSelector" "tolerations" "priorityClassName" }}
 {{- with index $.Values $field }}
 {{ $field }}:
   {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- end }}
+{{- end -}}
+
+{{/* The anti-affinity that keeps the nodes apart could leave no machine for the chart's other pods. */}}
+{{- define "cacheservice.clientPodFields" -}}
+{{- include "cacheservice.podFields" . }}
+{{- with omit (.Values.affinity | default dict) "podAntiAffinity" }}
+affinity:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end -}}
+
+{{/* Takes the root context, labels as YAML, the chart's annotations, and values with the pod's own podLabels and podAnnotations. */}}
+{{- define "cacheservice.podMetadata" -}}
+{{- $all := (first .).Values -}}
+{{- $labels := slice . 0 2 | include "cacheservice.withCommonLabels" | fromYaml -}}
+labels:
+  {{- mergeOverwrite $labels ($all.podLabels | default dict) ((last .).podLabels | default dict) | toYaml | nindent 2 }}
+{{- with mergeOverwrite dict ($all.podAnnotations | default dict) ((last .).podAnnotations | default dict) (index . 2) }}
+annotations:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end -}}
+
+{{/* Takes the root context, and the class that was chosen for one kind of volume. */}}
+{{- define "cacheservice.storageClass" -}}
+{{- $global := (first .).Values.global | default dict -}}
+{{- coalesce (last .) $global.storageClass $global.defaultStorageClass | default "" -}}
 {{- end -}}
 
 {{- define "cacheservice.containerFields" -}}

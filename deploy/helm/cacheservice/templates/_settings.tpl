@@ -112,8 +112,6 @@ cacheservice/server/config.py, and tests/e2e/deploy/test_chart_settings.py compa
   {{- fail "settings.tls_client_auth needs tls.enabled=true" -}}
 {{- else if and (eq $auth "none") .Values.tls.accessSecret -}}
   {{- fail "tls.accessSecret needs settings.tls_client_auth require or optional: other nodes are known by their certificates" -}}
-{{- else if and (eq $auth "optional") (not (include "cacheservice.accessSecret" .)) -}}
-  {{- fail "settings.tls_client_auth=optional with tls.secretName needs tls.accessSecret: without an access file, callers with neither a certificate nor a token have full access" -}}
 {{- else if and (eq (toString $given.transport) "grpcio") $needsBuiltin -}}
   {{- fail "settings.transport=grpcio does not support max_buffer_memory, max_connection_memory, max_connections or tls_client_auth=optional" -}}
 {{- end -}}

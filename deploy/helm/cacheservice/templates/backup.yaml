@@ -22,11 +22,10 @@ spec:
       activeDeadlineSeconds: {{ int $job.activeDeadlineSeconds }}
       template:
         metadata:
-          labels:
-            {{- $labels | nindent 12 }}
+          {{- include "cacheservice.podMetadata" (list . $selector dict $job) | nindent 10 }}
         spec:
           restartPolicy: Never
-          {{- include "cacheservice.podFields" . | nindent 10 }}
+          {{- include "cacheservice.clientPodFields" . | nindent 10 }}
           containers:
             - name: backup
               {{- include "cacheservice.containerFields" . | nindent 14 }}
@@ -82,7 +81,7 @@ metadata:
     argocd.argoproj.io/sync-options: Prune=false,Delete=false
 spec:
   accessModes: [ReadWriteOnce]
-  {{- with $job.storage.storageClass }}
+  {{- with include "cacheservice.storageClass" (list . $job.storage.storageClass) }}
   storageClassName: {{ quote . }}
   {{- end }}
   resources:

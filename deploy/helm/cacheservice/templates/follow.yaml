@@ -21,13 +21,11 @@ spec:
       {{- $selector | nindent 6 }}
   template:
     metadata:
-      labels:
-        {{- $labels | nindent 8 }}
-      annotations:
-        # Not in a ConfigMap: a pod that restarts during an upgrade must keep the mapping of its revision.
-        cacheservice/mapping: {{ required "follow.mapping is required" $follow.mapping | quote }}
+      # The mapping is not in a ConfigMap: a pod that restarts during an upgrade must keep that of its revision.
+      {{- $annotations := required "follow.mapping is required" $follow.mapping | dict "cacheservice/mapping" }}
+      {{- include "cacheservice.podMetadata" (list . $selector $annotations $follow) | nindent 6 }}
     spec:
-      {{- include "cacheservice.podFields" . | nindent 6 }}
+      {{- include "cacheservice.clientPodFields" . | nindent 6 }}
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname

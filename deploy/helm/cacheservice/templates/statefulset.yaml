@@ -29,14 +29,8 @@ spec:
       {{- include "cacheservice.selector" . | nindent 6 }}
   template:
     metadata:
-      labels:
-        {{- $labels := include "cacheservice.podLabels" . | list . | include "cacheservice.withCommonLabels" | fromYaml }}
-        {{- mergeOverwrite $labels (.Values.podLabels | default dict) | toYaml | nindent 8 }}
-      annotations:
-        headless-service: {{ include "cacheservice.fullname" . }}-headless
-        {{- with .Values.podAnnotations }}
-        {{- toYaml . | nindent 8 }}
-        {{- end }}
+      {{- $annotations := include "cacheservice.fullname" . | printf "%s-headless" | dict "headless-service" }}
+      {{- include "cacheservice.podMetadata" (list . (include "cacheservice.podLabels" .) $annotations dict) | nindent 6 }}
     spec:
       {{- include "cacheservice.podFields" . | nindent 6 }}
       # preStop, handing over, and 25 seconds to finish requests.
@@ -48,11 +42,9 @@ spec:
         {{- set (deepCopy .) "labelSelector" (dig "labelSelector" $ownPods .) | list | toYaml | nindent 8 }}
         {{- end }}
       {{- end }}
-      {{- range $field := list "affinity" "priorityClassName" }}
-      {{- with index $.Values $field }}
-      {{ $field }}:
+      {{- with .Values.affinity }}
+      affinity:
         {{- toYaml . | nindent 8 }}
-      {{- end }}
       {{- end }}
       containers:
         - name: cacheservice
@@ -243,7 +235,7 @@ spec:
       spec:
         volumeMode: Filesystem
         accessModes: [ReadWriteOnce]
-        {{- with .storageClass }}
+        {{- with include "cacheservice.storageClass" (list $ .storageClass) }}
         storageClassName: {{ . | quote }}
         {{- end }}
         resources:

@@ -6,15 +6,12 @@ kind: Pod
 metadata:
   name: {{ $name }}-test
   namespace: {{ quote $.Release.Namespace }}
-  labels:
-    {{- include "cacheservice.testSelector" . | list . | include "cacheservice.withCommonLabels" | nindent 4 }}
-  annotations:
-    helm.sh/hook: test
-    # The pod stays until the next test, because `helm test --logs` reads it afterwards.
-    helm.sh/hook-delete-policy: before-hook-creation
+  # The pod stays until the next test, because `helm test --logs` reads it afterwards.
+  {{- $annotations := dict "helm.sh/hook" "test" "helm.sh/hook-delete-policy" "before-hook-creation" }}
+  {{- include "cacheservice.podMetadata" (list . (include "cacheservice.testSelector" .) $annotations .Values.tests) | nindent 2 }}
 spec:
   restartPolicy: Never
-  {{- include "cacheservice.podFields" . | nindent 2 }}
+  {{- include "cacheservice.clientPodFields" . | nindent 2 }}
   containers:
     - name: ping
       {{- include "cacheservice.containerFields" . | nindent 6 }}
