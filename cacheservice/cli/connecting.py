@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import os
 import sys
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial, wraps
 from typing import Annotated, Any, NoReturn, TypeVar
@@ -32,6 +34,7 @@ _HELP = {
 }
 _tls: ContextVar[Tls | None] = ContextVar("tls", default=None)
 
+SERVICE_VARIABLE = "OTEL_SERVICE_NAME"
 TIMEOUT_SECONDS = 2.0
 """Timeout of a statistics request to one node."""
 
@@ -53,6 +56,19 @@ def with_tls_flags(command: Callable[..., None]) -> Callable[..., None]:
 
     with_tls.__signature__ = _with_flags(command)  # type: ignore[attr-defined]
     return with_tls
+
+
+@contextmanager
+def as_service(name: str) -> Iterator[None]:
+    """Sets the name by which nodes know this process's new clients, and those of its children."""
+    before, os.environ[SERVICE_VARIABLE] = os.environ.get(SERVICE_VARIABLE), name
+    try:
+        yield
+    finally:
+        if before is None:
+            del os.environ[SERVICE_VARIABLE]
+        else:
+            os.environ[SERVICE_VARIABLE] = before
 
 
 def open_client(targets: Sequence[str], *, timeout: float = 5.0) -> Client:

@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 from typing import Annotated
 
 import typer
 
-from cacheservice.cli.connecting import current_tls, fetch_topology, with_tls_flags
+from cacheservice.cli.connecting import (
+    SERVICE_VARIABLE,
+    as_service,
+    current_tls,
+    fetch_topology,
+    with_tls_flags,
+)
 from cacheservice.cli.output import DEFAULT_TARGET, Target, fail, pluralize, run, split_targets
 from cacheservice.tools.loadgen.plan import Plan
 from cacheservice.tools.loadgen.processes import LoadProgress, ProcessEnded, generate
@@ -73,7 +80,8 @@ def demo(
             print(row, flush=True)
 
     try:
-        _, report = generate(plan, print_new_seconds)
+        with as_service(os.environ.get(SERVICE_VARIABLE) or "demo"):
+            _, report = generate(plan, print_new_seconds)
     except ProcessEnded as error:
         fail(str(error))
     except KeyboardInterrupt:

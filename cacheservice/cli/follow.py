@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import logging
-import os
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import closing
 from pathlib import Path
 from threading import Event
 from typing import Annotated
@@ -14,7 +12,7 @@ from typing import Annotated
 import typer
 from pydantic import ByteSize, TypeAdapter
 
-from cacheservice.cli.connecting import open_client, with_tls_flags
+from cacheservice.cli.connecting import as_service, open_client, with_tls_flags
 from cacheservice.cli.early_signals import exit_on_signals
 from cacheservice.cli.output import (
     DEFAULT_TARGET,
@@ -99,7 +97,10 @@ def follow(
     """
     source, status = _source(url, max_lag, publication, max_wal), Status()
     config = Config(_read_mapping(mapping, source.default_schema), max_lag, repeat_after=repeat_after)
-    with _as_follower(), closing(Invalidator(open_client(split_targets(target)), status)) as cache:
+    with (
+        as_service(FOLLOWER_NAMESPACE),
+        closing(Invalidator(open_client(split_targets(target)), status)) as cache,
+    ):
         follower = Follower(source, config, cache, status)
         if check:
             try:
@@ -118,20 +119,6 @@ def follow(
     if count := sum(not each.is_note for each in problems):
         fail(f"found {pluralize(count, 'problem')}; further steps may follow, so check again")
     print(f"ready to follow {pluralize(len(config.tables), 'table')}")
-
-
-@contextmanager
-def _as_follower() -> Iterator[None]:
-    """Gives clients the name by which nodes know a follower's invalidations."""
-    variable = "OTEL_SERVICE_NAME"
-    before, os.environ[variable] = os.environ.get(variable), FOLLOWER_NAMESPACE
-    try:
-        yield
-    finally:
-        if before is None:
-            del os.environ[variable]
-        else:
-            os.environ[variable] = before
 
 
 def _sample(target: str, tables: Kinds) -> list[Problem]:

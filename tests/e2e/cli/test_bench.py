@@ -305,6 +305,7 @@ def test_the_demo_counts_its_queries_and_the_node_counts_the_time_saved(node: No
         assert 0 < len(cache.get_many([entry.key for entry in cache.scan("demo:")])) <= int(queries)
     [usage] = [each for each in node.stats().namespaces if each.namespace == "demo"]
     assert usage.saved_seconds > 0.09
+    assert "demo" in [each.caller for each in node.stats().callers]
 
 
 @pytest.mark.soak
