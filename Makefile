@@ -28,7 +28,7 @@ lock = $(LOCK) $(addprefix --extra ,server $(2)) pyproject.toml --constraint bui
 # The files of end-to-end tests with a marker. Each pytest process would otherwise import all others too.
 marked = $(shell grep -rlF --include '*.py' pytest.mark.$(1) tests/e2e)
 
-.PHONY: help run demo demo-fresh test test-all unit newest compiled models slow network alone simulate faults accidents soak recipes fuzz lint types arch breaking scan bench docs docs-serve proto proto-go proto-typescript settings redis-commands sync-client lock wheels tools clean
+.PHONY: help run demo demo-fresh test test-all core unit newest compiled models slow network alone simulate faults accidents soak recipes fuzz lint types arch breaking scan bench docs docs-serve proto proto-go proto-typescript settings redis-commands sync-client lock wheels tools clean
 # Two runs of tests with time limits must not share the cores.
 .NOTPARALLEL:
 
@@ -42,12 +42,14 @@ demo: $(VENV)/run ## Simulate a service with a slow database on those nodes, for
 	@$(BIN)/cacheservice demo --target 127.0.0.1:$(BASE_PORT) $(if $(FORGET),--forget)
 demo-fresh: $(VENV)/benchmark # Plot how long old rows are served, with a delayed PostgreSQL standby and two regions
 	@$(BIN)/python -m benchmarks fresh
-test: lint arch unit ## Check style and imports, and run the fast tests (three minutes)
+test: lint arch core ## Check style and imports, and test the core and each feature's main path (a minute)
 test-all: lint arch types newest models network slow compiled alone ## Run all checks and tests (about 30 minutes on two cores; SOAK=1 makes the same tests longer)
 
 # The order of sets, and the places of keys in a store, depend on the hashes of strings.
-unit compiled models slow network alone simulate: export PYTHONHASHSEED ?= $(if $(SOAK),random,0)
-unit: $(VENV)/test # Run the fast tests
+core unit compiled models slow network alone simulate: export PYTHONHASHSEED ?= $(if $(SOAK),random,0)
+core: $(VENV)/test # Run the fast tests that tests/core.txt lists
+	$(PYTEST) 2 -m "not slow and not simulation" $$(grep ^tests tests/core.txt)
+unit: $(VENV)/test # Run all fast tests (three minutes)
 	$(PYTEST) 3 -m "not slow and not simulation" $(FAST_TESTS)
 newest: build/python # Run the fast tests on Python 3.15 (needs micromamba)
 	$(MAKE) unit REPORT=$@ VENV=build/venv-newest PYTHON=build/python/bin/python
@@ -61,7 +63,7 @@ network: $(VENV)/dev .tools/done # Run the tests with network faults and pods (n
 	$(PYTEST) 3 -m "network and not alone" $(call marked,network)
 alone: $(VENV)/dev .tools/done # Run the tests that need an otherwise idle machine (needs root)
 	$(PYTEST) 0 -m alone $(call marked,alone)
-simulate: $(VENV)/test # Run 1,000 simulated clusters with faults (half an hour; SEEDS=500 for 2,500)
+simulate: $(VENV)/test # Run 1,000 simulated clusters with faults (over an hour; SEEDS=500 for 2,500)
 	SEEDS=$(or $(SEEDS),200) $(PYTEST) 2 -m simulation --timeout 1200 tests/simulation
 faults: $(VENV)/test $(if $(STRICT),.tools/done) ## Check the consistency of real nodes under faults (an hour; needs root; see tests/faults)
 	@$(BIN)/python -m tests.faults $(SCENARIOS) $(SECONDS:%=--seconds %) $(JOBS:%=--jobs %) \
