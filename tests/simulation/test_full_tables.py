@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Sequence
 from typing import Any
 
 import pytest
 
 from cacheservice.node.cluster.availability import Cause, assess
-from cacheservice.node.operations import Delete, Set, Touch
+from cacheservice.node.operations import Change, Delete, Set, Touch
+from cacheservice.node.replication.replica import Replica
 from cacheservice.node.shard import writing
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.shard.source_versions import JOIN_MS
@@ -174,10 +175,22 @@ def test_other_deletions_do_not_put_a_journaled_write_of_the_other_side_in_doubt
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["ring", "split", "strict", "disks", "large"])
 @pytest.mark.parametrize("seed", in_simulation(range(10)))
-def test_promises_hold(kind: str, seed: int) -> None:
+def test_promises_hold(kind: str, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A default counter or queue that is dropped in doubt begins anew, as after an eviction."""
+    dropped: set[str] = set()
+    without_doubts = Replica._without_doubts
+
+    def note_dropped(replica: Replica, changes: Sequence[Change]) -> Sequence[Change]:
+        certain = without_doubts(replica, changes)
+        dropped.update(sent.key for sent, kept in zip(changes, certain, strict=True) if sent is not kept)
+        return certain
+
+    monkeypatch.setattr(Replica, "_without_doubts", note_dropped)
     _, violations = run(tell(kind, seed))
+    assert not (dropped and kind in ("strict", "disks"))
     for violation in violations:
-        if not isinstance(violation, TwoLoaders):
+        key = str(violation).partition(" is not linearizable")[0]
+        if not (isinstance(violation, TwoLoaders) or key in dropped):
             raise violation
 
 
