@@ -51,7 +51,10 @@ class Round:
         return self._postponed.copy()
 
     def measure(self, shard: Shard) -> None:
-        """Adds the entries of the latest `keys` to `bytes`."""
+        """Adds the entries of the latest `keys` to `bytes`.
+
+        They are not kept for sending, because a write may replace them before their block is taken.
+        """
         now, store = shard.clock.now_ms(), shard.store
         part = store.parts[""]
         for key in self.keys[self._measured :]:
@@ -229,20 +232,33 @@ MAX_INLINE_BYTES = 128 * 1024
 """Memory of the largest collection that travels in a batch. Larger ones go ahead in parts."""
 
 
+class _BatchSize:
+    """Adds up the entries of one batch or block, and says when it is complete."""
+
+    def __init__(self) -> None:
+        self.bytes = 0
+        self._weight = 0
+
+    def add(self, key: str, size: int, is_plain: bool) -> bool:
+        """Counts an entry of `size` bytes, and returns whether it must be the last."""
+        self.bytes += ENTRY_BYTES + len(key) + size
+        self._weight += 1 if is_plain else MESSAGE_WEIGHT
+        return self.bytes >= MAX_BATCH_BYTES or self._weight >= MAX_BATCH_KEYS
+
+
 def batches(changes: Iterable[Change]) -> Iterator[tuple[list[Change], int]]:
     """Yields the changes in batches, each with its approximate size in bytes."""
     batch: list[Change] = []
-    size = weight = 0
+    size = _BatchSize()
     for change in changes:
         batch.append(change)
-        size += ENTRY_BYTES + len(change.key) + change.size + len(change.completions)
         packed = change.packed if change.compressed is None else None
-        weight += MESSAGE_WEIGHT if packed is None or packed[FLAGS] or change.completions else 1
-        if size >= MAX_BATCH_BYTES or weight >= MAX_BATCH_KEYS:
-            yield batch, size
-            batch, size, weight = [], 0, 0
+        is_plain = packed is not None and not packed[FLAGS] and not change.completions
+        if size.add(change.key, change.size + len(change.completions), is_plain):
+            yield batch, size.bytes
+            batch, size = [], _BatchSize()
     if batch:
-        yield batch, size
+        yield batch, size.bytes
 
 
 def blocks_of(shard: Shard, keys: Sequence[str], others: list[str]) -> Iterator[tuple[EntryBlock, int]]:
@@ -260,7 +276,7 @@ def blocks_of(shard: Shard, keys: Sequence[str], others: list[str]) -> Iterator[
 
 def _block_of(shard: Shard, keys: list[str], others: list[str]) -> tuple[EntryBlock, int]:
     """Takes as many of the keys as fit into one block, from the first."""
-    now, size, weight = shard.clock.now_ms(), 0, 0
+    now, size = shard.clock.now_ms(), _BatchSize()
     found: list[str] = []
     entries: list[Packed] = []
     for key in keys:
@@ -270,11 +286,9 @@ def _block_of(shard: Shard, keys: list[str], others: list[str]) -> tuple[EntryBl
             continue
         found.append(key)
         entries.append(Packed(packed))
-        size += ENTRY_BYTES + len(key) + len(packed)
-        weight += MESSAGE_WEIGHT if packed[FLAGS] else 1
-        if size >= MAX_BATCH_BYTES or weight >= MAX_BATCH_KEYS:
+        if size.add(key, len(packed), not packed[FLAGS]):
             break
-    return EntryBlock(found, [version_of(each) for each in entries], entries), size
+    return EntryBlock(found, [version_of(each) for each in entries], entries), size.bytes
 
 
 def _needs_change(shard: Shard, key: str, packed: bytes) -> bool:
