@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from itertools import compress
-from operator import ne
+from itertools import compress, starmap
+from operator import lt, ne
 
 from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.in_flight import Delivery, InFlight
@@ -102,14 +102,16 @@ class Transfer:
 
         See `Transport.held` for `are_used`.
         """
-        missing = partial(self._missing, node_id, term=term)
+        missing = partial(self._differing_in_steps, node_id, term=term)
         sample = keys[:: 1 + len(keys) // SAMPLED_KEYS]
         if len(sample) == len(keys) or len(await missing(sample, are_used=False)) < len(sample):
             keys = await missing(keys, are_used=are_used)
         return await self.send(node_id, keys, term, if_room=if_room)
 
-    async def _missing(self, node_id: str, keys: list[str], term: int, *, are_used: bool) -> list[str]:
-        """Like `differing`, in steps, and with the versions of that moment."""
+    async def _differing_in_steps(
+        self, node_id: str, keys: list[str], term: int, *, are_used: bool
+    ) -> list[str]:
+        """Calls `differing` for one group of the keys after another, with the versions of that moment."""
         missing: list[str] = []
         groups = Steps(self._shard.scheduler, "handoff", chunks(keys, MAX_BATCH_KEYS))
 
@@ -122,17 +124,22 @@ class Transfer:
         return missing
 
     async def differing(
-        self, node_id: str, keys: list[str], versions: list[int], term: int, *, are_used: bool = False
+        self,
+        node_id: str,
+        keys: list[str],
+        versions: list[int],
+        term: int,
+        *,
+        are_used: bool = False,
+        only_older: bool = False,
     ) -> list[str]:
-        """Returns the keys of which the node has another version than that given, or none."""
-        held = await self.held(node_id, keys, term, are_used=are_used)
-        return list(compress(keys, map(ne, held, versions)))
+        """Returns the keys of which the node has another version than that given, or none.
 
-    async def lacking(self, node_id: str, keys: Sequence[str], term: int, *, are_used: bool) -> list[str]:
-        """Returns the keys of which the node has an older version, or none; see `Transport.held`."""
-        versions = self._shard.versions(keys)
+        See `Transport.held` for `are_used`.
+        """
         held = await self.held(node_id, keys, term, are_used=are_used)
-        return [key for key, ours, theirs in zip(keys, versions, held, strict=True) if theirs < ours]
+        differs = lt if only_older else ne
+        return list(compress(keys, starmap(differs, zip(held, versions, strict=True))))
 
     async def held(self, node_id: str, keys: Sequence[str], term: int, *, are_used: bool) -> list[int]:
         """Like `Transport.held`, for any number of keys."""

@@ -213,7 +213,9 @@ class AntiEntropy:
             add_by_replica(self._shard, self._ownership, part, by_replica)
         self._check_term(term)
         for node_id, own in by_replica.items():
-            lacking = await self._transfer.lacking(node_id, own, term, are_used=are_read)
+            lacking = await self._transfer.differing(
+                node_id, own, self._shard.versions(own), term, are_used=are_read, only_older=True
+            )
             self._check_term(term)
             lacked += len(lacking)
             missing |= await self._send(node_id, lacking, term, if_room=not are_read)
