@@ -73,6 +73,8 @@ class HandoffMeter:
     def __init__(self, node_id: str, handoff: int, sender: Sender) -> None:
         self.obstacle = ""
         """Why the last attempt has failed, until another makes progress."""
+        self.entries_left = 0
+        """Number of selected entries that are not visited yet or were refused, at most."""
         self._node_id = node_id
         self._handoff = handoff
         self._sender = sender
@@ -100,9 +102,12 @@ class HandoffMeter:
         self._to_verify = max(self._to_verify or stored, self._walked)
         self.advanced()
 
-    def sending_begins(self, entries: int, mean_bytes: int) -> None:
-        """Takes the number of entries that have a receiver."""
-        self._to_move = _work(max(1, entries), entries * mean_bytes)
+    def selected(self, entries: int) -> None:
+        """Counts more entries that have a receiver."""
+        self.entries_left += entries
+
+    def sending_begins(self, mean_bytes: int) -> None:
+        self._to_move = _work(max(1, self.entries_left), self.entries_left * mean_bytes)
         self._samples.clear()
 
     def round_began(self, round_: Round, *, is_repeat: bool) -> None:
@@ -113,7 +118,9 @@ class HandoffMeter:
         )
         self._accepted_before_round, self._is_finishing = self._sender.accepted, is_repeat
 
-    def round_ended(self) -> None:
+    def round_ended(self, visited: int, refused: int) -> None:
+        """Takes the number of `entries_left` that the round had, and of entries to be offered again."""
+        self.entries_left += refused - visited
         self._moved += self._round_work
         self._round_work = 0.0
         self.advanced()

@@ -152,11 +152,9 @@ class Handoff:
         self._purged = 0
         """The last `Configuration.full_handoff` after which this node has dropped all unowned entries."""
         self._passes_done = 0
-        self._left: int | None = None
-        """Number of entries that are _UNSENT or _REFUSED, at most; None until they are marked."""
+        self._has_selected = False
         self._position = 0
         """The position in the store at which `_purge` or `_select` resumes."""
-        self._selected = 0
         self._wake = asyncio.Event()
         self.wake = self._wake.set
 
@@ -173,8 +171,8 @@ class Handoff:
             self.has_unowned |= before.is_moving and before.target != current.target
             if before.is_placed and self._ownership.joined and not self._ownership.stale_below:
                 self.verified = current.handoff  # This node has missed no write.
-            self._passes_done = self._position = self._selected = self.refused = 0
-            self._left = None
+            self._passes_done = self._position = self.refused = 0
+            self._has_selected = False
             self.meter = HandoffMeter(self._node_id, current.handoff, self._transfer)
         if not current.is_moving and (before.is_moving or current.handoff != before.handoff):
             self.has_unowned, self.verified, self._position = True, current.handoff, 0
@@ -202,7 +200,7 @@ class Handoff:
         current = self._ownership.configuration
         if not current.is_moving or not self._ownership.joined or self.completed == current.handoff:
             return 0
-        return len(self._shard.store) if self._left is None else max(0, self._left)
+        return max(0, self.meter.entries_left) if self._has_selected else len(self._shard.store)
 
     async def run(self) -> None:
         while True:
@@ -243,7 +241,7 @@ class Handoff:
             self.verified = current.handoff
             self._on_progress()
         store = self._store(is_partial=current.is_partial)
-        if self._left is None:
+        if not self._has_selected:
             await self._select(current.term, store)
         while self._passes_done < len(_PASSES):
             if not await self._send_marked(current.term, _PASSES[self._passes_done]):
@@ -263,7 +261,7 @@ class Handoff:
         self._on_progress()
 
     async def _select(self, term: int, store: Store | PartitionedStore) -> None:
-        """Marks the entries that have a receiver, and sets `_left`."""
+        """Marks the entries that have a receiver."""
         if not self._position:
             if len(self._shard.store):
                 await asyncio.sleep(PAUSE_SECONDS)
@@ -272,14 +270,14 @@ class Handoff:
         async for position, keys in self._steps(store.keys_from(self._position)):
             async for part in self._steps(chunks(keys, MAX_BATCH_KEYS)):
                 self._check(term)
-                self._selected += selection.mark(self._moving(part))
+                self.meter.selected(selection.mark(self._moving(part)))
             self._check(term)
             self._position = position
             self.meter.advanced()
         self._check(term)
-        self._left = self._selected
+        self._has_selected = True
         size = sum([part.bytes for part in store.parts.values()])
-        self.meter.sending_begins(self._left, size // max(1, len(store)))
+        self.meter.sending_begins(size // max(1, len(store)))
 
     def _store(self, *, is_partial: bool) -> Store | PartitionedStore:
         return self._retaining if is_partial else self._shard.store
@@ -398,9 +396,7 @@ class Handoff:
             except (_Interrupted, _NoRoom, PeerUnreachable):
                 await self._mark(round_.keys, pass_.mark)
                 raise
-            assert self._left is not None
-            self._left += refused - (0 if pass_.mark == _TO_CHECK else round_.visited)
-            self.meter.round_ended()
+            self.meter.round_ended(0 if pass_.mark == _TO_CHECK else round_.visited, refused)
         return is_complete
 
     async def _send_round(self, term: int, round_: Round, pass_: _Pass) -> int:
