@@ -1,6 +1,11 @@
 """Whether the nodes that can reach each other may serve: one function for each guarantee.
 
 succession.py counts the votes. tests/simulation/scenarios has a story for each rule.
+
+A voter is identified by its node id and its data folder. A node that stops in order gives up its vote, unless
+another is out already. An absent voter is *silent* unless its port is closed and its lifeline has ended.
+These signs arrive in any order, so after a connection has broken, nodes keep looking for them for 250 ms
+before they take themselves for one half of a partition.
 """
 
 from __future__ import annotations

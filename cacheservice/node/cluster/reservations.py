@@ -13,6 +13,18 @@ Elasticsearch's delayed allocation has the same purpose. The rules, as in tests/
    every key in theirs, so that the absentees can give back the entries that are unchanged.
 4. Anything else ends the reservation, and a full handoff follows: time is up, a list is incomplete, a node
    drains, the ring changes before any loss, the sides of a partition merge, or an absentee is forgotten.
+
+For example, n1 and n2 own a key, and n1 restarts:
+
+    term  members     primary
+    8     n1, n2, n3  n1       n1 has been told to stop, and a partial handoff runs
+    9     n2, n3      n2       n1 writes its snapshot; writes go to n2 and the stand-in n3
+    10    n1, n2, n3  n2       n1 has restored the snapshot, and gets the keys that it has missed
+    11    n1, n2, n3  n1       a partial handoff brings its journaled entries up to date
+    12    n1, n2, n3  n1       the reservation has ended; n3 drops its copies
+
+Term 10 names the new process, so an older copy of the volume, or a second use of it, causes a full handoff. A
+stand-in lacks the unchanged entries, so it becomes the primary only when all up-to-date owners are lost.
 """
 
 from __future__ import annotations

@@ -5,6 +5,9 @@
 2. A new process is admitted once gossip has told all members its address. They would otherwise exclude it.
 
 A wait in vain delays that handoff. A node that has entered the ring forwards its requests meanwhile.
+
+Silent nodes of one failure domain are replaced after OVERDUE_MS at most. Nothing waits while keys are
+refused.
 """
 
 from __future__ import annotations

@@ -7,6 +7,9 @@ complete member can tell what a node lacks from the last term in which that node
 A returning node is at once the primary of the keys that no other member is up to date for. It therefore gets
 no read lease until it is complete. Nobody could learn the versions of these entries while it was away, so the
 missed range tombstones remove them whatever their versions are.
+
+If some of those have overflowed their table, it drops all default entries of these keys, even with
+noeviction. A full handoff compares its other entries.
 """
 
 from __future__ import annotations

@@ -3,6 +3,18 @@
 An invalidation becomes a range tombstone: a version above every write acknowledged before. Each node records
 it, hides its matching entries up to that version, and rejects older ones that were still in flight.
 See sender.py and catch_up.py for how it reaches them, and sweeper.py for how they free the memory.
+
+The exceptions:
+
+- Excluded nodes that may be all owners of a key could still write it, so the coordinator waits for LAPSE_MS,
+  unless they have stopped or know of their exclusion. Nodes on several machines that are cut off together may
+  renew each other's read leases for longer, until a heartbeat to another machine fails.
+- It fails while journaled or strict keys that it may cover are unavailable, or default keys in a minority, or
+  if two members' clocks differ by more than ten years.
+- A node that is still reading its files logs range tombstones afterwards, so its confirmation does not count.
+- A node whose journal has failed still removes the entries from memory. The invalidation fails only if that
+  disk may have covered entries, and the node is not excluded. For a prefix, the namespaces decide. For a tag,
+  its part before the first colon does: `product:7` needs no disk if journaled entries only have `user:1`.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """Carries out range tombstones on this node: hides their entries at once, and removes them in the background.
 
 A caller waits a moment for the sweep, because only a complete one can count the entries and name their keys.
+
+Beyond MAX_UNSWEPT_BYTES, a node refuses its clients' invalidations, and at twice as much those of other
+nodes.
 """
 
 from __future__ import annotations

@@ -5,6 +5,10 @@ after a failover. So the write fails, unless the replica is known not to count f
 
 A failed write stays on the primary, where it takes the room of acknowledged ones. So once a replica has said
 that it is full, the primary refuses writes that need memory before it applies them.
+
+A new owner without room for a journaled entry must not count as up to date: it would report a miss after a
+failover, and the returning primary would drop its entry. So the handoff ends for all other keys, while
+journaled ones keep their earlier owners until there is room. The new owners only receive their writes.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Drops redundant replicas from a full store, to make room for entries that no other node holds."""
+"""Drops redundant replicas from a full store, to make room for entries that no other node holds.
+
+In a handoff, a full node accepts replicas only into free room, or in place of colder ones. A copy that
+anti-entropy restores evicts a primary's entry only where spare replicas are RARE. While nodes are missing,
+spare replicas also go first when connections or tables need memory.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,13 @@
 
 A read goes to one holder, so the others would evict an entry however often it is read, and a handoff
 between full nodes drops second copies. Without repair, the next crash would lose these entries.
+
+Heartbeats tell a primary when a member has dropped entries. It then does two things:
+
+- It sends the other holders the keys that were read, and after a handoff its hottest and its newest quarter.
+  They count these as used, and replicas get the entries that they lack.
+- It compares the other entries, all after a handoff and otherwise a sample first, and sends missing ones
+  until a replica has no more room. The share that is left gives the estimate in `status`.
 """
 
 from __future__ import annotations

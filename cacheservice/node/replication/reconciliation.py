@@ -11,6 +11,24 @@ For default keys, as in tests/model/merge.pml:
 
 For a journaled key, the more recent write wins. A deleted, expired or evicted entry is offered as a negative
 entry.
+
+The cases for a default key:
+
+    the loser has               the winner has                          result
+    written or deleted          an older value                          the loser's
+    written or deleted          a later plain write                     the winner's (*)
+    written or deleted          a later edit                            a miss
+    only edited                 the version that the edits began with   the loser's
+    only edited                 another version                         the winner's
+    written, or begun anew      no entry, and no write since            the loser's
+    anything else               no entry                                a miss
+
+(*) A miss if the winner lost a node over ten minutes ago.
+
+Linked keys are offered in one message. Unless the result for each is the loser's, and they are within 10,000
+keys and `max_message_bytes`, only their plain writes and deletions count. RENAME across hash tags is a plain
+write of the new key, and an edit of the old one. The entries that a winning minority gets also replace the
+counters and locks that it has begun anew.
 """
 
 from __future__ import annotations

@@ -157,6 +157,7 @@ def _merge_completions(shard: Shard, change: Change, held: int, now: int) -> Non
 
 def _merge(shard: Shard, change: Change, now: int, has_range_tombstones: bool, cold: bool) -> int:
     """Applies one change, and returns the version to respond with; see `merge`."""
+    # A new reason to refuse an entry must also make `add_unknown` skip it.
     key, version, packed = change.key, change.version, change.head
     current = shard.store.peek(key, now)
     if change.kind:

@@ -2,6 +2,15 @@
 
 A tombstone stands for a single key, a range tombstone for all entries with a tag or prefix. Requests do not
 drop expired ones. Those stay in force until the node's background work calls `expire`.
+
+Full tables drop tombstones early. A deletion does not depend on its tombstone, because it waits for the
+values that it has overtaken (cluster/in_flight.py). An invalidation waits for none, so the highest dropped
+version is kept for each application. For DOUBT_MS, an older entry of that application from another node is
+*in doubt*:
+
+- A tag casts doubt only on the entries that have it, by a fingerprint. Beyond 100,000 tags a second, all tags
+  are in doubt.
+- A prefix that covers no journaled, strict or noeviction namespace casts no doubt on their entries.
 """
 
 from __future__ import annotations

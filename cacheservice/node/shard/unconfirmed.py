@@ -4,6 +4,9 @@ Such a transaction, and all others that are linked to it by common keys, form a 
 only as a whole, and to the replicas in their order of succession. So no successor holds a part of a
 transaction, and a new primary knows all groups that its own successors hold. The latter is the update
 propagation invariant of chain replication (van Renesse and Schneider, OSDI 2004).
+
+A transaction waits if it would grow its group beyond `max_message_bytes` or 10,000 keys. A plain write that
+would do so fails with Overloaded. If a change of `colocate` parts its keys, they are replicated one by one.
 """
 
 from __future__ import annotations
