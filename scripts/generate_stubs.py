@@ -11,6 +11,7 @@ import tempfile
 from importlib.resources import files
 from pathlib import Path
 
+from google.protobuf.descriptor_pb2 import FileDescriptorSet
 from grpc_tools import protoc
 
 PROTO = Path(__file__).resolve().parent.parent / "proto"
@@ -26,6 +27,8 @@ def generate(target: Path) -> None:
             f"--plugin={PLUGINS / 'protoc-gen-mypy'}",
             f"--plugin={PLUGINS / 'protoc-gen-mypy_grpc'}",
             *(f"--{kind}_out={scratch}" for kind in ("python", "grpc_python", "mypy", "mypy_grpc")),
+            f"--descriptor_set_out={scratch}/descriptors",
+            "--include_source_info",
             "--mypy_opt=quiet",
             "--mypy_grpc_opt=quiet",
             *sorted(str(path) for path in (PROTO / "cacheservice/v1").glob("*.proto")),
@@ -35,6 +38,16 @@ def generate(target: Path) -> None:
         target.mkdir(parents=True, exist_ok=True)
         for path in sorted((Path(scratch) / "cacheservice/v1").iterdir()):
             (target / path.name).write_bytes(path.read_bytes())
+        (target / "comments.binpb").write_bytes(comments_in(Path(scratch, "descriptors").read_bytes()))
+
+
+def comments_in(descriptors: bytes) -> bytes:
+    """Reduces a FileDescriptorSet to its comments, which the stubs lack and reflection serves."""
+    comments = FileDescriptorSet()
+    for file in FileDescriptorSet.FromString(descriptors).file:
+        kept = comments.file.add(name=file.name).source_code_info.location
+        kept.extend(each for each in file.source_code_info.location if each.leading_comments)
+    return comments.SerializeToString()
 
 
 if __name__ == "__main__":

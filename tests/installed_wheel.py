@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from importlib.resources import files
 
 from cacheservice import Client
 from cacheservice.store import store
@@ -14,6 +15,7 @@ from cacheservice.store import store
 
 async def main() -> None:
     assert store.__file__.endswith((".so", ".pyd")), f"{store.__file__} is not compiled"
+    assert (files("cacheservice.v1") / "comments.binpb").is_file(), "reflection needs the comments"
     command = ("-m", "cacheservice", "serve", "--listen", "127.0.0.1:0")
     node = await asyncio.create_subprocess_exec(sys.executable, *command, stderr=asyncio.subprocess.PIPE)
     assert node.stderr is not None

@@ -36,7 +36,7 @@ OTHER_WRITE: Final = 4
 def kind_of(operation: Operation) -> int:
     """Returns what an operation may share a commit with. Plain writes stay apart, for their tight loop."""
     if isinstance(operation, Get):
-        return READ if operation.is_plain() and not operation.nearest else ALONE
+        return READ if operation.is_simple() else ALONE
     if isinstance(operation, Set):
         if len(operation.value) >= MAX_VALUE_BYTES or operation.collection or operation.upload is not None:
             return ALONE

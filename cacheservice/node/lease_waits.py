@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
 
 from cacheservice.clock import Clock
+from cacheservice.errors import CacheServiceError
 from cacheservice.keys import namespace_of
+from cacheservice.limits import THREAD_HELD_BACK_SECONDS
 from cacheservice.node.deferred import MaybeDeferred
 from cacheservice.node.operations import (
     BLANK_TICKET,
@@ -138,12 +141,39 @@ class LeaseWaits:
         account = self._shard.budgets.accounts.of(read.key)
         if self._budget.room(account) < WAITER_BYTES:
             return None
+        with self._counted(account):
+            now = self._clock.now_ms()
+            deadline = now + min(wait_ms, timeout_ms - MARGIN_MS)
+            return await self._wait(read, deadline, now + timeout_ms, first)
+
+    async def wait_to_end(
+        self, read: Get, first: GetResult, call_deadline: int, has_left: Callable[[], bool]
+    ) -> list[Result]:
+        """Waits as a client library would, with the caller's ticket, and returns the read's last result.
+
+        The caller may hold a thread, and so is kept out of a standing queue. Raises Overloaded.
+        """
+        result: Result = first
+        began, deadline, patience_ms = self._clock.now_ms(), call_deadline - MARGIN_MS, 0.0
+        with self._counted(self._shard.budgets.accounts.of(read.key)):
+            while isinstance(result, GetResult) and result.is_awaited and not has_left():
+                now, failure = self._clock.now_ms(), result.load_failure
+                if now >= deadline or (failure and failure.queue_stands and now >= began + patience_ms):
+                    break
+                patience_ms = THREAD_HELD_BACK_SECONDS * 1_000
+                poll = Get(read.key, 0, False, read.lease, result.ticket, read.in_loader, read.lease_ms)
+                until = min(deadline, now + LONGEST_SLEEP_MS)
+                result = await self._wait(poll, until, call_deadline, result) or result
+                if isinstance(result, CacheServiceError) and self._clock.now_ms() < deadline:
+                    result = await self._read(poll, call_deadline)  # A shared read may have had less time.
+        return [result]
+
+    @contextmanager
+    def _counted(self, account: str) -> Iterator[None]:
         self.waiting += 1
         try:
             with self._budget.taken(account, WAITER_BYTES), WaitingFor(LOAD):
-                now = self._clock.now_ms()
-                deadline = now + min(wait_ms, timeout_ms - MARGIN_MS)
-                return await self._wait(read, deadline, now + timeout_ms, first)
+                yield
         finally:
             self.waiting -= 1
 
@@ -244,7 +274,9 @@ def _awaited(reads: Sequence[Operation], results: list[Result]) -> list[tuple[in
 
 def _next_read(read: Get, result: GetResult, flags: int) -> Get:
     ticket = result.ticket if read.ticket > BLANK_TICKET else BLANK_TICKET
-    return Get(read.key, lease=read.lease | flags, ticket=ticket, in_loader=read.in_loader)
+    return Get(
+        read.key, lease=read.lease | flags, ticket=ticket, in_loader=read.in_loader, lease_ms=read.lease_ms
+    )
 
 
 def _pause_after(result: Result | None, usual_ms: float) -> float:

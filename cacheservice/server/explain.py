@@ -68,13 +68,13 @@ class Explainer:
         response.ring_epoch = node.ring_epoch()
         return response
 
-    def too_large(self, key: str) -> None:
+    def too_large(self, key: str, lease_token: bytes) -> None:
         """Reports a value that was refused for its size to the key's primary, in the background.
 
-        The primary then gives that as the cause of the key's misses.
+        The primary then gives that as the cause of the key's misses, and ends the value's lease, if any.
         """
         if len(self._refusals) < MAX_REFUSALS_IN_FLIGHT:
-            release = Release(key, b"", too_large=True)
+            release = Release(key, lease_token, too_large=True)
             sent = self._node.coordinator.execute([release], self._node.forward_timeout_ms)
             if isinstance(sent, Deferred):
                 self._refusals.add(sent.future)

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping
 from contextlib import suppress
+from functools import cache, partial
+from importlib.resources import files
 from typing import Any
 
 from google.protobuf import descriptor_pool
+from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection, reflection_pb2
 
@@ -68,12 +71,27 @@ def service_methods(servicers: Mapping[str, object]) -> dict[str, Method]:
     return methods
 
 
+@cache
+def _comments() -> dict[str, bytes]:
+    """Returns a serialised descriptor with only the comments of each proto file, by its name."""
+    described = FileDescriptorSet.FromString((files("cacheservice.v1") / "comments.binpb").read_bytes())
+    return {file.name: file.SerializeToString() for file in described.file}
+
+
+async def _reflect_with_comments(servicer: Any, requests: Any, context: Any) -> AsyncIterator[Any]:
+    async for response in servicer.ServerReflectionInfo(requests, context):
+        described = response.file_descriptor_response.file_descriptor_proto
+        for index, file in enumerate(described):  # Protobuf parses concatenated messages as one.
+            described[index] = file + _comments().get(FileDescriptorProto.FromString(file).name, b"")
+        yield response
+
+
 def reflection_methods() -> dict[str, Method]:
     """Returns the reflection rpc by path: as v1alpha, and as v1, which has the same messages."""
     pool: Any = _PoolWithMethods()
     servicer = reflection.aio.ReflectionServicer(SERVICES, pool)
     method = Method(
-        servicer.ServerReflectionInfo,
+        partial(_reflect_with_comments, servicer),
         reflection_pb2.ServerReflectionRequest.FromString,
         reflection_pb2.ServerReflectionResponse.SerializeToString,
         request_streaming=True,

@@ -23,7 +23,7 @@ Conventions that hold for every rpc of this file:
   - With an access file, rights follow what a response reveals. A caller without the right to read a key may
     learn whether it has an entry, and that entry's kind, version and size. An operation whose response or error
     can depend on anything else needs `read`; one that changes an entry or can make others wait needs `write`.
-    So Set, Delete and Touch need `write`; Increment, ReleaseLease, RenewLeases and reads that ask for a lease
+    So Set, Delete and Touch need `write`; Increment, GetOrLease and all other calls about leases
     need both. The same holds in batches. Without the right, the error is PERMISSION_DENIED and nothing is done.
   - ring_epoch is the responding node's hash of the ring's members. A caller that saw another one has
     another ring, and should ask ClusterService.Describe.
@@ -575,6 +575,7 @@ class GetRequest(_message.Message):
     READ_PREFERENCE_FIELD_NUMBER: _builtins.int
     TICKET_FIELD_NUMBER: _builtins.int
     IN_LOADER_FIELD_NUMBER: _builtins.int
+    LEASE_SECONDS_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key, 1 to 3,072 bytes."""
     known_version: _builtins.int
@@ -593,6 +594,8 @@ class GetRequest(_message.Message):
     """True: a loader makes this read, to build another cached value. An entry that a gradual flush will remove is then
     removed at once, and the primary serves the read. Its load needs no place.
     """
+    lease_seconds: _builtins.float
+    """With `lease`: as in GetOrLeaseRequest, which nodes forward as this message. It holds until the first renewal."""
     @_builtins.property
     def lease(self) -> Global___LeaseOptions:
         """Present: this caller may be given the lease, to load the value, when the entry is missing, stale, or due
@@ -608,10 +611,11 @@ class GetRequest(_message.Message):
         read_preference: Global___ReadPreference.ValueType = ...,
         ticket: _builtins.int = ...,
         in_loader: _builtins.bool = ...,
+        lease_seconds: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_known_version", b"_known_version", "_lease", b"_lease", "known_version", b"known_version", "lease", b"lease"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_known_version", b"_known_version", "_lease", b"_lease", "in_loader", b"in_loader", "key", b"key", "known_version", b"known_version", "lease", b"lease", "read_preference", b"read_preference", "ticket", b"ticket"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_known_version", b"_known_version", "_lease", b"_lease", "in_loader", b"in_loader", "key", b"key", "known_version", b"known_version", "lease", b"lease", "lease_seconds", b"lease_seconds", "read_preference", b"read_preference", "ticket", b"ticket"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__known_version: _TypeAlias = _typing.Literal["known_version"]  # noqa: Y015
     _WhichOneofArgType__known_version: _TypeAlias = _typing.Literal["_known_version", b"_known_version"]  # noqa: Y015
@@ -737,6 +741,78 @@ class GetResponse(_message.Message):
 Global___GetResponse: _TypeAlias = GetResponse  # noqa: Y015
 
 @_typing.final
+class GetOrLeaseRequest(_message.Message):
+    """Asks for a value that the caller can load if it is missing."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    IN_LOADER_FIELD_NUMBER: _builtins.int
+    LEASE_SECONDS_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
+    """The key, 1 to 3,072 bytes."""
+    in_loader: _builtins.bool
+    """True: the caller holds the lease of another key, and needs this value for that load. Otherwise a limit on loads
+    could make it wait for itself.
+    """
+    lease_seconds: _builtins.float
+    """The longest that the load may take, 0.1 to 3,600 seconds; 0 for the namespace's lease_seconds, by default 10.
+    After that time another caller may load too, and the first Set wins. If this caller dies, the others wait so long.
+    """
+    def __init__(
+        self,
+        *,
+        key: _builtins.str = ...,
+        in_loader: _builtins.bool = ...,
+        lease_seconds: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["in_loader", b"in_loader", "key", b"key", "lease_seconds", b"lease_seconds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetOrLeaseRequest: _TypeAlias = GetOrLeaseRequest  # noqa: Y015
+
+@_typing.final
+class GetOrLeaseResponse(_message.Message):
+    """The value, or the duty to load it. Look at lease_token first."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OUTCOME_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    LEASE_TOKEN_FIELD_NUMBER: _builtins.int
+    RECENTLY_CHANGED_FIELD_NUMBER: _builtins.int
+    outcome: Global___GetOutcome.ValueType
+    """HIT and STALE have a value. ABSENT: the row does not exist. A MISS always has a lease_token."""
+    value: _builtins.bytes
+    """The value, which may be empty."""
+    lease_token: _builtins.bytes
+    """Not empty: load the value, and pass this token to Set, or to ReleaseLease if the load fails. Unless the outcome is
+    MISS, this refreshes an entry that has expired or soon will: if the load fails, use `outcome` and `value`.
+    """
+    recently_changed: _builtins.bool
+    """With a lease_token: query the primary database, because its replicas may still have the old row. Only in
+    namespaces with settle_seconds.
+    """
+    def __init__(
+        self,
+        *,
+        outcome: Global___GetOutcome.ValueType = ...,
+        value: _builtins.bytes = ...,
+        lease_token: _builtins.bytes = ...,
+        recently_changed: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lease_token", b"lease_token", "outcome", b"outcome", "recently_changed", b"recently_changed", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetOrLeaseResponse: _TypeAlias = GetOrLeaseResponse  # noqa: Y015
+
+@_typing.final
 class SetRequest(_message.Message):
     """One entry to write."""
 
@@ -778,7 +854,7 @@ class SetRequest(_message.Message):
     """Seconds that the caller needed to load the value from its origin; drives early refresh: the closer the
     entry is to its expiry, and the longer the load takes, the more likely a read that asks for the lease is
     given it (Vattani et al., "Optimal Probabilistic Cache Stampede Prevention", VLDB 2015). The bounds of
-    ttl_seconds.
+    ttl_seconds. With a lease_token, 0 stands for the time since the lease was granted.
     """
     if_absent: _builtins.bool
     """True: only when there is no entry for the key. False: always."""
@@ -787,7 +863,7 @@ class SetRequest(_message.Message):
     if_version: _builtins.int
     """Only when the entry has this version (compare and swap). Not 0: use if_absent for that."""
     lease_token: _builtins.bytes
-    """The token of the lease under which the value was loaded. A void or unknown token stores nothing. A Set
+    """The token from GetOrLease. Nothing is stored if the key was written, deleted or invalidated since. A Set
     without a token stores, and voids the key's lease: the value that is being loaded may be older.
     """
     min_replicas: _builtins.int

@@ -50,6 +50,11 @@ class CacheServiceStub(object):
                 request_serializer=cacheservice_dot_v1_dot_cache__pb2.DeleteRequest.SerializeToString,
                 response_deserializer=cacheservice_dot_v1_dot_cache__pb2.DeleteResponse.FromString,
                 _registered_method=True)
+        self.GetOrLease = channel.unary_unary(
+                '/cacheservice.v1.CacheService/GetOrLease',
+                request_serializer=cacheservice_dot_v1_dot_cache__pb2.GetOrLeaseRequest.SerializeToString,
+                response_deserializer=cacheservice_dot_v1_dot_cache__pb2.GetOrLeaseResponse.FromString,
+                _registered_method=True)
         self.Touch = channel.unary_unary(
                 '/cacheservice.v1.CacheService/Touch',
                 request_serializer=cacheservice_dot_v1_dot_cache__pb2.TouchRequest.SerializeToString,
@@ -132,7 +137,7 @@ class CacheServiceServicer(object):
     """
 
     def Get(self, request, context):
-        """Reads one entry. Idempotent.
+        """Reads one entry. Idempotent. If you would load a missing value from a database, call GetOrLease instead.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -148,6 +153,29 @@ class CacheServiceServicer(object):
 
     def Delete(self, request, context):
         """Removes one entry. Idempotent: a missing key returns NOT_FOUND.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetOrLease(self, request, context):
+        """A cached read: returns the value, or makes this caller the one that loads it, while the others wait.
+
+        Without a lease_token in the response, use its value; the outcome ABSENT says that the row does not exist.
+        With a lease_token, query your database, and then make one of these calls with the key and that token:
+        - The row exists: Set, with `value` and ttl_seconds.
+        - It does not exist: Set, with `absent` and ttl_seconds.
+        - The query has failed: ReleaseLease, with `error`.
+        Use what you have loaded even if Set fails or stores nothing, and never repeat that Set without the token.
+        Whoever changes the row calls Delete after the commit.
+
+        The call waits until its deadline, by default 5 seconds. Allow 15, so that it outlasts the lease of a loader that
+        has died. Do not query the database after these errors, but fail or try again later:
+        - ABORTED: the key's loads keep failing (reason LOAD_FAILED), or too many are running (ORIGIN_BUSY).
+        - DEADLINE_EXCEEDED: another caller may still be loading.
+        - RESOURCE_EXHAUSTED: the node is overloaded, or too many callers wait.
+        Retry UNAVAILABLE on another node. Do not hedge: the discarded response may have the token.
+        Needs the rights `read` and `write`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -216,7 +244,7 @@ class CacheServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ReleaseLease(self, request, context):
-        """Releases a key's lease, because its value could not be loaded or is no longer needed. Idempotent.
+        """Ends a lease from GetOrLease whose value could not be loaded, so that the waiting callers go on. Idempotent.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -311,6 +339,11 @@ def add_CacheServiceServicer_to_server(servicer, server):
                     servicer.Delete,
                     request_deserializer=cacheservice_dot_v1_dot_cache__pb2.DeleteRequest.FromString,
                     response_serializer=cacheservice_dot_v1_dot_cache__pb2.DeleteResponse.SerializeToString,
+            ),
+            'GetOrLease': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetOrLease,
+                    request_deserializer=cacheservice_dot_v1_dot_cache__pb2.GetOrLeaseRequest.FromString,
+                    response_serializer=cacheservice_dot_v1_dot_cache__pb2.GetOrLeaseResponse.SerializeToString,
             ),
             'Touch': grpc.unary_unary_rpc_method_handler(
                     servicer.Touch,
@@ -470,6 +503,33 @@ class CacheService(object):
             '/cacheservice.v1.CacheService/Delete',
             cacheservice_dot_v1_dot_cache__pb2.DeleteRequest.SerializeToString,
             cacheservice_dot_v1_dot_cache__pb2.DeleteResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetOrLease(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/cacheservice.v1.CacheService/GetOrLease',
+            cacheservice_dot_v1_dot_cache__pb2.GetOrLeaseRequest.SerializeToString,
+            cacheservice_dot_v1_dot_cache__pb2.GetOrLeaseResponse.FromString,
             options,
             channel_credentials,
             insecure,

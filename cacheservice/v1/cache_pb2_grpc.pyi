@@ -23,7 +23,7 @@ Conventions that hold for every rpc of this file:
   - With an access file, rights follow what a response reveals. A caller without the right to read a key may
     learn whether it has an entry, and that entry's kind, version and size. An operation whose response or error
     can depend on anything else needs `read`; one that changes an entry or can make others wait needs `write`.
-    So Set, Delete and Touch need `write`; Increment, ReleaseLease, RenewLeases and reads that ask for a lease
+    So Set, Delete and Touch need `write`; Increment, GetOrLease and all other calls about leases
     need both. The same holds in batches. Without the right, the error is PERMISSION_DENIED and nothing is done.
   - ring_epoch is the responding node's hash of the ring's members. A caller that saw another one has
     another ring, and should ask ClusterService.Describe.
@@ -75,13 +75,32 @@ class CacheServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> CacheServiceAsyncStub: ...
     Get: _grpc.UnaryUnaryMultiCallable[_cache_pb2.GetRequest, _cache_pb2.GetResponse]
-    """Reads one entry. Idempotent."""
+    """Reads one entry. Idempotent. If you would load a missing value from a database, call GetOrLease instead."""
     Set: _grpc.UnaryUnaryMultiCallable[_cache_pb2.SetRequest, _cache_pb2.SetResponse]
     """Writes one entry to its primary and replicas. Idempotent without a condition; with one, a retry may find its
     own first attempt and return NOT_STORED.
     """
     Delete: _grpc.UnaryUnaryMultiCallable[_cache_pb2.DeleteRequest, _cache_pb2.DeleteResponse]
     """Removes one entry. Idempotent: a missing key returns NOT_FOUND."""
+    GetOrLease: _grpc.UnaryUnaryMultiCallable[_cache_pb2.GetOrLeaseRequest, _cache_pb2.GetOrLeaseResponse]
+    """A cached read: returns the value, or makes this caller the one that loads it, while the others wait.
+
+    Without a lease_token in the response, use its value; the outcome ABSENT says that the row does not exist.
+    With a lease_token, query your database, and then make one of these calls with the key and that token:
+      - The row exists: Set, with `value` and ttl_seconds.
+      - It does not exist: Set, with `absent` and ttl_seconds.
+      - The query has failed: ReleaseLease, with `error`.
+    Use what you have loaded even if Set fails or stores nothing, and never repeat that Set without the token.
+    Whoever changes the row calls Delete after the commit.
+
+    The call waits until its deadline, by default 5 seconds. Allow 15, so that it outlasts the lease of a loader that
+    has died. Do not query the database after these errors, but fail or try again later:
+      - ABORTED: the key's loads keep failing (reason LOAD_FAILED), or too many are running (ORIGIN_BUSY).
+      - DEADLINE_EXCEEDED: another caller may still be loading.
+      - RESOURCE_EXHAUSTED: the node is overloaded, or too many callers wait.
+    Retry UNAVAILABLE on another node. Do not hedge: the discarded response may have the token.
+    Needs the rights `read` and `write`.
+    """
     Touch: _grpc.UnaryUnaryMultiCallable[_cache_pb2.TouchRequest, _cache_pb2.TouchResponse]
     """Gives one entry a new time to live, counted from now, without sending its value. Idempotent."""
     Increment: _grpc.UnaryUnaryMultiCallable[_cache_pb2.IncrementRequest, _cache_pb2.IncrementResponse]
@@ -114,7 +133,7 @@ class CacheServiceStub:
     tests/e2e/go_client/main.go has an example in Go.
     """
     ReleaseLease: _grpc.UnaryUnaryMultiCallable[_cache_pb2.ReleaseLeaseRequest, _cache_pb2.ReleaseLeaseResponse]
-    """Releases a key's lease, because its value could not be loaded or is no longer needed. Idempotent."""
+    """Ends a lease from GetOrLease whose value could not be loaded, so that the waiting callers go on. Idempotent."""
     RenewLeases: _grpc.UnaryUnaryMultiCallable[_cache_pb2.RenewLeasesRequest, _cache_pb2.RenewLeasesResponse]
     """Extends up to 10,000 leases by their lease_ms from now. Call it every lease_ms / 3 during a load, or the node
     takes the loader for dead. Idempotent.
@@ -165,13 +184,32 @@ class CacheServiceAsyncStub(CacheServiceStub):
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Get: _aio.UnaryUnaryMultiCallable[_cache_pb2.GetRequest, _cache_pb2.GetResponse]  # type: ignore[assignment]
-    """Reads one entry. Idempotent."""
+    """Reads one entry. Idempotent. If you would load a missing value from a database, call GetOrLease instead."""
     Set: _aio.UnaryUnaryMultiCallable[_cache_pb2.SetRequest, _cache_pb2.SetResponse]  # type: ignore[assignment]
     """Writes one entry to its primary and replicas. Idempotent without a condition; with one, a retry may find its
     own first attempt and return NOT_STORED.
     """
     Delete: _aio.UnaryUnaryMultiCallable[_cache_pb2.DeleteRequest, _cache_pb2.DeleteResponse]  # type: ignore[assignment]
     """Removes one entry. Idempotent: a missing key returns NOT_FOUND."""
+    GetOrLease: _aio.UnaryUnaryMultiCallable[_cache_pb2.GetOrLeaseRequest, _cache_pb2.GetOrLeaseResponse]  # type: ignore[assignment]
+    """A cached read: returns the value, or makes this caller the one that loads it, while the others wait.
+
+    Without a lease_token in the response, use its value; the outcome ABSENT says that the row does not exist.
+    With a lease_token, query your database, and then make one of these calls with the key and that token:
+      - The row exists: Set, with `value` and ttl_seconds.
+      - It does not exist: Set, with `absent` and ttl_seconds.
+      - The query has failed: ReleaseLease, with `error`.
+    Use what you have loaded even if Set fails or stores nothing, and never repeat that Set without the token.
+    Whoever changes the row calls Delete after the commit.
+
+    The call waits until its deadline, by default 5 seconds. Allow 15, so that it outlasts the lease of a loader that
+    has died. Do not query the database after these errors, but fail or try again later:
+      - ABORTED: the key's loads keep failing (reason LOAD_FAILED), or too many are running (ORIGIN_BUSY).
+      - DEADLINE_EXCEEDED: another caller may still be loading.
+      - RESOURCE_EXHAUSTED: the node is overloaded, or too many callers wait.
+    Retry UNAVAILABLE on another node. Do not hedge: the discarded response may have the token.
+    Needs the rights `read` and `write`.
+    """
     Touch: _aio.UnaryUnaryMultiCallable[_cache_pb2.TouchRequest, _cache_pb2.TouchResponse]  # type: ignore[assignment]
     """Gives one entry a new time to live, counted from now, without sending its value. Idempotent."""
     Increment: _aio.UnaryUnaryMultiCallable[_cache_pb2.IncrementRequest, _cache_pb2.IncrementResponse]  # type: ignore[assignment]
@@ -204,7 +242,7 @@ class CacheServiceAsyncStub(CacheServiceStub):
     tests/e2e/go_client/main.go has an example in Go.
     """
     ReleaseLease: _aio.UnaryUnaryMultiCallable[_cache_pb2.ReleaseLeaseRequest, _cache_pb2.ReleaseLeaseResponse]  # type: ignore[assignment]
-    """Releases a key's lease, because its value could not be loaded or is no longer needed. Idempotent."""
+    """Ends a lease from GetOrLease whose value could not be loaded, so that the waiting callers go on. Idempotent."""
     RenewLeases: _aio.UnaryUnaryMultiCallable[_cache_pb2.RenewLeasesRequest, _cache_pb2.RenewLeasesResponse]  # type: ignore[assignment]
     """Extends up to 10,000 leases by their lease_ms from now. Call it every lease_ms / 3 during a load, or the node
     takes the loader for dead. Idempotent.
@@ -258,7 +296,7 @@ class CacheServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cache_pb2.GetRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cache_pb2.GetResponse, _abc.Awaitable[_cache_pb2.GetResponse]]:
-        """Reads one entry. Idempotent."""
+        """Reads one entry. Idempotent. If you would load a missing value from a database, call GetOrLease instead."""
 
     @_abc_1.abstractmethod
     def Set(
@@ -277,6 +315,31 @@ class CacheServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_cache_pb2.DeleteResponse, _abc.Awaitable[_cache_pb2.DeleteResponse]]:
         """Removes one entry. Idempotent: a missing key returns NOT_FOUND."""
+
+    @_abc_1.abstractmethod
+    def GetOrLease(
+        self,
+        request: _cache_pb2.GetOrLeaseRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_cache_pb2.GetOrLeaseResponse, _abc.Awaitable[_cache_pb2.GetOrLeaseResponse]]:
+        """A cached read: returns the value, or makes this caller the one that loads it, while the others wait.
+
+        Without a lease_token in the response, use its value; the outcome ABSENT says that the row does not exist.
+        With a lease_token, query your database, and then make one of these calls with the key and that token:
+          - The row exists: Set, with `value` and ttl_seconds.
+          - It does not exist: Set, with `absent` and ttl_seconds.
+          - The query has failed: ReleaseLease, with `error`.
+        Use what you have loaded even if Set fails or stores nothing, and never repeat that Set without the token.
+        Whoever changes the row calls Delete after the commit.
+
+        The call waits until its deadline, by default 5 seconds. Allow 15, so that it outlasts the lease of a loader that
+        has died. Do not query the database after these errors, but fail or try again later:
+          - ABORTED: the key's loads keep failing (reason LOAD_FAILED), or too many are running (ORIGIN_BUSY).
+          - DEADLINE_EXCEEDED: another caller may still be loading.
+          - RESOURCE_EXHAUSTED: the node is overloaded, or too many callers wait.
+        Retry UNAVAILABLE on another node. Do not hedge: the discarded response may have the token.
+        Needs the rights `read` and `write`.
+        """
 
     @_abc_1.abstractmethod
     def Touch(
@@ -357,7 +420,7 @@ class CacheServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cache_pb2.ReleaseLeaseRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cache_pb2.ReleaseLeaseResponse, _abc.Awaitable[_cache_pb2.ReleaseLeaseResponse]]:
-        """Releases a key's lease, because its value could not be loaded or is no longer needed. Idempotent."""
+        """Ends a lease from GetOrLease whose value could not be loaded, so that the waiting callers go on. Idempotent."""
 
     @_abc_1.abstractmethod
     def RenewLeases(

@@ -355,7 +355,7 @@ def _begin(tag: int, size: int) -> BytesWriter:
 
 
 def read_only_key(message: bytes) -> str:
-    """Returns the key of a GetRequest that has no other field; "" for any other message."""
+    """Returns the key of a GetRequest or GetOrLeaseRequest that has no other field; otherwise ""."""
     if not message or message[0] != 0x0A:
         return ""
     start, end = _span_at(message, 1)
@@ -386,6 +386,17 @@ def write_get_response(
     _write_unsigned(out, 0x79, ring_epoch)
     _write_varint(out, 0x12, len(value))
     return out.getvalue() + value
+
+
+def write_get_or_lease_head(outcome: int, token: bytes, recently_changed: bool, value_bytes: int) -> bytes:
+    """Returns a GetOrLeaseResponse up to the bytes of its value."""
+    out = BytesWriter()
+    _write_varint(out, 0x08, outcome)
+    if token:
+        _write_delimited(out, 0x1A, token)
+        _write_varint(out, 0x20, int(recently_changed))
+    _write_varint(out, 0x12, value_bytes)
+    return out.getvalue()
 
 
 def _write_varint(out: BytesWriter, tag: int, number: int) -> None:

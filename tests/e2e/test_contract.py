@@ -20,7 +20,7 @@ def test_the_stubs_are_fresh(tmp_path: Path) -> None:
         pytest.fail("the generator is missing: run `make proto`")
     subprocess.run([GENERATOR, ROOT / "scripts" / "generate_stubs.py", tmp_path], check=True)
     generated = {path.name: path.read_bytes() for path in tmp_path.iterdir()}
-    committed = {path.name: path.read_bytes() for path in STUBS.glob("*_pb2*")}
+    committed = {path.name: path.read_bytes() for path in [*STUBS.glob("*_pb2*"), STUBS / "comments.binpb"]}
     assert generated.keys() == committed.keys()
     stale = [name for name in generated if generated[name] != committed[name]]
     assert stale == [], "run `make proto`"

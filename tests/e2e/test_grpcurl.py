@@ -42,6 +42,7 @@ CACHE_RPCS = {
     "Explain": ("", ""),
     "Export": ("", ""),
     "Get": ("", ""),
+    "GetOrLease": ("", ""),
     "Increment": ("", ""),
     "InvalidatePrefix": ("", ""),
     "InvalidateTag": ("", ""),
@@ -56,6 +57,10 @@ CACHE_RPCS = {
 """Each rpc of CacheService, with what stands before the types of its request and response."""
 
 
+def without_comments(described: str) -> list[str]:
+    return [line for line in described.splitlines() if not line.lstrip().startswith("//")]
+
+
 def test_list_shows_every_service(nodes: Nodes) -> None:
     assert nodes.any.ask("list").splitlines() == SERVICES
 
@@ -67,12 +72,14 @@ def test_describe_shows_every_rpc(nodes: Nodes) -> None:
     ]
     service = f"{PACKAGE}.CacheService"
     described = nodes.any.ask("describe", service)
-    assert described.splitlines() == [f"{service} is a service:", "service CacheService {", *rpcs, "}"]
+    assert "  // A cached read: " in described
+    assert without_comments(described) == [f"{service} is a service:", "service CacheService {", *rpcs, "}"]
 
 
 def test_describe_shows_the_fields_of_a_message(nodes: Nodes) -> None:
-    described = nodes.any.ask("describe", f"{PACKAGE}.TouchRequest").splitlines()
-    assert described == [
+    described = nodes.any.ask("describe", f"{PACKAGE}.TouchRequest")
+    assert "bytes.\n  string key = 1;" in described
+    assert without_comments(described) == [
         f"{PACKAGE}.TouchRequest is a message:",
         "message TouchRequest {",
         "  string key = 1;",

@@ -71,6 +71,7 @@ def test_the_methods_exist_and_no_write_is_hedged() -> None:
             method = descriptor_pool.Default().FindMethodByName(f"{name['service']}.{name['method']}")
             if "hedgingPolicy" in config:
                 assert not {"attempt", "terms"} & set(method.input_type.fields_by_name), name
+                assert method.name != "GetOrLease"  # A discarded response may have the token.
 
 
 def test_the_config_without_hedging_differs_only_in_that_it_retries_reads() -> None:

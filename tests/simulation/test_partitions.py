@@ -101,7 +101,7 @@ def test_a_load_loses_against_a_write_during_it_on_the_other_side(loader: str, w
         await asyncio.sleep(0.5)
         await call(world, writer, Set(key, b"new"))
         await asyncio.sleep(0.5)
-        assert (await call(world, loader, Set(key, b"old", load_ms=1_000, lease_token=token))).stored
+        assert (await call(world, loader, Set(key, b"old", lease_token=token))).stored
         await heal(world)
         assert (await call(world, "n3", Get(key))).value == b"new"
 

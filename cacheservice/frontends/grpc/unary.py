@@ -14,11 +14,13 @@ from cacheservice.errors import CacheServiceError
 from cacheservice.rpc.server import Context, Identity, PendingResponse, time_left_ms
 from cacheservice.server.codecs import collections, decode, encode
 from cacheservice.server.gateway import (
+    TO_LOAD,
     Caller,
     Deferred,
     Gateway,
     Get,
     GetResult,
+    MaybeDeferred,
     Operation,
     Result,
 )
@@ -28,6 +30,7 @@ from cacheservice.wire.flat import read_only_key
 Encode: TypeAlias = Callable[[Any, int], Any]
 """Builds a response from an operation's result and the ring epoch."""
 _ENCODE_GET: Final[Encode] = encode.get_in_parts
+_ENCODE_GET_OR_LEASE: Final[Encode] = encode.get_or_lease
 
 
 def caller_of(gateway: Gateway, call: Identity) -> Caller:
@@ -43,6 +46,10 @@ def execute_one(
 ) -> Any:
     """Executes one operation; returns its response or a `PendingResponse`, or raises its error."""
     results = gateway.execute(caller_of(gateway, context), [operation], time_left_ms(context), wait_ms)
+    return _now_or_later(gateway, results, to_response)
+
+
+def _now_or_later(gateway: Gateway, results: MaybeDeferred[list[Result]], to_response: Encode) -> Any:
     if isinstance(results, Deferred):
         return PendingResponse(results.future, _Later(gateway, results, to_response).response)
     return _response(gateway, results, to_response)
@@ -73,6 +80,11 @@ def _plain_get(message: bytes) -> Get | None:
     return Get(key) if key else None
 
 
+def _plain_get_or_lease(message: bytes) -> Get | None:
+    key = read_only_key(message)
+    return Get(key, lease=TO_LOAD) if key else None
+
+
 @mypyc_attr(allow_interpreted_subclasses=True)
 class KeyServicer:
     """Serves the rpcs of CacheService that have one key."""
@@ -80,7 +92,7 @@ class KeyServicer:
     def __init__(self, gateway: Gateway, bounds: decode.Bounds) -> None:
         self._gateway = gateway
         self._bounds = bounds
-        self.readers = {"Get": _plain_get}
+        self.readers = {"Get": _plain_get, "GetOrLease": _plain_get_or_lease}
 
     def Get(self, request: Any, context: Context) -> Any:
         if isinstance(request, Get):
@@ -89,6 +101,15 @@ class KeyServicer:
         read = decode.get(request)
         wait_ms = decode.lease_wait_ms(request) if read.lease else 0
         return execute_one(self._gateway, context, read, _ENCODE_GET, wait_ms)
+
+    def GetOrLease(self, request: Any, context: Context) -> Any:
+        if isinstance(request, Get):
+            decode.key_(request.key)
+        else:
+            request = decode.get_or_lease(request)
+        gateway = self._gateway
+        results = gateway.get_or_lease(caller_of(gateway, context), request, time_left_ms(context))
+        return _now_or_later(gateway, results, _ENCODE_GET_OR_LEASE)
 
     def Set(self, request: pb.SetRequest, context: Context) -> Any:
         return execute_one(self._gateway, context, decode.set_(request, self._bounds), encode.set_)

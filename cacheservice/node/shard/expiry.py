@@ -52,6 +52,8 @@ def next_head(
     if old is not None:
         return old.successor(now, expires)
     head = Entry(b"", 0, now, expires, tags=tags)
+    if token:
+        head.load_ms = shard.leases.load_ms(key, token, now)
     limit_to_window(shard, key, head, token)
     return head
 

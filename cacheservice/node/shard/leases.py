@@ -437,7 +437,9 @@ class Leases:
             return None
         return self.pause_of(key, True) or LoadFailure(past.reason, 0)
 
-    def decision(self, key: str, ticket: int, wanted: int, limit: LoadLimit | None) -> GetResult | None:
+    def decision(
+        self, key: str, ticket: int, wanted: int, limit: LoadLimit | None, lease_ms: int = 0
+    ) -> GetResult | None:
         """Returns the result for a caller whose awaited load has ended without a value; otherwise None."""
         past, now = self._unstored.rows.get(key), self._clock.now_ms()
         if past is None or not self._precedes(ticket, past.number):
@@ -450,8 +452,9 @@ class Leases:
         result, policy = GetResult(GetOutcome.MISS, awaited_load=decision), self._namespaces.of(key)
         if policy.max_concurrent_loads:  # Without a lease, nobody would report the end of this load.
             held = self._held.get(key) or _KeyLoads()
-            load = self._begin_load(key, held, 0, wanted, policy.lease_ms, ticket, now)
-            result.lease, result.ticket = Lease(load.token, policy.lease_ms), ticket
+            lease_ms = lease_ms or policy.lease_ms
+            load = self._begin_load(key, held, 0, wanted, lease_ms, ticket, now)
+            result.lease, result.ticket = Lease(load.token, lease_ms), ticket
         return result
 
     def next_change(self, key: str, ticket: int) -> tuple[asyncio.Event, int] | None:
@@ -658,6 +661,11 @@ class Leases:
         """Returns when the token was granted; without a token, the oldest that may store a value."""
         load = self._find(key, token) if token else self._oldest(key)
         return default if load is None else load.began
+
+    def load_ms(self, key: str, token: bytes, now: int) -> int:
+        """Returns how long the token's holder has been loading; 0 if it is unknown, or only holds a mutex."""
+        load = self._find(key, token)
+        return 0 if load is None or load.is_exclusive else now - load.began
 
     def unstored(self, key: str) -> UnstoredLoads | None:
         return self._unstored.rows.get(key)

@@ -69,7 +69,9 @@ def get(shard: Shard, operation: Get) -> GetResult:
         result = _result(shard, GetOutcome.HIT, packed, now, operation.known_version)
     else:
         packed = _without_collection(shard, packed)
-        outcome, packed, granted = _classify(shard, operation.key, packed, now, wanted=operation.lease)
+        outcome, packed, granted = _classify(
+            shard, operation.key, packed, now, wanted=operation.lease, lease_ms=operation.lease_ms
+        )
         original = None if packed is None else shard.compression.decompress(packed)
         result = _result(shard, outcome, original, now, operation.known_version)
         if packed is not None and original is not packed:
@@ -97,13 +99,13 @@ def _poll(shard: Shard, operation: Get, now: int) -> GetResult:
     # An old entry takes the place of any failure.
     failure = None if packed is None else leases.awaited_failure(key, ticket)
     if decided is None and failure is None and outcome is GetOutcome.MISS:
-        decided = leases.decision(key, ticket, operation.lease, shard.load_limits.of(key))
+        decided = leases.decision(key, ticket, operation.lease, shard.load_limits.of(key), operation.lease_ms)
     if decided is not None:
         decided.served_by = shard.node_id
         if decided.lease is not None:
             decided.lease = _with_settling(shard, key, decided.lease, now)
         return decided
-    granted = failure or _lease(shard, key, packed, outcome, now, operation.lease, ticket)
+    granted = failure or _lease(shard, key, packed, outcome, now, operation.lease, operation.lease_ms, ticket)
     if packed is not None and (outcome is GetOutcome.STALE or isinstance(granted, LoadFailure)):
         result = _result(shard, GetOutcome.STALE, shard.compression.decompress(packed), now)
     else:
@@ -340,7 +342,7 @@ def _omit_overflow(shard: Shard, found: list[bytes | None], max_bytes: int) -> l
 
 
 def _classify(
-    shard: Shard, key: str, packed: bytes | None, now: int, *, wanted: int
+    shard: Shard, key: str, packed: bytes | None, now: int, *, wanted: int, lease_ms: int = 0
 ) -> tuple[GetOutcome, bytes | None, Lease | LoadFailure | None]:
     """Classifies a read of `packed`, and grants a lease if one is `wanted` (see Get.lease) and due.
 
@@ -348,7 +350,7 @@ def _classify(
     loading.
     """
     outcome = outcome_of(packed, now)
-    lease = _lease(shard, key, packed, outcome, now, wanted) if wanted else None
+    lease = _lease(shard, key, packed, outcome, now, wanted, lease_ms) if wanted else None
     if packed is not None and outcome is GetOutcome.MISS:
         if isinstance(lease, LoadFailure):
             return GetOutcome.STALE, packed, lease
@@ -364,18 +366,19 @@ def _lease(
     outcome: GetOutcome,
     now: int,
     wanted: int,
+    lease_ms: int,
     ticket: int = 0,
 ) -> Lease | LoadFailure | None:
     """Returns the lease, if the value should be loaded and no other caller has it; or the failure that
     prevents loading."""
-    policy = shard.namespaces.of(key)
     is_early = packed is not None and outcome in (GetOutcome.HIT, GetOutcome.ABSENT)
     if packed is not None and is_early and not _is_due_early(shard, key, packed, now, wanted):
         return None
     if is_early and shard.settling.window_end(key, (), now) is not None:
         return None  # The new entry would not outlive the window.
     limit = shard.load_limits.of(key) if wanted & TO_LOAD else None
-    lease = shard.leases.take(key, wanted, policy.lease_ms, limit, packed is not None, ticket)
+    lease_ms = lease_ms or shard.namespaces.of(key).lease_ms
+    lease = shard.leases.take(key, wanted, lease_ms, limit, packed is not None, ticket)
     if not isinstance(lease, Lease):
         return None if is_early else lease
     shard.leases.stats.early += is_early
@@ -394,9 +397,9 @@ def _is_due_early(shard: Shard, key: str, packed: bytes, now: int, wanted: int) 
     if not (load_ms and ttl_ms):
         return False
     beta = shard.namespaces.of(key).early_refresh
-    if wanted & REFRESH_DUE:  # The draw may have been for an entry that was refreshed since.
-        return ttl_ms <= EARLIEST_LOADS * load_ms * beta
-    return shard.leases.is_due_early(ttl_ms, load_ms, beta)
+    if ttl_ms > EARLIEST_LOADS * load_ms * beta:
+        return False  # No draw could win. Another's draw was for an entry that has been refreshed since.
+    return wanted & REFRESH_DUE > 0 or shard.leases.is_due_early(ttl_ms, load_ms, beta)
 
 
 def _refresh_ms(shard: Shard, key: str, packed: bytes | None) -> int:

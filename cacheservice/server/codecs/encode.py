@@ -48,7 +48,7 @@ from cacheservice.server.codecs import collections
 from cacheservice.store import Entry
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import peer_pb2
-from cacheservice.wire.flat import FlatRequest, hash_request, write_get_response
+from cacheservice.wire.flat import FlatRequest, hash_request, write_get_or_lease_head, write_get_response
 from cacheservice.wire.format import MessageWriter, tag, varint
 
 _VALUE = tag(pb.GetResponse.VALUE_FIELD_NUMBER)
@@ -88,6 +88,14 @@ def get_in_parts(result: GetResult, ring_epoch: int = 0) -> pb.GetResponse | byt
         result.hops,
         ring_epoch,
     )
+
+
+def get_or_lease(result: GetResult, _ring_epoch: int = 0) -> bytes | SerializedParts:
+    """Serialises a GetOrLeaseResponse; in parts if the value is a memoryview, to avoid copying it."""
+    value, lease = result.value, result.lease
+    token, is_recent = (b"", False) if lease is None else (lease.token, lease.recently_changed)
+    head = write_get_or_lease_head(result.outcome, token, is_recent, len(value))
+    return head + value if isinstance(value, bytes) else [head, value]
 
 
 def get_result_in_parts(result: GetResult) -> SerializedParts:
@@ -391,6 +399,8 @@ def _fill_get_request(request: pb.GetRequest, operation: Get) -> None:
     if operation.lease:
         request.ticket = operation.ticket
         request.lease.SetInParent()
+        if operation.lease_ms:
+            request.lease_seconds = operation.lease_ms / 1_000
         if operation.lease & TO_COPY:
             request.lease.spares_origin = True
         if operation.lease & SHORT_FIRST:

@@ -13,6 +13,7 @@ from librt.strings import BytesWriter, read_i64_le, write_i32_le, write_i64_le
 from cacheservice.errors import InvalidArgument
 from cacheservice.limits import MAX_BATCH, MAX_TTL_SECONDS
 from cacheservice.node.operations import (
+    TO_LOAD,
     Delete,
     DeleteOutcome,
     DeleteResult,
@@ -30,7 +31,7 @@ from cacheservice.node.shard.columns import Reads
 from cacheservice.node.shard.rows import size_at
 from cacheservice.server.codecs import decode
 from cacheservice.server.codecs.columns import ReadRow
-from cacheservice.wire.flat import DELETE, GET, INCREMENT, SET, fits_flat
+from cacheservice.wire.flat import DELETE, GET, GET_OR_LEASE, INCREMENT, SET, fits_flat
 
 _MAX_TTL_MS: Final = round(MAX_TTL_SECONDS * 1_000)
 _MAX_I64: Final = (1 << 63) - 1
@@ -85,14 +86,16 @@ def _malformed(error: Exception) -> InvalidArgument:
 
 
 def write_operations(operations: list[Operation], deadline_ms: int) -> bytes | None:
-    """Encodes plain reads of the primary, and first attempts of plain writes, deletions and increments."""
+    """Encodes simple reads, and first attempts of plain writes, deletions and increments."""
     out = BytesWriter()
     write_i64_le(out, deadline_ms)
     for each in operations:
         if isinstance(each, Get):
-            if each.nearest or not each.is_plain() or (each.known_version and each.known_version > _MAX_I64):
+            if not each.is_simple() or (each.known_version and each.known_version > _MAX_I64):
                 return None
-            _begin_row(out, GET, each.key, each.known_version)
+            _begin_row(out, GET_OR_LEASE if each.lease else GET, each.key, each.known_version)
+            if each.lease:
+                write_i64_le(out, each.lease_ms)
         elif not isinstance(each, Write) or each.retry_window_ms:
             return None
         elif isinstance(each, Set) and each.is_plain() and isinstance(each.value, bytes):
@@ -136,6 +139,8 @@ def _read_operation(rows: _Reader) -> Operation:
     kind, key, number = rows.byte(), rows.key(), rows.number()
     if kind == GET:
         return Get(key, number)
+    if kind == GET_OR_LEASE:
+        return Get(key, number, lease=TO_LOAD, lease_ms=rows.duration())
     write: Operation
     if kind == SET:
         write = Set(key, rows.data(), rows.duration(), rows.duration())
@@ -161,13 +166,15 @@ def write_results(results: list[Result]) -> bytes | None:
     out = BytesWriter()
     for each in results:
         if isinstance(each, GetResult) and each.is_plain() and isinstance(each.value, bytes):
-            out.append(GET)
+            out.append(GET_OR_LEASE if each.refresh_ms else GET)
             out.append(each.outcome)
             write_sized(out, each.value)
             write_i64_le(out, each.version)
             write_i64_le(out, each.ttl_ms)
             write_i64_le(out, each.age_ms)
             write_i64_le(out, each.held_bytes)
+            if each.refresh_ms:
+                write_i64_le(out, each.refresh_ms)
         elif isinstance(each, SetResult) and each.stored and each.reason is None:
             out.append(SET)
             write_i64_le(out, each.version)
@@ -191,10 +198,12 @@ def read_results(sent: bytes, served_by: str) -> list[Result]:
     results: list[Result] = []
     while rows.has_row():
         kind = rows.byte()
-        if kind == GET:
+        if kind in (GET, GET_OR_LEASE):
             outcome = decode.GET_OUTCOMES[rows.byte()]
             read = GetResult(outcome, rows.data(), rows.number(), rows.number(), rows.number(), served_by)
             read.held_bytes = rows.number()
+            if kind == GET_OR_LEASE:
+                read.refresh_ms = rows.number()
             results.append(read)
         elif kind == SET:
             results.append(SetResult(True, rows.number(), rows.number()))

@@ -20,7 +20,7 @@
 //   - With an access file, rights follow what a response reveals. A caller without the right to read a key may
 //     learn whether it has an entry, and that entry's kind, version and size. An operation whose response or error
 //     can depend on anything else needs `read`; one that changes an entry or can make others wait needs `write`.
-//     So Set, Delete and Touch need `write`; Increment, ReleaseLease, RenewLeases and reads that ask for a lease
+//     So Set, Delete and Touch need `write`; Increment, GetOrLease and all other calls about leases
 //     need both. The same holds in batches. Without the right, the error is PERMISSION_DENIED and nothing is done.
 //   - ring_epoch is the responding node's hash of the ring's members. A caller that saw another one has
 //     another ring, and should ask ClusterService.Describe.
@@ -931,7 +931,9 @@ type GetRequest struct {
 	Ticket uint64 `protobuf:"fixed64,5,opt,name=ticket,proto3" json:"ticket,omitempty"`
 	// True: a loader makes this read, to build another cached value. An entry that a gradual flush will remove is then
 	// removed at once, and the primary serves the read. Its load needs no place.
-	InLoader      bool `protobuf:"varint,6,opt,name=in_loader,json=inLoader,proto3" json:"in_loader,omitempty"`
+	InLoader bool `protobuf:"varint,6,opt,name=in_loader,json=inLoader,proto3" json:"in_loader,omitempty"`
+	// With `lease`: as in GetOrLeaseRequest, which nodes forward as this message. It holds until the first renewal.
+	LeaseSeconds  float64 `protobuf:"fixed64,7,opt,name=lease_seconds,json=leaseSeconds,proto3" json:"lease_seconds,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1006,6 +1008,13 @@ func (x *GetRequest) GetInLoader() bool {
 		return x.InLoader
 	}
 	return false
+}
+
+func (x *GetRequest) GetLeaseSeconds() float64 {
+	if x != nil {
+		return x.LeaseSeconds
+	}
+	return 0
 }
 
 // The result of Get.
@@ -1218,6 +1227,147 @@ func (x *GetResponse) GetRingEpoch() uint64 {
 	return 0
 }
 
+// Asks for a value that the caller can load if it is missing.
+type GetOrLeaseRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The key, 1 to 3,072 bytes.
+	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	// True: the caller holds the lease of another key, and needs this value for that load. Otherwise a limit on loads
+	// could make it wait for itself.
+	InLoader bool `protobuf:"varint,2,opt,name=in_loader,json=inLoader,proto3" json:"in_loader,omitempty"`
+	// The longest that the load may take, 0.1 to 3,600 seconds; 0 for the namespace's lease_seconds, by default 10.
+	// After that time another caller may load too, and the first Set wins. If this caller dies, the others wait so long.
+	LeaseSeconds  float64 `protobuf:"fixed64,3,opt,name=lease_seconds,json=leaseSeconds,proto3" json:"lease_seconds,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetOrLeaseRequest) Reset() {
+	*x = GetOrLeaseRequest{}
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetOrLeaseRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetOrLeaseRequest) ProtoMessage() {}
+
+func (x *GetOrLeaseRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetOrLeaseRequest.ProtoReflect.Descriptor instead.
+func (*GetOrLeaseRequest) Descriptor() ([]byte, []int) {
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *GetOrLeaseRequest) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+func (x *GetOrLeaseRequest) GetInLoader() bool {
+	if x != nil {
+		return x.InLoader
+	}
+	return false
+}
+
+func (x *GetOrLeaseRequest) GetLeaseSeconds() float64 {
+	if x != nil {
+		return x.LeaseSeconds
+	}
+	return 0
+}
+
+// The value, or the duty to load it. Look at lease_token first.
+type GetOrLeaseResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// HIT and STALE have a value. ABSENT: the row does not exist. A MISS always has a lease_token.
+	Outcome GetOutcome `protobuf:"varint,1,opt,name=outcome,proto3,enum=cacheservice.v1.GetOutcome" json:"outcome,omitempty"`
+	// The value, which may be empty.
+	Value []byte `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
+	// Not empty: load the value, and pass this token to Set, or to ReleaseLease if the load fails. Unless the outcome is
+	// MISS, this refreshes an entry that has expired or soon will: if the load fails, use `outcome` and `value`.
+	LeaseToken []byte `protobuf:"bytes,3,opt,name=lease_token,json=leaseToken,proto3" json:"lease_token,omitempty"`
+	// With a lease_token: query the primary database, because its replicas may still have the old row. Only in
+	// namespaces with settle_seconds.
+	RecentlyChanged bool `protobuf:"varint,4,opt,name=recently_changed,json=recentlyChanged,proto3" json:"recently_changed,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
+}
+
+func (x *GetOrLeaseResponse) Reset() {
+	*x = GetOrLeaseResponse{}
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetOrLeaseResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetOrLeaseResponse) ProtoMessage() {}
+
+func (x *GetOrLeaseResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetOrLeaseResponse.ProtoReflect.Descriptor instead.
+func (*GetOrLeaseResponse) Descriptor() ([]byte, []int) {
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *GetOrLeaseResponse) GetOutcome() GetOutcome {
+	if x != nil {
+		return x.Outcome
+	}
+	return GetOutcome_GET_OUTCOME_UNSPECIFIED
+}
+
+func (x *GetOrLeaseResponse) GetValue() []byte {
+	if x != nil {
+		return x.Value
+	}
+	return nil
+}
+
+func (x *GetOrLeaseResponse) GetLeaseToken() []byte {
+	if x != nil {
+		return x.LeaseToken
+	}
+	return nil
+}
+
+func (x *GetOrLeaseResponse) GetRecentlyChanged() bool {
+	if x != nil {
+		return x.RecentlyChanged
+	}
+	return false
+}
+
 // One entry to write.
 type SetRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1236,7 +1386,7 @@ type SetRequest struct {
 	// Seconds that the caller needed to load the value from its origin; drives early refresh: the closer the
 	// entry is to its expiry, and the longer the load takes, the more likely a read that asks for the lease is
 	// given it (Vattani et al., "Optimal Probabilistic Cache Stampede Prevention", VLDB 2015). The bounds of
-	// ttl_seconds.
+	// ttl_seconds. With a lease_token, 0 stands for the time since the lease was granted.
 	LoadSeconds float64 `protobuf:"fixed64,5,opt,name=load_seconds,json=loadSeconds,proto3" json:"load_seconds,omitempty"`
 	// Labels by which InvalidateTag removes the entry: at most 16, each 1 to 128 bytes without NUL.
 	Tags []string `protobuf:"bytes,6,rep,name=tags,proto3" json:"tags,omitempty"`
@@ -1248,7 +1398,7 @@ type SetRequest struct {
 	//	*SetRequest_IfPresent
 	//	*SetRequest_IfVersion
 	Condition isSetRequest_Condition `protobuf_oneof:"condition"`
-	// The token of the lease under which the value was loaded. A void or unknown token stores nothing. A Set
+	// The token from GetOrLease. Nothing is stored if the key was written, deleted or invalidated since. A Set
 	// without a token stores, and voids the key's lease: the value that is being loaded may be older.
 	LeaseToken []byte `protobuf:"bytes,10,opt,name=lease_token,json=leaseToken,proto3" json:"lease_token,omitempty"`
 	// Fail with UNAVAILABLE, reason TOO_FEW_REPLICAS, unless this many nodes, including the primary,
@@ -1277,7 +1427,7 @@ type SetRequest struct {
 
 func (x *SetRequest) Reset() {
 	*x = SetRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[4]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1289,7 +1439,7 @@ func (x *SetRequest) String() string {
 func (*SetRequest) ProtoMessage() {}
 
 func (x *SetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[4]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1302,7 +1452,7 @@ func (x *SetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetRequest.ProtoReflect.Descriptor instead.
 func (*SetRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{4}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *SetRequest) GetKey() string {
@@ -1486,7 +1636,7 @@ type Upload struct {
 
 func (x *Upload) Reset() {
 	*x = Upload{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[5]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1498,7 +1648,7 @@ func (x *Upload) String() string {
 func (*Upload) ProtoMessage() {}
 
 func (x *Upload) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[5]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1511,7 +1661,7 @@ func (x *Upload) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Upload.ProtoReflect.Descriptor instead.
 func (*Upload) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{5}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Upload) GetId() []byte {
@@ -1561,7 +1711,7 @@ type SetResponse struct {
 
 func (x *SetResponse) Reset() {
 	*x = SetResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[6]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1573,7 +1723,7 @@ func (x *SetResponse) String() string {
 func (*SetResponse) ProtoMessage() {}
 
 func (x *SetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[6]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1586,7 +1736,7 @@ func (x *SetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetResponse.ProtoReflect.Descriptor instead.
 func (*SetResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{6}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *SetResponse) GetOutcome() SetOutcome {
@@ -1654,7 +1804,7 @@ type ReleaseLeaseRequest struct {
 
 func (x *ReleaseLeaseRequest) Reset() {
 	*x = ReleaseLeaseRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[7]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1666,7 +1816,7 @@ func (x *ReleaseLeaseRequest) String() string {
 func (*ReleaseLeaseRequest) ProtoMessage() {}
 
 func (x *ReleaseLeaseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[7]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1679,7 +1829,7 @@ func (x *ReleaseLeaseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseLeaseRequest.ProtoReflect.Descriptor instead.
 func (*ReleaseLeaseRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{7}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ReleaseLeaseRequest) GetKey() string {
@@ -1758,7 +1908,7 @@ type Verification struct {
 
 func (x *Verification) Reset() {
 	*x = Verification{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[8]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1770,7 +1920,7 @@ func (x *Verification) String() string {
 func (*Verification) ProtoMessage() {}
 
 func (x *Verification) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[8]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1783,7 +1933,7 @@ func (x *Verification) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Verification.ProtoReflect.Descriptor instead.
 func (*Verification) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{8}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Verification) GetDiffers() bool {
@@ -1821,7 +1971,7 @@ type ReleaseLeaseResponse struct {
 
 func (x *ReleaseLeaseResponse) Reset() {
 	*x = ReleaseLeaseResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[9]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1833,7 +1983,7 @@ func (x *ReleaseLeaseResponse) String() string {
 func (*ReleaseLeaseResponse) ProtoMessage() {}
 
 func (x *ReleaseLeaseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[9]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1846,7 +1996,7 @@ func (x *ReleaseLeaseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseLeaseResponse.ProtoReflect.Descriptor instead.
 func (*ReleaseLeaseResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{9}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ReleaseLeaseResponse) GetOutcome() ReleaseLeaseOutcome {
@@ -1897,7 +2047,7 @@ type HeldLease struct {
 
 func (x *HeldLease) Reset() {
 	*x = HeldLease{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[10]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1909,7 +2059,7 @@ func (x *HeldLease) String() string {
 func (*HeldLease) ProtoMessage() {}
 
 func (x *HeldLease) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[10]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1922,7 +2072,7 @@ func (x *HeldLease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeldLease.ProtoReflect.Descriptor instead.
 func (*HeldLease) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{10}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *HeldLease) GetKey() string {
@@ -1950,7 +2100,7 @@ type RenewLeasesRequest struct {
 
 func (x *RenewLeasesRequest) Reset() {
 	*x = RenewLeasesRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[11]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1962,7 +2112,7 @@ func (x *RenewLeasesRequest) String() string {
 func (*RenewLeasesRequest) ProtoMessage() {}
 
 func (x *RenewLeasesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[11]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1975,7 +2125,7 @@ func (x *RenewLeasesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewLeasesRequest.ProtoReflect.Descriptor instead.
 func (*RenewLeasesRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{11}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *RenewLeasesRequest) GetLeases() []*HeldLease {
@@ -1998,7 +2148,7 @@ type RenewLeasesResponse struct {
 
 func (x *RenewLeasesResponse) Reset() {
 	*x = RenewLeasesResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[12]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2010,7 +2160,7 @@ func (x *RenewLeasesResponse) String() string {
 func (*RenewLeasesResponse) ProtoMessage() {}
 
 func (x *RenewLeasesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[12]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2023,7 +2173,7 @@ func (x *RenewLeasesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewLeasesResponse.ProtoReflect.Descriptor instead.
 func (*RenewLeasesResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{12}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *RenewLeasesResponse) GetRenewed() []bool {
@@ -2057,7 +2207,7 @@ type DeleteRequest struct {
 
 func (x *DeleteRequest) Reset() {
 	*x = DeleteRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[13]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2069,7 +2219,7 @@ func (x *DeleteRequest) String() string {
 func (*DeleteRequest) ProtoMessage() {}
 
 func (x *DeleteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[13]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2082,7 +2232,7 @@ func (x *DeleteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRequest.ProtoReflect.Descriptor instead.
 func (*DeleteRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{13}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *DeleteRequest) GetKey() string {
@@ -2129,7 +2279,7 @@ type DeleteResponse struct {
 
 func (x *DeleteResponse) Reset() {
 	*x = DeleteResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[14]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2141,7 +2291,7 @@ func (x *DeleteResponse) String() string {
 func (*DeleteResponse) ProtoMessage() {}
 
 func (x *DeleteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[14]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2154,7 +2304,7 @@ func (x *DeleteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteResponse.ProtoReflect.Descriptor instead.
 func (*DeleteResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{14}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *DeleteResponse) GetOutcome() DeleteOutcome {
@@ -2193,7 +2343,7 @@ type TouchRequest struct {
 
 func (x *TouchRequest) Reset() {
 	*x = TouchRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[15]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2205,7 +2355,7 @@ func (x *TouchRequest) String() string {
 func (*TouchRequest) ProtoMessage() {}
 
 func (x *TouchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[15]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2218,7 +2368,7 @@ func (x *TouchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TouchRequest.ProtoReflect.Descriptor instead.
 func (*TouchRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{15}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *TouchRequest) GetKey() string {
@@ -2257,7 +2407,7 @@ type TouchResponse struct {
 
 func (x *TouchResponse) Reset() {
 	*x = TouchResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[16]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2269,7 +2419,7 @@ func (x *TouchResponse) String() string {
 func (*TouchResponse) ProtoMessage() {}
 
 func (x *TouchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[16]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2282,7 +2432,7 @@ func (x *TouchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TouchResponse.ProtoReflect.Descriptor instead.
 func (*TouchResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{16}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *TouchResponse) GetOutcome() TouchOutcome {
@@ -2330,7 +2480,7 @@ type IncrementRequest struct {
 
 func (x *IncrementRequest) Reset() {
 	*x = IncrementRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[17]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2342,7 +2492,7 @@ func (x *IncrementRequest) String() string {
 func (*IncrementRequest) ProtoMessage() {}
 
 func (x *IncrementRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[17]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2355,7 +2505,7 @@ func (x *IncrementRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IncrementRequest.ProtoReflect.Descriptor instead.
 func (*IncrementRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{17}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *IncrementRequest) GetKey() string {
@@ -2418,7 +2568,7 @@ type IncrementResponse struct {
 
 func (x *IncrementResponse) Reset() {
 	*x = IncrementResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[18]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2430,7 +2580,7 @@ func (x *IncrementResponse) String() string {
 func (*IncrementResponse) ProtoMessage() {}
 
 func (x *IncrementResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[18]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2443,7 +2593,7 @@ func (x *IncrementResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IncrementResponse.ProtoReflect.Descriptor instead.
 func (*IncrementResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{18}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *IncrementResponse) GetValue() int64 {
@@ -2498,7 +2648,7 @@ type RateLimitRequest struct {
 
 func (x *RateLimitRequest) Reset() {
 	*x = RateLimitRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[19]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2510,7 +2660,7 @@ func (x *RateLimitRequest) String() string {
 func (*RateLimitRequest) ProtoMessage() {}
 
 func (x *RateLimitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[19]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2523,7 +2673,7 @@ func (x *RateLimitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RateLimitRequest.ProtoReflect.Descriptor instead.
 func (*RateLimitRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{19}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *RateLimitRequest) GetKey() string {
@@ -2589,7 +2739,7 @@ type RateLimitResponse struct {
 
 func (x *RateLimitResponse) Reset() {
 	*x = RateLimitResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[20]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2601,7 +2751,7 @@ func (x *RateLimitResponse) String() string {
 func (*RateLimitResponse) ProtoMessage() {}
 
 func (x *RateLimitResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[20]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2614,7 +2764,7 @@ func (x *RateLimitResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RateLimitResponse.ProtoReflect.Descriptor instead.
 func (*RateLimitResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{20}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *RateLimitResponse) GetAllowed() bool {
@@ -2679,7 +2829,7 @@ type BatchGetRequest struct {
 
 func (x *BatchGetRequest) Reset() {
 	*x = BatchGetRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[21]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2691,7 +2841,7 @@ func (x *BatchGetRequest) String() string {
 func (*BatchGetRequest) ProtoMessage() {}
 
 func (x *BatchGetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[21]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2704,7 +2854,7 @@ func (x *BatchGetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchGetRequest.ProtoReflect.Descriptor instead.
 func (*BatchGetRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{21}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *BatchGetRequest) GetKeys() []string {
@@ -2758,7 +2908,7 @@ type GetResult struct {
 
 func (x *GetResult) Reset() {
 	*x = GetResult{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[22]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2770,7 +2920,7 @@ func (x *GetResult) String() string {
 func (*GetResult) ProtoMessage() {}
 
 func (x *GetResult) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[22]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2783,7 +2933,7 @@ func (x *GetResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetResult.ProtoReflect.Descriptor instead.
 func (*GetResult) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{22}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *GetResult) GetResult() isGetResult_Result {
@@ -2842,7 +2992,7 @@ type BatchGetResponse struct {
 
 func (x *BatchGetResponse) Reset() {
 	*x = BatchGetResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[23]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2854,7 +3004,7 @@ func (x *BatchGetResponse) String() string {
 func (*BatchGetResponse) ProtoMessage() {}
 
 func (x *BatchGetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[23]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2867,7 +3017,7 @@ func (x *BatchGetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchGetResponse.ProtoReflect.Descriptor instead.
 func (*BatchGetResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{23}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *BatchGetResponse) GetResults() []*GetResult {
@@ -2895,7 +3045,7 @@ type BatchSetRequest struct {
 
 func (x *BatchSetRequest) Reset() {
 	*x = BatchSetRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[24]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2907,7 +3057,7 @@ func (x *BatchSetRequest) String() string {
 func (*BatchSetRequest) ProtoMessage() {}
 
 func (x *BatchSetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[24]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2920,7 +3070,7 @@ func (x *BatchSetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchSetRequest.ProtoReflect.Descriptor instead.
 func (*BatchSetRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{24}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *BatchSetRequest) GetRequests() []*SetRequest {
@@ -2946,7 +3096,7 @@ type SetResult struct {
 
 func (x *SetResult) Reset() {
 	*x = SetResult{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[25]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2958,7 +3108,7 @@ func (x *SetResult) String() string {
 func (*SetResult) ProtoMessage() {}
 
 func (x *SetResult) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[25]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2971,7 +3121,7 @@ func (x *SetResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetResult.ProtoReflect.Descriptor instead.
 func (*SetResult) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{25}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *SetResult) GetResult() isSetResult_Result {
@@ -3030,7 +3180,7 @@ type BatchSetResponse struct {
 
 func (x *BatchSetResponse) Reset() {
 	*x = BatchSetResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[26]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3042,7 +3192,7 @@ func (x *BatchSetResponse) String() string {
 func (*BatchSetResponse) ProtoMessage() {}
 
 func (x *BatchSetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[26]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3055,7 +3205,7 @@ func (x *BatchSetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchSetResponse.ProtoReflect.Descriptor instead.
 func (*BatchSetResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{26}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *BatchSetResponse) GetResults() []*SetResult {
@@ -3083,7 +3233,7 @@ type BatchDeleteRequest struct {
 
 func (x *BatchDeleteRequest) Reset() {
 	*x = BatchDeleteRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[27]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3095,7 +3245,7 @@ func (x *BatchDeleteRequest) String() string {
 func (*BatchDeleteRequest) ProtoMessage() {}
 
 func (x *BatchDeleteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[27]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3108,7 +3258,7 @@ func (x *BatchDeleteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchDeleteRequest.ProtoReflect.Descriptor instead.
 func (*BatchDeleteRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{27}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *BatchDeleteRequest) GetKeys() []string {
@@ -3134,7 +3284,7 @@ type DeleteResult struct {
 
 func (x *DeleteResult) Reset() {
 	*x = DeleteResult{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[28]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3146,7 +3296,7 @@ func (x *DeleteResult) String() string {
 func (*DeleteResult) ProtoMessage() {}
 
 func (x *DeleteResult) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[28]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3159,7 +3309,7 @@ func (x *DeleteResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteResult.ProtoReflect.Descriptor instead.
 func (*DeleteResult) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{28}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *DeleteResult) GetResult() isDeleteResult_Result {
@@ -3218,7 +3368,7 @@ type BatchDeleteResponse struct {
 
 func (x *BatchDeleteResponse) Reset() {
 	*x = BatchDeleteResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[29]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3230,7 +3380,7 @@ func (x *BatchDeleteResponse) String() string {
 func (*BatchDeleteResponse) ProtoMessage() {}
 
 func (x *BatchDeleteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[29]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3243,7 +3393,7 @@ func (x *BatchDeleteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchDeleteResponse.ProtoReflect.Descriptor instead.
 func (*BatchDeleteResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{29}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *BatchDeleteResponse) GetResults() []*DeleteResult {
@@ -3279,7 +3429,7 @@ type GetColumns struct {
 
 func (x *GetColumns) Reset() {
 	*x = GetColumns{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[30]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3291,7 +3441,7 @@ func (x *GetColumns) String() string {
 func (*GetColumns) ProtoMessage() {}
 
 func (x *GetColumns) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[30]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3304,7 +3454,7 @@ func (x *GetColumns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetColumns.ProtoReflect.Descriptor instead.
 func (*GetColumns) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{30}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *GetColumns) GetKeys() []string {
@@ -3360,7 +3510,7 @@ type SetColumns struct {
 
 func (x *SetColumns) Reset() {
 	*x = SetColumns{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[31]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3372,7 +3522,7 @@ func (x *SetColumns) String() string {
 func (*SetColumns) ProtoMessage() {}
 
 func (x *SetColumns) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[31]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3385,7 +3535,7 @@ func (x *SetColumns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetColumns.ProtoReflect.Descriptor instead.
 func (*SetColumns) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{31}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *SetColumns) GetKeys() []string {
@@ -3429,7 +3579,7 @@ type CompressedValues struct {
 
 func (x *CompressedValues) Reset() {
 	*x = CompressedValues{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[32]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3441,7 +3591,7 @@ func (x *CompressedValues) String() string {
 func (*CompressedValues) ProtoMessage() {}
 
 func (x *CompressedValues) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[32]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3454,7 +3604,7 @@ func (x *CompressedValues) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompressedValues.ProtoReflect.Descriptor instead.
 func (*CompressedValues) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{32}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *CompressedValues) GetPositions() []uint32 {
@@ -3482,7 +3632,7 @@ type DeleteColumns struct {
 
 func (x *DeleteColumns) Reset() {
 	*x = DeleteColumns{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[33]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3494,7 +3644,7 @@ func (x *DeleteColumns) String() string {
 func (*DeleteColumns) ProtoMessage() {}
 
 func (x *DeleteColumns) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[33]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3507,7 +3657,7 @@ func (x *DeleteColumns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteColumns.ProtoReflect.Descriptor instead.
 func (*DeleteColumns) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{33}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *DeleteColumns) GetKeys() []string {
@@ -3540,7 +3690,7 @@ type KeyOperation struct {
 
 func (x *KeyOperation) Reset() {
 	*x = KeyOperation{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[34]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3552,7 +3702,7 @@ func (x *KeyOperation) String() string {
 func (*KeyOperation) ProtoMessage() {}
 
 func (x *KeyOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[34]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3565,7 +3715,7 @@ func (x *KeyOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyOperation.ProtoReflect.Descriptor instead.
 func (*KeyOperation) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{34}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *KeyOperation) GetOperation() isKeyOperation_Operation {
@@ -3734,7 +3884,7 @@ type KeyOperations struct {
 
 func (x *KeyOperations) Reset() {
 	*x = KeyOperations{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[35]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3746,7 +3896,7 @@ func (x *KeyOperations) String() string {
 func (*KeyOperations) ProtoMessage() {}
 
 func (x *KeyOperations) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[35]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3759,7 +3909,7 @@ func (x *KeyOperations) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyOperations.ProtoReflect.Descriptor instead.
 func (*KeyOperations) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{35}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *KeyOperations) GetOperations() []*KeyOperation {
@@ -3805,7 +3955,7 @@ type FlatRequest struct {
 
 func (x *FlatRequest) Reset() {
 	*x = FlatRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[36]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3817,7 +3967,7 @@ func (x *FlatRequest) String() string {
 func (*FlatRequest) ProtoMessage() {}
 
 func (x *FlatRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[36]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3830,7 +3980,7 @@ func (x *FlatRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FlatRequest.ProtoReflect.Descriptor instead.
 func (*FlatRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{36}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *FlatRequest) GetBatchId() uint64 {
@@ -3937,7 +4087,7 @@ type FlatResponse struct {
 
 func (x *FlatResponse) Reset() {
 	*x = FlatResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[37]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3949,7 +4099,7 @@ func (x *FlatResponse) String() string {
 func (*FlatResponse) ProtoMessage() {}
 
 func (x *FlatResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[37]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3962,7 +4112,7 @@ func (x *FlatResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FlatResponse.ProtoReflect.Descriptor instead.
 func (*FlatResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{37}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *FlatResponse) GetBatchId() uint64 {
@@ -4067,7 +4217,7 @@ type ExchangeRequest struct {
 
 func (x *ExchangeRequest) Reset() {
 	*x = ExchangeRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[38]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4079,7 +4229,7 @@ func (x *ExchangeRequest) String() string {
 func (*ExchangeRequest) ProtoMessage() {}
 
 func (x *ExchangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[38]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4092,7 +4242,7 @@ func (x *ExchangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExchangeRequest.ProtoReflect.Descriptor instead.
 func (*ExchangeRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{38}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ExchangeRequest) GetBatchId() uint64 {
@@ -4278,7 +4428,7 @@ type GetResultColumns struct {
 
 func (x *GetResultColumns) Reset() {
 	*x = GetResultColumns{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[39]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4290,7 +4440,7 @@ func (x *GetResultColumns) String() string {
 func (*GetResultColumns) ProtoMessage() {}
 
 func (x *GetResultColumns) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[39]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4303,7 +4453,7 @@ func (x *GetResultColumns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetResultColumns.ProtoReflect.Descriptor instead.
 func (*GetResultColumns) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{39}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *GetResultColumns) GetOutcomes() []GetOutcome {
@@ -4393,7 +4543,7 @@ type Dictionary struct {
 
 func (x *Dictionary) Reset() {
 	*x = Dictionary{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[40]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4405,7 +4555,7 @@ func (x *Dictionary) String() string {
 func (*Dictionary) ProtoMessage() {}
 
 func (x *Dictionary) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[40]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4418,7 +4568,7 @@ func (x *Dictionary) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Dictionary.ProtoReflect.Descriptor instead.
 func (*Dictionary) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{40}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *Dictionary) GetNumber() uint32 {
@@ -4475,7 +4625,7 @@ type LeaseAt struct {
 
 func (x *LeaseAt) Reset() {
 	*x = LeaseAt{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[41]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4487,7 +4637,7 @@ func (x *LeaseAt) String() string {
 func (*LeaseAt) ProtoMessage() {}
 
 func (x *LeaseAt) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[41]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4500,7 +4650,7 @@ func (x *LeaseAt) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseAt.ProtoReflect.Descriptor instead.
 func (*LeaseAt) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{41}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *LeaseAt) GetIndex() uint32 {
@@ -4551,7 +4701,7 @@ type TicketAt struct {
 
 func (x *TicketAt) Reset() {
 	*x = TicketAt{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[42]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4563,7 +4713,7 @@ func (x *TicketAt) String() string {
 func (*TicketAt) ProtoMessage() {}
 
 func (x *TicketAt) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[42]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4576,7 +4726,7 @@ func (x *TicketAt) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TicketAt.ProtoReflect.Descriptor instead.
 func (*TicketAt) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{42}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *TicketAt) GetIndex() uint32 {
@@ -4606,7 +4756,7 @@ type LoadFailureAt struct {
 
 func (x *LoadFailureAt) Reset() {
 	*x = LoadFailureAt{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[43]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4618,7 +4768,7 @@ func (x *LoadFailureAt) String() string {
 func (*LoadFailureAt) ProtoMessage() {}
 
 func (x *LoadFailureAt) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[43]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4631,7 +4781,7 @@ func (x *LoadFailureAt) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LoadFailureAt.ProtoReflect.Descriptor instead.
 func (*LoadFailureAt) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{43}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *LoadFailureAt) GetIndex() uint32 {
@@ -4661,7 +4811,7 @@ type SetResultColumns struct {
 
 func (x *SetResultColumns) Reset() {
 	*x = SetResultColumns{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[44]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4673,7 +4823,7 @@ func (x *SetResultColumns) String() string {
 func (*SetResultColumns) ProtoMessage() {}
 
 func (x *SetResultColumns) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[44]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4686,7 +4836,7 @@ func (x *SetResultColumns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetResultColumns.ProtoReflect.Descriptor instead.
 func (*SetResultColumns) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{44}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *SetResultColumns) GetVersions() []uint64 {
@@ -4716,7 +4866,7 @@ type DeleteResultColumns struct {
 
 func (x *DeleteResultColumns) Reset() {
 	*x = DeleteResultColumns{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[45]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4728,7 +4878,7 @@ func (x *DeleteResultColumns) String() string {
 func (*DeleteResultColumns) ProtoMessage() {}
 
 func (x *DeleteResultColumns) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[45]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4741,7 +4891,7 @@ func (x *DeleteResultColumns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteResultColumns.ProtoReflect.Descriptor instead.
 func (*DeleteResultColumns) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{45}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *DeleteResultColumns) GetOutcomes() []DeleteOutcome {
@@ -4781,7 +4931,7 @@ type KeyResult struct {
 
 func (x *KeyResult) Reset() {
 	*x = KeyResult{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[46]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4793,7 +4943,7 @@ func (x *KeyResult) String() string {
 func (*KeyResult) ProtoMessage() {}
 
 func (x *KeyResult) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[46]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4806,7 +4956,7 @@ func (x *KeyResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyResult.ProtoReflect.Descriptor instead.
 func (*KeyResult) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{46}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *KeyResult) GetResult() isKeyResult_Result {
@@ -4975,7 +5125,7 @@ type KeyResults struct {
 
 func (x *KeyResults) Reset() {
 	*x = KeyResults{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[47]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4987,7 +5137,7 @@ func (x *KeyResults) String() string {
 func (*KeyResults) ProtoMessage() {}
 
 func (x *KeyResults) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[47]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5000,7 +5150,7 @@ func (x *KeyResults) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyResults.ProtoReflect.Descriptor instead.
 func (*KeyResults) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{47}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *KeyResults) GetResults() []*KeyResult {
@@ -5023,7 +5173,7 @@ type ExchangeError struct {
 
 func (x *ExchangeError) Reset() {
 	*x = ExchangeError{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[48]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5035,7 +5185,7 @@ func (x *ExchangeError) String() string {
 func (*ExchangeError) ProtoMessage() {}
 
 func (x *ExchangeError) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[48]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5048,7 +5198,7 @@ func (x *ExchangeError) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExchangeError.ProtoReflect.Descriptor instead.
 func (*ExchangeError) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{48}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ExchangeError) GetIndex() uint32 {
@@ -5098,7 +5248,7 @@ type ExchangeResponse struct {
 
 func (x *ExchangeResponse) Reset() {
 	*x = ExchangeResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[49]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5110,7 +5260,7 @@ func (x *ExchangeResponse) String() string {
 func (*ExchangeResponse) ProtoMessage() {}
 
 func (x *ExchangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[49]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5123,7 +5273,7 @@ func (x *ExchangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExchangeResponse.ProtoReflect.Descriptor instead.
 func (*ExchangeResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{49}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *ExchangeResponse) GetBatchId() uint64 {
@@ -5294,7 +5444,7 @@ type TrackRequest struct {
 
 func (x *TrackRequest) Reset() {
 	*x = TrackRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[50]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5306,7 +5456,7 @@ func (x *TrackRequest) String() string {
 func (*TrackRequest) ProtoMessage() {}
 
 func (x *TrackRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[50]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5319,7 +5469,7 @@ func (x *TrackRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrackRequest.ProtoReflect.Descriptor instead.
 func (*TrackRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{50}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *TrackRequest) GetPrefixes() []string {
@@ -5347,7 +5497,7 @@ type TrackResponse struct {
 
 func (x *TrackResponse) Reset() {
 	*x = TrackResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[51]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5359,7 +5509,7 @@ func (x *TrackResponse) String() string {
 func (*TrackResponse) ProtoMessage() {}
 
 func (x *TrackResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[51]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5372,7 +5522,7 @@ func (x *TrackResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrackResponse.ProtoReflect.Descriptor instead.
 func (*TrackResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{51}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *TrackResponse) GetStrictNamespaces() map[string]bool {
@@ -5400,7 +5550,7 @@ type Changes struct {
 
 func (x *Changes) Reset() {
 	*x = Changes{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[52]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5412,7 +5562,7 @@ func (x *Changes) String() string {
 func (*Changes) ProtoMessage() {}
 
 func (x *Changes) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[52]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5425,7 +5575,7 @@ func (x *Changes) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Changes.ProtoReflect.Descriptor instead.
 func (*Changes) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{52}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *Changes) GetKeys() []string {
@@ -5481,7 +5631,7 @@ type WatchRequest struct {
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[53]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5493,7 +5643,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[53]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5506,7 +5656,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{53}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *WatchRequest) GetPrefixes() []string {
@@ -5563,7 +5713,7 @@ type Invalidation struct {
 
 func (x *Invalidation) Reset() {
 	*x = Invalidation{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[54]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5575,7 +5725,7 @@ func (x *Invalidation) String() string {
 func (*Invalidation) ProtoMessage() {}
 
 func (x *Invalidation) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[54]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5588,7 +5738,7 @@ func (x *Invalidation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Invalidation.ProtoReflect.Descriptor instead.
 func (*Invalidation) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{54}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *Invalidation) GetTarget() isInvalidation_Target {
@@ -5667,7 +5817,7 @@ type Heartbeat struct {
 
 func (x *Heartbeat) Reset() {
 	*x = Heartbeat{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[55]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5679,7 +5829,7 @@ func (x *Heartbeat) String() string {
 func (*Heartbeat) ProtoMessage() {}
 
 func (x *Heartbeat) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[55]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5692,7 +5842,7 @@ func (x *Heartbeat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Heartbeat.ProtoReflect.Descriptor instead.
 func (*Heartbeat) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{55}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{57}
 }
 
 // Events were lost: drop everything that is cached from this node.
@@ -5706,7 +5856,7 @@ type Gap struct {
 
 func (x *Gap) Reset() {
 	*x = Gap{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[56]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5718,7 +5868,7 @@ func (x *Gap) String() string {
 func (*Gap) ProtoMessage() {}
 
 func (x *Gap) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[56]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5731,7 +5881,7 @@ func (x *Gap) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Gap.ProtoReflect.Descriptor instead.
 func (*Gap) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{56}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *Gap) GetLost() uint64 {
@@ -5776,7 +5926,7 @@ type WatchResponse struct {
 
 func (x *WatchResponse) Reset() {
 	*x = WatchResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[57]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5788,7 +5938,7 @@ func (x *WatchResponse) String() string {
 func (*WatchResponse) ProtoMessage() {}
 
 func (x *WatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[57]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5801,7 +5951,7 @@ func (x *WatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchResponse.ProtoReflect.Descriptor instead.
 func (*WatchResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{57}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *WatchResponse) GetNode() string {
@@ -5933,7 +6083,7 @@ type InvalidateTagRequest struct {
 
 func (x *InvalidateTagRequest) Reset() {
 	*x = InvalidateTagRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[58]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5945,7 +6095,7 @@ func (x *InvalidateTagRequest) String() string {
 func (*InvalidateTagRequest) ProtoMessage() {}
 
 func (x *InvalidateTagRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[58]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5958,7 +6108,7 @@ func (x *InvalidateTagRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InvalidateTagRequest.ProtoReflect.Descriptor instead.
 func (*InvalidateTagRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{58}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *InvalidateTagRequest) GetTag() string {
@@ -5999,7 +6149,7 @@ type InvalidateTagResponse struct {
 
 func (x *InvalidateTagResponse) Reset() {
 	*x = InvalidateTagResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[59]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6011,7 +6161,7 @@ func (x *InvalidateTagResponse) String() string {
 func (*InvalidateTagResponse) ProtoMessage() {}
 
 func (x *InvalidateTagResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[59]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6024,7 +6174,7 @@ func (x *InvalidateTagResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InvalidateTagResponse.ProtoReflect.Descriptor instead.
 func (*InvalidateTagResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{59}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *InvalidateTagResponse) GetRemoved() uint64 {
@@ -6061,7 +6211,7 @@ type InvalidatePrefixRequest struct {
 
 func (x *InvalidatePrefixRequest) Reset() {
 	*x = InvalidatePrefixRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[60]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6073,7 +6223,7 @@ func (x *InvalidatePrefixRequest) String() string {
 func (*InvalidatePrefixRequest) ProtoMessage() {}
 
 func (x *InvalidatePrefixRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[60]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6086,7 +6236,7 @@ func (x *InvalidatePrefixRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InvalidatePrefixRequest.ProtoReflect.Descriptor instead.
 func (*InvalidatePrefixRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{60}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *InvalidatePrefixRequest) GetPrefix() string {
@@ -6120,7 +6270,7 @@ type InvalidatePrefixResponse struct {
 
 func (x *InvalidatePrefixResponse) Reset() {
 	*x = InvalidatePrefixResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[61]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6132,7 +6282,7 @@ func (x *InvalidatePrefixResponse) String() string {
 func (*InvalidatePrefixResponse) ProtoMessage() {}
 
 func (x *InvalidatePrefixResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[61]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6145,7 +6295,7 @@ func (x *InvalidatePrefixResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InvalidatePrefixResponse.ProtoReflect.Descriptor instead.
 func (*InvalidatePrefixResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{61}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *InvalidatePrefixResponse) GetRemoved() uint64 {
@@ -6192,7 +6342,7 @@ type ScanRequest struct {
 
 func (x *ScanRequest) Reset() {
 	*x = ScanRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[62]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6204,7 +6354,7 @@ func (x *ScanRequest) String() string {
 func (*ScanRequest) ProtoMessage() {}
 
 func (x *ScanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[62]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6217,7 +6367,7 @@ func (x *ScanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScanRequest.ProtoReflect.Descriptor instead.
 func (*ScanRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{62}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *ScanRequest) GetPrefix() string {
@@ -6311,7 +6461,7 @@ type EntryInfo struct {
 
 func (x *EntryInfo) Reset() {
 	*x = EntryInfo{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[63]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6323,7 +6473,7 @@ func (x *EntryInfo) String() string {
 func (*EntryInfo) ProtoMessage() {}
 
 func (x *EntryInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[63]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6336,7 +6486,7 @@ func (x *EntryInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EntryInfo.ProtoReflect.Descriptor instead.
 func (*EntryInfo) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{63}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *EntryInfo) GetKey() string {
@@ -6483,7 +6633,7 @@ type ScanResponse struct {
 
 func (x *ScanResponse) Reset() {
 	*x = ScanResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[64]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6495,7 +6645,7 @@ func (x *ScanResponse) String() string {
 func (*ScanResponse) ProtoMessage() {}
 
 func (x *ScanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[64]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6508,7 +6658,7 @@ func (x *ScanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScanResponse.ProtoReflect.Descriptor instead.
 func (*ScanResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{64}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *ScanResponse) GetEntries() []*EntryInfo {
@@ -6556,7 +6706,7 @@ type Piece struct {
 
 func (x *Piece) Reset() {
 	*x = Piece{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[65]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6568,7 +6718,7 @@ func (x *Piece) String() string {
 func (*Piece) ProtoMessage() {}
 
 func (x *Piece) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[65]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6581,7 +6731,7 @@ func (x *Piece) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Piece.ProtoReflect.Descriptor instead.
 func (*Piece) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{65}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *Piece) GetFirstElement() uint64 {
@@ -6628,7 +6778,7 @@ type ExportRequest struct {
 
 func (x *ExportRequest) Reset() {
 	*x = ExportRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[66]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6640,7 +6790,7 @@ func (x *ExportRequest) String() string {
 func (*ExportRequest) ProtoMessage() {}
 
 func (x *ExportRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[66]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6653,7 +6803,7 @@ func (x *ExportRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportRequest.ProtoReflect.Descriptor instead.
 func (*ExportRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{66}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *ExportRequest) GetPrefix() string {
@@ -6724,7 +6874,7 @@ type ExportColumn struct {
 
 func (x *ExportColumn) Reset() {
 	*x = ExportColumn{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[67]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6736,7 +6886,7 @@ func (x *ExportColumn) String() string {
 func (*ExportColumn) ProtoMessage() {}
 
 func (x *ExportColumn) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[67]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6749,7 +6899,7 @@ func (x *ExportColumn) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportColumn.ProtoReflect.Descriptor instead.
 func (*ExportColumn) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{67}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *ExportColumn) GetName() string {
@@ -6803,7 +6953,7 @@ type ExportResponse struct {
 
 func (x *ExportResponse) Reset() {
 	*x = ExportResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[68]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6815,7 +6965,7 @@ func (x *ExportResponse) String() string {
 func (*ExportResponse) ProtoMessage() {}
 
 func (x *ExportResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[68]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6828,7 +6978,7 @@ func (x *ExportResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportResponse.ProtoReflect.Descriptor instead.
 func (*ExportResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{68}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *ExportResponse) GetRows() uint32 {
@@ -6893,7 +7043,7 @@ type ExplainRequest struct {
 
 func (x *ExplainRequest) Reset() {
 	*x = ExplainRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[69]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6905,7 +7055,7 @@ func (x *ExplainRequest) String() string {
 func (*ExplainRequest) ProtoMessage() {}
 
 func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[69]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6918,7 +7068,7 @@ func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainRequest.ProtoReflect.Descriptor instead.
 func (*ExplainRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{69}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *ExplainRequest) GetKey() string {
@@ -6961,7 +7111,7 @@ type ExplainResponse struct {
 
 func (x *ExplainResponse) Reset() {
 	*x = ExplainResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[70]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6973,7 +7123,7 @@ func (x *ExplainResponse) String() string {
 func (*ExplainResponse) ProtoMessage() {}
 
 func (x *ExplainResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[70]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6986,7 +7136,7 @@ func (x *ExplainResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainResponse.ProtoReflect.Descriptor instead.
 func (*ExplainResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{70}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *ExplainResponse) GetNodeId() string {
@@ -7066,7 +7216,7 @@ type ExplainedEntry struct {
 
 func (x *ExplainedEntry) Reset() {
 	*x = ExplainedEntry{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[71]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7078,7 +7228,7 @@ func (x *ExplainedEntry) String() string {
 func (*ExplainedEntry) ProtoMessage() {}
 
 func (x *ExplainedEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[71]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7091,7 +7241,7 @@ func (x *ExplainedEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainedEntry.ProtoReflect.Descriptor instead.
 func (*ExplainedEntry) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{71}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *ExplainedEntry) GetKind() string {
@@ -7159,7 +7309,7 @@ type ExplainedLoads struct {
 
 func (x *ExplainedLoads) Reset() {
 	*x = ExplainedLoads{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[72]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7171,7 +7321,7 @@ func (x *ExplainedLoads) String() string {
 func (*ExplainedLoads) ProtoMessage() {}
 
 func (x *ExplainedLoads) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[72]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7184,7 +7334,7 @@ func (x *ExplainedLoads) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainedLoads.ProtoReflect.Descriptor instead.
 func (*ExplainedLoads) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{72}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *ExplainedLoads) GetRunningSeconds() []float64 {
@@ -7253,7 +7403,7 @@ type ExplainedMiss struct {
 
 func (x *ExplainedMiss) Reset() {
 	*x = ExplainedMiss{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[73]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7265,7 +7415,7 @@ func (x *ExplainedMiss) String() string {
 func (*ExplainedMiss) ProtoMessage() {}
 
 func (x *ExplainedMiss) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[73]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7278,7 +7428,7 @@ func (x *ExplainedMiss) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainedMiss.ProtoReflect.Descriptor instead.
 func (*ExplainedMiss) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{73}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *ExplainedMiss) GetCause() string {
@@ -7333,7 +7483,7 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\x05error\x18\x01 \x01(\tR\x05error\x12$\n" +
 	"\x0eretry_after_ms\x18\x02 \x01(\rR\fretryAfterMs\x12\x19\n" +
 	"\bmay_wait\x18\x03 \x01(\bR\amayWait\x12!\n" +
-	"\fqueue_stands\x18\x04 \x01(\bR\vqueueStands\"\x9d\x02\n" +
+	"\fqueue_stands\x18\x04 \x01(\bR\vqueueStands\"\xc2\x02\n" +
 	"\n" +
 	"GetRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x128\n" +
@@ -7341,7 +7491,8 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\rknown_version\x18\x03 \x01(\x04H\x01R\fknownVersion\x88\x01\x01\x12H\n" +
 	"\x0fread_preference\x18\x04 \x01(\x0e2\x1f.cacheservice.v1.ReadPreferenceR\x0ereadPreference\x12\x16\n" +
 	"\x06ticket\x18\x05 \x01(\x06R\x06ticket\x12\x1b\n" +
-	"\tin_loader\x18\x06 \x01(\bR\binLoaderB\b\n" +
+	"\tin_loader\x18\x06 \x01(\bR\binLoader\x12#\n" +
+	"\rlease_seconds\x18\a \x01(\x01R\fleaseSecondsB\b\n" +
 	"\x06_leaseB\x10\n" +
 	"\x0e_known_version\"\x8e\x05\n" +
 	"\vGetResponse\x125\n" +
@@ -7369,7 +7520,17 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\n" +
 	"refresh_ms\x18\x13 \x01(\x04R\trefreshMs\x12\x1d\n" +
 	"\n" +
-	"ring_epoch\x18\x0f \x01(\x06R\tringEpochJ\x04\b\f\x10\rR\x06hot_ms\"\xd2\x04\n" +
+	"ring_epoch\x18\x0f \x01(\x06R\tringEpochJ\x04\b\f\x10\rR\x06hot_ms\"g\n" +
+	"\x11GetOrLeaseRequest\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x1b\n" +
+	"\tin_loader\x18\x02 \x01(\bR\binLoader\x12#\n" +
+	"\rlease_seconds\x18\x03 \x01(\x01R\fleaseSeconds\"\xad\x01\n" +
+	"\x12GetOrLeaseResponse\x125\n" +
+	"\aoutcome\x18\x01 \x01(\x0e2\x1b.cacheservice.v1.GetOutcomeR\aoutcome\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\fR\x05value\x12\x1f\n" +
+	"\vlease_token\x18\x03 \x01(\fR\n" +
+	"leaseToken\x12)\n" +
+	"\x10recently_changed\x18\x04 \x01(\bR\x0frecentlyChanged\"\xd2\x04\n" +
 	"\n" +
 	"SetRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
@@ -7958,11 +8119,13 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\x12\x1c\n" +
 	"\x18FLAT_KIND_COLLECTION_RPC\x10\v\x12\x16\n" +
 	"\x12FLAT_KIND_HASH_GET\x10\f\x12\x16\n" +
-	"\x12FLAT_KIND_HASH_SET\x10\r2\xc6\v\n" +
+	"\x12FLAT_KIND_HASH_SET\x10\r2\x9d\f\n" +
 	"\fCacheService\x12@\n" +
 	"\x03Get\x12\x1b.cacheservice.v1.GetRequest\x1a\x1c.cacheservice.v1.GetResponse\x12@\n" +
 	"\x03Set\x12\x1b.cacheservice.v1.SetRequest\x1a\x1c.cacheservice.v1.SetResponse\x12I\n" +
-	"\x06Delete\x12\x1e.cacheservice.v1.DeleteRequest\x1a\x1f.cacheservice.v1.DeleteResponse\x12F\n" +
+	"\x06Delete\x12\x1e.cacheservice.v1.DeleteRequest\x1a\x1f.cacheservice.v1.DeleteResponse\x12U\n" +
+	"\n" +
+	"GetOrLease\x12\".cacheservice.v1.GetOrLeaseRequest\x1a#.cacheservice.v1.GetOrLeaseResponse\x12F\n" +
 	"\x05Touch\x12\x1d.cacheservice.v1.TouchRequest\x1a\x1e.cacheservice.v1.TouchResponse\x12R\n" +
 	"\tIncrement\x12!.cacheservice.v1.IncrementRequest\x1a\".cacheservice.v1.IncrementResponse\x12R\n" +
 	"\tRateLimit\x12!.cacheservice.v1.RateLimitRequest\x1a\".cacheservice.v1.RateLimitResponse\x12O\n" +
@@ -7993,7 +8156,7 @@ func file_cacheservice_v1_cache_proto_rawDescGZIP() []byte {
 }
 
 var file_cacheservice_v1_cache_proto_enumTypes = make([]protoimpl.EnumInfo, 10)
-var file_cacheservice_v1_cache_proto_msgTypes = make([]protoimpl.MessageInfo, 77)
+var file_cacheservice_v1_cache_proto_msgTypes = make([]protoimpl.MessageInfo, 79)
 var file_cacheservice_v1_cache_proto_goTypes = []any{
 	(AwaitedLoad)(0),                 // 0: cacheservice.v1.AwaitedLoad
 	(ReadPreference)(0),              // 1: cacheservice.v1.ReadPreference
@@ -8009,83 +8172,85 @@ var file_cacheservice_v1_cache_proto_goTypes = []any{
 	(*LoadFailure)(nil),              // 11: cacheservice.v1.LoadFailure
 	(*GetRequest)(nil),               // 12: cacheservice.v1.GetRequest
 	(*GetResponse)(nil),              // 13: cacheservice.v1.GetResponse
-	(*SetRequest)(nil),               // 14: cacheservice.v1.SetRequest
-	(*Upload)(nil),                   // 15: cacheservice.v1.Upload
-	(*SetResponse)(nil),              // 16: cacheservice.v1.SetResponse
-	(*ReleaseLeaseRequest)(nil),      // 17: cacheservice.v1.ReleaseLeaseRequest
-	(*Verification)(nil),             // 18: cacheservice.v1.Verification
-	(*ReleaseLeaseResponse)(nil),     // 19: cacheservice.v1.ReleaseLeaseResponse
-	(*HeldLease)(nil),                // 20: cacheservice.v1.HeldLease
-	(*RenewLeasesRequest)(nil),       // 21: cacheservice.v1.RenewLeasesRequest
-	(*RenewLeasesResponse)(nil),      // 22: cacheservice.v1.RenewLeasesResponse
-	(*DeleteRequest)(nil),            // 23: cacheservice.v1.DeleteRequest
-	(*DeleteResponse)(nil),           // 24: cacheservice.v1.DeleteResponse
-	(*TouchRequest)(nil),             // 25: cacheservice.v1.TouchRequest
-	(*TouchResponse)(nil),            // 26: cacheservice.v1.TouchResponse
-	(*IncrementRequest)(nil),         // 27: cacheservice.v1.IncrementRequest
-	(*IncrementResponse)(nil),        // 28: cacheservice.v1.IncrementResponse
-	(*RateLimitRequest)(nil),         // 29: cacheservice.v1.RateLimitRequest
-	(*RateLimitResponse)(nil),        // 30: cacheservice.v1.RateLimitResponse
-	(*BatchGetRequest)(nil),          // 31: cacheservice.v1.BatchGetRequest
-	(*GetResult)(nil),                // 32: cacheservice.v1.GetResult
-	(*BatchGetResponse)(nil),         // 33: cacheservice.v1.BatchGetResponse
-	(*BatchSetRequest)(nil),          // 34: cacheservice.v1.BatchSetRequest
-	(*SetResult)(nil),                // 35: cacheservice.v1.SetResult
-	(*BatchSetResponse)(nil),         // 36: cacheservice.v1.BatchSetResponse
-	(*BatchDeleteRequest)(nil),       // 37: cacheservice.v1.BatchDeleteRequest
-	(*DeleteResult)(nil),             // 38: cacheservice.v1.DeleteResult
-	(*BatchDeleteResponse)(nil),      // 39: cacheservice.v1.BatchDeleteResponse
-	(*GetColumns)(nil),               // 40: cacheservice.v1.GetColumns
-	(*SetColumns)(nil),               // 41: cacheservice.v1.SetColumns
-	(*CompressedValues)(nil),         // 42: cacheservice.v1.CompressedValues
-	(*DeleteColumns)(nil),            // 43: cacheservice.v1.DeleteColumns
-	(*KeyOperation)(nil),             // 44: cacheservice.v1.KeyOperation
-	(*KeyOperations)(nil),            // 45: cacheservice.v1.KeyOperations
-	(*FlatRequest)(nil),              // 46: cacheservice.v1.FlatRequest
-	(*FlatResponse)(nil),             // 47: cacheservice.v1.FlatResponse
-	(*ExchangeRequest)(nil),          // 48: cacheservice.v1.ExchangeRequest
-	(*GetResultColumns)(nil),         // 49: cacheservice.v1.GetResultColumns
-	(*Dictionary)(nil),               // 50: cacheservice.v1.Dictionary
-	(*LeaseAt)(nil),                  // 51: cacheservice.v1.LeaseAt
-	(*TicketAt)(nil),                 // 52: cacheservice.v1.TicketAt
-	(*LoadFailureAt)(nil),            // 53: cacheservice.v1.LoadFailureAt
-	(*SetResultColumns)(nil),         // 54: cacheservice.v1.SetResultColumns
-	(*DeleteResultColumns)(nil),      // 55: cacheservice.v1.DeleteResultColumns
-	(*KeyResult)(nil),                // 56: cacheservice.v1.KeyResult
-	(*KeyResults)(nil),               // 57: cacheservice.v1.KeyResults
-	(*ExchangeError)(nil),            // 58: cacheservice.v1.ExchangeError
-	(*ExchangeResponse)(nil),         // 59: cacheservice.v1.ExchangeResponse
-	(*TrackRequest)(nil),             // 60: cacheservice.v1.TrackRequest
-	(*TrackResponse)(nil),            // 61: cacheservice.v1.TrackResponse
-	(*Changes)(nil),                  // 62: cacheservice.v1.Changes
-	(*WatchRequest)(nil),             // 63: cacheservice.v1.WatchRequest
-	(*Invalidation)(nil),             // 64: cacheservice.v1.Invalidation
-	(*Heartbeat)(nil),                // 65: cacheservice.v1.Heartbeat
-	(*Gap)(nil),                      // 66: cacheservice.v1.Gap
-	(*WatchResponse)(nil),            // 67: cacheservice.v1.WatchResponse
-	(*InvalidateTagRequest)(nil),     // 68: cacheservice.v1.InvalidateTagRequest
-	(*InvalidateTagResponse)(nil),    // 69: cacheservice.v1.InvalidateTagResponse
-	(*InvalidatePrefixRequest)(nil),  // 70: cacheservice.v1.InvalidatePrefixRequest
-	(*InvalidatePrefixResponse)(nil), // 71: cacheservice.v1.InvalidatePrefixResponse
-	(*ScanRequest)(nil),              // 72: cacheservice.v1.ScanRequest
-	(*EntryInfo)(nil),                // 73: cacheservice.v1.EntryInfo
-	(*ScanResponse)(nil),             // 74: cacheservice.v1.ScanResponse
-	(*Piece)(nil),                    // 75: cacheservice.v1.Piece
-	(*ExportRequest)(nil),            // 76: cacheservice.v1.ExportRequest
-	(*ExportColumn)(nil),             // 77: cacheservice.v1.ExportColumn
-	(*ExportResponse)(nil),           // 78: cacheservice.v1.ExportResponse
-	(*ExplainRequest)(nil),           // 79: cacheservice.v1.ExplainRequest
-	(*ExplainResponse)(nil),          // 80: cacheservice.v1.ExplainResponse
-	(*ExplainedEntry)(nil),           // 81: cacheservice.v1.ExplainedEntry
-	(*ExplainedLoads)(nil),           // 82: cacheservice.v1.ExplainedLoads
-	(*ExplainedMiss)(nil),            // 83: cacheservice.v1.ExplainedMiss
-	nil,                              // 84: cacheservice.v1.TrackResponse.StrictNamespacesEntry
-	nil,                              // 85: cacheservice.v1.WatchResponse.StrictNamespacesEntry
-	nil,                              // 86: cacheservice.v1.ExplainResponse.RulesEntry
-	(*Attempt)(nil),                  // 87: cacheservice.v1.Attempt
-	(*status.Status)(nil),            // 88: google.rpc.Status
-	(*CollectionOperation)(nil),      // 89: cacheservice.v1.CollectionOperation
-	(*CollectionResult)(nil),         // 90: cacheservice.v1.CollectionResult
+	(*GetOrLeaseRequest)(nil),        // 14: cacheservice.v1.GetOrLeaseRequest
+	(*GetOrLeaseResponse)(nil),       // 15: cacheservice.v1.GetOrLeaseResponse
+	(*SetRequest)(nil),               // 16: cacheservice.v1.SetRequest
+	(*Upload)(nil),                   // 17: cacheservice.v1.Upload
+	(*SetResponse)(nil),              // 18: cacheservice.v1.SetResponse
+	(*ReleaseLeaseRequest)(nil),      // 19: cacheservice.v1.ReleaseLeaseRequest
+	(*Verification)(nil),             // 20: cacheservice.v1.Verification
+	(*ReleaseLeaseResponse)(nil),     // 21: cacheservice.v1.ReleaseLeaseResponse
+	(*HeldLease)(nil),                // 22: cacheservice.v1.HeldLease
+	(*RenewLeasesRequest)(nil),       // 23: cacheservice.v1.RenewLeasesRequest
+	(*RenewLeasesResponse)(nil),      // 24: cacheservice.v1.RenewLeasesResponse
+	(*DeleteRequest)(nil),            // 25: cacheservice.v1.DeleteRequest
+	(*DeleteResponse)(nil),           // 26: cacheservice.v1.DeleteResponse
+	(*TouchRequest)(nil),             // 27: cacheservice.v1.TouchRequest
+	(*TouchResponse)(nil),            // 28: cacheservice.v1.TouchResponse
+	(*IncrementRequest)(nil),         // 29: cacheservice.v1.IncrementRequest
+	(*IncrementResponse)(nil),        // 30: cacheservice.v1.IncrementResponse
+	(*RateLimitRequest)(nil),         // 31: cacheservice.v1.RateLimitRequest
+	(*RateLimitResponse)(nil),        // 32: cacheservice.v1.RateLimitResponse
+	(*BatchGetRequest)(nil),          // 33: cacheservice.v1.BatchGetRequest
+	(*GetResult)(nil),                // 34: cacheservice.v1.GetResult
+	(*BatchGetResponse)(nil),         // 35: cacheservice.v1.BatchGetResponse
+	(*BatchSetRequest)(nil),          // 36: cacheservice.v1.BatchSetRequest
+	(*SetResult)(nil),                // 37: cacheservice.v1.SetResult
+	(*BatchSetResponse)(nil),         // 38: cacheservice.v1.BatchSetResponse
+	(*BatchDeleteRequest)(nil),       // 39: cacheservice.v1.BatchDeleteRequest
+	(*DeleteResult)(nil),             // 40: cacheservice.v1.DeleteResult
+	(*BatchDeleteResponse)(nil),      // 41: cacheservice.v1.BatchDeleteResponse
+	(*GetColumns)(nil),               // 42: cacheservice.v1.GetColumns
+	(*SetColumns)(nil),               // 43: cacheservice.v1.SetColumns
+	(*CompressedValues)(nil),         // 44: cacheservice.v1.CompressedValues
+	(*DeleteColumns)(nil),            // 45: cacheservice.v1.DeleteColumns
+	(*KeyOperation)(nil),             // 46: cacheservice.v1.KeyOperation
+	(*KeyOperations)(nil),            // 47: cacheservice.v1.KeyOperations
+	(*FlatRequest)(nil),              // 48: cacheservice.v1.FlatRequest
+	(*FlatResponse)(nil),             // 49: cacheservice.v1.FlatResponse
+	(*ExchangeRequest)(nil),          // 50: cacheservice.v1.ExchangeRequest
+	(*GetResultColumns)(nil),         // 51: cacheservice.v1.GetResultColumns
+	(*Dictionary)(nil),               // 52: cacheservice.v1.Dictionary
+	(*LeaseAt)(nil),                  // 53: cacheservice.v1.LeaseAt
+	(*TicketAt)(nil),                 // 54: cacheservice.v1.TicketAt
+	(*LoadFailureAt)(nil),            // 55: cacheservice.v1.LoadFailureAt
+	(*SetResultColumns)(nil),         // 56: cacheservice.v1.SetResultColumns
+	(*DeleteResultColumns)(nil),      // 57: cacheservice.v1.DeleteResultColumns
+	(*KeyResult)(nil),                // 58: cacheservice.v1.KeyResult
+	(*KeyResults)(nil),               // 59: cacheservice.v1.KeyResults
+	(*ExchangeError)(nil),            // 60: cacheservice.v1.ExchangeError
+	(*ExchangeResponse)(nil),         // 61: cacheservice.v1.ExchangeResponse
+	(*TrackRequest)(nil),             // 62: cacheservice.v1.TrackRequest
+	(*TrackResponse)(nil),            // 63: cacheservice.v1.TrackResponse
+	(*Changes)(nil),                  // 64: cacheservice.v1.Changes
+	(*WatchRequest)(nil),             // 65: cacheservice.v1.WatchRequest
+	(*Invalidation)(nil),             // 66: cacheservice.v1.Invalidation
+	(*Heartbeat)(nil),                // 67: cacheservice.v1.Heartbeat
+	(*Gap)(nil),                      // 68: cacheservice.v1.Gap
+	(*WatchResponse)(nil),            // 69: cacheservice.v1.WatchResponse
+	(*InvalidateTagRequest)(nil),     // 70: cacheservice.v1.InvalidateTagRequest
+	(*InvalidateTagResponse)(nil),    // 71: cacheservice.v1.InvalidateTagResponse
+	(*InvalidatePrefixRequest)(nil),  // 72: cacheservice.v1.InvalidatePrefixRequest
+	(*InvalidatePrefixResponse)(nil), // 73: cacheservice.v1.InvalidatePrefixResponse
+	(*ScanRequest)(nil),              // 74: cacheservice.v1.ScanRequest
+	(*EntryInfo)(nil),                // 75: cacheservice.v1.EntryInfo
+	(*ScanResponse)(nil),             // 76: cacheservice.v1.ScanResponse
+	(*Piece)(nil),                    // 77: cacheservice.v1.Piece
+	(*ExportRequest)(nil),            // 78: cacheservice.v1.ExportRequest
+	(*ExportColumn)(nil),             // 79: cacheservice.v1.ExportColumn
+	(*ExportResponse)(nil),           // 80: cacheservice.v1.ExportResponse
+	(*ExplainRequest)(nil),           // 81: cacheservice.v1.ExplainRequest
+	(*ExplainResponse)(nil),          // 82: cacheservice.v1.ExplainResponse
+	(*ExplainedEntry)(nil),           // 83: cacheservice.v1.ExplainedEntry
+	(*ExplainedLoads)(nil),           // 84: cacheservice.v1.ExplainedLoads
+	(*ExplainedMiss)(nil),            // 85: cacheservice.v1.ExplainedMiss
+	nil,                              // 86: cacheservice.v1.TrackResponse.StrictNamespacesEntry
+	nil,                              // 87: cacheservice.v1.WatchResponse.StrictNamespacesEntry
+	nil,                              // 88: cacheservice.v1.ExplainResponse.RulesEntry
+	(*Attempt)(nil),                  // 89: cacheservice.v1.Attempt
+	(*status.Status)(nil),            // 90: google.rpc.Status
+	(*CollectionOperation)(nil),      // 91: cacheservice.v1.CollectionOperation
+	(*CollectionResult)(nil),         // 92: cacheservice.v1.CollectionResult
 }
 var file_cacheservice_v1_cache_proto_depIdxs = []int32{
 	10,  // 0: cacheservice.v1.GetRequest.lease:type_name -> cacheservice.v1.LeaseOptions
@@ -8093,134 +8258,137 @@ var file_cacheservice_v1_cache_proto_depIdxs = []int32{
 	2,   // 2: cacheservice.v1.GetResponse.outcome:type_name -> cacheservice.v1.GetOutcome
 	0,   // 3: cacheservice.v1.GetResponse.awaited_load:type_name -> cacheservice.v1.AwaitedLoad
 	11,  // 4: cacheservice.v1.GetResponse.load_failure:type_name -> cacheservice.v1.LoadFailure
-	15,  // 5: cacheservice.v1.SetRequest.upload:type_name -> cacheservice.v1.Upload
-	87,  // 6: cacheservice.v1.SetRequest.attempt:type_name -> cacheservice.v1.Attempt
-	3,   // 7: cacheservice.v1.SetResponse.outcome:type_name -> cacheservice.v1.SetOutcome
-	4,   // 8: cacheservice.v1.SetResponse.reason:type_name -> cacheservice.v1.NotStoredReason
-	18,  // 9: cacheservice.v1.ReleaseLeaseRequest.verification:type_name -> cacheservice.v1.Verification
-	5,   // 10: cacheservice.v1.ReleaseLeaseResponse.outcome:type_name -> cacheservice.v1.ReleaseLeaseOutcome
-	13,  // 11: cacheservice.v1.ReleaseLeaseResponse.fallback:type_name -> cacheservice.v1.GetResponse
-	20,  // 12: cacheservice.v1.RenewLeasesRequest.leases:type_name -> cacheservice.v1.HeldLease
-	6,   // 13: cacheservice.v1.DeleteRequest.cause:type_name -> cacheservice.v1.DeleteCause
-	87,  // 14: cacheservice.v1.DeleteRequest.attempt:type_name -> cacheservice.v1.Attempt
-	7,   // 15: cacheservice.v1.DeleteResponse.outcome:type_name -> cacheservice.v1.DeleteOutcome
-	87,  // 16: cacheservice.v1.TouchRequest.attempt:type_name -> cacheservice.v1.Attempt
-	8,   // 17: cacheservice.v1.TouchResponse.outcome:type_name -> cacheservice.v1.TouchOutcome
-	87,  // 18: cacheservice.v1.IncrementRequest.attempt:type_name -> cacheservice.v1.Attempt
-	87,  // 19: cacheservice.v1.RateLimitRequest.attempt:type_name -> cacheservice.v1.Attempt
-	1,   // 20: cacheservice.v1.BatchGetRequest.read_preference:type_name -> cacheservice.v1.ReadPreference
-	10,  // 21: cacheservice.v1.BatchGetRequest.lease:type_name -> cacheservice.v1.LeaseOptions
-	13,  // 22: cacheservice.v1.GetResult.response:type_name -> cacheservice.v1.GetResponse
-	88,  // 23: cacheservice.v1.GetResult.error:type_name -> google.rpc.Status
-	32,  // 24: cacheservice.v1.BatchGetResponse.results:type_name -> cacheservice.v1.GetResult
-	14,  // 25: cacheservice.v1.BatchSetRequest.requests:type_name -> cacheservice.v1.SetRequest
-	16,  // 26: cacheservice.v1.SetResult.response:type_name -> cacheservice.v1.SetResponse
-	88,  // 27: cacheservice.v1.SetResult.error:type_name -> google.rpc.Status
-	35,  // 28: cacheservice.v1.BatchSetResponse.results:type_name -> cacheservice.v1.SetResult
-	24,  // 29: cacheservice.v1.DeleteResult.response:type_name -> cacheservice.v1.DeleteResponse
-	88,  // 30: cacheservice.v1.DeleteResult.error:type_name -> google.rpc.Status
-	38,  // 31: cacheservice.v1.BatchDeleteResponse.results:type_name -> cacheservice.v1.DeleteResult
-	1,   // 32: cacheservice.v1.GetColumns.read_preference:type_name -> cacheservice.v1.ReadPreference
-	10,  // 33: cacheservice.v1.GetColumns.lease:type_name -> cacheservice.v1.LeaseOptions
-	50,  // 34: cacheservice.v1.CompressedValues.dictionaries:type_name -> cacheservice.v1.Dictionary
-	12,  // 35: cacheservice.v1.KeyOperation.get:type_name -> cacheservice.v1.GetRequest
-	14,  // 36: cacheservice.v1.KeyOperation.set:type_name -> cacheservice.v1.SetRequest
-	23,  // 37: cacheservice.v1.KeyOperation.delete:type_name -> cacheservice.v1.DeleteRequest
-	25,  // 38: cacheservice.v1.KeyOperation.touch:type_name -> cacheservice.v1.TouchRequest
-	27,  // 39: cacheservice.v1.KeyOperation.increment:type_name -> cacheservice.v1.IncrementRequest
-	17,  // 40: cacheservice.v1.KeyOperation.release:type_name -> cacheservice.v1.ReleaseLeaseRequest
-	20,  // 41: cacheservice.v1.KeyOperation.renew:type_name -> cacheservice.v1.HeldLease
-	89,  // 42: cacheservice.v1.KeyOperation.collection:type_name -> cacheservice.v1.CollectionOperation
-	29,  // 43: cacheservice.v1.KeyOperation.rate_limit:type_name -> cacheservice.v1.RateLimitRequest
-	44,  // 44: cacheservice.v1.KeyOperations.operations:type_name -> cacheservice.v1.KeyOperation
-	9,   // 45: cacheservice.v1.FlatRequest.kind:type_name -> cacheservice.v1.FlatKind
-	40,  // 46: cacheservice.v1.ExchangeRequest.get:type_name -> cacheservice.v1.GetColumns
-	41,  // 47: cacheservice.v1.ExchangeRequest.set:type_name -> cacheservice.v1.SetColumns
-	43,  // 48: cacheservice.v1.ExchangeRequest.delete:type_name -> cacheservice.v1.DeleteColumns
-	45,  // 49: cacheservice.v1.ExchangeRequest.operations:type_name -> cacheservice.v1.KeyOperations
-	46,  // 50: cacheservice.v1.ExchangeRequest.flat:type_name -> cacheservice.v1.FlatRequest
-	60,  // 51: cacheservice.v1.ExchangeRequest.track:type_name -> cacheservice.v1.TrackRequest
-	48,  // 52: cacheservice.v1.ExchangeRequest.more:type_name -> cacheservice.v1.ExchangeRequest
-	87,  // 53: cacheservice.v1.ExchangeRequest.attempt:type_name -> cacheservice.v1.Attempt
-	2,   // 54: cacheservice.v1.GetResultColumns.outcomes:type_name -> cacheservice.v1.GetOutcome
-	51,  // 55: cacheservice.v1.GetResultColumns.leases:type_name -> cacheservice.v1.LeaseAt
-	53,  // 56: cacheservice.v1.GetResultColumns.load_failures:type_name -> cacheservice.v1.LoadFailureAt
-	52,  // 57: cacheservice.v1.GetResultColumns.tickets:type_name -> cacheservice.v1.TicketAt
-	11,  // 58: cacheservice.v1.LoadFailureAt.failure:type_name -> cacheservice.v1.LoadFailure
-	7,   // 59: cacheservice.v1.DeleteResultColumns.outcomes:type_name -> cacheservice.v1.DeleteOutcome
-	13,  // 60: cacheservice.v1.KeyResult.get:type_name -> cacheservice.v1.GetResponse
-	16,  // 61: cacheservice.v1.KeyResult.set:type_name -> cacheservice.v1.SetResponse
-	24,  // 62: cacheservice.v1.KeyResult.delete:type_name -> cacheservice.v1.DeleteResponse
-	26,  // 63: cacheservice.v1.KeyResult.touch:type_name -> cacheservice.v1.TouchResponse
-	28,  // 64: cacheservice.v1.KeyResult.increment:type_name -> cacheservice.v1.IncrementResponse
-	19,  // 65: cacheservice.v1.KeyResult.release:type_name -> cacheservice.v1.ReleaseLeaseResponse
-	90,  // 66: cacheservice.v1.KeyResult.collection:type_name -> cacheservice.v1.CollectionResult
-	30,  // 67: cacheservice.v1.KeyResult.rate_limit:type_name -> cacheservice.v1.RateLimitResponse
-	56,  // 68: cacheservice.v1.KeyResults.results:type_name -> cacheservice.v1.KeyResult
-	88,  // 69: cacheservice.v1.ExchangeError.status:type_name -> google.rpc.Status
-	49,  // 70: cacheservice.v1.ExchangeResponse.get:type_name -> cacheservice.v1.GetResultColumns
-	54,  // 71: cacheservice.v1.ExchangeResponse.set:type_name -> cacheservice.v1.SetResultColumns
-	55,  // 72: cacheservice.v1.ExchangeResponse.delete:type_name -> cacheservice.v1.DeleteResultColumns
-	57,  // 73: cacheservice.v1.ExchangeResponse.operations:type_name -> cacheservice.v1.KeyResults
-	47,  // 74: cacheservice.v1.ExchangeResponse.flat:type_name -> cacheservice.v1.FlatResponse
-	61,  // 75: cacheservice.v1.ExchangeResponse.track:type_name -> cacheservice.v1.TrackResponse
-	58,  // 76: cacheservice.v1.ExchangeResponse.errors:type_name -> cacheservice.v1.ExchangeError
-	88,  // 77: cacheservice.v1.ExchangeResponse.refused:type_name -> google.rpc.Status
-	62,  // 78: cacheservice.v1.ExchangeResponse.changes:type_name -> cacheservice.v1.Changes
-	84,  // 79: cacheservice.v1.TrackResponse.strict_namespaces:type_name -> cacheservice.v1.TrackResponse.StrictNamespacesEntry
-	64,  // 80: cacheservice.v1.WatchResponse.invalidation:type_name -> cacheservice.v1.Invalidation
-	65,  // 81: cacheservice.v1.WatchResponse.heartbeat:type_name -> cacheservice.v1.Heartbeat
-	66,  // 82: cacheservice.v1.WatchResponse.gap:type_name -> cacheservice.v1.Gap
-	85,  // 83: cacheservice.v1.WatchResponse.strict_namespaces:type_name -> cacheservice.v1.WatchResponse.StrictNamespacesEntry
-	75,  // 84: cacheservice.v1.EntryInfo.piece:type_name -> cacheservice.v1.Piece
-	73,  // 85: cacheservice.v1.ScanResponse.entries:type_name -> cacheservice.v1.EntryInfo
-	77,  // 86: cacheservice.v1.ExportResponse.columns:type_name -> cacheservice.v1.ExportColumn
-	75,  // 87: cacheservice.v1.ExportResponse.piece:type_name -> cacheservice.v1.Piece
-	86,  // 88: cacheservice.v1.ExplainResponse.rules:type_name -> cacheservice.v1.ExplainResponse.RulesEntry
-	81,  // 89: cacheservice.v1.ExplainResponse.entry:type_name -> cacheservice.v1.ExplainedEntry
-	83,  // 90: cacheservice.v1.ExplainResponse.miss:type_name -> cacheservice.v1.ExplainedMiss
-	82,  // 91: cacheservice.v1.ExplainResponse.loads:type_name -> cacheservice.v1.ExplainedLoads
-	12,  // 92: cacheservice.v1.CacheService.Get:input_type -> cacheservice.v1.GetRequest
-	14,  // 93: cacheservice.v1.CacheService.Set:input_type -> cacheservice.v1.SetRequest
-	23,  // 94: cacheservice.v1.CacheService.Delete:input_type -> cacheservice.v1.DeleteRequest
-	25,  // 95: cacheservice.v1.CacheService.Touch:input_type -> cacheservice.v1.TouchRequest
-	27,  // 96: cacheservice.v1.CacheService.Increment:input_type -> cacheservice.v1.IncrementRequest
-	29,  // 97: cacheservice.v1.CacheService.RateLimit:input_type -> cacheservice.v1.RateLimitRequest
-	31,  // 98: cacheservice.v1.CacheService.BatchGet:input_type -> cacheservice.v1.BatchGetRequest
-	34,  // 99: cacheservice.v1.CacheService.BatchSet:input_type -> cacheservice.v1.BatchSetRequest
-	37,  // 100: cacheservice.v1.CacheService.BatchDelete:input_type -> cacheservice.v1.BatchDeleteRequest
-	48,  // 101: cacheservice.v1.CacheService.Exchange:input_type -> cacheservice.v1.ExchangeRequest
-	17,  // 102: cacheservice.v1.CacheService.ReleaseLease:input_type -> cacheservice.v1.ReleaseLeaseRequest
-	21,  // 103: cacheservice.v1.CacheService.RenewLeases:input_type -> cacheservice.v1.RenewLeasesRequest
-	63,  // 104: cacheservice.v1.CacheService.Watch:input_type -> cacheservice.v1.WatchRequest
-	68,  // 105: cacheservice.v1.CacheService.InvalidateTag:input_type -> cacheservice.v1.InvalidateTagRequest
-	70,  // 106: cacheservice.v1.CacheService.InvalidatePrefix:input_type -> cacheservice.v1.InvalidatePrefixRequest
-	72,  // 107: cacheservice.v1.CacheService.Scan:input_type -> cacheservice.v1.ScanRequest
-	76,  // 108: cacheservice.v1.CacheService.Export:input_type -> cacheservice.v1.ExportRequest
-	79,  // 109: cacheservice.v1.CacheService.Explain:input_type -> cacheservice.v1.ExplainRequest
-	13,  // 110: cacheservice.v1.CacheService.Get:output_type -> cacheservice.v1.GetResponse
-	16,  // 111: cacheservice.v1.CacheService.Set:output_type -> cacheservice.v1.SetResponse
-	24,  // 112: cacheservice.v1.CacheService.Delete:output_type -> cacheservice.v1.DeleteResponse
-	26,  // 113: cacheservice.v1.CacheService.Touch:output_type -> cacheservice.v1.TouchResponse
-	28,  // 114: cacheservice.v1.CacheService.Increment:output_type -> cacheservice.v1.IncrementResponse
-	30,  // 115: cacheservice.v1.CacheService.RateLimit:output_type -> cacheservice.v1.RateLimitResponse
-	33,  // 116: cacheservice.v1.CacheService.BatchGet:output_type -> cacheservice.v1.BatchGetResponse
-	36,  // 117: cacheservice.v1.CacheService.BatchSet:output_type -> cacheservice.v1.BatchSetResponse
-	39,  // 118: cacheservice.v1.CacheService.BatchDelete:output_type -> cacheservice.v1.BatchDeleteResponse
-	59,  // 119: cacheservice.v1.CacheService.Exchange:output_type -> cacheservice.v1.ExchangeResponse
-	19,  // 120: cacheservice.v1.CacheService.ReleaseLease:output_type -> cacheservice.v1.ReleaseLeaseResponse
-	22,  // 121: cacheservice.v1.CacheService.RenewLeases:output_type -> cacheservice.v1.RenewLeasesResponse
-	67,  // 122: cacheservice.v1.CacheService.Watch:output_type -> cacheservice.v1.WatchResponse
-	69,  // 123: cacheservice.v1.CacheService.InvalidateTag:output_type -> cacheservice.v1.InvalidateTagResponse
-	71,  // 124: cacheservice.v1.CacheService.InvalidatePrefix:output_type -> cacheservice.v1.InvalidatePrefixResponse
-	74,  // 125: cacheservice.v1.CacheService.Scan:output_type -> cacheservice.v1.ScanResponse
-	78,  // 126: cacheservice.v1.CacheService.Export:output_type -> cacheservice.v1.ExportResponse
-	80,  // 127: cacheservice.v1.CacheService.Explain:output_type -> cacheservice.v1.ExplainResponse
-	110, // [110:128] is the sub-list for method output_type
-	92,  // [92:110] is the sub-list for method input_type
-	92,  // [92:92] is the sub-list for extension type_name
-	92,  // [92:92] is the sub-list for extension extendee
-	0,   // [0:92] is the sub-list for field type_name
+	2,   // 5: cacheservice.v1.GetOrLeaseResponse.outcome:type_name -> cacheservice.v1.GetOutcome
+	17,  // 6: cacheservice.v1.SetRequest.upload:type_name -> cacheservice.v1.Upload
+	89,  // 7: cacheservice.v1.SetRequest.attempt:type_name -> cacheservice.v1.Attempt
+	3,   // 8: cacheservice.v1.SetResponse.outcome:type_name -> cacheservice.v1.SetOutcome
+	4,   // 9: cacheservice.v1.SetResponse.reason:type_name -> cacheservice.v1.NotStoredReason
+	20,  // 10: cacheservice.v1.ReleaseLeaseRequest.verification:type_name -> cacheservice.v1.Verification
+	5,   // 11: cacheservice.v1.ReleaseLeaseResponse.outcome:type_name -> cacheservice.v1.ReleaseLeaseOutcome
+	13,  // 12: cacheservice.v1.ReleaseLeaseResponse.fallback:type_name -> cacheservice.v1.GetResponse
+	22,  // 13: cacheservice.v1.RenewLeasesRequest.leases:type_name -> cacheservice.v1.HeldLease
+	6,   // 14: cacheservice.v1.DeleteRequest.cause:type_name -> cacheservice.v1.DeleteCause
+	89,  // 15: cacheservice.v1.DeleteRequest.attempt:type_name -> cacheservice.v1.Attempt
+	7,   // 16: cacheservice.v1.DeleteResponse.outcome:type_name -> cacheservice.v1.DeleteOutcome
+	89,  // 17: cacheservice.v1.TouchRequest.attempt:type_name -> cacheservice.v1.Attempt
+	8,   // 18: cacheservice.v1.TouchResponse.outcome:type_name -> cacheservice.v1.TouchOutcome
+	89,  // 19: cacheservice.v1.IncrementRequest.attempt:type_name -> cacheservice.v1.Attempt
+	89,  // 20: cacheservice.v1.RateLimitRequest.attempt:type_name -> cacheservice.v1.Attempt
+	1,   // 21: cacheservice.v1.BatchGetRequest.read_preference:type_name -> cacheservice.v1.ReadPreference
+	10,  // 22: cacheservice.v1.BatchGetRequest.lease:type_name -> cacheservice.v1.LeaseOptions
+	13,  // 23: cacheservice.v1.GetResult.response:type_name -> cacheservice.v1.GetResponse
+	90,  // 24: cacheservice.v1.GetResult.error:type_name -> google.rpc.Status
+	34,  // 25: cacheservice.v1.BatchGetResponse.results:type_name -> cacheservice.v1.GetResult
+	16,  // 26: cacheservice.v1.BatchSetRequest.requests:type_name -> cacheservice.v1.SetRequest
+	18,  // 27: cacheservice.v1.SetResult.response:type_name -> cacheservice.v1.SetResponse
+	90,  // 28: cacheservice.v1.SetResult.error:type_name -> google.rpc.Status
+	37,  // 29: cacheservice.v1.BatchSetResponse.results:type_name -> cacheservice.v1.SetResult
+	26,  // 30: cacheservice.v1.DeleteResult.response:type_name -> cacheservice.v1.DeleteResponse
+	90,  // 31: cacheservice.v1.DeleteResult.error:type_name -> google.rpc.Status
+	40,  // 32: cacheservice.v1.BatchDeleteResponse.results:type_name -> cacheservice.v1.DeleteResult
+	1,   // 33: cacheservice.v1.GetColumns.read_preference:type_name -> cacheservice.v1.ReadPreference
+	10,  // 34: cacheservice.v1.GetColumns.lease:type_name -> cacheservice.v1.LeaseOptions
+	52,  // 35: cacheservice.v1.CompressedValues.dictionaries:type_name -> cacheservice.v1.Dictionary
+	12,  // 36: cacheservice.v1.KeyOperation.get:type_name -> cacheservice.v1.GetRequest
+	16,  // 37: cacheservice.v1.KeyOperation.set:type_name -> cacheservice.v1.SetRequest
+	25,  // 38: cacheservice.v1.KeyOperation.delete:type_name -> cacheservice.v1.DeleteRequest
+	27,  // 39: cacheservice.v1.KeyOperation.touch:type_name -> cacheservice.v1.TouchRequest
+	29,  // 40: cacheservice.v1.KeyOperation.increment:type_name -> cacheservice.v1.IncrementRequest
+	19,  // 41: cacheservice.v1.KeyOperation.release:type_name -> cacheservice.v1.ReleaseLeaseRequest
+	22,  // 42: cacheservice.v1.KeyOperation.renew:type_name -> cacheservice.v1.HeldLease
+	91,  // 43: cacheservice.v1.KeyOperation.collection:type_name -> cacheservice.v1.CollectionOperation
+	31,  // 44: cacheservice.v1.KeyOperation.rate_limit:type_name -> cacheservice.v1.RateLimitRequest
+	46,  // 45: cacheservice.v1.KeyOperations.operations:type_name -> cacheservice.v1.KeyOperation
+	9,   // 46: cacheservice.v1.FlatRequest.kind:type_name -> cacheservice.v1.FlatKind
+	42,  // 47: cacheservice.v1.ExchangeRequest.get:type_name -> cacheservice.v1.GetColumns
+	43,  // 48: cacheservice.v1.ExchangeRequest.set:type_name -> cacheservice.v1.SetColumns
+	45,  // 49: cacheservice.v1.ExchangeRequest.delete:type_name -> cacheservice.v1.DeleteColumns
+	47,  // 50: cacheservice.v1.ExchangeRequest.operations:type_name -> cacheservice.v1.KeyOperations
+	48,  // 51: cacheservice.v1.ExchangeRequest.flat:type_name -> cacheservice.v1.FlatRequest
+	62,  // 52: cacheservice.v1.ExchangeRequest.track:type_name -> cacheservice.v1.TrackRequest
+	50,  // 53: cacheservice.v1.ExchangeRequest.more:type_name -> cacheservice.v1.ExchangeRequest
+	89,  // 54: cacheservice.v1.ExchangeRequest.attempt:type_name -> cacheservice.v1.Attempt
+	2,   // 55: cacheservice.v1.GetResultColumns.outcomes:type_name -> cacheservice.v1.GetOutcome
+	53,  // 56: cacheservice.v1.GetResultColumns.leases:type_name -> cacheservice.v1.LeaseAt
+	55,  // 57: cacheservice.v1.GetResultColumns.load_failures:type_name -> cacheservice.v1.LoadFailureAt
+	54,  // 58: cacheservice.v1.GetResultColumns.tickets:type_name -> cacheservice.v1.TicketAt
+	11,  // 59: cacheservice.v1.LoadFailureAt.failure:type_name -> cacheservice.v1.LoadFailure
+	7,   // 60: cacheservice.v1.DeleteResultColumns.outcomes:type_name -> cacheservice.v1.DeleteOutcome
+	13,  // 61: cacheservice.v1.KeyResult.get:type_name -> cacheservice.v1.GetResponse
+	18,  // 62: cacheservice.v1.KeyResult.set:type_name -> cacheservice.v1.SetResponse
+	26,  // 63: cacheservice.v1.KeyResult.delete:type_name -> cacheservice.v1.DeleteResponse
+	28,  // 64: cacheservice.v1.KeyResult.touch:type_name -> cacheservice.v1.TouchResponse
+	30,  // 65: cacheservice.v1.KeyResult.increment:type_name -> cacheservice.v1.IncrementResponse
+	21,  // 66: cacheservice.v1.KeyResult.release:type_name -> cacheservice.v1.ReleaseLeaseResponse
+	92,  // 67: cacheservice.v1.KeyResult.collection:type_name -> cacheservice.v1.CollectionResult
+	32,  // 68: cacheservice.v1.KeyResult.rate_limit:type_name -> cacheservice.v1.RateLimitResponse
+	58,  // 69: cacheservice.v1.KeyResults.results:type_name -> cacheservice.v1.KeyResult
+	90,  // 70: cacheservice.v1.ExchangeError.status:type_name -> google.rpc.Status
+	51,  // 71: cacheservice.v1.ExchangeResponse.get:type_name -> cacheservice.v1.GetResultColumns
+	56,  // 72: cacheservice.v1.ExchangeResponse.set:type_name -> cacheservice.v1.SetResultColumns
+	57,  // 73: cacheservice.v1.ExchangeResponse.delete:type_name -> cacheservice.v1.DeleteResultColumns
+	59,  // 74: cacheservice.v1.ExchangeResponse.operations:type_name -> cacheservice.v1.KeyResults
+	49,  // 75: cacheservice.v1.ExchangeResponse.flat:type_name -> cacheservice.v1.FlatResponse
+	63,  // 76: cacheservice.v1.ExchangeResponse.track:type_name -> cacheservice.v1.TrackResponse
+	60,  // 77: cacheservice.v1.ExchangeResponse.errors:type_name -> cacheservice.v1.ExchangeError
+	90,  // 78: cacheservice.v1.ExchangeResponse.refused:type_name -> google.rpc.Status
+	64,  // 79: cacheservice.v1.ExchangeResponse.changes:type_name -> cacheservice.v1.Changes
+	86,  // 80: cacheservice.v1.TrackResponse.strict_namespaces:type_name -> cacheservice.v1.TrackResponse.StrictNamespacesEntry
+	66,  // 81: cacheservice.v1.WatchResponse.invalidation:type_name -> cacheservice.v1.Invalidation
+	67,  // 82: cacheservice.v1.WatchResponse.heartbeat:type_name -> cacheservice.v1.Heartbeat
+	68,  // 83: cacheservice.v1.WatchResponse.gap:type_name -> cacheservice.v1.Gap
+	87,  // 84: cacheservice.v1.WatchResponse.strict_namespaces:type_name -> cacheservice.v1.WatchResponse.StrictNamespacesEntry
+	77,  // 85: cacheservice.v1.EntryInfo.piece:type_name -> cacheservice.v1.Piece
+	75,  // 86: cacheservice.v1.ScanResponse.entries:type_name -> cacheservice.v1.EntryInfo
+	79,  // 87: cacheservice.v1.ExportResponse.columns:type_name -> cacheservice.v1.ExportColumn
+	77,  // 88: cacheservice.v1.ExportResponse.piece:type_name -> cacheservice.v1.Piece
+	88,  // 89: cacheservice.v1.ExplainResponse.rules:type_name -> cacheservice.v1.ExplainResponse.RulesEntry
+	83,  // 90: cacheservice.v1.ExplainResponse.entry:type_name -> cacheservice.v1.ExplainedEntry
+	85,  // 91: cacheservice.v1.ExplainResponse.miss:type_name -> cacheservice.v1.ExplainedMiss
+	84,  // 92: cacheservice.v1.ExplainResponse.loads:type_name -> cacheservice.v1.ExplainedLoads
+	12,  // 93: cacheservice.v1.CacheService.Get:input_type -> cacheservice.v1.GetRequest
+	16,  // 94: cacheservice.v1.CacheService.Set:input_type -> cacheservice.v1.SetRequest
+	25,  // 95: cacheservice.v1.CacheService.Delete:input_type -> cacheservice.v1.DeleteRequest
+	14,  // 96: cacheservice.v1.CacheService.GetOrLease:input_type -> cacheservice.v1.GetOrLeaseRequest
+	27,  // 97: cacheservice.v1.CacheService.Touch:input_type -> cacheservice.v1.TouchRequest
+	29,  // 98: cacheservice.v1.CacheService.Increment:input_type -> cacheservice.v1.IncrementRequest
+	31,  // 99: cacheservice.v1.CacheService.RateLimit:input_type -> cacheservice.v1.RateLimitRequest
+	33,  // 100: cacheservice.v1.CacheService.BatchGet:input_type -> cacheservice.v1.BatchGetRequest
+	36,  // 101: cacheservice.v1.CacheService.BatchSet:input_type -> cacheservice.v1.BatchSetRequest
+	39,  // 102: cacheservice.v1.CacheService.BatchDelete:input_type -> cacheservice.v1.BatchDeleteRequest
+	50,  // 103: cacheservice.v1.CacheService.Exchange:input_type -> cacheservice.v1.ExchangeRequest
+	19,  // 104: cacheservice.v1.CacheService.ReleaseLease:input_type -> cacheservice.v1.ReleaseLeaseRequest
+	23,  // 105: cacheservice.v1.CacheService.RenewLeases:input_type -> cacheservice.v1.RenewLeasesRequest
+	65,  // 106: cacheservice.v1.CacheService.Watch:input_type -> cacheservice.v1.WatchRequest
+	70,  // 107: cacheservice.v1.CacheService.InvalidateTag:input_type -> cacheservice.v1.InvalidateTagRequest
+	72,  // 108: cacheservice.v1.CacheService.InvalidatePrefix:input_type -> cacheservice.v1.InvalidatePrefixRequest
+	74,  // 109: cacheservice.v1.CacheService.Scan:input_type -> cacheservice.v1.ScanRequest
+	78,  // 110: cacheservice.v1.CacheService.Export:input_type -> cacheservice.v1.ExportRequest
+	81,  // 111: cacheservice.v1.CacheService.Explain:input_type -> cacheservice.v1.ExplainRequest
+	13,  // 112: cacheservice.v1.CacheService.Get:output_type -> cacheservice.v1.GetResponse
+	18,  // 113: cacheservice.v1.CacheService.Set:output_type -> cacheservice.v1.SetResponse
+	26,  // 114: cacheservice.v1.CacheService.Delete:output_type -> cacheservice.v1.DeleteResponse
+	15,  // 115: cacheservice.v1.CacheService.GetOrLease:output_type -> cacheservice.v1.GetOrLeaseResponse
+	28,  // 116: cacheservice.v1.CacheService.Touch:output_type -> cacheservice.v1.TouchResponse
+	30,  // 117: cacheservice.v1.CacheService.Increment:output_type -> cacheservice.v1.IncrementResponse
+	32,  // 118: cacheservice.v1.CacheService.RateLimit:output_type -> cacheservice.v1.RateLimitResponse
+	35,  // 119: cacheservice.v1.CacheService.BatchGet:output_type -> cacheservice.v1.BatchGetResponse
+	38,  // 120: cacheservice.v1.CacheService.BatchSet:output_type -> cacheservice.v1.BatchSetResponse
+	41,  // 121: cacheservice.v1.CacheService.BatchDelete:output_type -> cacheservice.v1.BatchDeleteResponse
+	61,  // 122: cacheservice.v1.CacheService.Exchange:output_type -> cacheservice.v1.ExchangeResponse
+	21,  // 123: cacheservice.v1.CacheService.ReleaseLease:output_type -> cacheservice.v1.ReleaseLeaseResponse
+	24,  // 124: cacheservice.v1.CacheService.RenewLeases:output_type -> cacheservice.v1.RenewLeasesResponse
+	69,  // 125: cacheservice.v1.CacheService.Watch:output_type -> cacheservice.v1.WatchResponse
+	71,  // 126: cacheservice.v1.CacheService.InvalidateTag:output_type -> cacheservice.v1.InvalidateTagResponse
+	73,  // 127: cacheservice.v1.CacheService.InvalidatePrefix:output_type -> cacheservice.v1.InvalidatePrefixResponse
+	76,  // 128: cacheservice.v1.CacheService.Scan:output_type -> cacheservice.v1.ScanResponse
+	80,  // 129: cacheservice.v1.CacheService.Export:output_type -> cacheservice.v1.ExportResponse
+	82,  // 130: cacheservice.v1.CacheService.Explain:output_type -> cacheservice.v1.ExplainResponse
+	112, // [112:131] is the sub-list for method output_type
+	93,  // [93:112] is the sub-list for method input_type
+	93,  // [93:93] is the sub-list for extension type_name
+	93,  // [93:93] is the sub-list for extension extendee
+	0,   // [0:93] is the sub-list for field type_name
 }
 
 func init() { file_cacheservice_v1_cache_proto_init() }
@@ -8230,28 +8398,28 @@ func file_cacheservice_v1_cache_proto_init() {
 	}
 	file_cacheservice_v1_collections_proto_init()
 	file_cacheservice_v1_cache_proto_msgTypes[2].OneofWrappers = []any{}
-	file_cacheservice_v1_cache_proto_msgTypes[4].OneofWrappers = []any{
+	file_cacheservice_v1_cache_proto_msgTypes[6].OneofWrappers = []any{
 		(*SetRequest_IfAbsent)(nil),
 		(*SetRequest_IfPresent)(nil),
 		(*SetRequest_IfVersion)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[13].OneofWrappers = []any{}
-	file_cacheservice_v1_cache_proto_msgTypes[19].OneofWrappers = []any{}
+	file_cacheservice_v1_cache_proto_msgTypes[15].OneofWrappers = []any{}
 	file_cacheservice_v1_cache_proto_msgTypes[21].OneofWrappers = []any{}
-	file_cacheservice_v1_cache_proto_msgTypes[22].OneofWrappers = []any{
+	file_cacheservice_v1_cache_proto_msgTypes[23].OneofWrappers = []any{}
+	file_cacheservice_v1_cache_proto_msgTypes[24].OneofWrappers = []any{
 		(*GetResult_Response)(nil),
 		(*GetResult_Error)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[25].OneofWrappers = []any{
+	file_cacheservice_v1_cache_proto_msgTypes[27].OneofWrappers = []any{
 		(*SetResult_Response)(nil),
 		(*SetResult_Error)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[28].OneofWrappers = []any{
+	file_cacheservice_v1_cache_proto_msgTypes[30].OneofWrappers = []any{
 		(*DeleteResult_Response)(nil),
 		(*DeleteResult_Error)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[30].OneofWrappers = []any{}
-	file_cacheservice_v1_cache_proto_msgTypes[34].OneofWrappers = []any{
+	file_cacheservice_v1_cache_proto_msgTypes[32].OneofWrappers = []any{}
+	file_cacheservice_v1_cache_proto_msgTypes[36].OneofWrappers = []any{
 		(*KeyOperation_Get)(nil),
 		(*KeyOperation_Set)(nil),
 		(*KeyOperation_Delete)(nil),
@@ -8262,9 +8430,9 @@ func file_cacheservice_v1_cache_proto_init() {
 		(*KeyOperation_Collection)(nil),
 		(*KeyOperation_RateLimit)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[36].OneofWrappers = []any{}
-	file_cacheservice_v1_cache_proto_msgTypes[37].OneofWrappers = []any{}
-	file_cacheservice_v1_cache_proto_msgTypes[38].OneofWrappers = []any{
+	file_cacheservice_v1_cache_proto_msgTypes[38].OneofWrappers = []any{}
+	file_cacheservice_v1_cache_proto_msgTypes[39].OneofWrappers = []any{}
+	file_cacheservice_v1_cache_proto_msgTypes[40].OneofWrappers = []any{
 		(*ExchangeRequest_Get)(nil),
 		(*ExchangeRequest_Set)(nil),
 		(*ExchangeRequest_Delete)(nil),
@@ -8272,7 +8440,7 @@ func file_cacheservice_v1_cache_proto_init() {
 		(*ExchangeRequest_Flat)(nil),
 		(*ExchangeRequest_Track)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[46].OneofWrappers = []any{
+	file_cacheservice_v1_cache_proto_msgTypes[48].OneofWrappers = []any{
 		(*KeyResult_Get)(nil),
 		(*KeyResult_Set)(nil),
 		(*KeyResult_Delete)(nil),
@@ -8283,7 +8451,7 @@ func file_cacheservice_v1_cache_proto_init() {
 		(*KeyResult_Collection)(nil),
 		(*KeyResult_RateLimit)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[49].OneofWrappers = []any{
+	file_cacheservice_v1_cache_proto_msgTypes[51].OneofWrappers = []any{
 		(*ExchangeResponse_Get)(nil),
 		(*ExchangeResponse_Set)(nil),
 		(*ExchangeResponse_Delete)(nil),
@@ -8291,27 +8459,27 @@ func file_cacheservice_v1_cache_proto_init() {
 		(*ExchangeResponse_Flat)(nil),
 		(*ExchangeResponse_Track)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[54].OneofWrappers = []any{
+	file_cacheservice_v1_cache_proto_msgTypes[56].OneofWrappers = []any{
 		(*Invalidation_Key)(nil),
 		(*Invalidation_Prefix)(nil),
 		(*Invalidation_Tag)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[57].OneofWrappers = []any{
+	file_cacheservice_v1_cache_proto_msgTypes[59].OneofWrappers = []any{
 		(*WatchResponse_Invalidation)(nil),
 		(*WatchResponse_Heartbeat)(nil),
 		(*WatchResponse_Gap)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[63].OneofWrappers = []any{}
-	file_cacheservice_v1_cache_proto_msgTypes[71].OneofWrappers = []any{}
-	file_cacheservice_v1_cache_proto_msgTypes[72].OneofWrappers = []any{}
+	file_cacheservice_v1_cache_proto_msgTypes[65].OneofWrappers = []any{}
 	file_cacheservice_v1_cache_proto_msgTypes[73].OneofWrappers = []any{}
+	file_cacheservice_v1_cache_proto_msgTypes[74].OneofWrappers = []any{}
+	file_cacheservice_v1_cache_proto_msgTypes[75].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cacheservice_v1_cache_proto_rawDesc), len(file_cacheservice_v1_cache_proto_rawDesc)),
 			NumEnums:      10,
-			NumMessages:   77,
+			NumMessages:   79,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -20,7 +20,7 @@
 //   - With an access file, rights follow what a response reveals. A caller without the right to read a key may
 //     learn whether it has an entry, and that entry's kind, version and size. An operation whose response or error
 //     can depend on anything else needs `read`; one that changes an entry or can make others wait needs `write`.
-//     So Set, Delete and Touch need `write`; Increment, ReleaseLease, RenewLeases and reads that ask for a lease
+//     So Set, Delete and Touch need `write`; Increment, GetOrLease and all other calls about leases
 //     need both. The same holds in batches. Without the right, the error is PERMISSION_DENIED and nothing is done.
 //   - ring_epoch is the responding node's hash of the ring's members. A caller that saw another one has
 //     another ring, and should ask ClusterService.Describe.
@@ -64,6 +64,7 @@ const (
 	CacheService_Get_FullMethodName              = "/cacheservice.v1.CacheService/Get"
 	CacheService_Set_FullMethodName              = "/cacheservice.v1.CacheService/Set"
 	CacheService_Delete_FullMethodName           = "/cacheservice.v1.CacheService/Delete"
+	CacheService_GetOrLease_FullMethodName       = "/cacheservice.v1.CacheService/GetOrLease"
 	CacheService_Touch_FullMethodName            = "/cacheservice.v1.CacheService/Touch"
 	CacheService_Increment_FullMethodName        = "/cacheservice.v1.CacheService/Increment"
 	CacheService_RateLimit_FullMethodName        = "/cacheservice.v1.CacheService/RateLimit"
@@ -87,13 +88,33 @@ const (
 //
 // Reads, writes and invalidation of cached entries.
 type CacheServiceClient interface {
-	// Reads one entry. Idempotent.
+	// Reads one entry. Idempotent. If you would load a missing value from a database, call GetOrLease instead.
 	Get(ctx context.Context, in *GetRequest, opts ...grpc.CallOption) (*GetResponse, error)
 	// Writes one entry to its primary and replicas. Idempotent without a condition; with one, a retry may find its
 	// own first attempt and return NOT_STORED.
 	Set(ctx context.Context, in *SetRequest, opts ...grpc.CallOption) (*SetResponse, error)
 	// Removes one entry. Idempotent: a missing key returns NOT_FOUND.
 	Delete(ctx context.Context, in *DeleteRequest, opts ...grpc.CallOption) (*DeleteResponse, error)
+	// A cached read: returns the value, or makes this caller the one that loads it, while the others wait.
+	//
+	// Without a lease_token in the response, use its value; the outcome ABSENT says that the row does not exist.
+	// With a lease_token, query your database, and then make one of these calls with the key and that token:
+	//   - The row exists: Set, with `value` and ttl_seconds.
+	//   - It does not exist: Set, with `absent` and ttl_seconds.
+	//   - The query has failed: ReleaseLease, with `error`.
+	//
+	// Use what you have loaded even if Set fails or stores nothing, and never repeat that Set without the token.
+	// Whoever changes the row calls Delete after the commit.
+	//
+	// The call waits until its deadline, by default 5 seconds. Allow 15, so that it outlasts the lease of a loader that
+	// has died. Do not query the database after these errors, but fail or try again later:
+	//   - ABORTED: the key's loads keep failing (reason LOAD_FAILED), or too many are running (ORIGIN_BUSY).
+	//   - DEADLINE_EXCEEDED: another caller may still be loading.
+	//   - RESOURCE_EXHAUSTED: the node is overloaded, or too many callers wait.
+	//
+	// Retry UNAVAILABLE on another node. Do not hedge: the discarded response may have the token.
+	// Needs the rights `read` and `write`.
+	GetOrLease(ctx context.Context, in *GetOrLeaseRequest, opts ...grpc.CallOption) (*GetOrLeaseResponse, error)
 	// Gives one entry a new time to live, counted from now, without sending its value. Idempotent.
 	Touch(ctx context.Context, in *TouchRequest, opts ...grpc.CallOption) (*TouchResponse, error)
 	// Adds to a decimal counter, creating it when absent unless if_present is set. Not idempotent: after
@@ -121,7 +142,7 @@ type CacheServiceClient interface {
 	//
 	// tests/e2e/go_client/main.go has an example in Go.
 	Exchange(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[ExchangeRequest, ExchangeResponse], error)
-	// Releases a key's lease, because its value could not be loaded or is no longer needed. Idempotent.
+	// Ends a lease from GetOrLease whose value could not be loaded, so that the waiting callers go on. Idempotent.
 	ReleaseLease(ctx context.Context, in *ReleaseLeaseRequest, opts ...grpc.CallOption) (*ReleaseLeaseResponse, error)
 	// Extends up to 10,000 leases by their lease_ms from now. Call it every lease_ms / 3 during a load, or the node
 	// takes the loader for dead. Idempotent.
@@ -194,6 +215,16 @@ func (c *cacheServiceClient) Delete(ctx context.Context, in *DeleteRequest, opts
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(DeleteResponse)
 	err := c.cc.Invoke(ctx, CacheService_Delete_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *cacheServiceClient) GetOrLease(ctx context.Context, in *GetOrLeaseRequest, opts ...grpc.CallOption) (*GetOrLeaseResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GetOrLeaseResponse)
+	err := c.cc.Invoke(ctx, CacheService_GetOrLease_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -368,13 +399,33 @@ func (c *cacheServiceClient) Explain(ctx context.Context, in *ExplainRequest, op
 //
 // Reads, writes and invalidation of cached entries.
 type CacheServiceServer interface {
-	// Reads one entry. Idempotent.
+	// Reads one entry. Idempotent. If you would load a missing value from a database, call GetOrLease instead.
 	Get(context.Context, *GetRequest) (*GetResponse, error)
 	// Writes one entry to its primary and replicas. Idempotent without a condition; with one, a retry may find its
 	// own first attempt and return NOT_STORED.
 	Set(context.Context, *SetRequest) (*SetResponse, error)
 	// Removes one entry. Idempotent: a missing key returns NOT_FOUND.
 	Delete(context.Context, *DeleteRequest) (*DeleteResponse, error)
+	// A cached read: returns the value, or makes this caller the one that loads it, while the others wait.
+	//
+	// Without a lease_token in the response, use its value; the outcome ABSENT says that the row does not exist.
+	// With a lease_token, query your database, and then make one of these calls with the key and that token:
+	//   - The row exists: Set, with `value` and ttl_seconds.
+	//   - It does not exist: Set, with `absent` and ttl_seconds.
+	//   - The query has failed: ReleaseLease, with `error`.
+	//
+	// Use what you have loaded even if Set fails or stores nothing, and never repeat that Set without the token.
+	// Whoever changes the row calls Delete after the commit.
+	//
+	// The call waits until its deadline, by default 5 seconds. Allow 15, so that it outlasts the lease of a loader that
+	// has died. Do not query the database after these errors, but fail or try again later:
+	//   - ABORTED: the key's loads keep failing (reason LOAD_FAILED), or too many are running (ORIGIN_BUSY).
+	//   - DEADLINE_EXCEEDED: another caller may still be loading.
+	//   - RESOURCE_EXHAUSTED: the node is overloaded, or too many callers wait.
+	//
+	// Retry UNAVAILABLE on another node. Do not hedge: the discarded response may have the token.
+	// Needs the rights `read` and `write`.
+	GetOrLease(context.Context, *GetOrLeaseRequest) (*GetOrLeaseResponse, error)
 	// Gives one entry a new time to live, counted from now, without sending its value. Idempotent.
 	Touch(context.Context, *TouchRequest) (*TouchResponse, error)
 	// Adds to a decimal counter, creating it when absent unless if_present is set. Not idempotent: after
@@ -402,7 +453,7 @@ type CacheServiceServer interface {
 	//
 	// tests/e2e/go_client/main.go has an example in Go.
 	Exchange(grpc.BidiStreamingServer[ExchangeRequest, ExchangeResponse]) error
-	// Releases a key's lease, because its value could not be loaded or is no longer needed. Idempotent.
+	// Ends a lease from GetOrLease whose value could not be loaded, so that the waiting callers go on. Idempotent.
 	ReleaseLease(context.Context, *ReleaseLeaseRequest) (*ReleaseLeaseResponse, error)
 	// Extends up to 10,000 leases by their lease_ms from now. Call it every lease_ms / 3 during a load, or the node
 	// takes the loader for dead. Idempotent.
@@ -459,6 +510,9 @@ func (UnimplementedCacheServiceServer) Set(context.Context, *SetRequest) (*SetRe
 }
 func (UnimplementedCacheServiceServer) Delete(context.Context, *DeleteRequest) (*DeleteResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Delete not implemented")
+}
+func (UnimplementedCacheServiceServer) GetOrLease(context.Context, *GetOrLeaseRequest) (*GetOrLeaseResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetOrLease not implemented")
 }
 func (UnimplementedCacheServiceServer) Touch(context.Context, *TouchRequest) (*TouchResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Touch not implemented")
@@ -576,6 +630,24 @@ func _CacheService_Delete_Handler(srv interface{}, ctx context.Context, dec func
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(CacheServiceServer).Delete(ctx, req.(*DeleteRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _CacheService_GetOrLease_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetOrLeaseRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(CacheServiceServer).GetOrLease(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: CacheService_GetOrLease_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(CacheServiceServer).GetOrLease(ctx, req.(*GetOrLeaseRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -850,6 +922,10 @@ var CacheService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Delete",
 			Handler:    _CacheService_Delete_Handler,
+		},
+		{
+			MethodName: "GetOrLease",
+			Handler:    _CacheService_GetOrLease_Handler,
 		},
 		{
 			MethodName: "Touch",

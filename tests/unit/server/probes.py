@@ -46,6 +46,7 @@ def flat_probe(kind: int, needs: set[str], **fields: Any) -> Probe:
 CALLS = [
     Probe("CacheService/Get", K, READ),
     Probe("CacheService/Get", {**K, "lease": {}}, BOTH),
+    Probe("CacheService/GetOrLease", K, BOTH),
     Probe("CacheService/Set", K, WRITE),
     Probe("CacheService/Set", {**K, "if_absent": True}, WRITE),
     Probe("CacheService/Set", {**K, "if_present": True}, WRITE),

@@ -6,6 +6,7 @@ from contextlib import AsyncExitStack
 
 import grpc
 import pytest
+from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from grpc_reflection.v1alpha.reflection_pb2 import ServerReflectionRequest
 from grpc_reflection.v1alpha.reflection_pb2_grpc import ServerReflectionStub
 
@@ -14,7 +15,7 @@ from tests.unit.server.serving import address_of, started
 pytestmark = pytest.mark.usefixtures("transport")
 
 
-async def test_a_method_is_a_symbol(stack: AsyncExitStack) -> None:
+async def test_a_method_is_a_symbol_whose_file_has_comments(stack: AsyncExitStack) -> None:
     address = address_of(await started(stack, node_id="n1"))
     names = ("CacheService", "CacheService.Get", "CacheService.Nothing", "Nothing.Get")
     requests = [ServerReflectionRequest(file_containing_symbol=f"cacheservice.v1.{name}") for name in names]
@@ -23,4 +24,10 @@ async def test_a_method_is_a_symbol(stack: AsyncExitStack) -> None:
         service, method, *unknown = [response async for response in call]
     assert method.HasField("file_descriptor_response")
     assert method.file_descriptor_response == service.file_descriptor_response
+    file = FileDescriptorProto.FromString(method.file_descriptor_response.file_descriptor_proto[0])
+    comments = {tuple(each.path): each.leading_comments for each in file.source_code_info.location}
+    index = [each.name for each in file.service[0].method].index("GetOrLease")
+    assert (
+        "ReleaseLease" in comments[file.SERVICE_FIELD_NUMBER, 0, file.service[0].METHOD_FIELD_NUMBER, index]
+    )
     assert [each.error_response.error_code for each in unknown] == [grpc.StatusCode.NOT_FOUND.value[0]] * 2

@@ -373,3 +373,42 @@ async def test_waiters_do_not_count_as_in_flight_and_are_bounded(start_node: Sta
         assert (await cache.Get(pb.GetRequest(key="other"))).outcome == pb.GET_OUTCOME_MISS
     await cache.Set(pb.SetRequest(key=KEY, value=b"v", lease_token=token))
     assert [read.value for read in await asyncio.gather(*waiting)] == [b"v", b"v"]
+
+
+@pytest.mark.parametrize("value", [b"", b"v" * (1 << 20), None], ids=["empty", "large", "absent"])
+async def test_get_or_lease_gives_one_token_and_then_the_value(cache: Any, value: bytes | None) -> None:
+    request = pb.GetOrLeaseRequest(key=KEY)
+    first = await cache.GetOrLease(request)
+    assert first.outcome == pb.GET_OUTCOME_MISS
+    waiting = cache.GetOrLease(request, timeout=60)
+    write = pb.SetRequest(key=KEY, value=value or b"", absent=value is None, lease_token=first.lease_token)
+    write.ttl_seconds, write.load_seconds = 600, 0.1
+    await cache.Set(write)
+    outcome = pb.GET_OUTCOME_ABSENT if value is None else pb.GET_OUTCOME_HIT
+    expected = pb.GetOrLeaseResponse(outcome=outcome, value=write.value)
+    assert await waiting == await cache.GetOrLease(request) == expected
+
+
+@pytest.mark.parametrize("in_loader", [False, True])
+async def test_get_or_lease_states_its_lease(cache: Any, clock: ManualClock, in_loader: bool) -> None:
+    error = await refusal(cache.GetOrLease(pb.GetOrLeaseRequest(key=KEY, lease_seconds=3_601)))
+    assert error.metadata == {"field": "lease_seconds", "bound": "0, or a number from 0.1 to 3600"}
+    await cache.GetOrLease(pb.GetOrLeaseRequest(key=KEY, lease_seconds=60, in_loader=in_loader))
+    clock.advance(59_000)
+    assert not (await leased(cache)).lease_token
+    clock.advance(1_000)
+    assert (await leased(cache)).lease_token
+
+
+async def test_get_or_lease_in_a_loader_needs_no_place_and_tells_of_a_change(start_node: StartNode) -> None:
+    cache: Any = CacheServiceStub(await start_node(max_concurrent_loads=1, settle_seconds=60))
+    await cache.GetOrLease(pb.GetOrLeaseRequest(key="page"))
+    await cache.Delete(pb.DeleteRequest(key="row"))
+    assert (await cache.GetOrLease(pb.GetOrLeaseRequest(key="row", in_loader=True))).recently_changed
+
+
+async def test_a_value_that_is_too_large_ends_its_lease(start_node: StartNode) -> None:
+    cache: Any = CacheServiceStub(await start_node(max_value_bytes=1_024))
+    token = (await leased(cache)).lease_token
+    await refusal(cache.Set(pb.SetRequest(key=KEY, value=bytes(1_025), lease_token=token)))
+    assert (await leased(cache)).lease_token

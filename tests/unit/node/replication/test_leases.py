@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from cacheservice.errors import CacheServiceError
+from cacheservice.node.collections.stored import start_of
 from cacheservice.node.lease_waits import LeaseWaits
 from cacheservice.node.operations import (
     SHORT_FIRST,
@@ -26,6 +27,9 @@ from cacheservice.node.operations import (
 from cacheservice.node.shard import writing
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.tasks import resolve
+from cacheservice.server.codecs.collections import decode
+from cacheservice.store import value_start
+from cacheservice.v1.collections_pb2 import CollectionTerms, SetAddRequest
 from tests.unit.node.cluster import TIMEOUT_MS, Cluster, key_owned_by
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
@@ -222,3 +226,30 @@ async def test_a_free_place_wakes_a_waiting_caller() -> None:
     released_at = node.now_ms()
     await waiting
     assert node.shard.leases.running_since(KEY) == [released_at]
+
+
+async def test_a_value_without_room_ends_its_lease(cluster: Cluster) -> None:
+    refused = await cluster.one("n2", Set(KEY, bytes(1 << 17), lease_token=await take(cluster)))
+    assert isinstance(refused, CacheServiceError)
+    assert await take(cluster)
+
+
+@pytest.mark.parametrize("kind", ["value", "elements", "whole collection"])
+async def test_a_slow_load_loses_against_a_deletion_on_the_other_half(cluster: Cluster, kind: str) -> None:
+    await cluster.split("n1", "n2")
+    token = await take(cluster)
+    await asyncio.sleep(3)
+    await cluster.one("n3", Delete(KEY))
+    await asyncio.sleep(3)
+    write: Operation = Set(KEY, b"old", lease_token=token)
+    if kind == "elements":
+        write = decode(SetAddRequest(key=KEY, members=["old"], terms=CollectionTerms(lease_token=token)))
+    elif kind == "whole collection":
+        await cluster.one("n2", decode(SetAddRequest(key=f"{{{KEY}}}", members=["old"])))
+        packed = cluster.nodes["n2"].shard.store.peek(f"{{{KEY}}}", 0)
+        assert packed is not None
+        write = Set(KEY, packed[start_of(packed, value_start(packed)) :], lease_token=token, collection=True)
+    await cluster.one("n2", write)
+    assert cluster.holders(KEY)
+    await cluster.heal()
+    assert await cluster.values("n3", [KEY]) == [None]

@@ -46,6 +46,8 @@ TABLE: list[tuple[str, dict[str, Any], set[str]]] = [
     ("CacheService/BatchDelete", {"keys": ["cart:1"]}, SHOP),
     ("CacheService/Exchange", {"get": {"keys": ["product:1"]}}, KNOWN),
     ("CacheService/Exchange", {"delete": {"keys": ["product:1"]}}, OPERATORS),
+    ("CacheService/GetOrLease", {"key": "cart:loaded", "lease_seconds": 0.1}, SHOP),
+    ("CacheService/GetOrLease", {"key": "product:loaded", "lease_seconds": 0.1}, OPERATORS),
     ("CacheService/ReleaseLease", LEASE, SHOP),
     ("CacheService/RenewLeases", {"leases": [LEASE]}, SHOP),
     ("CacheService/Watch", {"prefixes": ["cart:"]}, SHOP),

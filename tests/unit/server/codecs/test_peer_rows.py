@@ -8,13 +8,14 @@ import pytest
 
 from cacheservice.errors import InvalidArgument
 from cacheservice.limits import MAX_BATCH
-from cacheservice.node.operations import Delete, Get, Increment, Operation, Set
+from cacheservice.node.operations import TO_LOAD, Delete, Get, Increment, Operation, Set
 from cacheservice.server.codecs import peer_rows
 
 OPERATIONS: list[Operation] = [
     Get("\xe4", 7),
     Set("b", b"v", 5, 6),
     Delete("c"),
+    Get("e", lease=TO_LOAD, lease_ms=700),
     Increment("d", -1, 2, 3, True),
 ]
 

@@ -141,6 +141,7 @@ export interface GetRequest {
   readPreference: ReadPreference;
   ticket: bigint;
   inLoader: boolean;
+  leaseSeconds: number;
 }
 
 export interface GetResponse {
@@ -162,6 +163,19 @@ export interface GetResponse {
   heldBytes: number;
   refreshMs: bigint;
   ringEpoch: bigint;
+}
+
+export interface GetOrLeaseRequest {
+  key: string;
+  inLoader: boolean;
+  leaseSeconds: number;
+}
+
+export interface GetOrLeaseResponse {
+  outcome: GetOutcome;
+  value: Buffer;
+  leaseToken: Buffer;
+  recentlyChanged: boolean;
 }
 
 export interface SetRequest {
@@ -976,7 +990,15 @@ export const LoadFailure: MessageFns<LoadFailure> = {
 };
 
 function createBaseGetRequest(): GetRequest {
-  return { key: "", lease: undefined, knownVersion: undefined, readPreference: 0, ticket: 0n, inLoader: false };
+  return {
+    key: "",
+    lease: undefined,
+    knownVersion: undefined,
+    readPreference: 0,
+    ticket: 0n,
+    inLoader: false,
+    leaseSeconds: 0,
+  };
 }
 
 export const GetRequest: MessageFns<GetRequest> = {
@@ -1004,6 +1026,9 @@ export const GetRequest: MessageFns<GetRequest> = {
     }
     if (message.inLoader !== false) {
       writer.uint32(48).bool(message.inLoader);
+    }
+    if (message.leaseSeconds !== 0) {
+      writer.uint32(57).double(message.leaseSeconds);
     }
     return writer;
   },
@@ -1069,6 +1094,14 @@ export const GetRequest: MessageFns<GetRequest> = {
             message.inLoader = reader.bool();
             continue;
           }
+          case 7: {
+            if (tag !== 57) {
+              break;
+            }
+
+            message.leaseSeconds = reader.double();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1096,6 +1129,7 @@ export const GetRequest: MessageFns<GetRequest> = {
     message.readPreference = object.readPreference ?? 0;
     message.ticket = (object.ticket !== undefined && object.ticket !== null) ? BigInt(object.ticket) : 0n;
     message.inLoader = object.inLoader ?? false;
+    message.leaseSeconds = object.leaseSeconds ?? 0;
     return message;
   },
 };
@@ -1388,6 +1422,176 @@ export const GetResponse: MessageFns<GetResponse> = {
     message.heldBytes = object.heldBytes ?? 0;
     message.refreshMs = (object.refreshMs !== undefined && object.refreshMs !== null) ? BigInt(object.refreshMs) : 0n;
     message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
+    return message;
+  },
+};
+
+function createBaseGetOrLeaseRequest(): GetOrLeaseRequest {
+  return { key: "", inLoader: false, leaseSeconds: 0 };
+}
+
+export const GetOrLeaseRequest: MessageFns<GetOrLeaseRequest> = {
+  encode(message: GetOrLeaseRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.key !== "") {
+      writer.uint32(10).string(message.key);
+    }
+    if (message.inLoader !== false) {
+      writer.uint32(16).bool(message.inLoader);
+    }
+    if (message.leaseSeconds !== 0) {
+      writer.uint32(25).double(message.leaseSeconds);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): GetOrLeaseRequest {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseGetOrLeaseRequest();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.key = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.inLoader = reader.bool();
+            continue;
+          }
+          case 3: {
+            if (tag !== 25) {
+              break;
+            }
+
+            message.leaseSeconds = reader.double();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<GetOrLeaseRequest>): GetOrLeaseRequest {
+    return GetOrLeaseRequest.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<GetOrLeaseRequest>): GetOrLeaseRequest {
+    const message = createBaseGetOrLeaseRequest();
+    message.key = object.key ?? "";
+    message.inLoader = object.inLoader ?? false;
+    message.leaseSeconds = object.leaseSeconds ?? 0;
+    return message;
+  },
+};
+
+function createBaseGetOrLeaseResponse(): GetOrLeaseResponse {
+  return { outcome: 0, value: Buffer.alloc(0), leaseToken: Buffer.alloc(0), recentlyChanged: false };
+}
+
+export const GetOrLeaseResponse: MessageFns<GetOrLeaseResponse> = {
+  encode(message: GetOrLeaseResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.outcome !== 0) {
+      writer.uint32(8).int32(message.outcome);
+    }
+    if (message.value.length !== 0) {
+      writer.uint32(18).bytes(message.value);
+    }
+    if (message.leaseToken.length !== 0) {
+      writer.uint32(26).bytes(message.leaseToken);
+    }
+    if (message.recentlyChanged !== false) {
+      writer.uint32(32).bool(message.recentlyChanged);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): GetOrLeaseResponse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseGetOrLeaseResponse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.outcome = reader.int32() as any;
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.value = Buffer.from(reader.bytes());
+            continue;
+          }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.leaseToken = Buffer.from(reader.bytes());
+            continue;
+          }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.recentlyChanged = reader.bool();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<GetOrLeaseResponse>): GetOrLeaseResponse {
+    return GetOrLeaseResponse.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<GetOrLeaseResponse>): GetOrLeaseResponse {
+    const message = createBaseGetOrLeaseResponse();
+    message.outcome = object.outcome ?? 0;
+    message.value = object.value ?? Buffer.alloc(0);
+    message.leaseToken = object.leaseToken ?? Buffer.alloc(0);
+    message.recentlyChanged = object.recentlyChanged ?? false;
     return message;
   },
 };
@@ -9265,6 +9469,15 @@ export const CacheServiceService = {
     responseSerialize: (value: DeleteResponse): Buffer => Buffer.from(DeleteResponse.encode(value).finish()),
     responseDeserialize: (value: Buffer): DeleteResponse => DeleteResponse.decode(value),
   },
+  getOrLease: {
+    path: "/cacheservice.v1.CacheService/GetOrLease" as const,
+    requestStream: false as const,
+    responseStream: false as const,
+    requestSerialize: (value: GetOrLeaseRequest): Buffer => Buffer.from(GetOrLeaseRequest.encode(value).finish()),
+    requestDeserialize: (value: Buffer): GetOrLeaseRequest => GetOrLeaseRequest.decode(value),
+    responseSerialize: (value: GetOrLeaseResponse): Buffer => Buffer.from(GetOrLeaseResponse.encode(value).finish()),
+    responseDeserialize: (value: Buffer): GetOrLeaseResponse => GetOrLeaseResponse.decode(value),
+  },
   touch: {
     path: "/cacheservice.v1.CacheService/Touch" as const,
     requestStream: false as const,
@@ -9410,6 +9623,7 @@ export interface CacheServiceServer extends UntypedServiceImplementation {
   get: handleUnaryCall<GetRequest, GetResponse>;
   set: handleUnaryCall<SetRequest, SetResponse>;
   delete: handleUnaryCall<DeleteRequest, DeleteResponse>;
+  getOrLease: handleUnaryCall<GetOrLeaseRequest, GetOrLeaseResponse>;
   touch: handleUnaryCall<TouchRequest, TouchResponse>;
   increment: handleUnaryCall<IncrementRequest, IncrementResponse>;
   rateLimit: handleUnaryCall<RateLimitRequest, RateLimitResponse>;
@@ -9466,6 +9680,21 @@ export interface CacheServiceClient extends Client {
     metadata: Metadata,
     options: Partial<CallOptions>,
     callback: (error: ServiceError | null, response: DeleteResponse) => void,
+  ): ClientUnaryCall;
+  getOrLease(
+    request: GetOrLeaseRequest,
+    callback: (error: ServiceError | null, response: GetOrLeaseResponse) => void,
+  ): ClientUnaryCall;
+  getOrLease(
+    request: GetOrLeaseRequest,
+    metadata: Metadata,
+    callback: (error: ServiceError | null, response: GetOrLeaseResponse) => void,
+  ): ClientUnaryCall;
+  getOrLease(
+    request: GetOrLeaseRequest,
+    metadata: Metadata,
+    options: Partial<CallOptions>,
+    callback: (error: ServiceError | null, response: GetOrLeaseResponse) => void,
   ): ClientUnaryCall;
   touch(
     request: TouchRequest,
