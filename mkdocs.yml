@@ -72,7 +72,7 @@ nav:
           - guides/dogpile.md
           - Go: guides/go.md
           - guides/typescript.md
-          - Java and other languages: guides/other-languages.md
+          - Generated stubs: guides/other-languages.md
       - Use cases:
           - guides/sessions.md
           - guides/locks-and-rate-limits.md

@@ -54,7 +54,8 @@ _NOT_HERE = {
 }
 """Programs that samples may call and tests must not, with what they need."""
 _READY = re.compile(r" ready node=|nodes? ready, |median latency\n +1 |celery@\S+ ready")
-_VARYING = re.compile(r"(?<![\d.,])(?:\d{5,}|\d+\.\d+)(?![\d%]|[.,]\d)")
+_TOKEN = r"[\w+/]{22}=="
+_VARYING = re.compile(_TOKEN + r"|(?<![\d.,])(?:\d{5,}|\d+\.\d+)(?![\d%]|[.,]\d)")
 """Versions, process ids, seconds and the like: other numbers each time."""
 
 
@@ -127,7 +128,7 @@ class Reader:
     """Runs the blocks of one page, in a folder that has what the repository has.
 
     It changes only time limits and addresses: ports from 7700 on are free ones, and 10.0.0.1 is 127.0.0.1.
-    Large numbers that a command prints, such as versions and process ids, take the place of the
+    Lease tokens and large numbers that a command prints, such as process ids, take the place of the
     document's in later commands. `launchers` is the folder with `python`, usually that of a fork server.
     """
 
@@ -232,7 +233,7 @@ class Reader:
         """Replaces the sample's addresses, versions and process ids with those of this run."""
         code = re.sub(r"\b10\.0\.0\.(\d+)\b", r"127.0.0.\1", code)
         code = re.sub(r"\b77([012]\d)\b", lambda port: str(self._first_port + int(port[1])), code)
-        return re.sub(r"\b\d{5,}\b", lambda number: self._numbers.get(number[0], number[0]), code)
+        return re.sub(_TOKEN + r"|\b\d{5,}\b", lambda number: self._numbers.get(number[0], number[0]), code)
 
     def _compare(self, what: str, expected: str, printed: str) -> None:
         """Asserts that the output matches, ignoring whitespace and numbers that vary; see `_pattern`."""
@@ -278,5 +279,5 @@ def _pattern(expected: str) -> str:
     pattern = ""
     for line in expected.splitlines():
         fixed = map(re.escape, _VARYING.split(line))
-        pattern += r"(?:.*\n)*?" if line == "..." else r"(\d[\d.]*)".join(fixed) + r"\n"
+        pattern += r"(?:.*\n)*?" if line == "..." else rf"({_TOKEN}|\d[\d.]*)".join(fixed) + r"\n"
     return pattern

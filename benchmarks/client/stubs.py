@@ -18,7 +18,7 @@ import shutil
 import subprocess
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from dataclasses import astuple, dataclass
+from dataclasses import astuple, dataclass, replace
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
@@ -37,6 +37,8 @@ CPU_GOAL = 0.35
 """The largest ratio of the CPU time that a call takes to that of the other build."""
 ONE_CALLER_CPU_GOAL = 0.5
 """The same for a single caller, if the other build is that of commit 64f08e4."""
+LEASE_GOAL = 1.1
+"""The largest ratio of the CPU time of a hit by GetOrLease to that by Get."""
 SPREAD_GOAL = 2.0
 """The least ratio of the rate of three nodes to that of the other build's."""
 
@@ -60,7 +62,7 @@ class Target:
     """A server, or a cluster of them."""
 
     kind: str
-    """grpc, client, redis or rueidis: how it is called."""
+    """grpc, lease, client, redis or rueidis: how it is called."""
     address: str
     """Several have commas between them."""
     processes: tuple[int, ...]
@@ -192,6 +194,16 @@ def three_nodes(load: Path, builds: Mapping[str, Path], options: argparse.Namesp
             compare("rate beside the other build", seen["node"].rate / other.rate, SPREAD_GOAL, is_least=True)
 
 
+def get_or_lease(load: Path, options: argparse.Namespace) -> None:
+    """Both kinds of callers read the same entries: those of the second, which writes last."""
+    for count in (1, 3):
+        with nodes(ROOT, count) as target:
+            targets = {"Get": target, "GetOrLease": replace(target, kind="lease")}
+            seen = measure(load, targets, 32, options.rounds, options.seconds)
+        show(f"hits of loaded values, 32 callers, nodes: {count}", seen)
+        compare("CPU beside Get", seen["GetOrLease"].cpu / seen["Get"].cpu, LEASE_GOAL, is_least=False)
+
+
 def show(what: str, seen: Mapping[str, Turn]) -> None:
     print(what)
     for name, each in seen.items():
@@ -206,17 +218,19 @@ def main() -> None:
     parser.add_argument("--other", type=Path, help="build/compiled of another checkout")
     parser.add_argument("--rounds", type=int, default=10)
     parser.add_argument("--seconds", type=float, default=1.0)
-    parser.add_argument("--only", default="", help="1, 32, 128 or spread")
+    parser.add_argument("--only", default="", help="1, 32, 128, spread or lease")
     options = parser.parse_args()
     builds = {"node": ROOT} | ({"other build": options.other.resolve()} if options.other else {})
     with TemporaryDirectory() as folder:
         say("building the Go programs")
         load = build_loader(Path(folder))
-        if options.only != "spread":
+        if options.only not in ("spread", "lease"):
             plain = build_go(Path(folder, "plain"), REFERENCE_SERVER)
             one_node(load, plain, builds, options)
         if options.only in ("", "spread"):
             three_nodes(load, builds, options)
+        if options.only in ("", "lease"):
+            get_or_lease(load, options)
 
 
 if __name__ == "__main__":

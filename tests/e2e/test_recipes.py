@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import os
 import re
+import runpy
 import subprocess
+from typing import Any
 
 import pytest
 
 from cacheservice.client import SyncClient
-from cacheservice.testing import ProcessCluster
+from cacheservice.testing import LocalCluster
+from cacheservice.v1.cache_pb2 import SetRequest
 from tests.documents import ROOT, blocks_of
 
 GUIDE = ROOT / "docs/guides/other-languages.md"
+COMPILED = [pytest.param(each, marks=pytest.mark.soak) for each in ("java", "cpp", "rust")]
+"""Each first build takes minutes."""
 
 
 def test_the_guide_quotes_the_recipes() -> None:
@@ -21,18 +27,36 @@ def test_the_guide_quotes_the_recipes() -> None:
         assert block.language == "sh" or " ".join(block.code.split()) in sources, block
 
 
-@pytest.mark.soak  # Each first build takes minutes.
 @pytest.mark.timeout(1_800)
-@pytest.mark.parametrize("language", ["java", "cpp", "rust"])
-def test_a_recipe_generates_stubs_that_write_and_read(language: str) -> None:
+@pytest.mark.parametrize("language", ["python", *COMPILED])
+def test_a_recipe_generates_stubs_that_load_once(language: str) -> None:
     [commands] = [each.code for each in blocks_of(GUIDE) if f"cd clients/stubs/{language}\n" in each.code]
-    with ProcessCluster(1) as cluster, SyncClient(cluster.addresses, timeout=60) as cache:
+    # That Python lacks this project, whose package would hide the generated one.
+    env = os.environ | {"PATH": f"{ROOT}/.venv-proto/bin:{os.environ['PATH']}", "PYTHONPATH": ""}
+    with LocalCluster() as cluster, SyncClient(cluster.addresses, timeout=60) as cache:
         commands = commands.replace("127.0.0.1:7700", cluster.addresses[0])
         done = subprocess.run(
-            ["sh", "-ec", commands], cwd=ROOT, stdout=subprocess.PIPE, text=True, check=False
+            ["sh", "-ec", commands], cwd=ROOT, env=env, stdout=subprocess.PIPE, text=True, check=False
         )
         assert done.returncode == 0, done.stdout
-        assert done.stdout.endswith("Ada\n")
+        assert done.stdout.endswith("querying the database\nAda\nAda\n")
         assert cache.get("user:1") == b"Ada"
     # A second copy of Google's classes compiles, but may hide the one that gRPC was built with.
     assert not (ROOT / "clients/stubs" / language / "target/classes/com/google").exists()
+
+
+def test_the_python_recipe_handles_missing_rows_and_failures() -> None:
+    def fail() -> bytes:
+        raise OSError
+
+    recipe: Any = runpy.run_path(str(ROOT / "clients/stubs/python/example.py"))
+    with LocalCluster(max_value_bytes=1_024, lease_seconds=600) as cluster:
+        cache = recipe["connect"](cluster.addresses[0], ROOT / "clients/service-config-no-hedging.json")
+        cached = recipe["cached"]
+        with pytest.raises(OSError, match=r"^$"):
+            cached(cache, "row", fail)
+        assert cached(cache, "row", lambda: bytes(2_000)) == bytes(2_000)
+        assert cached(cache, "row", lambda: None) is None
+        assert cached(cache, "row", lambda: b"not loaded") is None
+        cache.Set(SetRequest(key="due", value=b"old", ttl_seconds=600, load_seconds=3e8))
+        assert cached(cache, "due", fail) == b"old"

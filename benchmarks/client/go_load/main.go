@@ -1,6 +1,7 @@
 // Load from Go for the benchmarks stubs and go.
 //
 //	go_load grpc HOST:PORT,... CALLERS    Gets through generated stubs, on several connections to each address
+//	go_load lease HOST:PORT,... CALLERS   the same with GetOrLease, of entries that have a load time
 //	go_load client HOST:PORT,... CALLERS  Gets through clients/go
 //	go_load redis HOST:PORT CALLERS       GETs through go-redis
 //	go_load rueidis HOST:PORT CALLERS     GETs through rueidis, which pipelines concurrent calls
@@ -63,6 +64,18 @@ func (s stub) set(ctx context.Context, key string, value []byte) error {
 	return err
 }
 
+type leasingStub struct{ cachev1.CacheServiceClient }
+
+func (s leasingStub) get(ctx context.Context, key string) ([]byte, error) {
+	found, err := s.GetOrLease(ctx, &cachev1.GetOrLeaseRequest{Key: key})
+	return found.GetValue(), err
+}
+
+func (s leasingStub) set(ctx context.Context, key string, value []byte) error {
+	_, err := s.Set(ctx, &cachev1.SetRequest{Key: key, Value: value, TtlSeconds: 3_600, LoadSeconds: 0.01})
+	return err
+}
+
 type client struct{ *cacheservice.Client }
 
 func (c client) get(ctx context.Context, key string) ([]byte, error) { return c.Get(ctx, key) }
@@ -95,7 +108,7 @@ func (r redisClient) set(ctx context.Context, key string, value []byte) error {
 func main() {
 	log.SetFlags(0)
 	if len(os.Args) != 4 {
-		log.Fatal("usage: go_load grpc|client|redis|rueidis HOST:PORT,... CALLERS")
+		log.Fatal("usage: go_load grpc|lease|client|redis|rueidis HOST:PORT,... CALLERS")
 	}
 	callers, err := strconv.Atoi(os.Args[3])
 	if err != nil {
@@ -147,7 +160,11 @@ func connect(kind string, addresses []string, callers int) []cache {
 			if err != nil {
 				log.Fatal(err)
 			}
-			caches = append(caches, stub{cachev1.NewCacheServiceClient(connection)})
+			if service := cachev1.NewCacheServiceClient(connection); kind == "lease" {
+				caches = append(caches, leasingStub{service})
+			} else {
+				caches = append(caches, stub{service})
+			}
 		}
 	}
 	return caches

@@ -1,10 +1,12 @@
-// `example HOST:PORT SERVICE_CONFIG` stores a value, reads it and prints it.
+// `example HOST:PORT SERVICE_CONFIG` reads a value twice, and loads it once.
 
 #include <grpcpp/grpcpp.h>
 
 #include <chrono>
 #include <fstream>
+#include <functional>
 #include <iostream>
+#include <optional>
 #include <sstream>
 
 #include "cacheservice/v1/cache.grpc.pb.h"
@@ -24,8 +26,50 @@ std::shared_ptr<grpc::Channel> Connect(const std::string& host_and_port, const s
 
 std::unique_ptr<grpc::ClientContext> WithDeadline() {
   auto context = std::make_unique<grpc::ClientContext>();
-  context->set_deadline(std::chrono::system_clock::now() + std::chrono::seconds(10));
+  context->set_deadline(std::chrono::system_clock::now() + std::chrono::seconds(15));
   return context;
+}
+
+// Has no value if the row does not exist.
+using Row = std::optional<std::string>;
+
+grpc::Status Cached(v1::CacheService::Stub& cache, const std::string& key,
+                    const std::function<grpc::Status(Row*)>& load, Row* row) {
+  v1::GetOrLeaseRequest request;
+  request.set_key(key);
+  v1::GetOrLeaseResponse found;
+  grpc::Status status = cache.GetOrLease(WithDeadline().get(), request, &found);
+  if (!status.ok()) return status;
+  *row = found.outcome() == v1::GET_OUTCOME_ABSENT ? Row() : Row(found.value());
+  if (found.lease_token().empty()) return status;
+
+  Row loaded;
+  status = load(&loaded);
+  if (!status.ok()) {
+    v1::ReleaseLeaseRequest release;
+    release.set_key(key);
+    release.set_lease_token(found.lease_token());
+    release.set_error("the query failed");
+    v1::ReleaseLeaseResponse released;
+    (void)cache.ReleaseLease(WithDeadline().get(), release, &released);
+    return found.outcome() == v1::GET_OUTCOME_MISS ? status : grpc::Status::OK;
+  }
+  v1::SetRequest set;
+  set.set_key(key);
+  set.set_lease_token(found.lease_token());
+  set.set_value(loaded.value_or(""));
+  set.set_absent(!loaded);
+  set.set_ttl_seconds(300);
+  v1::SetResponse stored;
+  (void)cache.Set(WithDeadline().get(), set, &stored);  // The value is good even if it is not cached.
+  *row = loaded;
+  return status;
+}
+
+grpc::Status Query(Row* row) {
+  std::cout << "querying the database\n";
+  *row = "Ada";
+  return grpc::Status::OK;
 }
 
 int main(int argc, char** argv) {
@@ -35,20 +79,13 @@ int main(int argc, char** argv) {
     return 2;
   }
   auto cache = v1::CacheService::NewStub(Connect(argv[1], service_config.str()));
-
-  v1::SetRequest set;
-  set.set_key("user:1");
-  set.set_value("Ada");
-  v1::SetResponse stored;
-  grpc::Status status = cache->Set(WithDeadline().get(), set, &stored);
-
-  v1::GetRequest get;
-  get.set_key("user:1");
-  v1::GetResponse found;
-  if (status.ok()) status = cache->Get(WithDeadline().get(), get, &found);
-  if (!status.ok()) {
-    std::cerr << status.error_message() << "\n";
-    return 1;
+  for (int i = 0; i < 2; i++) {
+    Row row;
+    grpc::Status status = Cached(*cache, "user:1", Query, &row);
+    if (!status.ok()) {
+      std::cerr << status.error_message() << "\n";
+      return 1;
+    }
+    std::cout << row.value_or("no such user") << "\n";
   }
-  std::cout << found.value() << "\n";
 }
