@@ -235,11 +235,11 @@ async def test_a_value_without_room_ends_its_lease(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("kind", ["value", "elements", "whole collection"])
-async def test_a_slow_load_loses_against_a_deletion_on_the_other_half(cluster: Cluster, kind: str) -> None:
+async def test_a_slow_load_loses_against_a_write_on_the_other_half(cluster: Cluster, kind: str) -> None:
     await cluster.split("n1", "n2")
     token = await take(cluster)
     await asyncio.sleep(3)
-    await cluster.one("n3", Delete(KEY))
+    await cluster.write("n3", KEY, b"new")
     await asyncio.sleep(3)
     write: Operation = Set(KEY, b"old", lease_token=token)
     if kind == "elements":
@@ -250,6 +250,6 @@ async def test_a_slow_load_loses_against_a_deletion_on_the_other_half(cluster: C
         assert packed is not None
         write = Set(KEY, packed[start_of(packed, value_start(packed)) :], lease_token=token, collection=True)
     await cluster.one("n2", write)
-    assert cluster.holders(KEY)
+    assert "n2" in cluster.holders(KEY)
     await cluster.heal()
-    assert await cluster.values("n3", [KEY]) == [None]
+    assert await cluster.values("n3", [KEY]) == [b"new"]
