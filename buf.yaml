@@ -7,6 +7,17 @@ lint:
     - COMMENTS
   ignore:
     - proto/google
+  ignore_only:
+    # These repeat public fields without their comments. tests/unit/test_protos.py requires one for each of their own.
+    COMMENT_FIELD: &extensions
+      - proto/cacheservice/driver/v1/driver.proto
+      - proto/cacheservice/peer/v1/peer.proto
+    COMMENT_ONEOF: *extensions
+    COMMENT_ENUM_VALUE: *extensions
+    # A driver's rpc takes the public request or response if it adds nothing to that.
+    RPC_REQUEST_RESPONSE_UNIQUE:
+      - proto/cacheservice/driver/v1/driver.proto
+      - proto/cacheservice/v1/cache.proto
 breaking:
   use:
     - FILE
@@ -21,4 +32,4 @@ breaking:
   ignore_only:
     # Only nodes use this file, and they check each other's protocol version. A message cannot be reserved.
     MESSAGE_NO_DELETE:
-      - proto/cacheservice/v1/peer.proto
+      - proto/cacheservice/peer/v1/peer.proto

@@ -129,6 +129,7 @@ nav:
           - reference/export.md
           - reference/proto/cache.md
           - reference/proto/collections.md
+          - reference/proto/explain.md
           - reference/proto/topics.md
           - reference/proto/cluster.md
           - reference/proto/admin.md

@@ -1,4 +1,4 @@
-"""Generates the Python stubs of proto/ into a folder: `python generate_stubs.py cacheservice/v1`.
+"""Generates the Python stubs of proto/ into a folder: `python generate_stubs.py cacheservice`.
 
 Runs in an environment with the group `stubs`, which holds the oldest protobuf that the project supports:
 generated code refuses a runtime older than itself.
@@ -6,6 +6,7 @@ generated code refuses a runtime older than itself.
 
 from __future__ import annotations
 
+import shutil
 import sys
 import tempfile
 from importlib.resources import files
@@ -31,14 +32,12 @@ def generate(target: Path) -> None:
             "--include_source_info",
             "--mypy_opt=quiet",
             "--mypy_grpc_opt=quiet",
-            *sorted(str(path) for path in (PROTO / "cacheservice/v1").glob("*.proto")),
+            *sorted(str(path) for path in (PROTO / "cacheservice").rglob("*.proto")),
         ]
         if protoc.main(arguments):
             raise SystemExit("protoc failed")
-        target.mkdir(parents=True, exist_ok=True)
-        for path in sorted((Path(scratch) / "cacheservice/v1").iterdir()):
-            (target / path.name).write_bytes(path.read_bytes())
-        (target / "comments.binpb").write_bytes(comments_in(Path(scratch, "descriptors").read_bytes()))
+        shutil.copytree(Path(scratch) / "cacheservice", target, dirs_exist_ok=True)
+        (target / "v1/comments.binpb").write_bytes(comments_in(Path(scratch, "descriptors").read_bytes()))
 
 
 def comments_in(descriptors: bytes) -> bytes:

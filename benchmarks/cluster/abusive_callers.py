@@ -23,6 +23,7 @@ from hpack import Encoder
 
 from benchmarks.cluster.abusive_redis_callers import REDIS_CALLERS
 from benchmarks.cluster.overload import BATCHES, SINGLE, overload
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.rpc.http2 import frames
 from cacheservice.rpc.http2.calls import CallFailed
 from cacheservice.rpc.http2.channel import Channel, Connector
@@ -31,6 +32,7 @@ from cacheservice.rpc.http2.frames import ErrorCode, Flag, FrameKind
 from cacheservice.rpc.http2.headers import encode_headers, request_headers
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
+from cacheservice.wire.status import EXCHANGE
 
 LARGE = bytes(8_000_000)
 LARGE_KEYS = [f"large:{number}" for number in range(4)]
@@ -74,7 +76,8 @@ class Raw:
     def call(self, method: str, more: bytes = b"") -> int:
         """Begins a call, with `more` encoded headers; its stream."""
         self._last += 2
-        headers = self._encoder.encode(request_headers(f"{_SERVICE}/{method}", "localhost", is_tls=False))
+        path = EXCHANGE if method == "Exchange" else f"{_SERVICE}/{method}"
+        headers = self._encoder.encode(request_headers(path, "localhost", is_tls=False))
         headers += more
         self._writer.write(frames.frame(FrameKind.HEADERS, Flag.END_HEADERS, self._last, headers))
         return self._last
@@ -193,7 +196,9 @@ async def unread_answers(address: str, until: float) -> Counter[str]:
 
 async def small_unread_batches(address: str, until: float) -> Counter[str]:
     """A stream of small batches whose answers are not taken."""
-    batch = prefixed(pb.ExchangeRequest(batch_id=1, get=pb.GetColumns(keys=[SMALL_KEY], values_only=True)))
+    batch = prefixed(
+        driver_pb2.ExchangeRequest(batch_id=1, get=driver_pb2.GetColumns(keys=[SMALL_KEY], values_only=True))
+    )
     async with grpc.aio.insecure_channel(address) as channel:
         cache: Any = CacheServiceStub(channel)
         await cache.Set(pb.SetRequest(key=SMALL_KEY, value=b"x"))
@@ -209,7 +214,9 @@ async def small_unread_batches(address: str, until: float) -> Counter[str]:
 
 async def bursts_of_small_batches(address: str, until: float) -> Counter[str]:
     """Ten connections with 240 KB of small batches each, again and again."""
-    batch = prefixed(pb.ExchangeRequest(batch_id=1, get=pb.GetColumns(keys=[SMALL_KEY], values_only=True)))
+    batch = prefixed(
+        driver_pb2.ExchangeRequest(batch_id=1, get=driver_pb2.GetColumns(keys=[SMALL_KEY], values_only=True))
+    )
     seen: Counter[str] = Counter()
     while time.monotonic() < until:
         connections = [await Raw.open(address) for _ in range(CHANNELS)]
@@ -224,8 +231,10 @@ async def bursts_of_small_batches(address: str, until: float) -> Counter[str]:
 
 async def large_message_of_small_batches(address: str, until: float) -> Counter[str]:
     """Exchange messages of 31 MiB, each of batches of one key."""
-    batch = pb.ExchangeRequest(batch_id=1, get=pb.GetColumns(keys=["k" * 20], values_only=True))
-    message = pb.ExchangeRequest(batch_id=1, get=batch.get, more=[batch] * (31 * 1024 * 1024 // 33))
+    batch = driver_pb2.ExchangeRequest(
+        batch_id=1, get=driver_pb2.GetColumns(keys=["k" * 20], values_only=True)
+    )
+    message = driver_pb2.ExchangeRequest(batch_id=1, get=batch.get, more=[batch] * (31 * 1024 * 1024 // 33))
     data = prefixed(message)
     raw = await Raw.open(address)
     seen: Counter[str] = Counter()

@@ -15,8 +15,7 @@ REFERENCE_SERVER = ROOT / "tests" / "e2e" / "go_client"
 def build_go(folder: Path, sources: Path) -> Path:
     """Builds `sources` in a new folder, with generated stubs. Returns the executable."""
     shutil.copytree(sources, folder)
-    protoc = (ROOT / ".venv-proto/bin/python", "-m", "grpc_tools.protoc", "-I", ROOT / "proto")
-    generate = (*protoc, "--go_out=.", "--go-grpc_out=.", *ROOT.glob("proto/cacheservice/v1/*.proto"))
+    generate = ("sh", REFERENCE_SERVER / "generate.sh", ROOT / ".venv-proto/bin/python", ROOT / "proto")
     environment = {**os.environ, "PATH": f"{ROOT / '.tools'}:{os.environ['PATH']}", "GOWORK": "off"}
     for command in (generate, ("go", "build", "-buildvcs=false", "-o", "program")):
         subprocess.run(command, cwd=folder, env=environment, check=True)

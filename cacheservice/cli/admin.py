@@ -42,13 +42,7 @@ from cacheservice.v1.admin_pb2 import (
     ForgetResponse,
     SnapshotRequest,
 )
-from cacheservice.v1.cluster_pb2 import (
-    DescribeRequest,
-    Member,
-    MemberState,
-    Topology,
-    WatchTopologyRequest,
-)
+from cacheservice.v1.cluster_pb2 import DescribeRequest, Member, MemberState, Topology, WatchTopologyRequest
 from cacheservice.wire.status import from_call
 
 _MEMBER_COLUMNS = ("node_id", "address", "state", "zone", "failure_domain", "weight", "version", "reason")
@@ -165,7 +159,7 @@ def _member_json(member: Member) -> dict[str, Any]:
         "address": member.address,
         "state": state_of(member),
         "zone": member.zone,
-        "failure_domain": member.host,
+        "failure_domain": member.failure_domain,
         "weight": member.weight,
         "version": member.version,
         "incarnation": member.incarnation,

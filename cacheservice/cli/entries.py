@@ -32,12 +32,13 @@ from cacheservice.cli.output import (
 from cacheservice.cli.redis_hints import pattern_hint
 from cacheservice.cli.values import Collection, cell_text, expand, read_collection, terminal_text, value_json
 from cacheservice.client import Client, EntryInfo, Invalidated, Lookup, Outcome, SetResult
+from cacheservice.driver.v1.driver_pb2 import WatchRequest, WatchResponse
 from cacheservice.errors import CacheServiceError, InvalidArgument, ResourceExhausted, WrongKind
 from cacheservice.limits import MAX_FLUSH_SECONDS
 from cacheservice.rpc.channel import CallFailed
 from cacheservice.util.units import format_duration
 from cacheservice.v1.admin_pb2 import FlushRequest, StatsRequest, StatsResponse
-from cacheservice.v1.cache_pb2 import Gap, WatchRequest, WatchResponse
+from cacheservice.v1.cache_pb2 import Gap
 from cacheservice.wire.status import from_call
 
 Key = Annotated[str, typer.Argument(help="The key.")]
@@ -536,7 +537,7 @@ async def _watch_events(targets: Sequence[str], prefixes: Sequence[str]) -> Asyn
         while True:
             for address in targets:
                 try:
-                    async for message in client.nodes.at(address).cache.Watch(
+                    async for message in client.nodes.at(address).driver.Watch(
                         WatchRequest(prefixes=prefixes)
                     ):
                         has_begun = True

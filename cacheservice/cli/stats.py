@@ -128,7 +128,6 @@ _TOP_NAMESPACE_COLUMNS = ("namespace", "entries", "MiB", "reads/s", "hit ratio",
 _TOP_CALLER_COLUMNS = ("caller", "reads/s", "hit ratio", "concurrent queries saved")
 
 SLOW_CALL_COLUMNS = ("slow call", "node", "namespace", "caller", "ms", "seconds ago", "ms spent on")
-_PACKAGE = "cacheservice.v1."
 
 
 @with_tls_flags
@@ -328,11 +327,11 @@ def _print_refusals(found: Sequence[StatsResponse]) -> None:
 
 
 def _as_dict(message: Message) -> dict[str, Any]:
-    """Converts a message to JSON values, without ring_epoch and what a plain Stats leaves empty."""
+    """Converts a message to JSON values, without what a plain Stats leaves empty."""
     return {
         field.name: _as_json(getattr(message, field.name), is_message=field.message_type is not None)
         for field in message.DESCRIPTOR.fields
-        if field.name not in ("ring_epoch", "databases")
+        if field.name != "databases"
     }
 
 
@@ -805,7 +804,7 @@ def _seconds(call: tuple[float, str, SlowCall]) -> float:
 def _slow_call_row(node_id: str, call: SlowCall) -> tuple[str | int, ...]:
     parts = [(part.reason, round(part.seconds * 1_000)) for part in call.spent]
     return (
-        call.method.removeprefix(_PACKAGE),
+        call.method.rpartition(".v1.")[2],
         node_id,
         call.namespace or "(none)",
         call.caller or "(unknown)",

@@ -9,7 +9,7 @@ from cacheservice.cli.entries import Key
 from cacheservice.cli.output import DEFAULT_TARGET, Json, Target, print_json, run, split_targets
 from cacheservice.client.values.keys import checked_key
 from cacheservice.explain.key import describe_key
-from cacheservice.v1.cache_pb2 import ExplainRequest, ExplainResponse
+from cacheservice.v1.explain_pb2 import ExplainRequest, ExplainResponse
 
 
 @with_tls_flags
@@ -23,13 +23,12 @@ def why(key: Key, target: Target = DEFAULT_TARGET, json: Json = False) -> None:
         request = ExplainRequest(key=checked_key(key))
         async with open_client(split_targets(target)) as client:
             response: ExplainResponse = await client.nodes.call(
-                lambda node, timeout: node.cache.Explain(request, timeout=timeout), idempotent=True
+                lambda node, timeout: node.explain.Explain(request, timeout=timeout), idempotent=True
             )
             return response
 
     response = run(work())
     if json:
-        response.ClearField("ring_epoch")
         print_json(MessageToDict(response, preserving_proto_field_name=True))
     else:
         for label, text in describe_key(response).items():

@@ -69,6 +69,8 @@ from cacheservice.client.values.results import (
     SetResult,
 )
 from cacheservice.client.values.values import Values
+from cacheservice.driver.v1 import driver_pb2
+from cacheservice.driver.v1.driver_pb2 import GetRequest
 from cacheservice.errors import (
     CacheServiceError,
     DeadlineExceeded,
@@ -81,7 +83,7 @@ from cacheservice.rpc.channel import CallFailed
 from cacheservice.util.interruptions import raise_if_interrupted
 from cacheservice.v1 import admin_pb2, cluster_pb2, topics_pb2
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.v1.cache_pb2 import READ_PREFERENCE_NEAREST, GetRequest
+from cacheservice.v1.cache_pb2 import READ_PREFERENCE_NEAREST
 
 Response = TypeVar("Response")
 ReadPreference = Literal["owner", "nearest"]
@@ -542,16 +544,18 @@ class Commands(ABC, Generic[Value]):
             self._invalidated(is_everywhere=is_everywhere)
         return Invalidated(response.removed, tuple(response.unreachable))
 
-    async def scan_page(self, request: pb.ScanRequest) -> pb.ScanResponse:
+    async def scan_page(self, request: pb.ScanRequest) -> driver_pb2.ScanResponse:
         """Requests one page of a scan of the cluster's entries; `scan` calls this repeatedly."""
         with self._telemetry.span("scan"):
-            return await self._page(lambda node, timeout: node.cache.Scan(request, timeout=timeout))
+            return await self._page(lambda node, timeout: node.driver.Scan(request, timeout=timeout))
 
-    async def export_page(self, request: pb.ExportRequest, node_id: str = "") -> pb.ExportResponse:
+    async def export_page(
+        self, request: driver_pb2.ExportRequest, node_id: str = ""
+    ) -> driver_pb2.ExportResponse:
         """Requests one page of an export, preferably from that node; `export` calls this repeatedly."""
         with self._telemetry.span("export"):
             return await self._page(
-                lambda node, timeout: node.cache.Export(request, timeout=timeout), node_id
+                lambda node, timeout: node.driver.Export(request, timeout=timeout), node_id
             )
 
     async def _page(
@@ -643,7 +647,7 @@ class Commands(ABC, Generic[Value]):
             data = [contents[key] for key in part]
             if len(data[0]) <= MAX_ON_STREAM:
                 return await router.write_many(part, data, ttl_ms, deadlines)
-            request = pb.SetRequest(key=part[0], value=data[0], ttl_seconds=ttl_ms / 1_000)
+            request = driver_pb2.SetRequest(key=part[0], value=data[0], ttl_seconds=ttl_ms / 1_000)
             extra_seconds = deadlines[0] - self.nodes.time() - self._timeout
             return {part[0]: await self._execute(SetRpc(request, len(data[0])), extra_seconds)}
 
@@ -851,8 +855,12 @@ async def delete_unstored(
     errors: ErrorsByKey = {}
     deletions = []
     for key in valid_keys(failed, errors):
-        cause = pb.DELETE_CAUSE_TOO_LARGE if is_too_large(failed[key]) else pb.DELETE_CAUSE_UNSTORED_WRITE
-        deletions.append(RpcOperation(key, pb.DeleteRequest(key=key, cause=cause)))
+        cause = (
+            driver_pb2.DELETE_CAUSE_TOO_LARGE
+            if is_too_large(failed[key])
+            else driver_pb2.DELETE_CAUSE_UNSTORED_WRITE
+        )
+        deletions.append(RpcOperation(key, driver_pb2.DeleteRequest(key=key, cause=cause)))
     results = await cache._execute_many(deletions)
     for deletion, result in zip(deletions, results, strict=True):
         if isinstance(result, CacheServiceError):
@@ -873,7 +881,7 @@ def _raise_first(errors: ErrorsByKey) -> None:
         raise next(iter(errors.values()))
 
 
-def _lookup(key: str, response: pb.GetResponse, values: Values[Value]) -> Lookup[Value]:
+def _lookup(key: str, response: driver_pb2.GetResponse, values: Values[Value]) -> Lookup[Value]:
     outcome, data = OUTCOMES[response.outcome], response.value
     return Lookup(
         outcome,

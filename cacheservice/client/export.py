@@ -9,9 +9,9 @@ from struct import calcsize, pack, unpack
 from typing import Any, Self
 
 from cacheservice.client.values.arguments import checked_text, checked_texts
+from cacheservice.driver.v1.driver_pb2 import ExportRequest, ExportResponse
 from cacheservice.errors import CollectionTooLarge
 from cacheservice.limits import MAX_EXPORT_PARTITIONS
-from cacheservice.v1.cache_pb2 import ExportRequest, ExportResponse
 
 _TEXT = ("key", "kind", "tags")
 _NUMBER_FORMATS = {"version": "Q", "scores": "d"}

@@ -15,14 +15,14 @@ from cacheservice.client.batching.batch import Operation
 from cacheservice.client.cluster.nodes import Nodes
 from cacheservice.client.values.codecs import Value
 from cacheservice.client.values.values import Values
-from cacheservice.v1 import collections_pb2 as pb
+from cacheservice.driver.v1 import driver_pb2
 
 
 @dataclass(slots=True)
 class Pop:
     """A pop of a list, which can be undone until its elements have reached the caller."""
 
-    request: pb.ListPopRequest
+    request: driver_pb2.ListPopRequest
     response: Any = None
     """The future of the response, or the Call of a blocking client; None until the request is sent."""
     sequence: int = 0

@@ -23,6 +23,7 @@ from cacheservice.client.batching.operations import RpcOperation, SetRpc
 from cacheservice.client.host import Host, KeyHost
 from cacheservice.client.values.arguments import Duration, checked_milliseconds, checked_wait
 from cacheservice.client.values.keys import checked_key
+from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.errors import (
     CacheServiceError,
     DeadlineExceeded,
@@ -38,7 +39,6 @@ from cacheservice.errors import (
 from cacheservice.rpc.channel import real_time
 from cacheservice.util import exits
 from cacheservice.util.futures import running_loop
-from cacheservice.v1 import cache_pb2 as pb
 
 _log = logging.getLogger(__name__)
 

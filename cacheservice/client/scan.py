@@ -10,6 +10,7 @@ from cacheservice.client.values.arguments import checked_text
 from cacheservice.client.values.codecs import Value
 from cacheservice.client.values.results import EntryInfo
 from cacheservice.client.values.values import Values
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.v1 import cache_pb2 as pb
 
 PAGE_SIZE = 1_000
@@ -27,7 +28,7 @@ class _Pages(Generic[Value]):
             prefix=checked_text("prefix", prefix), page_size=PAGE_SIZE, include_values=include_values
         )
         self._token: str | None = ""
-        self._entries: deque[pb.EntryInfo] = deque()
+        self._entries: deque[driver_pb2.EntryInfo] = deque()
         self.unreachable: tuple[str, ...] = ()
         """Nodes whose entries may be missing so far."""
 
@@ -41,13 +42,13 @@ class _Pages(Generic[Value]):
         request.page_token = self._token
         return request
 
-    def add_page(self, page: pb.ScanResponse) -> None:
+    def add_page(self, page: driver_pb2.ScanResponse) -> None:
         """Accepts a page. Its entries are decoded one at a time as the caller iterates."""
         self._entries.extend(page.entries)
         self._token = page.next_page_token or None
         self.unreachable = tuple(page.unreachable)
 
-    def _entry_info(self, entry: pb.EntryInfo) -> EntryInfo[Value]:
+    def _entry_info(self, entry: driver_pb2.EntryInfo) -> EntryInfo[Value]:
         has_value = entry.HasField("value") and not (entry.absent or entry.collection)
         return EntryInfo(
             entry.key,
@@ -72,7 +73,7 @@ class Scan(_Pages[Value]):
 
     def __init__(
         self,
-        fetch_page: Callable[[pb.ScanRequest], Awaitable[pb.ScanResponse]],
+        fetch_page: Callable[[pb.ScanRequest], Awaitable[driver_pb2.ScanResponse]],
         prefix: str,
         include_values: bool,
         values: Values[Value],
@@ -96,7 +97,7 @@ class SyncScan(_Pages[Value]):
 
     def __init__(
         self,
-        fetch_page: Callable[[pb.ScanRequest], pb.ScanResponse],
+        fetch_page: Callable[[pb.ScanRequest], driver_pb2.ScanResponse],
         prefix: str,
         include_values: bool,
         values: Values[Value],

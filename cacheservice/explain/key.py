@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from cacheservice.errors import format_key
 from cacheservice.explain.namespaces import CAUSES
 from cacheservice.util.units import format_duration
-from cacheservice.v1.cache_pb2 import ExplainedEntry, ExplainedLoads, ExplainedMiss, ExplainResponse
+from cacheservice.v1.explain_pb2 import ExplainedEntry, ExplainedLoads, ExplainedMiss, ExplainResponse
 
 _WITHOUT_REMOVAL = {
     "not_seen": "not seen before: nothing has stored it lately",

@@ -27,12 +27,12 @@ class Phase(IntEnum):
     """Hands off its entries to other nodes, and still serves requests."""
 
 
-PROTOCOL = 14
+PROTOCOL = 15
 """Version of the protocol between nodes. Raise it with every change that other nodes must know about.
 
 During a rolling update, nodes may use only features that all members support.
 """
-OLDEST_PROTOCOL = 14
+OLDEST_PROTOCOL = 15
 """Lowest protocol of nodes that this version works with."""
 
 

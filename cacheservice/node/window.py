@@ -20,6 +20,7 @@ from cacheservice.node.operations import (
     Delete,
     Operation,
     Renew,
+    Revoke,
     Set,
     is_write,
     keys_of,
@@ -82,7 +83,7 @@ class Window:
 
 def _estimate(shard: Shard, operation: Operation) -> int:
     """Returns the bytes that an operation will probably be charged; 0 only if it is certain to be free."""
-    if isinstance(operation, (Set, Delete, Renew)):
+    if isinstance(operation, (Set, Delete, Renew, Revoke)):
         return 0  # The transport has counted the value with the request.
     if not may_copy_entries(operation):
         return 1

@@ -20,7 +20,7 @@ from cacheservice.util.files import sync_folder
 MANIFEST_FILES: Final = ("manifest.1", "manifest.2")
 RESERVED_BYTES: Final = 64 << 10
 """Space that each copy takes from the start, so that a node can still vote when its volume is full."""
-_FIRST_LINE: Final = b"cacheservice manifest 1"
+_FIRST_LINE: Final = b"cacheservice manifest 2"
 
 
 class Manifest(BaseModel):
@@ -33,7 +33,7 @@ class Manifest(BaseModel):
     disk: int = Field(default_factory=lambda: 1 + secrets.randbits(60))
     """Random id of the data folder, by which other nodes tell a restart from a replaced volume."""
     vote: bytes = b""
-    """A serialized `cacheservice.v1.Vote`."""
+    """A serialized `cacheservice.peer.v1.Vote`."""
     files: tuple[str, ...] = ()
     """Names of the latest snapshot, and of the later journals that have records."""
     version: int = 0

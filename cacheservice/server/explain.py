@@ -29,7 +29,7 @@ from cacheservice.store import (
     value_start,
     version_of,
 )
-from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.v1 import explain_pb2
 from cacheservice.wire.status import from_call
 
 MAX_REFUSALS_IN_FLIGHT: Final = 100
@@ -37,7 +37,7 @@ _ALWAYS_SHOWN: Final = ("consistency", "policy")
 
 
 class Explainer:
-    """Answers `CacheService.Explain`, and tells a key's primary of values that this node has refused."""
+    """Answers `ExplainService.Explain`, and tells a key's primary of values that this node has refused."""
 
     def __init__(self, node: Node, gossip: Gossip, channels: PeerChannels, settings: Settings) -> None:
         self._node = node
@@ -46,7 +46,9 @@ class Explainer:
         self._settings = settings
         self._refusals: set[object] = set()
 
-    async def explain(self, key: str, timeout_ms: int, *, this_node_only: bool = False) -> pb.ExplainResponse:
+    async def explain(
+        self, key: str, timeout_ms: int, *, this_node_only: bool = False
+    ) -> explain_pb2.ExplainResponse:
         """Asks the key's primary. Raises Unavailable if it has none that responds."""
         node = self._node
         primary = node.ownership.holders(key).primary
@@ -55,17 +57,16 @@ class Explainer:
         member = self._gossip.reachable_member(primary)
         if member is None:
             raise node.ownership.no_primary(key)
-        cache = stub(self._channels.at(member.address), pb.DESCRIPTOR, "CacheService")
+        cache = stub(self._channels.at(member.address), explain_pb2.DESCRIPTOR, "ExplainService")
         try:
-            response: pb.ExplainResponse = await cache.Explain(
-                pb.ExplainRequest(key=key, this_node_only=True), timeout=timeout_ms / 1_000
+            response: explain_pb2.ExplainResponse = await cache.Explain(
+                explain_pb2.ExplainRequest(key=key, this_node_only=True), timeout=timeout_ms / 1_000
             )
         except CallFailed as failure:
             reason = from_call(*failure.status).message
             raise Unavailable(
                 f"{primary}, the primary of {format_key(key)}, did not answer: {reason}"
             ) from None
-        response.ring_epoch = node.ring_epoch()
         return response
 
     def too_large(self, key: str, lease_token: bytes) -> None:
@@ -80,15 +81,14 @@ class Explainer:
                 self._refusals.add(sent.future)
                 sent.future.add_done_callback(self._refusals.discard)
 
-    def _explain_here(self, key: str) -> pb.ExplainResponse:
+    def _explain_here(self, key: str) -> explain_pb2.ExplainResponse:
         node, namespace, now = self._node, namespace_of(key), self._node.now_ms()
         holders = node.ownership.holders(key)
-        response = pb.ExplainResponse(
+        response = explain_pb2.ExplainResponse(
             node_id=node.node_id,
             owners=filter(None, [holders.primary, *holders.replicas]),
             namespace=namespace,
             rules=_rules(self._settings.namespace(namespace)),
-            ring_epoch=node.ring_epoch(),
         )
         node.shard.sweep_key(key, now)  # Only its removal records why a hidden entry misses.
         packed = node.shard.store.peek(key, now)
@@ -99,16 +99,18 @@ class Explainer:
             cause, at, pattern, caller = node.misses.explain(key)
             seconds_ago = (now - at) / 1_000 if at else None
             response.miss.CopyFrom(
-                pb.ExplainedMiss(
+                explain_pb2.ExplainedMiss(
                     cause=cause.name.lower(), seconds_ago=seconds_ago, pattern=pattern, caller=caller
                 )
             )
         return response
 
 
-def _loads(leases: Leases, key: str, now: int, *, has_entry: bool) -> pb.ExplainedLoads:
+def _loads(leases: Leases, key: str, now: int, *, has_entry: bool) -> explain_pb2.ExplainedLoads:
     running = [(now - began) / 1_000 for began in leases.running_since(key)]
-    loads = pb.ExplainedLoads(running_seconds=running, lease_expired=not running and leases.is_held(key))
+    loads = explain_pb2.ExplainedLoads(
+        running_seconds=running, lease_expired=not running and leases.is_held(key)
+    )
     if (origin := leases.origins.of(key).rule).is_braking(now / 1_000):
         loads.brake_limit = ceil(origin.limit(now / 1_000))
     if past := leases.unstored(key):
@@ -119,14 +121,14 @@ def _loads(leases: Leases, key: str, now: int, *, has_entry: bool) -> pb.Explain
     return loads
 
 
-def _entry(packed: bytes, now: int) -> pb.ExplainedEntry:
+def _entry(packed: bytes, now: int) -> explain_pb2.ExplainedEntry:
     kind = "absent" if is_absent(packed) else "value"
     start = value_start(packed)
     if is_collection(packed):
         start = start_of(packed, start)
         kind = kind_at(packed, start)
     expires = expires_at(packed)
-    return pb.ExplainedEntry(
+    return explain_pb2.ExplainedEntry(
         kind=kind,
         version=version_of(packed),
         age_seconds=max(0, now - created_at(packed)) / 1_000,

@@ -6,13 +6,13 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TypeVar
 
+from cacheservice.driver.v1.driver_pb2 import ExportRequest, ExportResponse
 from cacheservice.errors import NoOwnerReachable, NotReady
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.export.columns import PageWriter
 from cacheservice.node.export.exporter import Cursor
 from cacheservice.node.node import Node
 from cacheservice.server.codecs import export as codec
-from cacheservice.v1.cache_pb2 import ExportRequest, ExportResponse
 
 PAGE_BYTES = 1 << 20
 ATTEMPT_MS = 2_000
@@ -71,9 +71,7 @@ class ClusterExport:
             )
             first.rows_per_second = rows_per_second
             request.page_token = codec.token_of(first)
-        page = await from_primary(node, codec.cursor_of(request), partial(self._page_of, request), deadline)
-        page.head.ring_epoch = node.ring_epoch()
-        return page
+        return await from_primary(node, codec.cursor_of(request), partial(self._page_of, request), deadline)
 
     async def _page_of(self, request: ExportRequest, node_id: str, timeout_ms: int) -> codec.Page:
         if node_id == self._node.node_id:

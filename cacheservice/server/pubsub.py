@@ -16,13 +16,13 @@ from cacheservice.node.node import Node
 from cacheservice.node.pubsub.backlog import Delivery, MessagePosition
 from cacheservice.node.pubsub.listening import BYTES_PER_STEP
 from cacheservice.node.pubsub.topics import Topics
+from cacheservice.peer.v1 import peer_pb2
 from cacheservice.resp.glob import Glob
 from cacheservice.server.admission import Admission
 from cacheservice.server.codecs import decode
 from cacheservice.server.codecs import topics as codec
 from cacheservice.server.config import Settings
 from cacheservice.server.peers.transport import GrpcTopicTransport
-from cacheservice.v1 import peer_pb2
 from cacheservice.v1 import topics_pb2 as pb
 from cacheservice.wire.status import to_status
 
@@ -56,7 +56,6 @@ class PubSub:
         )
         self._peers = node.peers
         self._transport = transport
-        self._ring_epoch = node.ring_epoch
         self._admission = admission
         self._wakeups: set[asyncio.Event] = set()
         self._closed = False
@@ -109,7 +108,7 @@ class PubSub:
                     if not deliveries and (await _is_quiet(wakeup) and last is not None):
                         deliveries = [last._replace(value=None, lost=None)]
                     for last in deliveries:
-                        await send(codec.to_response(last, self._ring_epoch()))
+                        await send(codec.to_response(last))
             finally:
                 self._wakeups.discard(wakeup)
         raise NotReady("this node is about to stop")

@@ -15,6 +15,7 @@ from typing import TypeVar
 
 from xxhash import xxh3_64_intdigest
 
+from cacheservice.driver.v1.driver_pb2 import ScanResponse
 from cacheservice.errors import CacheServiceError, InvalidArgument, NotReady, OutcomeUnknown
 from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.transport import PeerUnreachable
@@ -27,7 +28,7 @@ from cacheservice.server.codecs import decode, encode
 from cacheservice.server.codecs import export as codec
 from cacheservice.server.export import PAGE_BYTES, from_primary, page_timeout_ms
 from cacheservice.server.peers.transport import GrpcTransport
-from cacheservice.v1.cache_pb2 import ScanRequest, ScanResponse
+from cacheservice.v1.cache_pb2 import ScanRequest
 
 T = TypeVar("T")
 Place = tuple[str, int]
@@ -75,7 +76,6 @@ class ClusterScan:
             request.page_token = page.next_page_token
             cursor = codec.scan_cursor_of(request)
         page.unreachable[:] = sorted({*page.unreachable, *node.lost_nodes()})
-        page.ring_epoch = node.ring_epoch()
         return page
 
     def _prunes(self, request: ScanRequest) -> bool:
@@ -167,7 +167,6 @@ class ClusterScan:
         # Volatile entries of lost nodes are gone, but the others may return with their disks.
         if node.shard.namespaces.of(request.prefix).guarantee is not Guarantee.VOLATILE:
             page.unreachable.extend(node.lost_nodes())
-        page.ring_epoch = node.ring_epoch()
         return page
 
     async def page_at(self, cursor: int, request: ScanRequest, timeout_ms: int) -> ScanResponse:
@@ -175,7 +174,7 @@ class ClusterScan:
 
         A cursor has room only for a node, a position, and a fingerprint of the configuration. If
         that has changed, the scan starts over. So entries may repeat, but no node is ever skipped.
-        The fingerprint takes the place of `ring_epoch`. The entries are the fresh ones, and have only `key`
+        Each page has that `fingerprint`. The entries are the fresh ones, and have only `key`
         and `collection`. They may be a few more than `page_size`.
 
         Raises NotReady if a node neither responds nor is excluded in time, or, unless the scan is
@@ -218,7 +217,7 @@ class ClusterScan:
         name, phases = names[index], 2 if self._prunes(request) else 1
         if not request.read_only and self._node.listing.has_refused_keys(request.prefix):
             raise NotReady("some keys have no primary")
-        page, until = ScanResponse(ring_epoch=fingerprint), (self._node.now_ms() + deadline) // 2
+        page, until = ScanResponse(fingerprint=fingerprint), (self._node.now_ms() + deadline) // 2
         while phase < phases and (phase or len(page.entries) < request.page_size):
             part, following = await self._visit(
                 request, (name, position), configuration, deadline, prunes=phase > 0

@@ -16,7 +16,7 @@ from typing import Final
 
 from cacheservice.node.budgets import Budgets
 from cacheservice.node.cluster.transport import PeerUnreachable
-from cacheservice.v1.peer_pb2 import Script, ScriptsRequest, ScriptsResponse
+from cacheservice.peer.v1.peer_pb2 import Script, ScriptsRequest, ScriptsResponse
 
 SCRIPT_CACHE_BYTES: Final = 4 << 20
 SCRIPT_BYTES: Final = 400

@@ -141,7 +141,6 @@ class NodeStatus:
             other_seeds=sorted(seeds),
             under_replicated_entries=sum(node.anti_entropy.under_replicated.values()),
             handoff=_handoff_to_proto(node.estimator.cluster),
-            ring_epoch=node.ring_epoch(),
         )
 
     async def run(self) -> None:

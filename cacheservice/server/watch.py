@@ -7,6 +7,7 @@ import logging
 from collections.abc import Awaitable, Callable, Mapping
 
 from cacheservice.clock import Clock
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import InvalidArgument, NotReady
 from cacheservice.node.shard.events import Backlog, Events, Lost, Notification
 from cacheservice.node.shard.namespaces import Namespaces
@@ -14,7 +15,6 @@ from cacheservice.rpc.channel import CallFailed, stub
 from cacheservice.server.codecs import watch as watch_codec
 from cacheservice.server.peers.channels import PeerChannels
 from cacheservice.util.remote_clock import MAX_ROUND_TRIP_MS, RemoteClock
-from cacheservice.v1 import cache_pb2 as pb
 
 _log = logging.getLogger(__name__)
 
@@ -30,9 +30,14 @@ class Relay:
     """
 
     def __init__(
-        self, request: pb.WatchRequest, account: str, backlog: Backlog, channels: PeerChannels, clock: Clock
+        self,
+        request: driver_pb2.WatchRequest,
+        account: str,
+        backlog: Backlog,
+        channels: PeerChannels,
+        clock: Clock,
     ) -> None:
-        self._request = pb.WatchRequest(
+        self._request = driver_pb2.WatchRequest(
             prefixes=request.prefixes,
             this_node_only=True,
             caller=account,
@@ -79,7 +84,7 @@ class Relay:
         channel = self._channels.at(address)
         await channel.connect()
         remote, is_first = RemoteClock(self._clock.now_ms()), True
-        call = stub(channel, pb.DESCRIPTOR, "CacheService").Watch(self._request)
+        call = stub(channel, driver_pb2.DESCRIPTOR, "DriverService").Watch(self._request)
         try:
             async for message in call:
                 if message.node != node_id:
@@ -139,7 +144,10 @@ class Watches:
             wakeup.set()
 
     async def serve(
-        self, request: pb.WatchRequest, write: Callable[[pb.WatchResponse], Awaitable[None]], account: str
+        self,
+        request: driver_pb2.WatchRequest,
+        write: Callable[[driver_pb2.WatchResponse], Awaitable[None]],
+        account: str,
     ) -> None:
         """Writes the requested events. The account is charged for the stream, also on the other nodes.
 
@@ -174,7 +182,7 @@ class Watches:
         self,
         backlog: Backlog,
         wakeup: asyncio.Event,
-        write: Callable[[pb.WatchResponse], Awaitable[None]],
+        write: Callable[[driver_pb2.WatchResponse], Awaitable[None]],
         *,
         is_steady: bool,
     ) -> None:

@@ -25,6 +25,7 @@ from cacheservice.client.commands import parts
 from cacheservice.client.pacer import Pacer, batch_size
 from cacheservice.client.scan import PAGE_SIZE
 from cacheservice.clock import Clock
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import (
     CacheServiceError,
     DeadlineExceeded,
@@ -57,10 +58,8 @@ _TRANSIENT = (Unavailable, DeadlineExceeded, Overloaded)
 _MIN_TTL_SECONDS = 0.001
 
 TITLE: Final = b"cacheservice backup "
-FORMAT: Final = 2
+FORMAT: Final = 3
 FIRST_LINE: Final = TITLE + b"%d\n" % FORMAT
-_FIRST_LINES: Final = (FIRST_LINE, TITLE + b"1\n")
-"""Format 1 differs only in that it has no pieces."""
 MAX_RECORD_BYTES: Final = 1 << 30
 """Size limit of a record in a backup file, compressed or not. It exceeds any page of a scan."""
 
@@ -244,7 +243,7 @@ class Restore:
             if not _is_expired_hash(entry.value, self._clock.wall_ms()):
                 yield entry.value
 
-    async def _restore(self, entries: Sequence[pb.EntryInfo], wall_ms: int) -> None:
+    async def _restore(self, entries: Sequence[driver_pb2.EntryInfo], wall_ms: int) -> None:
         elapsed = max(0, self._clock.wall_ms() - wall_ms) / 1_000
         requests = [request for entry in entries if (request := self._request(entry, elapsed)) is not None]
         self.tally.gone += len(entries) - len(requests)
@@ -255,7 +254,7 @@ class Restore:
             await asyncio.sleep(pause)
         await self._write(requests, may_retry=False)
 
-    def _request(self, entry: pb.EntryInfo, elapsed: float) -> pb.SetRequest | None:
+    def _request(self, entry: driver_pb2.EntryInfo, elapsed: float) -> driver_pb2.SetRequest | None:
         """Builds the SetRequest for an entry backed up `elapsed` seconds ago; None if it has expired."""
         if entry.collection and entry.value and _is_expired_hash(entry.value, self._clock.wall_ms()):
             return None
@@ -271,15 +270,17 @@ class Restore:
                     return None
         return request
 
-    async def _write(self, requests: list[pb.SetRequest], *, may_retry: bool) -> list[pb.SetRequest]:
+    async def _write(
+        self, requests: list[driver_pb2.SetRequest], *, may_retry: bool
+    ) -> list[driver_pb2.SetRequest]:
         """Writes a batch and counts the outcomes. Returns the requests to retry."""
         if not requests:
             return []
-        batch = pb.BatchSetRequest(requests=requests)
+        batch = driver_pb2.BatchSetRequest(requests=requests)
         try:
             response = await call_with_retries(
                 lambda: self._nodes.call(
-                    lambda node, timeout: node.cache.BatchSet(batch, timeout=timeout), idempotent=True
+                    lambda node, timeout: node.driver.BatchSet(batch, timeout=timeout), idempotent=True
                 )
             )
         except (ResourceExhausted, InvalidArgument) as error:
@@ -291,7 +292,7 @@ class Restore:
                 return []
             halves = requests[: len(requests) // 2], requests[len(requests) // 2 :]
             return [request for half in halves for request in await self._write(half, may_retry=may_retry)]
-        retries: list[pb.SetRequest] = []
+        retries: list[driver_pb2.SetRequest] = []
         for request, result in zip(requests, response.results, strict=True):
             if result.HasField("error"):
                 refusal = from_status(result.error)
@@ -303,7 +304,7 @@ class Restore:
                 self._count(request.key, result.response)
         return retries
 
-    def _count(self, key: str, response: pb.SetResponse) -> None:
+    def _count(self, key: str, response: driver_pb2.SetResponse) -> None:
         if response.outcome == pb.SET_OUTCOME_STORED:
             self.tally.imported += 1
             self.restored.add(key)
@@ -345,7 +346,7 @@ class BackupPage(NamedTuple):
 
     wall_ms: int
     """The moment from which the entries' times to live count, in milliseconds since 1970."""
-    entries: Sequence[pb.EntryInfo]
+    entries: Sequence[driver_pb2.EntryInfo]
 
 
 class Mark(NamedTuple):
@@ -372,7 +373,7 @@ class BackupWriter:
         self._write(_HEADER, header.model_dump_json().encode())
 
     def add(self, page: BackupPage) -> None:
-        self._write(_PAGE, pb.ScanResponse(entries=page.entries).SerializeToString(), page.wall_ms)
+        self._write(_PAGE, driver_pb2.ScanResponse(entries=page.entries).SerializeToString(), page.wall_ms)
         self.entries += sum(entry.piece.last or not entry.HasField("piece") for entry in page.entries)
 
     def finish(self) -> None:
@@ -410,7 +411,7 @@ class BackupReader:
         for kind, wall_ms, data in self._records(start):
             if kind == _PAGE:
                 try:
-                    yield BackupPage(wall_ms, pb.ScanResponse.FromString(_decompress(data)).entries)
+                    yield BackupPage(wall_ms, driver_pb2.ScanResponse.FromString(_decompress(data)).entries)
                 except DecodeError:
                     raise UnusableBackup("it is damaged: a page cannot be decoded") from None
 
@@ -494,8 +495,8 @@ def _check_first_line(line: bytes) -> None:
         raise UnusableBackup(
             "it is a node's snapshot or journal; docs/operations/backup.md says how to put those back"
         )
-    if any(known.startswith(line) for known in _FIRST_LINES):
+    if FIRST_LINE.startswith(line):
         return
     if line.startswith(TITLE):
-        raise UnusableBackup(f"its format is not 1 or {FORMAT}, which this version reads")
+        raise UnusableBackup(f"its format is not {FORMAT}, which this version reads")
     raise UnusableBackup("it is not a file of `cacheservice backup`")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.driver.v1 import driver_pb2 as pb
 
 _SHARED_FIELDS: Final = [
     field.name

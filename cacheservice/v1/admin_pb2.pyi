@@ -81,25 +81,21 @@ class DrainResponse(_message.Message):
 
     HANDED_OFF_FIELD_NUMBER: _builtins.int
     LEFT_BEHIND_FIELD_NUMBER: _builtins.int
-    RING_EPOCH_FIELD_NUMBER: _builtins.int
     handed_off: _builtins.int
     """Entries handed to other nodes since this one started."""
     left_behind: _builtins.int
     """At most this many entries have not reached their new owners, for lack of time or of room.
     Those that have a replica are not lost: the replica hands them over.
     """
-    ring_epoch: _builtins.int
-    """The called node's ring epoch."""
     def __init__(
         self,
         *,
         handed_off: _builtins.int = ...,
         left_behind: _builtins.int = ...,
-        ring_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["handed_off", b"handed_off", "left_behind", b"left_behind", "ring_epoch", b"ring_epoch"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["handed_off", b"handed_off", "left_behind", b"left_behind"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -225,7 +221,6 @@ class StatusResponse(_message.Message):
     OTHER_SEEDS_FIELD_NUMBER: _builtins.int
     UNDER_REPLICATED_ENTRIES_FIELD_NUMBER: _builtins.int
     HANDOFF_FIELD_NUMBER: _builtins.int
-    RING_EPOCH_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """The node."""
     cluster_id: _builtins.str
@@ -234,8 +229,6 @@ class StatusResponse(_message.Message):
     """Whether it has not begun to serve yet. The problem in `keys` says what it waits for."""
     under_replicated_entries: _builtins.int
     """About how many of the entries whose primary it is lack a copy, because a replica has no room."""
-    ring_epoch: _builtins.int
-    """The called node's ring epoch."""
     @_builtins.property
     def keys(self) -> _containers.RepeatedCompositeFieldContainer[Global___KeyStatus]:
         """Each kind of keys that its settings use; at least one."""
@@ -268,11 +261,10 @@ class StatusResponse(_message.Message):
         other_seeds: _abc.Iterable[_builtins.str] | None = ...,
         under_replicated_entries: _builtins.int = ...,
         handoff: Global___HandoffStatus | None = ...,
-        ring_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["handoff", b"handoff"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "cluster_id", b"cluster_id", "handoff", b"handoff", "is_starting", b"is_starting", "keys", b"keys", "node_id", b"node_id", "other_seeds", b"other_seeds", "ring_epoch", b"ring_epoch", "under_replicated_entries", b"under_replicated_entries", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "cluster_id", b"cluster_id", "handoff", b"handoff", "is_starting", b"is_starting", "keys", b"keys", "node_id", b"node_id", "other_seeds", b"other_seeds", "under_replicated_entries", b"under_replicated_entries", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -398,7 +390,6 @@ class StatsResponse(_message.Message):
     REGIONS_FIELD_NUMBER: _builtins.int
     FLUSHES_FIELD_NUMBER: _builtins.int
     FLUSH_REMAINING_SECONDS_FIELD_NUMBER: _builtins.int
-    RING_EPOCH_FIELD_NUMBER: _builtins.int
     DATABASES_FIELD_NUMBER: _builtins.int
     REDIS_REFUSALS_FIELD_NUMBER: _builtins.int
     ORIGINS_FIELD_NUMBER: _builtins.int
@@ -464,8 +455,6 @@ class StatsResponse(_message.Message):
     """Gradual flushes in progress. Each tag and each prefix counts as one."""
     flush_remaining_seconds: _builtins.float
     """Time until the last of them ends; 0 if there is none."""
-    ring_epoch: _builtins.int
-    """The called node's ring epoch."""
     @_builtins.property
     def evictions_by_namespace(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """Those of them that had not expired, by namespace. Namespaces without settings of their own are summed up as
@@ -489,7 +478,7 @@ class StatsResponse(_message.Message):
     @_builtins.property
     def slow_calls(self) -> _containers.RepeatedCompositeFieldContainer[Global___SlowCall]:
         """The slowest calls of the last five minutes that took the node ten milliseconds or more, slowest first: at
-        most five for each reason on which they have spent most of their time. Calls of CacheService, and requests
+        most five for each reason on which they have spent most of their time. Calls on keys, and requests
         of other nodes.
         """
 
@@ -548,14 +537,13 @@ class StatsResponse(_message.Message):
         regions: _abc.Iterable[Global___RegionStats] | None = ...,
         flushes: _builtins.int = ...,
         flush_remaining_seconds: _builtins.float = ...,
-        ring_epoch: _builtins.int = ...,
         databases: _abc.Iterable[Global___RedisDatabase] | None = ...,
         redis_refusals: _abc.Iterable[Global___RedisRefusal] | None = ...,
         origins: _abc.Iterable[Global___OriginLoads] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "callers", b"callers", "databases", b"databases", "deletes", b"deletes", "early_refreshes", b"early_refreshes", "entries", b"entries", "evictions", b"evictions", "evictions_by_namespace", b"evictions_by_namespace", "expirations", b"expirations", "failovers", b"failovers", "fills_refused", b"fills_refused", "flush_remaining_seconds", b"flush_remaining_seconds", "flushes", b"flushes", "forwarded", b"forwarded", "handed_off", b"handed_off", "hints", b"hints", "hits", b"hits", "leases_granted", b"leases_granted", "left_to_hand_off", b"left_to_hand_off", "let_go", b"let_go", "loads_delayed", b"loads_delayed", "loads_failed", b"loads_failed", "max_bytes", b"max_bytes", "misses", b"misses", "namespaces", b"namespaces", "node_id", b"node_id", "origins", b"origins", "parts", b"parts", "policy", b"policy", "redis_refusals", b"redis_refusals", "refused", b"refused", "regions", b"regions", "replication_failures", b"replication_failures", "ring_epoch", b"ring_epoch", "sets", b"sets", "slow_calls", b"slow_calls", "tombstones", b"tombstones", "too_far_ahead", b"too_far_ahead", "uptime_seconds", b"uptime_seconds", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "callers", b"callers", "databases", b"databases", "deletes", b"deletes", "early_refreshes", b"early_refreshes", "entries", b"entries", "evictions", b"evictions", "evictions_by_namespace", b"evictions_by_namespace", "expirations", b"expirations", "failovers", b"failovers", "fills_refused", b"fills_refused", "flush_remaining_seconds", b"flush_remaining_seconds", "flushes", b"flushes", "forwarded", b"forwarded", "handed_off", b"handed_off", "hints", b"hints", "hits", b"hits", "leases_granted", b"leases_granted", "left_to_hand_off", b"left_to_hand_off", "let_go", b"let_go", "loads_delayed", b"loads_delayed", "loads_failed", b"loads_failed", "max_bytes", b"max_bytes", "misses", b"misses", "namespaces", b"namespaces", "node_id", b"node_id", "origins", b"origins", "parts", b"parts", "policy", b"policy", "redis_refusals", b"redis_refusals", "refused", b"refused", "regions", b"regions", "replication_failures", b"replication_failures", "sets", b"sets", "slow_calls", b"slow_calls", "tombstones", b"tombstones", "too_far_ahead", b"too_far_ahead", "uptime_seconds", b"uptime_seconds", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1072,7 +1060,7 @@ class SlowCall(_message.Message):
     SPENT_FIELD_NUMBER: _builtins.int
     method: _builtins.str
     """Its method without the first slash; for streams of batches with the kind of the batch, such as
-    "cacheservice.v1.CacheService/Exchange get".
+    "cacheservice.driver.v1.DriverService/Exchange get".
     """
     namespace: _builtins.str
     """The namespace of its first key; empty if that has none, or the request no key."""
@@ -1198,9 +1186,6 @@ class HotKeysResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     KEYS_FIELD_NUMBER: _builtins.int
-    RING_EPOCH_FIELD_NUMBER: _builtins.int
-    ring_epoch: _builtins.int
-    """The called node's ring epoch."""
     @_builtins.property
     def keys(self) -> _containers.RepeatedCompositeFieldContainer[Global___HotKey]:
         """The hottest first."""
@@ -1209,11 +1194,10 @@ class HotKeysResponse(_message.Message):
         self,
         *,
         keys: _abc.Iterable[Global___HotKey] | None = ...,
-        ring_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["keys", b"keys", "ring_epoch", b"ring_epoch"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keys", b"keys"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1255,7 +1239,7 @@ class BigKey(_message.Message):
     bytes: _builtins.int
     """Size of its value in bytes."""
     element_count: _builtins.int
-    """As in EntryInfo; 0 for a plain value."""
+    """The number of a collection's members, fields or elements; 0 for a plain value."""
     def __init__(
         self,
         *,
@@ -1278,9 +1262,6 @@ class BigKeysResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     KEYS_FIELD_NUMBER: _builtins.int
-    RING_EPOCH_FIELD_NUMBER: _builtins.int
-    ring_epoch: _builtins.int
-    """The called node's ring epoch."""
     @_builtins.property
     def keys(self) -> _containers.RepeatedCompositeFieldContainer[Global___BigKey]:
         """The largest first."""
@@ -1289,11 +1270,10 @@ class BigKeysResponse(_message.Message):
         self,
         *,
         keys: _abc.Iterable[Global___BigKey] | None = ...,
-        ring_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["keys", b"keys", "ring_epoch", b"ring_epoch"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keys", b"keys"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1325,26 +1305,22 @@ class SnapshotResponse(_message.Message):
     ENTRIES_FIELD_NUMBER: _builtins.int
     BYTES_FIELD_NUMBER: _builtins.int
     PATH_FIELD_NUMBER: _builtins.int
-    RING_EPOCH_FIELD_NUMBER: _builtins.int
     entries: _builtins.int
     """Entries in it."""
     bytes: _builtins.int
     """Its size in bytes."""
     path: _builtins.str
     """Its file, on the node."""
-    ring_epoch: _builtins.int
-    """The called node's ring epoch."""
     def __init__(
         self,
         *,
         entries: _builtins.int = ...,
         bytes: _builtins.int = ...,
         path: _builtins.str = ...,
-        ring_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "entries", b"entries", "path", b"path", "ring_epoch", b"ring_epoch"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "entries", b"entries", "path", b"path"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1381,9 +1357,6 @@ class ForgetResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     AWAITED_FIELD_NUMBER: _builtins.int
-    RING_EPOCH_FIELD_NUMBER: _builtins.int
-    ring_epoch: _builtins.int
-    """The called node's ring epoch."""
     @_builtins.property
     def awaited(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The nodes for which keys are still refused."""
@@ -1392,11 +1365,10 @@ class ForgetResponse(_message.Message):
         self,
         *,
         awaited: _abc.Iterable[_builtins.str] | None = ...,
-        ring_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaited", b"awaited", "ring_epoch", b"ring_epoch"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaited", b"awaited"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1436,11 +1408,8 @@ class FlushResponse(_message.Message):
 
     REMOVED_FIELD_NUMBER: _builtins.int
     UNREACHABLE_FIELD_NUMBER: _builtins.int
-    RING_EPOCH_FIELD_NUMBER: _builtins.int
     removed: _builtins.int
     """Entries removed across the cluster, counted once each. It can be too low, as for InvalidateTag."""
-    ring_epoch: _builtins.int
-    """The called node's ring epoch."""
     @_builtins.property
     def unreachable(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Nodes that could not be reached."""
@@ -1450,11 +1419,10 @@ class FlushResponse(_message.Message):
         *,
         removed: _builtins.int = ...,
         unreachable: _abc.Iterable[_builtins.str] | None = ...,
-        ring_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["removed", b"removed", "ring_epoch", b"ring_epoch", "unreachable", b"unreachable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["removed", b"removed", "unreachable", b"unreachable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1525,9 +1493,6 @@ class RelayResponse(_message.Message):
     BIG_KEYS_FIELD_NUMBER: _builtins.int
     SNAPSHOT_FIELD_NUMBER: _builtins.int
     STATUS_FIELD_NUMBER: _builtins.int
-    RING_EPOCH_FIELD_NUMBER: _builtins.int
-    ring_epoch: _builtins.int
-    """The called node's ring epoch."""
     @_builtins.property
     def stats(self) -> Global___StatsResponse:
         """The response to `stats`."""
@@ -1556,11 +1521,10 @@ class RelayResponse(_message.Message):
         big_keys: Global___BigKeysResponse | None = ...,
         snapshot: Global___SnapshotResponse | None = ...,
         status: Global___StatusResponse | None = ...,
-        ring_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["big_keys", b"big_keys", "hot_keys", b"hot_keys", "response", b"response", "snapshot", b"snapshot", "stats", b"stats", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["big_keys", b"big_keys", "hot_keys", b"hot_keys", "response", b"response", "ring_epoch", b"ring_epoch", "snapshot", b"snapshot", "stats", b"stats", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["big_keys", b"big_keys", "hot_keys", b"hot_keys", "response", b"response", "snapshot", b"snapshot", "stats", b"stats", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_response: _TypeAlias = _typing.Literal["stats", "hot_keys", "big_keys", "snapshot", "status"]  # noqa: Y015
     _WhichOneofArgType_response: _TypeAlias = _typing.Literal["response", b"response"]  # noqa: Y015

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class CacheServiceStub(object):
-    """Reads, writes and invalidation of cached entries.
+    """Reads, writes and invalidation of cached entries. Calls may be repeated unless they say otherwise.
     """
 
     def __init__(self, channel):
@@ -50,15 +50,20 @@ class CacheServiceStub(object):
                 request_serializer=cacheservice_dot_v1_dot_cache__pb2.DeleteRequest.SerializeToString,
                 response_deserializer=cacheservice_dot_v1_dot_cache__pb2.DeleteResponse.FromString,
                 _registered_method=True)
+        self.Touch = channel.unary_unary(
+                '/cacheservice.v1.CacheService/Touch',
+                request_serializer=cacheservice_dot_v1_dot_cache__pb2.TouchRequest.SerializeToString,
+                response_deserializer=cacheservice_dot_v1_dot_cache__pb2.TouchResponse.FromString,
+                _registered_method=True)
         self.GetOrLease = channel.unary_unary(
                 '/cacheservice.v1.CacheService/GetOrLease',
                 request_serializer=cacheservice_dot_v1_dot_cache__pb2.GetOrLeaseRequest.SerializeToString,
                 response_deserializer=cacheservice_dot_v1_dot_cache__pb2.GetOrLeaseResponse.FromString,
                 _registered_method=True)
-        self.Touch = channel.unary_unary(
-                '/cacheservice.v1.CacheService/Touch',
-                request_serializer=cacheservice_dot_v1_dot_cache__pb2.TouchRequest.SerializeToString,
-                response_deserializer=cacheservice_dot_v1_dot_cache__pb2.TouchResponse.FromString,
+        self.ReleaseLease = channel.unary_unary(
+                '/cacheservice.v1.CacheService/ReleaseLease',
+                request_serializer=cacheservice_dot_v1_dot_cache__pb2.ReleaseLeaseRequest.SerializeToString,
+                response_deserializer=cacheservice_dot_v1_dot_cache__pb2.ReleaseLeaseResponse.FromString,
                 _registered_method=True)
         self.Increment = channel.unary_unary(
                 '/cacheservice.v1.CacheService/Increment',
@@ -85,26 +90,6 @@ class CacheServiceStub(object):
                 request_serializer=cacheservice_dot_v1_dot_cache__pb2.BatchDeleteRequest.SerializeToString,
                 response_deserializer=cacheservice_dot_v1_dot_cache__pb2.BatchDeleteResponse.FromString,
                 _registered_method=True)
-        self.Exchange = channel.stream_stream(
-                '/cacheservice.v1.CacheService/Exchange',
-                request_serializer=cacheservice_dot_v1_dot_cache__pb2.ExchangeRequest.SerializeToString,
-                response_deserializer=cacheservice_dot_v1_dot_cache__pb2.ExchangeResponse.FromString,
-                _registered_method=True)
-        self.ReleaseLease = channel.unary_unary(
-                '/cacheservice.v1.CacheService/ReleaseLease',
-                request_serializer=cacheservice_dot_v1_dot_cache__pb2.ReleaseLeaseRequest.SerializeToString,
-                response_deserializer=cacheservice_dot_v1_dot_cache__pb2.ReleaseLeaseResponse.FromString,
-                _registered_method=True)
-        self.RenewLeases = channel.unary_unary(
-                '/cacheservice.v1.CacheService/RenewLeases',
-                request_serializer=cacheservice_dot_v1_dot_cache__pb2.RenewLeasesRequest.SerializeToString,
-                response_deserializer=cacheservice_dot_v1_dot_cache__pb2.RenewLeasesResponse.FromString,
-                _registered_method=True)
-        self.Watch = channel.unary_stream(
-                '/cacheservice.v1.CacheService/Watch',
-                request_serializer=cacheservice_dot_v1_dot_cache__pb2.WatchRequest.SerializeToString,
-                response_deserializer=cacheservice_dot_v1_dot_cache__pb2.WatchResponse.FromString,
-                _registered_method=True)
         self.InvalidateTag = channel.unary_unary(
                 '/cacheservice.v1.CacheService/InvalidateTag',
                 request_serializer=cacheservice_dot_v1_dot_cache__pb2.InvalidateTagRequest.SerializeToString,
@@ -120,39 +105,40 @@ class CacheServiceStub(object):
                 request_serializer=cacheservice_dot_v1_dot_cache__pb2.ScanRequest.SerializeToString,
                 response_deserializer=cacheservice_dot_v1_dot_cache__pb2.ScanResponse.FromString,
                 _registered_method=True)
-        self.Export = channel.unary_unary(
-                '/cacheservice.v1.CacheService/Export',
-                request_serializer=cacheservice_dot_v1_dot_cache__pb2.ExportRequest.SerializeToString,
-                response_deserializer=cacheservice_dot_v1_dot_cache__pb2.ExportResponse.FromString,
-                _registered_method=True)
-        self.Explain = channel.unary_unary(
-                '/cacheservice.v1.CacheService/Explain',
-                request_serializer=cacheservice_dot_v1_dot_cache__pb2.ExplainRequest.SerializeToString,
-                response_deserializer=cacheservice_dot_v1_dot_cache__pb2.ExplainResponse.FromString,
+        self.Watch = channel.unary_stream(
+                '/cacheservice.v1.CacheService/Watch',
+                request_serializer=cacheservice_dot_v1_dot_cache__pb2.WatchRequest.SerializeToString,
+                response_deserializer=cacheservice_dot_v1_dot_cache__pb2.WatchResponse.FromString,
                 _registered_method=True)
 
 
 class CacheServiceServicer(object):
-    """Reads, writes and invalidation of cached entries.
+    """Reads, writes and invalidation of cached entries. Calls may be repeated unless they say otherwise.
     """
 
     def Get(self, request, context):
-        """Reads one entry. Idempotent. If you would load a missing value from a database, call GetOrLease instead.
+        """Reads one entry. If you would load a missing value from a database, call GetOrLease instead.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Set(self, request, context):
-        """Writes one entry to its primary and replicas. Idempotent without a condition; with one, a retry may find its
-        own first attempt and return NOT_STORED.
+        """Writes one entry to its primary and its replicas. With a condition, retry it only with an `attempt`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Delete(self, request, context):
-        """Removes one entry. Idempotent: a missing key returns NOT_FOUND.
+        """Removes one entry.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Touch(self, request, context):
+        """Gives one entry a new time to live, counted from now.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -181,142 +167,74 @@ class CacheServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def Touch(self, request, context):
-        """Gives one entry a new time to live, counted from now, without sending its value. Idempotent.
+    def ReleaseLease(self, request, context):
+        """Ends a lease from GetOrLease whose value could not be loaded or is not to be cached, so that the waiting callers go
+        on.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Increment(self, request, context):
-        """Adds to a decimal counter, creating it when absent unless if_present is set. Not idempotent: after
-        UNAVAILABLE with reason OUTCOME_UNKNOWN or after DEADLINE_EXCEEDED the addition may or may not have
-        happened.
+        """Adds to a counter. Retry it only with an `attempt`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RateLimit(self, request, context):
-        """Takes tokens from a token bucket if it has enough, atomically (GCRA). Not idempotent, as Increment. Needs the
-        rights `read` and `write`. A key that holds anything else is FAILED_PRECONDITION with reason WRONG_KIND.
+        """Takes tokens from a token bucket, if it has enough. Retry it only with an `attempt`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def BatchGet(self, request, context):
-        """Reads up to 10,000 keys, each with its own result. Not atomic across keys. Idempotent.
+        """Reads up to 10,000 keys. No batch is atomic: each key has its own result or error.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def BatchSet(self, request, context):
-        """Writes up to 10,000 entries. Not atomic across keys: some may be stored and others fail, and each
-        result says which. Requests for one key are applied in their order. Idempotent as Set is.
+        """Writes up to 10,000 entries. Requests for one key are applied in their order.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def BatchDelete(self, request, context):
-        """Removes up to 10,000 keys. Not atomic across keys. Idempotent.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def Exchange(self, request_iterator, context):
-        """The fastest way to read and write: batches on one long-lived stream, as columns or as a list of single-key
-        operations. A call costs far more than a key, so clients should batch concurrent requests. Not atomic across
-        keys.
-
-        Responses may arrive out of order; batch_id pairs them with requests. A batch whose keys the node owns is
-        executed before the next one starts; a batch that needs other nodes runs concurrently with later ones. The node
-        stops reading at 64 batches in flight, or 1 MiB of unread responses. The stream ends with OK when the node
-        drains: batches without a response were not executed.
-
-        tests/e2e/go_client/main.go has an example in Go.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def ReleaseLease(self, request, context):
-        """Ends a lease from GetOrLease whose value could not be loaded, so that the waiting callers go on. Idempotent.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def RenewLeases(self, request, context):
-        """Extends up to 10,000 leases by their lease_ms from now. Call it every lease_ms / 3 during a load, or the node
-        takes the loader for dead. Idempotent.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def Watch(self, request, context):
-        """Streams invalidations of keys with the given prefixes: every change on a primary or replica,
-        but expiry and eviction only with by_key. The first message is a heartbeat, and all later changes are sent. Ends with
-        UNAVAILABLE when the node drains; treat the time until the next stream as a gap.
-
-        A node accepts 1,000 watchers, fewer with long prefixes. One application in the access file may use three
-        quarters of the capacity that others leave. Further calls fail with RESOURCE_EXHAUSTED. For near caches,
-        TrackRequest costs far less.
+        """Removes up to 10,000 keys.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def InvalidateTag(self, request, context):
-        """Removes every entry that was written with the tag, on all nodes. Idempotent. UNAVAILABLE if a node neither
-        confirms nor is excluded in time, or while journaled or strict keys are unavailable: repeat the call.
-
-        After UNAVAILABLE, DEADLINE_EXCEEDED, OVERLOADED, INTERNAL, UNKNOWN or a cancellation, it may remove entries
-        later, unless ErrorInfo has the metadata `invalidation`: "refused" (it removes no protected key) or "applied"
-        (all members have executed it). If it may cover Topology.protected_keys, send no later write until a repeat,
-        begun after the attempt's response or deadline, has succeeded or is "applied".
+        """Removes every entry that was written with a tag, on all nodes. Repeat it until it succeeds.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def InvalidatePrefix(self, request, context):
-        """Removes every entry whose key starts with the prefix, on all nodes. Idempotent. Fails like InvalidateTag.
+        """Removes every entry whose key has a prefix, on all nodes. Repeat it until it succeeds.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Scan(self, request, context):
-        """Lists entries by prefix, page by page, including stale and negative ones. Unless `unreachable` names a node, an
-        entry that exists from the first page to the last appears, even if nodes fail or join. No entry repeats, except as
-        below. Any node accepts any page token. Idempotent. UNAVAILABLE if a node neither responds nor is excluded in time;
-        RESOURCE_EXHAUSTED while a node prepares 32 other scans. Repeat the call then.
-
-        To delete what a scan lists, read to the last page; pages may be empty. By then, replicas
-        have dropped the entries that were evicted from their primaries. If nodes that have evicted fail or join meanwhile,
-        the scan lists all entries again, at most twice, unless it is read_only.
+        """Lists entries by prefix, page by page, including stale and negative ones. An entry that exists from the first page
+        to the last appears, even if nodes fail or join, unless `unreachable` names a node.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def Export(self, request, context):
-        """Reads fresh entries by prefix and partition as columns, page by page. An entry that exists from the first page to
-        the last appears exactly once, even if nodes fail or join; others at most once. Any node accepts any page token.
-        Idempotent. UNAVAILABLE if entries have no primary or were lost; RESOURCE_EXHAUSTED beyond 32 exports on a node.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def Explain(self, request, context):
-        """Describes a key's entry without its value, or tells when and why it went. Needs the right `read`, and does not
-        count as a read. Idempotent. UNAVAILABLE if the key's primary does not respond.
+    def Watch(self, request, context):
+        """Streams writes, deletions and invalidations, but not expiry or eviction. The first message is a heartbeat, and all
+        later changes are sent. Ends with UNAVAILABLE when the node drains; treat the time until the next stream as a gap.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -340,15 +258,20 @@ def add_CacheServiceServicer_to_server(servicer, server):
                     request_deserializer=cacheservice_dot_v1_dot_cache__pb2.DeleteRequest.FromString,
                     response_serializer=cacheservice_dot_v1_dot_cache__pb2.DeleteResponse.SerializeToString,
             ),
+            'Touch': grpc.unary_unary_rpc_method_handler(
+                    servicer.Touch,
+                    request_deserializer=cacheservice_dot_v1_dot_cache__pb2.TouchRequest.FromString,
+                    response_serializer=cacheservice_dot_v1_dot_cache__pb2.TouchResponse.SerializeToString,
+            ),
             'GetOrLease': grpc.unary_unary_rpc_method_handler(
                     servicer.GetOrLease,
                     request_deserializer=cacheservice_dot_v1_dot_cache__pb2.GetOrLeaseRequest.FromString,
                     response_serializer=cacheservice_dot_v1_dot_cache__pb2.GetOrLeaseResponse.SerializeToString,
             ),
-            'Touch': grpc.unary_unary_rpc_method_handler(
-                    servicer.Touch,
-                    request_deserializer=cacheservice_dot_v1_dot_cache__pb2.TouchRequest.FromString,
-                    response_serializer=cacheservice_dot_v1_dot_cache__pb2.TouchResponse.SerializeToString,
+            'ReleaseLease': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReleaseLease,
+                    request_deserializer=cacheservice_dot_v1_dot_cache__pb2.ReleaseLeaseRequest.FromString,
+                    response_serializer=cacheservice_dot_v1_dot_cache__pb2.ReleaseLeaseResponse.SerializeToString,
             ),
             'Increment': grpc.unary_unary_rpc_method_handler(
                     servicer.Increment,
@@ -375,26 +298,6 @@ def add_CacheServiceServicer_to_server(servicer, server):
                     request_deserializer=cacheservice_dot_v1_dot_cache__pb2.BatchDeleteRequest.FromString,
                     response_serializer=cacheservice_dot_v1_dot_cache__pb2.BatchDeleteResponse.SerializeToString,
             ),
-            'Exchange': grpc.stream_stream_rpc_method_handler(
-                    servicer.Exchange,
-                    request_deserializer=cacheservice_dot_v1_dot_cache__pb2.ExchangeRequest.FromString,
-                    response_serializer=cacheservice_dot_v1_dot_cache__pb2.ExchangeResponse.SerializeToString,
-            ),
-            'ReleaseLease': grpc.unary_unary_rpc_method_handler(
-                    servicer.ReleaseLease,
-                    request_deserializer=cacheservice_dot_v1_dot_cache__pb2.ReleaseLeaseRequest.FromString,
-                    response_serializer=cacheservice_dot_v1_dot_cache__pb2.ReleaseLeaseResponse.SerializeToString,
-            ),
-            'RenewLeases': grpc.unary_unary_rpc_method_handler(
-                    servicer.RenewLeases,
-                    request_deserializer=cacheservice_dot_v1_dot_cache__pb2.RenewLeasesRequest.FromString,
-                    response_serializer=cacheservice_dot_v1_dot_cache__pb2.RenewLeasesResponse.SerializeToString,
-            ),
-            'Watch': grpc.unary_stream_rpc_method_handler(
-                    servicer.Watch,
-                    request_deserializer=cacheservice_dot_v1_dot_cache__pb2.WatchRequest.FromString,
-                    response_serializer=cacheservice_dot_v1_dot_cache__pb2.WatchResponse.SerializeToString,
-            ),
             'InvalidateTag': grpc.unary_unary_rpc_method_handler(
                     servicer.InvalidateTag,
                     request_deserializer=cacheservice_dot_v1_dot_cache__pb2.InvalidateTagRequest.FromString,
@@ -410,15 +313,10 @@ def add_CacheServiceServicer_to_server(servicer, server):
                     request_deserializer=cacheservice_dot_v1_dot_cache__pb2.ScanRequest.FromString,
                     response_serializer=cacheservice_dot_v1_dot_cache__pb2.ScanResponse.SerializeToString,
             ),
-            'Export': grpc.unary_unary_rpc_method_handler(
-                    servicer.Export,
-                    request_deserializer=cacheservice_dot_v1_dot_cache__pb2.ExportRequest.FromString,
-                    response_serializer=cacheservice_dot_v1_dot_cache__pb2.ExportResponse.SerializeToString,
-            ),
-            'Explain': grpc.unary_unary_rpc_method_handler(
-                    servicer.Explain,
-                    request_deserializer=cacheservice_dot_v1_dot_cache__pb2.ExplainRequest.FromString,
-                    response_serializer=cacheservice_dot_v1_dot_cache__pb2.ExplainResponse.SerializeToString,
+            'Watch': grpc.unary_stream_rpc_method_handler(
+                    servicer.Watch,
+                    request_deserializer=cacheservice_dot_v1_dot_cache__pb2.WatchRequest.FromString,
+                    response_serializer=cacheservice_dot_v1_dot_cache__pb2.WatchResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -429,7 +327,7 @@ def add_CacheServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class CacheService(object):
-    """Reads, writes and invalidation of cached entries.
+    """Reads, writes and invalidation of cached entries. Calls may be repeated unless they say otherwise.
     """
 
     @staticmethod
@@ -514,6 +412,33 @@ class CacheService(object):
             _registered_method=True)
 
     @staticmethod
+    def Touch(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/cacheservice.v1.CacheService/Touch',
+            cacheservice_dot_v1_dot_cache__pb2.TouchRequest.SerializeToString,
+            cacheservice_dot_v1_dot_cache__pb2.TouchResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
     def GetOrLease(request,
             target,
             options=(),
@@ -541,7 +466,7 @@ class CacheService(object):
             _registered_method=True)
 
     @staticmethod
-    def Touch(request,
+    def ReleaseLease(request,
             target,
             options=(),
             channel_credentials=None,
@@ -554,9 +479,9 @@ class CacheService(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/cacheservice.v1.CacheService/Touch',
-            cacheservice_dot_v1_dot_cache__pb2.TouchRequest.SerializeToString,
-            cacheservice_dot_v1_dot_cache__pb2.TouchResponse.FromString,
+            '/cacheservice.v1.CacheService/ReleaseLease',
+            cacheservice_dot_v1_dot_cache__pb2.ReleaseLeaseRequest.SerializeToString,
+            cacheservice_dot_v1_dot_cache__pb2.ReleaseLeaseResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -703,114 +628,6 @@ class CacheService(object):
             _registered_method=True)
 
     @staticmethod
-    def Exchange(request_iterator,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.stream_stream(
-            request_iterator,
-            target,
-            '/cacheservice.v1.CacheService/Exchange',
-            cacheservice_dot_v1_dot_cache__pb2.ExchangeRequest.SerializeToString,
-            cacheservice_dot_v1_dot_cache__pb2.ExchangeResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def ReleaseLease(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/cacheservice.v1.CacheService/ReleaseLease',
-            cacheservice_dot_v1_dot_cache__pb2.ReleaseLeaseRequest.SerializeToString,
-            cacheservice_dot_v1_dot_cache__pb2.ReleaseLeaseResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def RenewLeases(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/cacheservice.v1.CacheService/RenewLeases',
-            cacheservice_dot_v1_dot_cache__pb2.RenewLeasesRequest.SerializeToString,
-            cacheservice_dot_v1_dot_cache__pb2.RenewLeasesResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def Watch(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_stream(
-            request,
-            target,
-            '/cacheservice.v1.CacheService/Watch',
-            cacheservice_dot_v1_dot_cache__pb2.WatchRequest.SerializeToString,
-            cacheservice_dot_v1_dot_cache__pb2.WatchResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
     def InvalidateTag(request,
             target,
             options=(),
@@ -892,7 +709,7 @@ class CacheService(object):
             _registered_method=True)
 
     @staticmethod
-    def Export(request,
+    def Watch(request,
             target,
             options=(),
             channel_credentials=None,
@@ -902,39 +719,12 @@ class CacheService(object):
             wait_for_ready=None,
             timeout=None,
             metadata=None):
-        return grpc.experimental.unary_unary(
+        return grpc.experimental.unary_stream(
             request,
             target,
-            '/cacheservice.v1.CacheService/Export',
-            cacheservice_dot_v1_dot_cache__pb2.ExportRequest.SerializeToString,
-            cacheservice_dot_v1_dot_cache__pb2.ExportResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def Explain(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/cacheservice.v1.CacheService/Explain',
-            cacheservice_dot_v1_dot_cache__pb2.ExplainRequest.SerializeToString,
-            cacheservice_dot_v1_dot_cache__pb2.ExplainResponse.FromString,
+            '/cacheservice.v1.CacheService/Watch',
+            cacheservice_dot_v1_dot_cache__pb2.WatchRequest.SerializeToString,
+            cacheservice_dot_v1_dot_cache__pb2.WatchResponse.FromString,
             options,
             channel_credentials,
             insecure,

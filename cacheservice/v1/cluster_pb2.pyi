@@ -122,19 +122,15 @@ class Member(_message.Message):
     ADDRESS_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
     ZONE_FIELD_NUMBER: _builtins.int
-    HOST_FIELD_NUMBER: _builtins.int
+    FAILURE_DOMAIN_FIELD_NUMBER: _builtins.int
     WEIGHT_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
-    EPOCH_FIELD_NUMBER: _builtins.int
     INCARNATION_FIELD_NUMBER: _builtins.int
     PHASE_FIELD_NUMBER: _builtins.int
-    ABSENCES_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     VIRTUAL_NODES_FIELD_NUMBER: _builtins.int
     REPLICATION_FACTOR_FIELD_NUMBER: _builtins.int
     PROTOCOL_FIELD_NUMBER: _builtins.int
-    SNAPSHOT_FIELD_NUMBER: _builtins.int
-    CANDIDATE_SINCE_FIELD_NUMBER: _builtins.int
     COLOCATED_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """Its identity on the ring, 1 to 253 bytes; stays when the address changes."""
@@ -144,24 +140,20 @@ class Member(_message.Message):
     """Its state according to the viewing node."""
     zone: _builtins.str
     """Its availability zone; empty when it has none."""
-    host: _builtins.str
-    """Its failure domain (the setting failure_domain), not an address. Members that fail together share one, as
-    the workers of a machine do, and never hold the same key. Empty when it shares none.
+    failure_domain: _builtins.str
+    """Members that fail together share a failure domain, as the workers of a machine do, and never hold the same key.
+    Empty when it shares none.
     """
     weight: _builtins.int
     """Its share of the ring, 1 to 100, relative to the others."""
     version: _builtins.str
     """The cacheservice version that it runs."""
-    epoch: _builtins.int
-    """Start time of its process, in milliseconds of its own clock. Distinguishes a restart from a refutation."""
     incarnation: _builtins.int
-    """SWIM incarnation within that process, raised by the member alone to refute suspicion."""
+    """SWIM incarnation within its process, raised by the member alone to refute suspicion."""
     phase: Global___MemberPhase.ValueType
     """The phase that it last announced. It is in the ring while warming or serving, unless its state is LEFT or DEAD."""
-    absences: _builtins.int
-    """How often its process has learned that it was declared dead. It may have missed writes each time."""
     reason: _builtins.str
-    """Human-readable reason for the state; empty between nodes."""
+    """Human-readable reason for the state."""
     virtual_nodes: _builtins.int
     """Its points on the ring for each unit of weight, from 1; 0 stands for Topology.virtual_nodes."""
     replication_factor: _builtins.int
@@ -170,13 +162,6 @@ class Member(_message.Message):
     """
     protocol: _builtins.int
     """Its version of the protocol between nodes."""
-    snapshot: _builtins.int
-    """Time of the snapshot that its process found at startup, in milliseconds since 1970; 0 without a snapshot."""
-    candidate_since: _builtins.int
-    """When its process, or the parent of a worker, started, in microseconds since 1970. 0 once the process has taken
-    the node id over from another one. Of two processes with one id, the one with the lower value counts, and then
-    the one with the higher epoch.
-    """
     @_builtins.property
     def colocated(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The namespaces that its settings colocate, at most 32; "@db0" stands for the keys of Redis's database 0. If any
@@ -190,24 +175,20 @@ class Member(_message.Message):
         address: _builtins.str = ...,
         state: Global___MemberState.ValueType = ...,
         zone: _builtins.str = ...,
-        host: _builtins.str = ...,
+        failure_domain: _builtins.str = ...,
         weight: _builtins.int = ...,
         version: _builtins.str = ...,
-        epoch: _builtins.int = ...,
         incarnation: _builtins.int = ...,
         phase: Global___MemberPhase.ValueType = ...,
-        absences: _builtins.int = ...,
         reason: _builtins.str = ...,
         virtual_nodes: _builtins.int = ...,
         replication_factor: _builtins.int = ...,
         protocol: _builtins.int = ...,
-        snapshot: _builtins.int = ...,
-        candidate_since: _builtins.int = ...,
         colocated: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absences", b"absences", "address", b"address", "candidate_since", b"candidate_since", "colocated", b"colocated", "epoch", b"epoch", "host", b"host", "incarnation", b"incarnation", "node_id", b"node_id", "phase", b"phase", "protocol", b"protocol", "reason", b"reason", "replication_factor", b"replication_factor", "snapshot", b"snapshot", "state", b"state", "version", b"version", "virtual_nodes", b"virtual_nodes", "weight", b"weight", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "colocated", b"colocated", "failure_domain", b"failure_domain", "incarnation", b"incarnation", "node_id", b"node_id", "phase", b"phase", "protocol", b"protocol", "reason", b"reason", "replication_factor", b"replication_factor", "state", b"state", "version", b"version", "virtual_nodes", b"virtual_nodes", "weight", b"weight", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -253,8 +234,10 @@ class Topology(_message.Message):
         """Every member that the node knows, dead and left ones included, by node id."""
 
     @_builtins.property
-    def protected_keys(self) -> Global___ProtectedKeys:
-        """Tells which failed invalidations a client must repeat. If it is absent, any key may be protected."""
+    def protected_keys(self) -> Global___KeySet:
+        """The keys with consistency = "strict" or journal = "write". A client must repeat a failed invalidation that may
+        cover them. If this is absent, any key may be protected.
+        """
 
     @_builtins.property
     def retained_keys(self) -> Global___KeySet:
@@ -277,7 +260,7 @@ class Topology(_message.Message):
         virtual_nodes: _builtins.int = ...,
         replication_factor: _builtins.int = ...,
         members: _abc.Iterable[Global___Member] | None = ...,
-        protected_keys: Global___ProtectedKeys | None = ...,
+        protected_keys: Global___KeySet | None = ...,
         lacks_majority: _builtins.bool = ...,
         retained_keys: Global___KeySet | None = ...,
         origins: _abc.Iterable[Global___OriginSettings] | None = ...,
@@ -356,43 +339,12 @@ class KeySet(_message.Message):
 Global___KeySet: _TypeAlias = KeySet  # noqa: Y015
 
 @_typing.final
-class ProtectedKeys(_message.Message):
-    """The keys with consistency = "strict" or journal = "write"."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    BY_DEFAULT_FIELD_NUMBER: _builtins.int
-    EXCEPTIONS_FIELD_NUMBER: _builtins.int
-    by_default: _builtins.bool
-    """Whether keys are protected unless their namespace, the part before the first colon, is in `exceptions`."""
-    @_builtins.property
-    def exceptions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The namespaces for which the opposite holds."""
-
-    def __init__(
-        self,
-        *,
-        by_default: _builtins.bool = ...,
-        exceptions: _abc.Iterable[_builtins.str] | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_default", b"by_default", "exceptions", b"exceptions"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___ProtectedKeys: _TypeAlias = ProtectedKeys  # noqa: Y015
-
-@_typing.final
 class DescribeResponse(_message.Message):
     """The view."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     TOPOLOGY_FIELD_NUMBER: _builtins.int
-    RING_EPOCH_FIELD_NUMBER: _builtins.int
-    ring_epoch: _builtins.int
-    """The called node's ring epoch."""
     @_builtins.property
     def topology(self) -> Global___Topology:
         """The cluster as the called node sees it."""
@@ -401,11 +353,10 @@ class DescribeResponse(_message.Message):
         self,
         *,
         topology: Global___Topology | None = ...,
-        ring_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["topology", b"topology"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ring_epoch", b"ring_epoch", "topology", b"topology"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["topology", b"topology"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -435,9 +386,6 @@ class WatchTopologyResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     TOPOLOGY_FIELD_NUMBER: _builtins.int
-    RING_EPOCH_FIELD_NUMBER: _builtins.int
-    ring_epoch: _builtins.int
-    """The called node's ring epoch."""
     @_builtins.property
     def topology(self) -> Global___Topology:
         """The cluster as the called node sees it."""
@@ -446,11 +394,10 @@ class WatchTopologyResponse(_message.Message):
         self,
         *,
         topology: Global___Topology | None = ...,
-        ring_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["topology", b"topology"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ring_epoch", b"ring_epoch", "topology", b"topology"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["topology", b"topology"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -12,8 +12,7 @@ The conventions of cache.proto hold here, too. In addition:
   - An empty collection does not exist: removing the last member removes the entry, and so does the expiry of
     the last field of a hash.
   - An operation on a key that holds something else ends with FAILED_PRECONDITION, reason WRONG_KIND, whose
-    metadata `found` names it: value, sorted_set, hash, list or set. So does Get on a collection, which
-    also reports its `version` and `age_ms`.
+    metadata `found` names it: value, sorted_set, hash, list or set. So does Get on a collection.
   - Watch reports each change by its key. It also reports a write that finds no collection to change, because
     watchers may have copies of one that was evicted.
   - A write that finds no collection to change voids the key's lease, as Delete does. If its outcome is CONFLICT,
@@ -27,10 +26,11 @@ The conventions of cache.proto hold here, too. In addition:
     100,000 elements or max_message_bytes, it ends with RESOURCE_EXHAUSTED, reason COLLECTION_TOO_LARGE.
   - So does a write that would remove more than 10,000 members of a sorted set by rank, score or `keep_` bound,
     unless fewer than 10,000 remain. It changes nothing; use the `limit` of SortedSetRemove.
-  - A write that lists no members, fields or elements is valid. Its terms and `keep_` bounds apply, and it creates
+  - A write that lists no members, fields or elements is valid. Its options and `keep_` bounds apply, and it creates
     no collection.
 """
 
+from cacheservice.v1 import cache_pb2 as _cache_pb2
 from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
@@ -61,7 +61,7 @@ class _CollectionOutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Col
     COLLECTION_OUTCOME_CONFLICT: _CollectionOutcome.ValueType  # 2
     """The collection has another version than if_version, or does not exist with if_present; nothing changed."""
     COLLECTION_OUTCOME_ALREADY_DONE: _CollectionOutcome.ValueType  # 3
-    """A write with the same request_id was applied earlier. Nothing changed; the response has the current state."""
+    """A write with the same idempotency_key was applied earlier. Nothing changed; the response has the current state."""
     COLLECTION_OUTCOME_LEASE_VOID: _CollectionOutcome.ValueType  # 4
     """The lease with the given lease_token no longer allows to write the key; nothing changed."""
 
@@ -75,7 +75,7 @@ COLLECTION_OUTCOME_DONE: CollectionOutcome.ValueType  # 1
 COLLECTION_OUTCOME_CONFLICT: CollectionOutcome.ValueType  # 2
 """The collection has another version than if_version, or does not exist with if_present; nothing changed."""
 COLLECTION_OUTCOME_ALREADY_DONE: CollectionOutcome.ValueType  # 3
-"""A write with the same request_id was applied earlier. Nothing changed; the response has the current state."""
+"""A write with the same idempotency_key was applied earlier. Nothing changed; the response has the current state."""
 COLLECTION_OUTCOME_LEASE_VOID: CollectionOutcome.ValueType  # 4
 """The lease with the given lease_token no longer allows to write the key; nothing changed."""
 Global___CollectionOutcome: _TypeAlias = CollectionOutcome  # noqa: Y015
@@ -137,7 +137,7 @@ SET_COMBINATION_ALL: SetCombination.ValueType  # 2
 Global___SetCombination: _TypeAlias = SetCombination  # noqa: Y015
 
 @_typing.final
-class CollectionTerms(_message.Message):
+class CollectionOptions(_message.Message):
     """Options common to all collection writes."""
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -146,7 +146,7 @@ class CollectionTerms(_message.Message):
     RENEWS_FIELD_NUMBER: _builtins.int
     TAGS_FIELD_NUMBER: _builtins.int
     IF_VERSION_FIELD_NUMBER: _builtins.int
-    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
     LEASE_TOKEN_FIELD_NUMBER: _builtins.int
     IF_PRESENT_FIELD_NUMBER: _builtins.int
     ATTEMPT_FIELD_NUMBER: _builtins.int
@@ -160,9 +160,9 @@ class CollectionTerms(_message.Message):
     """
     if_version: _builtins.int
     """Write only if the collection has this version; 0: only if there is none. Absent: always."""
-    request_id: _builtins.bytes
-    """An optional idempotency key of 1 to 64 bytes, which makes retries safe. The last 1,000 ids of each key are kept
-    for a minute. A write with a known id changes nothing, and has the outcome ALREADY_DONE.
+    idempotency_key: _builtins.bytes
+    """Optional, 1 to 64 bytes. The last 1,000 of each collection are kept for a minute. A write with a known one changes
+    nothing, and has the outcome ALREADY_DONE.
     """
     lease_token: _builtins.bytes
     """Not empty: the contents were loaded from their origin with this lease of the key, and replace the collection
@@ -175,8 +175,8 @@ class CollectionTerms(_message.Message):
         """Labels of a collection that this write creates, as in SetRequest. One that exists keeps its own."""
 
     @_builtins.property
-    def attempt(self) -> Global___Attempt:
-        """Makes retries safe, and gives them the original response. Unlike request_id, it is not saved to disk."""
+    def attempt(self) -> _cache_pb2.Attempt:
+        """Makes retries safe, and gives them the original response. Unlike idempotency_key, it is not saved to disk."""
 
     def __init__(
         self,
@@ -185,20 +185,20 @@ class CollectionTerms(_message.Message):
         renews: _builtins.bool = ...,
         tags: _abc.Iterable[_builtins.str] | None = ...,
         if_version: _builtins.int | None = ...,
-        request_id: _builtins.bytes = ...,
+        idempotency_key: _builtins.bytes = ...,
         lease_token: _builtins.bytes = ...,
         if_present: _builtins.bool = ...,
-        attempt: Global___Attempt | None = ...,
+        attempt: _cache_pb2.Attempt | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_if_version", b"_if_version", "attempt", b"attempt", "if_version", b"if_version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_if_version", b"_if_version", "attempt", b"attempt", "if_present", b"if_present", "if_version", b"if_version", "lease_token", b"lease_token", "renews", b"renews", "request_id", b"request_id", "tags", b"tags", "ttl_seconds", b"ttl_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_if_version", b"_if_version", "attempt", b"attempt", "idempotency_key", b"idempotency_key", "if_present", b"if_present", "if_version", b"if_version", "lease_token", b"lease_token", "renews", b"renews", "tags", b"tags", "ttl_seconds", b"ttl_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__if_version: _TypeAlias = _typing.Literal["if_version"]  # noqa: Y015
     _WhichOneofArgType__if_version: _TypeAlias = _typing.Literal["_if_version", b"_if_version"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__if_version) -> _WhichOneofReturnType__if_version | None: ...
 
-Global___CollectionTerms: _TypeAlias = CollectionTerms  # noqa: Y015
+Global___CollectionOptions: _TypeAlias = CollectionOptions  # noqa: Y015
 
 @_typing.final
 class CollectionState(_message.Message):
@@ -235,32 +235,50 @@ class CollectionState(_message.Message):
 Global___CollectionState: _TypeAlias = CollectionState  # noqa: Y015
 
 @_typing.final
-class CopyTerms(_message.Message):
-    """Allows a near cache to keep a read's response until Changes reports the key. It does not cover
-    values fetched with values_under. Only the key's primary sends it, and only for an existing collection.
-    """
+class SortedSetAddRequest(_message.Message):
+    """Members to add."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    TTL_MS_FIELD_NUMBER: _builtins.int
-    RING_EPOCH_FIELD_NUMBER: _builtins.int
-    ttl_ms: _builtins.int
-    """Milliseconds until the collection expires, or the next field of a hash, read or not; 0 for never."""
-    ring_epoch: _builtins.int
-    """The ring epoch of the primary, which need not be the called node."""
+    KEY_FIELD_NUMBER: _builtins.int
+    MEMBERS_FIELD_NUMBER: _builtins.int
+    RULE_FIELD_NUMBER: _builtins.int
+    KEEP_HIGHEST_FIELD_NUMBER: _builtins.int
+    KEEP_LOWEST_FIELD_NUMBER: _builtins.int
+    OPTIONS_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
+    """The key, 1 to 3,072 bytes."""
+    rule: Global___ScoreRule.ValueType
+    """Which scores are written."""
+    keep_highest: _builtins.int
+    """Not 0: trim the set to this many members with the highest scores."""
+    keep_lowest: _builtins.int
+    """Not 0: trim the set to this many members with the lowest scores. Excludes keep_highest."""
+    @_builtins.property
+    def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___ScoredMember]:
+        """At most 10,000 members; the last score counts if one is there several times."""
+
+    @_builtins.property
+    def options(self) -> Global___CollectionOptions:
+        """Time to live, conditions and retries."""
+
     def __init__(
         self,
         *,
-        ttl_ms: _builtins.int = ...,
-        ring_epoch: _builtins.int = ...,
+        key: _builtins.str = ...,
+        members: _abc.Iterable[Global___ScoredMember] | None = ...,
+        rule: Global___ScoreRule.ValueType = ...,
+        keep_highest: _builtins.int = ...,
+        keep_lowest: _builtins.int = ...,
+        options: Global___CollectionOptions | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["options", b"options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ring_epoch", b"ring_epoch", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keep_highest", b"keep_highest", "keep_lowest", b"keep_lowest", "key", b"key", "members", b"members", "options", b"options", "rule", b"rule"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CopyTerms: _TypeAlias = CopyTerms  # noqa: Y015
+Global___SortedSetAddRequest: _TypeAlias = SortedSetAddRequest  # noqa: Y015
 
 @_typing.final
 class ScoredMember(_message.Message):
@@ -291,52 +309,6 @@ class ScoredMember(_message.Message):
 Global___ScoredMember: _TypeAlias = ScoredMember  # noqa: Y015
 
 @_typing.final
-class SortedSetAddRequest(_message.Message):
-    """Members to add."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    KEY_FIELD_NUMBER: _builtins.int
-    MEMBERS_FIELD_NUMBER: _builtins.int
-    RULE_FIELD_NUMBER: _builtins.int
-    KEEP_HIGHEST_FIELD_NUMBER: _builtins.int
-    KEEP_LOWEST_FIELD_NUMBER: _builtins.int
-    TERMS_FIELD_NUMBER: _builtins.int
-    key: _builtins.str
-    """The key, 1 to 3,072 bytes."""
-    rule: Global___ScoreRule.ValueType
-    """Which scores are written."""
-    keep_highest: _builtins.int
-    """Not 0: trim the set to this many members with the highest scores."""
-    keep_lowest: _builtins.int
-    """Not 0: trim the set to this many members with the lowest scores. Excludes keep_highest."""
-    @_builtins.property
-    def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___ScoredMember]:
-        """At most 10,000 members; the last score counts if one is there several times."""
-
-    @_builtins.property
-    def terms(self) -> Global___CollectionTerms:
-        """Time to live, conditions and request id."""
-
-    def __init__(
-        self,
-        *,
-        key: _builtins.str = ...,
-        members: _abc.Iterable[Global___ScoredMember] | None = ...,
-        rule: Global___ScoreRule.ValueType = ...,
-        keep_highest: _builtins.int = ...,
-        keep_lowest: _builtins.int = ...,
-        terms: Global___CollectionTerms | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["terms", b"terms"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["keep_highest", b"keep_highest", "keep_lowest", b"keep_lowest", "key", b"key", "members", b"members", "rule", b"rule", "terms", b"terms"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___SortedSetAddRequest: _TypeAlias = SortedSetAddRequest  # noqa: Y015
-
-@_typing.final
 class SortedSetAddResponse(_message.Message):
     """The result of SortedSetAdd."""
 
@@ -345,13 +317,10 @@ class SortedSetAddResponse(_message.Message):
     STATE_FIELD_NUMBER: _builtins.int
     ADDED_FIELD_NUMBER: _builtins.int
     CHANGED_FIELD_NUMBER: _builtins.int
-    RING_EPOCH_FIELD_NUMBER: _builtins.int
     added: _builtins.int
     """Number of new members, including any that were trimmed at once."""
     changed: _builtins.int
     """Members whose scores changed."""
-    ring_epoch: _builtins.int
-    """The called node's ring epoch."""
     @_builtins.property
     def state(self) -> Global___CollectionState:
         """The sorted set afterwards."""
@@ -362,11 +331,10 @@ class SortedSetAddResponse(_message.Message):
         state: Global___CollectionState | None = ...,
         added: _builtins.int = ...,
         changed: _builtins.int = ...,
-        ring_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["state", b"state"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["added", b"added", "changed", b"changed", "ring_epoch", b"ring_epoch", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["added", b"added", "changed", b"changed", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -383,7 +351,7 @@ class SortedSetIncrementRequest(_message.Message):
     DELTA_FIELD_NUMBER: _builtins.int
     KEEP_HIGHEST_FIELD_NUMBER: _builtins.int
     KEEP_LOWEST_FIELD_NUMBER: _builtins.int
-    TERMS_FIELD_NUMBER: _builtins.int
+    OPTIONS_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key, 1 to 3,072 bytes."""
     member: _builtins.str
@@ -397,8 +365,8 @@ class SortedSetIncrementRequest(_message.Message):
     keep_lowest: _builtins.int
     """As in SortedSetAddRequest."""
     @_builtins.property
-    def terms(self) -> Global___CollectionTerms:
-        """Time to live, conditions and request id."""
+    def options(self) -> Global___CollectionOptions:
+        """Time to live, conditions and retries."""
 
     def __init__(
         self,
@@ -408,11 +376,11 @@ class SortedSetIncrementRequest(_message.Message):
         delta: _builtins.float = ...,
         keep_highest: _builtins.int = ...,
         keep_lowest: _builtins.int = ...,
-        terms: Global___CollectionTerms | None = ...,
+        options: Global___CollectionOptions | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["terms", b"terms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["options", b"options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["delta", b"delta", "keep_highest", b"keep_highest", "keep_lowest", b"keep_lowest", "key", b"key", "member", b"member", "terms", b"terms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delta", b"delta", "keep_highest", b"keep_highest", "keep_lowest", b"keep_lowest", "key", b"key", "member", b"member", "options", b"options"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -426,11 +394,8 @@ class SortedSetIncrementResponse(_message.Message):
 
     STATE_FIELD_NUMBER: _builtins.int
     SCORE_FIELD_NUMBER: _builtins.int
-    RING_EPOCH_FIELD_NUMBER: _builtins.int
     score: _builtins.float
     """The member's score."""
-    ring_epoch: _builtins.int
-    """The called node's ring epoch."""
     @_builtins.property
     def state(self) -> Global___CollectionState:
         """The sorted set afterwards."""
@@ -440,15 +405,72 @@ class SortedSetIncrementResponse(_message.Message):
         *,
         state: Global___CollectionState | None = ...,
         score: _builtins.float = ...,
-        ring_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["state", b"state"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ring_epoch", b"ring_epoch", "score", b"score", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["score", b"score", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SortedSetIncrementResponse: _TypeAlias = SortedSetIncrementResponse  # noqa: Y015
+
+@_typing.final
+class SortedSetRemoveRequest(_message.Message):
+    """Members to remove."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    MEMBERS_FIELD_NUMBER: _builtins.int
+    RANKS_FIELD_NUMBER: _builtins.int
+    SCORES_FIELD_NUMBER: _builtins.int
+    HIGHEST_FIRST_FIELD_NUMBER: _builtins.int
+    OPTIONS_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
+    """The key, 1 to 3,072 bytes."""
+    highest_first: _builtins.bool
+    """True: ranks count from the highest score."""
+    limit: _builtins.int
+    """Not 0: remove only the first this many members of the range, up to 10,000. To remove a range of any length,
+    repeat the request until `removed` is less. Must be 0 with `members`.
+    """
+    @_builtins.property
+    def members(self) -> Global___Names:
+        """Members by name."""
+
+    @_builtins.property
+    def ranks(self) -> Global___RankRange:
+        """Members by rank."""
+
+    @_builtins.property
+    def scores(self) -> Global___ScoreRange:
+        """Members by score."""
+
+    @_builtins.property
+    def options(self) -> Global___CollectionOptions:
+        """Time to live, conditions and retries."""
+
+    def __init__(
+        self,
+        *,
+        key: _builtins.str = ...,
+        members: Global___Names | None = ...,
+        ranks: Global___RankRange | None = ...,
+        scores: Global___ScoreRange | None = ...,
+        highest_first: _builtins.bool = ...,
+        options: Global___CollectionOptions | None = ...,
+        limit: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["members", b"members", "options", b"options", "ranks", b"ranks", "scores", b"scores", "which", b"which"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["highest_first", b"highest_first", "key", b"key", "limit", b"limit", "members", b"members", "options", b"options", "ranks", b"ranks", "scores", b"scores", "which", b"which"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_which: _TypeAlias = _typing.Literal["members", "ranks", "scores"]  # noqa: Y015
+    _WhichOneofArgType_which: _TypeAlias = _typing.Literal["which", b"which"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_which) -> _WhichOneofReturnType_which | None: ...
+
+Global___SortedSetRemoveRequest: _TypeAlias = SortedSetRemoveRequest  # noqa: Y015
 
 @_typing.final
 class Names(_message.Message):
@@ -542,64 +564,6 @@ class ScoreRange(_message.Message):
 Global___ScoreRange: _TypeAlias = ScoreRange  # noqa: Y015
 
 @_typing.final
-class SortedSetRemoveRequest(_message.Message):
-    """Members to remove."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    KEY_FIELD_NUMBER: _builtins.int
-    MEMBERS_FIELD_NUMBER: _builtins.int
-    RANKS_FIELD_NUMBER: _builtins.int
-    SCORES_FIELD_NUMBER: _builtins.int
-    HIGHEST_FIRST_FIELD_NUMBER: _builtins.int
-    TERMS_FIELD_NUMBER: _builtins.int
-    LIMIT_FIELD_NUMBER: _builtins.int
-    key: _builtins.str
-    """The key, 1 to 3,072 bytes."""
-    highest_first: _builtins.bool
-    """True: ranks count from the highest score."""
-    limit: _builtins.int
-    """Not 0: remove only the first this many members of the range, up to 10,000. To remove a range of any length,
-    repeat the request until `removed` is less. Must be 0 with `members`.
-    """
-    @_builtins.property
-    def members(self) -> Global___Names:
-        """Members by name."""
-
-    @_builtins.property
-    def ranks(self) -> Global___RankRange:
-        """Members by rank."""
-
-    @_builtins.property
-    def scores(self) -> Global___ScoreRange:
-        """Members by score."""
-
-    @_builtins.property
-    def terms(self) -> Global___CollectionTerms:
-        """Time to live, conditions and request id."""
-
-    def __init__(
-        self,
-        *,
-        key: _builtins.str = ...,
-        members: Global___Names | None = ...,
-        ranks: Global___RankRange | None = ...,
-        scores: Global___ScoreRange | None = ...,
-        highest_first: _builtins.bool = ...,
-        terms: Global___CollectionTerms | None = ...,
-        limit: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["members", b"members", "ranks", b"ranks", "scores", b"scores", "terms", b"terms", "which", b"which"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["highest_first", b"highest_first", "key", b"key", "limit", b"limit", "members", b"members", "ranks", b"ranks", "scores", b"scores", "terms", b"terms", "which", b"which"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_which: _TypeAlias = _typing.Literal["members", "ranks", "scores"]  # noqa: Y015
-    _WhichOneofArgType_which: _TypeAlias = _typing.Literal["which", b"which"]  # noqa: Y015
-    def WhichOneof(self, oneof_group: _WhichOneofArgType_which) -> _WhichOneofReturnType_which | None: ...
-
-Global___SortedSetRemoveRequest: _TypeAlias = SortedSetRemoveRequest  # noqa: Y015
-
-@_typing.final
 class SortedSetRemoveResponse(_message.Message):
     """The result of SortedSetRemove."""
 
@@ -607,11 +571,8 @@ class SortedSetRemoveResponse(_message.Message):
 
     STATE_FIELD_NUMBER: _builtins.int
     REMOVED_FIELD_NUMBER: _builtins.int
-    RING_EPOCH_FIELD_NUMBER: _builtins.int
     removed: _builtins.int
     """How many members were removed."""
-    ring_epoch: _builtins.int
-    """The called node's ring epoch."""
     @_builtins.property
     def state(self) -> Global___CollectionState:
         """The sorted set afterwards."""
@@ -621,11 +582,10 @@ class SortedSetRemoveResponse(_message.Message):
         *,
         state: Global___CollectionState | None = ...,
         removed: _builtins.int = ...,
-        ring_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["state", b"state"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["removed", b"removed", "ring_epoch", b"ring_epoch", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["removed", b"removed", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -647,7 +607,6 @@ class SortedSetRangeRequest(_message.Message):
     VALUES_UNDER_FIELD_NUMBER: _builtins.int
     WITHOUT_SCORES_FIELD_NUMBER: _builtins.int
     UNLIMITED_FIELD_NUMBER: _builtins.int
-    FOR_COPY_FIELD_NUMBER: _builtins.int
     IN_LOADER_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key, 1 to 3,072 bytes."""
@@ -668,8 +627,6 @@ class SortedSetRangeRequest(_message.Message):
     """True: leave the scores out of the response."""
     unlimited: _builtins.bool
     """True: a whole read instead of a page. A `limit` of 0 then means none, and excludes values_under."""
-    for_copy: _builtins.bool
-    """True: return copy_terms, so that a near cache can keep the response."""
     in_loader: _builtins.bool
     """As in GetRequest."""
     @_builtins.property
@@ -693,12 +650,11 @@ class SortedSetRangeRequest(_message.Message):
         values_under: _builtins.str | None = ...,
         without_scores: _builtins.bool = ...,
         unlimited: _builtins.bool = ...,
-        for_copy: _builtins.bool = ...,
         in_loader: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_values_under", b"_values_under", "after", b"after", "ranks", b"ranks", "scores", b"scores", "values_under", b"values_under", "which", b"which"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_values_under", b"_values_under", "after", b"after", "for_copy", b"for_copy", "highest_first", b"highest_first", "in_loader", b"in_loader", "key", b"key", "limit", b"limit", "offset", b"offset", "ranks", b"ranks", "scores", b"scores", "unlimited", b"unlimited", "values_under", b"values_under", "which", b"which", "without_scores", b"without_scores"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_values_under", b"_values_under", "after", b"after", "highest_first", b"highest_first", "in_loader", b"in_loader", "key", b"key", "limit", b"limit", "offset", b"offset", "ranks", b"ranks", "scores", b"scores", "unlimited", b"unlimited", "values_under", b"values_under", "which", b"which", "without_scores", b"without_scores"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__values_under: _TypeAlias = _typing.Literal["values_under"]  # noqa: Y015
     _WhichOneofArgType__values_under: _TypeAlias = _typing.Literal["_values_under", b"_values_under"]  # noqa: Y015
@@ -710,6 +666,70 @@ class SortedSetRangeRequest(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType_which) -> _WhichOneofReturnType_which | None: ...
 
 Global___SortedSetRangeRequest: _TypeAlias = SortedSetRangeRequest  # noqa: Y015
+
+@_typing.final
+class SortedSetRangeResponse(_message.Message):
+    """Members in the order of their scores or, with `after`, of their bytes."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MEMBERS_FIELD_NUMBER: _builtins.int
+    SCORES_FIELD_NUMBER: _builtins.int
+    VALUES_FIELD_NUMBER: _builtins.int
+    MISSING_FIELD_NUMBER: _builtins.int
+    ERRORS_FIELD_NUMBER: _builtins.int
+    HAS_MORE_FIELD_NUMBER: _builtins.int
+    MATCHING_FIELD_NUMBER: _builtins.int
+    SIZE_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    has_more: _builtins.bool
+    """True: more members of the range follow."""
+    matching: _builtins.int
+    """How many members are in the range, without offset and limit; 0 with `after`."""
+    size: _builtins.int
+    """How many the sorted set has; 0 when it does not exist."""
+    version: _builtins.int
+    """Its version; 0 when it does not exist."""
+    @_builtins.property
+    def members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The members."""
+
+    @_builtins.property
+    def scores(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
+        """Their scores, in the same order; none with without_scores."""
+
+    @_builtins.property
+    def values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """With values_under: the values of the members' own entries, in the same order. Empty where there is none."""
+
+    @_builtins.property
+    def missing(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The positions of members that have no such entry, from 0."""
+
+    @_builtins.property
+    def errors(self) -> _containers.RepeatedCompositeFieldContainer[Global___MemberError]:
+        """Members whose entries could not be read."""
+
+    def __init__(
+        self,
+        *,
+        members: _abc.Iterable[_builtins.str] | None = ...,
+        scores: _abc.Iterable[_builtins.float] | None = ...,
+        values: _abc.Iterable[_builtins.bytes] | None = ...,
+        missing: _abc.Iterable[_builtins.int] | None = ...,
+        errors: _abc.Iterable[Global___MemberError] | None = ...,
+        has_more: _builtins.bool = ...,
+        matching: _builtins.int = ...,
+        size: _builtins.int = ...,
+        version: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["errors", b"errors", "has_more", b"has_more", "matching", b"matching", "members", b"members", "missing", b"missing", "scores", b"scores", "size", b"size", "values", b"values", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SortedSetRangeResponse: _TypeAlias = SortedSetRangeResponse  # noqa: Y015
 
 @_typing.final
 class MemberError(_message.Message):
@@ -740,80 +760,6 @@ class MemberError(_message.Message):
 Global___MemberError: _TypeAlias = MemberError  # noqa: Y015
 
 @_typing.final
-class SortedSetRangeResponse(_message.Message):
-    """Members in the order of their scores or, with `after`, of their bytes."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    MEMBERS_FIELD_NUMBER: _builtins.int
-    SCORES_FIELD_NUMBER: _builtins.int
-    VALUES_FIELD_NUMBER: _builtins.int
-    MISSING_FIELD_NUMBER: _builtins.int
-    ERRORS_FIELD_NUMBER: _builtins.int
-    HAS_MORE_FIELD_NUMBER: _builtins.int
-    MATCHING_FIELD_NUMBER: _builtins.int
-    SIZE_FIELD_NUMBER: _builtins.int
-    VERSION_FIELD_NUMBER: _builtins.int
-    COPY_TERMS_FIELD_NUMBER: _builtins.int
-    RING_EPOCH_FIELD_NUMBER: _builtins.int
-    has_more: _builtins.bool
-    """True: more members of the range follow."""
-    matching: _builtins.int
-    """How many members are in the range, without offset and limit; 0 with `after`."""
-    size: _builtins.int
-    """How many the sorted set has; 0 when it does not exist."""
-    version: _builtins.int
-    """Its version; 0 when it does not exist."""
-    ring_epoch: _builtins.int
-    """The called node's ring epoch."""
-    @_builtins.property
-    def members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The members."""
-
-    @_builtins.property
-    def scores(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
-        """Their scores, in the same order; none with without_scores."""
-
-    @_builtins.property
-    def values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """With values_under: the values of the members' own entries, in the same order. Empty where there is none."""
-
-    @_builtins.property
-    def missing(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The positions of members that have no such entry, from 0."""
-
-    @_builtins.property
-    def errors(self) -> _containers.RepeatedCompositeFieldContainer[Global___MemberError]:
-        """Members whose entries could not be read."""
-
-    @_builtins.property
-    def copy_terms(self) -> Global___CopyTerms:
-        """With for_copy: how long the response may be kept. Absent: not at all."""
-
-    def __init__(
-        self,
-        *,
-        members: _abc.Iterable[_builtins.str] | None = ...,
-        scores: _abc.Iterable[_builtins.float] | None = ...,
-        values: _abc.Iterable[_builtins.bytes] | None = ...,
-        missing: _abc.Iterable[_builtins.int] | None = ...,
-        errors: _abc.Iterable[Global___MemberError] | None = ...,
-        has_more: _builtins.bool = ...,
-        matching: _builtins.int = ...,
-        size: _builtins.int = ...,
-        version: _builtins.int = ...,
-        copy_terms: Global___CopyTerms | None = ...,
-        ring_epoch: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["copy_terms", b"copy_terms"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copy_terms", b"copy_terms", "errors", b"errors", "has_more", b"has_more", "matching", b"matching", "members", b"members", "missing", b"missing", "ring_epoch", b"ring_epoch", "scores", b"scores", "size", b"size", "values", b"values", "version", b"version"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___SortedSetRangeResponse: _TypeAlias = SortedSetRangeResponse  # noqa: Y015
-
-@_typing.final
 class SortedSetScoresRequest(_message.Message):
     """Members whose scores are wanted."""
 
@@ -821,12 +767,9 @@ class SortedSetScoresRequest(_message.Message):
 
     KEY_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
-    FOR_COPY_FIELD_NUMBER: _builtins.int
     IN_LOADER_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key, 1 to 3,072 bytes."""
-    for_copy: _builtins.bool
-    """True: return copy_terms, so that a near cache can keep the response."""
     in_loader: _builtins.bool
     """As in GetRequest."""
     @_builtins.property
@@ -838,16 +781,47 @@ class SortedSetScoresRequest(_message.Message):
         *,
         key: _builtins.str = ...,
         members: _abc.Iterable[_builtins.str] | None = ...,
-        for_copy: _builtins.bool = ...,
         in_loader: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["for_copy", b"for_copy", "in_loader", b"in_loader", "key", b"key", "members", b"members"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["in_loader", b"in_loader", "key", b"key", "members", b"members"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SortedSetScoresRequest: _TypeAlias = SortedSetScoresRequest  # noqa: Y015
+
+@_typing.final
+class SortedSetScoresResponse(_message.Message):
+    """Scores and ranks."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SCORES_FIELD_NUMBER: _builtins.int
+    SIZE_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    size: _builtins.int
+    """How many members the sorted set has; the rank from the highest score is size - 1 - rank."""
+    version: _builtins.int
+    """Its version; 0 when it does not exist."""
+    @_builtins.property
+    def scores(self) -> _containers.RepeatedCompositeFieldContainer[Global___MemberScore]:
+        """In the order of the request."""
+
+    def __init__(
+        self,
+        *,
+        scores: _abc.Iterable[Global___MemberScore] | None = ...,
+        size: _builtins.int = ...,
+        version: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["scores", b"scores", "size", b"size", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SortedSetScoresResponse: _TypeAlias = SortedSetScoresResponse  # noqa: Y015
 
 @_typing.final
 class MemberScore(_message.Message):
@@ -880,46 +854,42 @@ class MemberScore(_message.Message):
 Global___MemberScore: _TypeAlias = MemberScore  # noqa: Y015
 
 @_typing.final
-class SortedSetScoresResponse(_message.Message):
-    """Scores and ranks."""
+class HashSetRequest(_message.Message):
+    """Fields to write."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    SCORES_FIELD_NUMBER: _builtins.int
-    SIZE_FIELD_NUMBER: _builtins.int
-    VERSION_FIELD_NUMBER: _builtins.int
-    COPY_TERMS_FIELD_NUMBER: _builtins.int
-    RING_EPOCH_FIELD_NUMBER: _builtins.int
-    size: _builtins.int
-    """How many members the sorted set has; the rank from the highest score is size - 1 - rank."""
-    version: _builtins.int
-    """Its version; 0 when it does not exist."""
-    ring_epoch: _builtins.int
-    """The called node's ring epoch."""
+    KEY_FIELD_NUMBER: _builtins.int
+    FIELDS_FIELD_NUMBER: _builtins.int
+    IF_ABSENT_FIELD_NUMBER: _builtins.int
+    OPTIONS_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
+    """The key, 1 to 3,072 bytes."""
+    if_absent: _builtins.bool
+    """True: fields that exist stay as they are."""
     @_builtins.property
-    def scores(self) -> _containers.RepeatedCompositeFieldContainer[Global___MemberScore]:
-        """In the order of the request."""
+    def fields(self) -> _containers.RepeatedCompositeFieldContainer[Global___HashField]:
+        """At most 10,000 fields. Each replaces the one of its name, with its time to live."""
 
     @_builtins.property
-    def copy_terms(self) -> Global___CopyTerms:
-        """With for_copy: how long the response may be kept. Absent: not at all."""
+    def options(self) -> Global___CollectionOptions:
+        """Time to live of the hash, conditions and retries."""
 
     def __init__(
         self,
         *,
-        scores: _abc.Iterable[Global___MemberScore] | None = ...,
-        size: _builtins.int = ...,
-        version: _builtins.int = ...,
-        copy_terms: Global___CopyTerms | None = ...,
-        ring_epoch: _builtins.int = ...,
+        key: _builtins.str = ...,
+        fields: _abc.Iterable[Global___HashField] | None = ...,
+        if_absent: _builtins.bool = ...,
+        options: Global___CollectionOptions | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["copy_terms", b"copy_terms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["options", b"options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copy_terms", b"copy_terms", "ring_epoch", b"ring_epoch", "scores", b"scores", "size", b"size", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fields", b"fields", "if_absent", b"if_absent", "key", b"key", "options", b"options"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___SortedSetScoresResponse: _TypeAlias = SortedSetScoresResponse  # noqa: Y015
+Global___HashSetRequest: _TypeAlias = HashSetRequest  # noqa: Y015
 
 @_typing.final
 class HashField(_message.Message):
@@ -954,44 +924,6 @@ class HashField(_message.Message):
 Global___HashField: _TypeAlias = HashField  # noqa: Y015
 
 @_typing.final
-class HashSetRequest(_message.Message):
-    """Fields to write."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    KEY_FIELD_NUMBER: _builtins.int
-    FIELDS_FIELD_NUMBER: _builtins.int
-    IF_ABSENT_FIELD_NUMBER: _builtins.int
-    TERMS_FIELD_NUMBER: _builtins.int
-    key: _builtins.str
-    """The key, 1 to 3,072 bytes."""
-    if_absent: _builtins.bool
-    """True: fields that exist stay as they are."""
-    @_builtins.property
-    def fields(self) -> _containers.RepeatedCompositeFieldContainer[Global___HashField]:
-        """At most 10,000 fields. Each replaces the one of its name, with its time to live."""
-
-    @_builtins.property
-    def terms(self) -> Global___CollectionTerms:
-        """Time to live of the hash, conditions and request id."""
-
-    def __init__(
-        self,
-        *,
-        key: _builtins.str = ...,
-        fields: _abc.Iterable[Global___HashField] | None = ...,
-        if_absent: _builtins.bool = ...,
-        terms: Global___CollectionTerms | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["terms", b"terms"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["fields", b"fields", "if_absent", b"if_absent", "key", b"key", "terms", b"terms"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___HashSetRequest: _TypeAlias = HashSetRequest  # noqa: Y015
-
-@_typing.final
 class HashSetResponse(_message.Message):
     """The result of HashSet."""
 
@@ -999,11 +931,8 @@ class HashSetResponse(_message.Message):
 
     STATE_FIELD_NUMBER: _builtins.int
     ADDED_FIELD_NUMBER: _builtins.int
-    RING_EPOCH_FIELD_NUMBER: _builtins.int
     added: _builtins.int
     """How many fields are new."""
-    ring_epoch: _builtins.int
-    """The called node's ring epoch."""
     @_builtins.property
     def state(self) -> Global___CollectionState:
         """The hash afterwards."""
@@ -1013,11 +942,10 @@ class HashSetResponse(_message.Message):
         *,
         state: Global___CollectionState | None = ...,
         added: _builtins.int = ...,
-        ring_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["state", b"state"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["added", b"added", "ring_epoch", b"ring_epoch", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["added", b"added", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1033,7 +961,6 @@ class HashGetRequest(_message.Message):
     NAMES_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
-    FOR_COPY_FIELD_NUMBER: _builtins.int
     IN_LOADER_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key, 1 to 3,072 bytes."""
@@ -1043,8 +970,6 @@ class HashGetRequest(_message.Message):
     """
     limit: _builtins.int
     """Not 0: a page of at most this many fields, up to 10,000. With `after`, 0 means 10,000. Excludes `names`."""
-    for_copy: _builtins.bool
-    """True: return copy_terms, so that a near cache can keep the response."""
     in_loader: _builtins.bool
     """As in GetRequest."""
     @_builtins.property
@@ -1058,12 +983,11 @@ class HashGetRequest(_message.Message):
         names: _abc.Iterable[_builtins.str] | None = ...,
         after: _builtins.str = ...,
         limit: _builtins.int = ...,
-        for_copy: _builtins.bool = ...,
         in_loader: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "for_copy", b"for_copy", "in_loader", b"in_loader", "key", b"key", "limit", b"limit", "names", b"names"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "in_loader", b"in_loader", "key", b"key", "limit", b"limit", "names", b"names"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1079,23 +1003,15 @@ class HashGetResponse(_message.Message):
     SIZE_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     NEXT_FIELD_NUMBER: _builtins.int
-    COPY_TERMS_FIELD_NUMBER: _builtins.int
-    RING_EPOCH_FIELD_NUMBER: _builtins.int
     size: _builtins.int
     """How many fields the hash has; 0 when it does not exist."""
     version: _builtins.int
     """Its version; 0 when it does not exist."""
     next: _builtins.str
     """The `after` of the next page; empty at the end. Where fields have expired, a page before the end may be empty."""
-    ring_epoch: _builtins.int
-    """The called node's ring epoch."""
     @_builtins.property
     def fields(self) -> _containers.RepeatedCompositeFieldContainer[Global___HashField]:
         """The existing fields, in the order of the request, or sorted by name if it names none."""
-
-    @_builtins.property
-    def copy_terms(self) -> Global___CopyTerms:
-        """With for_copy: how long the response may be kept. Absent: not at all."""
 
     def __init__(
         self,
@@ -1104,12 +1020,10 @@ class HashGetResponse(_message.Message):
         size: _builtins.int = ...,
         version: _builtins.int = ...,
         next: _builtins.str = ...,
-        copy_terms: Global___CopyTerms | None = ...,
-        ring_epoch: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["copy_terms", b"copy_terms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copy_terms", b"copy_terms", "fields", b"fields", "next", b"next", "ring_epoch", b"ring_epoch", "size", b"size", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fields", b"fields", "next", b"next", "size", b"size", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1123,7 +1037,7 @@ class HashRemoveRequest(_message.Message):
 
     KEY_FIELD_NUMBER: _builtins.int
     NAMES_FIELD_NUMBER: _builtins.int
-    TERMS_FIELD_NUMBER: _builtins.int
+    OPTIONS_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key, 1 to 3,072 bytes."""
     @_builtins.property
@@ -1131,19 +1045,19 @@ class HashRemoveRequest(_message.Message):
         """At most 10,000 names."""
 
     @_builtins.property
-    def terms(self) -> Global___CollectionTerms:
-        """Time to live of the hash, conditions and request id."""
+    def options(self) -> Global___CollectionOptions:
+        """Time to live of the hash, conditions and retries."""
 
     def __init__(
         self,
         *,
         key: _builtins.str = ...,
         names: _abc.Iterable[_builtins.str] | None = ...,
-        terms: Global___CollectionTerms | None = ...,
+        options: Global___CollectionOptions | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["terms", b"terms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["options", b"options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "names", b"names", "terms", b"terms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "names", b"names", "options", b"options"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1157,11 +1071,8 @@ class HashRemoveResponse(_message.Message):
 
     STATE_FIELD_NUMBER: _builtins.int
     REMOVED_FIELD_NUMBER: _builtins.int
-    RING_EPOCH_FIELD_NUMBER: _builtins.int
     removed: _builtins.int
     """How many fields were removed."""
-    ring_epoch: _builtins.int
-    """The called node's ring epoch."""
     @_builtins.property
     def state(self) -> Global___CollectionState:
         """The hash afterwards."""
@@ -1171,11 +1082,10 @@ class HashRemoveResponse(_message.Message):
         *,
         state: Global___CollectionState | None = ...,
         removed: _builtins.int = ...,
-        ring_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["state", b"state"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["removed", b"removed", "ring_epoch", b"ring_epoch", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["removed", b"removed", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1191,7 +1101,7 @@ class HashIncrementRequest(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     DELTA_FIELD_NUMBER: _builtins.int
     INITIAL_FIELD_NUMBER: _builtins.int
-    TERMS_FIELD_NUMBER: _builtins.int
+    OPTIONS_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key, 1 to 3,072 bytes."""
     name: _builtins.str
@@ -1201,8 +1111,8 @@ class HashIncrementRequest(_message.Message):
     initial: _builtins.int
     """The starting value of a counter that does not exist yet."""
     @_builtins.property
-    def terms(self) -> Global___CollectionTerms:
-        """Time to live of the hash, conditions and request id."""
+    def options(self) -> Global___CollectionOptions:
+        """Time to live of the hash, conditions and retries."""
 
     def __init__(
         self,
@@ -1211,11 +1121,11 @@ class HashIncrementRequest(_message.Message):
         name: _builtins.str = ...,
         delta: _builtins.int = ...,
         initial: _builtins.int = ...,
-        terms: Global___CollectionTerms | None = ...,
+        options: Global___CollectionOptions | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["terms", b"terms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["options", b"options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["delta", b"delta", "initial", b"initial", "key", b"key", "name", b"name", "terms", b"terms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delta", b"delta", "initial", b"initial", "key", b"key", "name", b"name", "options", b"options"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1229,11 +1139,8 @@ class HashIncrementResponse(_message.Message):
 
     STATE_FIELD_NUMBER: _builtins.int
     VALUE_FIELD_NUMBER: _builtins.int
-    RING_EPOCH_FIELD_NUMBER: _builtins.int
     value: _builtins.int
     """The counter's value."""
-    ring_epoch: _builtins.int
-    """The called node's ring epoch."""
     @_builtins.property
     def state(self) -> Global___CollectionState:
         """The hash afterwards."""
@@ -1243,11 +1150,10 @@ class HashIncrementResponse(_message.Message):
         *,
         state: Global___CollectionState | None = ...,
         value: _builtins.int = ...,
-        ring_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["state", b"state"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ring_epoch", b"ring_epoch", "state", b"state", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["state", b"state", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1263,7 +1169,7 @@ class ListPushRequest(_message.Message):
     ELEMENTS_FIELD_NUMBER: _builtins.int
     AT_FRONT_FIELD_NUMBER: _builtins.int
     KEEP_NEWEST_FIELD_NUMBER: _builtins.int
-    TERMS_FIELD_NUMBER: _builtins.int
+    OPTIONS_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key, 1 to 3,072 bytes."""
     at_front: _builtins.bool
@@ -1275,8 +1181,8 @@ class ListPushRequest(_message.Message):
         """At most 10,000 elements, in the order in which they are added one by one."""
 
     @_builtins.property
-    def terms(self) -> Global___CollectionTerms:
-        """Time to live, conditions and request id."""
+    def options(self) -> Global___CollectionOptions:
+        """Time to live, conditions and retries."""
 
     def __init__(
         self,
@@ -1285,11 +1191,11 @@ class ListPushRequest(_message.Message):
         elements: _abc.Iterable[_builtins.bytes] | None = ...,
         at_front: _builtins.bool = ...,
         keep_newest: _builtins.int = ...,
-        terms: Global___CollectionTerms | None = ...,
+        options: Global___CollectionOptions | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["terms", b"terms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["options", b"options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_front", b"at_front", "elements", b"elements", "keep_newest", b"keep_newest", "key", b"key", "terms", b"terms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_front", b"at_front", "elements", b"elements", "keep_newest", b"keep_newest", "key", b"key", "options", b"options"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1302,9 +1208,6 @@ class ListPushResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     STATE_FIELD_NUMBER: _builtins.int
-    RING_EPOCH_FIELD_NUMBER: _builtins.int
-    ring_epoch: _builtins.int
-    """The called node's ring epoch."""
     @_builtins.property
     def state(self) -> Global___CollectionState:
         """The list afterwards."""
@@ -1313,11 +1216,10 @@ class ListPushResponse(_message.Message):
         self,
         *,
         state: Global___CollectionState | None = ...,
-        ring_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["state", b"state"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ring_epoch", b"ring_epoch", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1332,12 +1234,9 @@ class ListPopRequest(_message.Message):
     KEY_FIELD_NUMBER: _builtins.int
     COUNT_FIELD_NUMBER: _builtins.int
     AT_FRONT_FIELD_NUMBER: _builtins.int
-    TERMS_FIELD_NUMBER: _builtins.int
+    OPTIONS_FIELD_NUMBER: _builtins.int
     MAX_BYTES_FIELD_NUMBER: _builtins.int
-    SHARES_RESPONSE_FIELD_NUMBER: _builtins.int
-    WAIT_MS_FIELD_NUMBER: _builtins.int
-    WAIT_ONLY_FIELD_NUMBER: _builtins.int
-    WAITED_MS_FIELD_NUMBER: _builtins.int
+    WAIT_SECONDS_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key, 1 to 3,072 bytes."""
     count: _builtins.int
@@ -1345,32 +1244,18 @@ class ListPopRequest(_message.Message):
     at_front: _builtins.bool
     """True: from the front. False: from the end."""
     max_bytes: _builtins.int
-    """Maximum total size of the returned elements in bytes. Keep it 512 KiB below the caller's receive limit, because
-    the response has their only copy. 0 means 3.5 MiB, which suits gRPC's default limit. Further elements stay in the
-    list; if the first one is too large, the error is INVALID_ARGUMENT.
-    In an Exchange batch, the highest max_bytes (at least the default) also limits all results together. Operations
-    that may not fit fail with reason ANSWER_TOO_LARGE, and remove nothing: retry them.
-    With 512 KiB added, it limits all later responses on the stream too. If an earlier one was larger, the batch is
-    refused with INVALID_ARGUMENT.
+    """Maximum total size of the returned elements in bytes. Keep it 512 KiB below the caller's receive limit, because the
+    response has their only copy. 0 means 3.5 MiB, which suits gRPC's default limit. Further elements stay in the list;
+    if the first one is too large, the error is INVALID_ARGUMENT.
     """
-    shares_response: _builtins.bool
-    """True: an element above 1 MiB stays in the list, and the error has the reason ANSWER_TOO_LARGE. A node that passes
-    a batch on sets this in all pops but the first, so that it knows how much room they need.
+    wait_seconds: _builtins.float
+    """How long to wait for an element; 0 for not at all. The wait also ends shortly before the call's deadline, and with
+    reason NOT_READY when the node stops. Waiters are served in the order of their arrival, and conditions are checked
+    when there is an element. Excludes an idempotency_key and an attempt.
     """
-    wait_ms: _builtins.int
-    """Milliseconds to wait for an element; 0 for not at all. The wait also ends shortly before the call's deadline, and
-    with reason NOT_READY when the node stops. Waiters are served in the order of their arrival, and conditions are
-    checked when there is an element. Not allowed in a batch, nor with a request id unless `wait_only` is set.
-    """
-    wait_only: _builtins.bool
-    """With `wait_ms`. True: removes nothing, and sets `is_due` once it is the caller's turn. The next waiter is then held
-    back for up to 250 ms, for a ListPop without `wait_ms`. Unlike one call that waits and pops, both can be retried.
-    """
-    waited_ms: _builtins.int
-    """With `wait_ms`: milliseconds that the caller has waited in earlier calls, so that it keeps its place."""
     @_builtins.property
-    def terms(self) -> Global___CollectionTerms:
-        """Time to live, conditions and request id."""
+    def options(self) -> Global___CollectionOptions:
+        """Time to live, conditions and retries."""
 
     def __init__(
         self,
@@ -1378,16 +1263,13 @@ class ListPopRequest(_message.Message):
         key: _builtins.str = ...,
         count: _builtins.int = ...,
         at_front: _builtins.bool = ...,
-        terms: Global___CollectionTerms | None = ...,
+        options: Global___CollectionOptions | None = ...,
         max_bytes: _builtins.int = ...,
-        shares_response: _builtins.bool = ...,
-        wait_ms: _builtins.int = ...,
-        wait_only: _builtins.bool = ...,
-        waited_ms: _builtins.int = ...,
+        wait_seconds: _builtins.float = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["terms", b"terms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["options", b"options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_front", b"at_front", "count", b"count", "key", b"key", "max_bytes", b"max_bytes", "shares_response", b"shares_response", "terms", b"terms", "wait_ms", b"wait_ms", "wait_only", b"wait_only", "waited_ms", b"waited_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_front", b"at_front", "count", b"count", "key", b"key", "max_bytes", b"max_bytes", "options", b"options", "wait_seconds", b"wait_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1404,16 +1286,10 @@ class ListPopResponse(_message.Message):
     TTL_SECONDS_FIELD_NUMBER: _builtins.int
     TAGS_FIELD_NUMBER: _builtins.int
     HAS_MORE_FIELD_NUMBER: _builtins.int
-    IS_DUE_FIELD_NUMBER: _builtins.int
-    RING_EPOCH_FIELD_NUMBER: _builtins.int
     ttl_seconds: _builtins.float
     """Seconds that the list had left to live; 0 for no limit. With `tags`, it lets a caller push elements back."""
     has_more: _builtins.bool
     """True if their size kept some of the requested elements in the list."""
-    is_due: _builtins.bool
-    """With `wait_only`: true if the caller should pop now, false if the time has passed."""
-    ring_epoch: _builtins.int
-    """The called node's ring epoch."""
     @_builtins.property
     def state(self) -> Global___CollectionState:
         """The list afterwards."""
@@ -1434,12 +1310,10 @@ class ListPopResponse(_message.Message):
         ttl_seconds: _builtins.float = ...,
         tags: _abc.Iterable[_builtins.str] | None = ...,
         has_more: _builtins.bool = ...,
-        is_due: _builtins.bool = ...,
-        ring_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["state", b"state"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["elements", b"elements", "has_more", b"has_more", "is_due", b"is_due", "ring_epoch", b"ring_epoch", "state", b"state", "tags", b"tags", "ttl_seconds", b"ttl_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["elements", b"elements", "has_more", b"has_more", "state", b"state", "tags", b"tags", "ttl_seconds", b"ttl_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1455,7 +1329,6 @@ class ListRangeRequest(_message.Message):
     FIRST_FIELD_NUMBER: _builtins.int
     COUNT_FIELD_NUMBER: _builtins.int
     UNLIMITED_FIELD_NUMBER: _builtins.int
-    FOR_COPY_FIELD_NUMBER: _builtins.int
     IN_LOADER_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key, 1 to 3,072 bytes."""
@@ -1465,8 +1338,6 @@ class ListRangeRequest(_message.Message):
     """Maximum number of elements, up to 10,000; 0 means 10,000."""
     unlimited: _builtins.bool
     """True: a whole read instead of a page. A `count` of 0 then means all elements from `first` on."""
-    for_copy: _builtins.bool
-    """True: return copy_terms, so that a near cache can keep the response."""
     in_loader: _builtins.bool
     """As in GetRequest."""
     def __init__(
@@ -1476,12 +1347,11 @@ class ListRangeRequest(_message.Message):
         first: _builtins.int = ...,
         count: _builtins.int = ...,
         unlimited: _builtins.bool = ...,
-        for_copy: _builtins.bool = ...,
         in_loader: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "first", b"first", "for_copy", b"for_copy", "in_loader", b"in_loader", "key", b"key", "unlimited", b"unlimited"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "first", b"first", "in_loader", b"in_loader", "key", b"key", "unlimited", b"unlimited"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1497,23 +1367,15 @@ class ListRangeResponse(_message.Message):
     HAS_MORE_FIELD_NUMBER: _builtins.int
     SIZE_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
-    COPY_TERMS_FIELD_NUMBER: _builtins.int
-    RING_EPOCH_FIELD_NUMBER: _builtins.int
     has_more: _builtins.bool
     """True: more elements follow."""
     size: _builtins.int
     """How many elements the list has; 0 when it does not exist."""
     version: _builtins.int
     """Its version; 0 when it does not exist."""
-    ring_epoch: _builtins.int
-    """The called node's ring epoch."""
     @_builtins.property
     def elements(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """In their order."""
-
-    @_builtins.property
-    def copy_terms(self) -> Global___CopyTerms:
-        """With for_copy: how long the response may be kept. Absent: not at all."""
 
     def __init__(
         self,
@@ -1522,12 +1384,10 @@ class ListRangeResponse(_message.Message):
         has_more: _builtins.bool = ...,
         size: _builtins.int = ...,
         version: _builtins.int = ...,
-        copy_terms: Global___CopyTerms | None = ...,
-        ring_epoch: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["copy_terms", b"copy_terms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copy_terms", b"copy_terms", "elements", b"elements", "has_more", b"has_more", "ring_epoch", b"ring_epoch", "size", b"size", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["elements", b"elements", "has_more", b"has_more", "size", b"size", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1541,7 +1401,7 @@ class SetAddRequest(_message.Message):
 
     KEY_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
-    TERMS_FIELD_NUMBER: _builtins.int
+    OPTIONS_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key, 1 to 3,072 bytes."""
     @_builtins.property
@@ -1549,19 +1409,19 @@ class SetAddRequest(_message.Message):
         """At most 10,000 members."""
 
     @_builtins.property
-    def terms(self) -> Global___CollectionTerms:
-        """Time to live, conditions and request id."""
+    def options(self) -> Global___CollectionOptions:
+        """Time to live, conditions and retries."""
 
     def __init__(
         self,
         *,
         key: _builtins.str = ...,
         members: _abc.Iterable[_builtins.str] | None = ...,
-        terms: Global___CollectionTerms | None = ...,
+        options: Global___CollectionOptions | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["terms", b"terms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["options", b"options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "members", b"members", "terms", b"terms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "members", b"members", "options", b"options"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1575,11 +1435,8 @@ class SetAddResponse(_message.Message):
 
     STATE_FIELD_NUMBER: _builtins.int
     ADDED_FIELD_NUMBER: _builtins.int
-    RING_EPOCH_FIELD_NUMBER: _builtins.int
     added: _builtins.int
     """How many members are new."""
-    ring_epoch: _builtins.int
-    """The called node's ring epoch."""
     @_builtins.property
     def state(self) -> Global___CollectionState:
         """The set afterwards."""
@@ -1589,11 +1446,10 @@ class SetAddResponse(_message.Message):
         *,
         state: Global___CollectionState | None = ...,
         added: _builtins.int = ...,
-        ring_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["state", b"state"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["added", b"added", "ring_epoch", b"ring_epoch", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["added", b"added", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1607,7 +1463,7 @@ class SetRemoveRequest(_message.Message):
 
     KEY_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
-    TERMS_FIELD_NUMBER: _builtins.int
+    OPTIONS_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key, 1 to 3,072 bytes."""
     @_builtins.property
@@ -1615,19 +1471,19 @@ class SetRemoveRequest(_message.Message):
         """At most 10,000 members."""
 
     @_builtins.property
-    def terms(self) -> Global___CollectionTerms:
-        """Time to live, conditions and request id."""
+    def options(self) -> Global___CollectionOptions:
+        """Time to live, conditions and retries."""
 
     def __init__(
         self,
         *,
         key: _builtins.str = ...,
         members: _abc.Iterable[_builtins.str] | None = ...,
-        terms: Global___CollectionTerms | None = ...,
+        options: Global___CollectionOptions | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["terms", b"terms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["options", b"options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "members", b"members", "terms", b"terms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "members", b"members", "options", b"options"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1641,11 +1497,8 @@ class SetRemoveResponse(_message.Message):
 
     STATE_FIELD_NUMBER: _builtins.int
     REMOVED_FIELD_NUMBER: _builtins.int
-    RING_EPOCH_FIELD_NUMBER: _builtins.int
     removed: _builtins.int
     """How many members were removed."""
-    ring_epoch: _builtins.int
-    """The called node's ring epoch."""
     @_builtins.property
     def state(self) -> Global___CollectionState:
         """The set afterwards."""
@@ -1655,11 +1508,10 @@ class SetRemoveResponse(_message.Message):
         *,
         state: Global___CollectionState | None = ...,
         removed: _builtins.int = ...,
-        ring_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["state", b"state"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["removed", b"removed", "ring_epoch", b"ring_epoch", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["removed", b"removed", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1673,12 +1525,9 @@ class SetContainsRequest(_message.Message):
 
     KEY_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
-    FOR_COPY_FIELD_NUMBER: _builtins.int
     IN_LOADER_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key, 1 to 3,072 bytes."""
-    for_copy: _builtins.bool
-    """True: return copy_terms, so that a near cache can keep the response."""
     in_loader: _builtins.bool
     """As in GetRequest."""
     @_builtins.property
@@ -1690,12 +1539,11 @@ class SetContainsRequest(_message.Message):
         *,
         key: _builtins.str = ...,
         members: _abc.Iterable[_builtins.str] | None = ...,
-        for_copy: _builtins.bool = ...,
         in_loader: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["for_copy", b"for_copy", "in_loader", b"in_loader", "key", b"key", "members", b"members"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["in_loader", b"in_loader", "key", b"key", "members", b"members"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1710,21 +1558,13 @@ class SetContainsResponse(_message.Message):
     FOUND_FIELD_NUMBER: _builtins.int
     SIZE_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
-    COPY_TERMS_FIELD_NUMBER: _builtins.int
-    RING_EPOCH_FIELD_NUMBER: _builtins.int
     size: _builtins.int
     """How many members the set has; 0 when it does not exist."""
     version: _builtins.int
     """Its version; 0 when it does not exist."""
-    ring_epoch: _builtins.int
-    """The called node's ring epoch."""
     @_builtins.property
     def found(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bool]:
         """In the order of the request."""
-
-    @_builtins.property
-    def copy_terms(self) -> Global___CopyTerms:
-        """With for_copy: how long the response may be kept. Absent: not at all."""
 
     def __init__(
         self,
@@ -1732,12 +1572,10 @@ class SetContainsResponse(_message.Message):
         found: _abc.Iterable[_builtins.bool] | None = ...,
         size: _builtins.int = ...,
         version: _builtins.int = ...,
-        copy_terms: Global___CopyTerms | None = ...,
-        ring_epoch: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["copy_terms", b"copy_terms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copy_terms", b"copy_terms", "found", b"found", "ring_epoch", b"ring_epoch", "size", b"size", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["found", b"found", "size", b"size", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1753,7 +1591,6 @@ class SetMembersRequest(_message.Message):
     AFTER_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
     AT_RANDOM_FIELD_NUMBER: _builtins.int
-    FOR_COPY_FIELD_NUMBER: _builtins.int
     IN_LOADER_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key, 1 to 3,072 bytes."""
@@ -1763,8 +1600,6 @@ class SetMembersRequest(_message.Message):
     """Maximum number of members, up to 10,000; 0 means 10,000."""
     at_random: _builtins.bool
     """True: a whole read of members that are chosen at random, none twice. `after` must be empty."""
-    for_copy: _builtins.bool
-    """True: return copy_terms, so that a near cache can keep the response."""
     in_loader: _builtins.bool
     """As in GetRequest."""
     def __init__(
@@ -1774,12 +1609,11 @@ class SetMembersRequest(_message.Message):
         after: _builtins.str = ...,
         limit: _builtins.int = ...,
         at_random: _builtins.bool = ...,
-        for_copy: _builtins.bool = ...,
         in_loader: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "at_random", b"at_random", "for_copy", b"for_copy", "in_loader", b"in_loader", "key", b"key", "limit", b"limit"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "at_random", b"at_random", "in_loader", b"in_loader", "key", b"key", "limit", b"limit"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1795,23 +1629,15 @@ class SetMembersResponse(_message.Message):
     HAS_MORE_FIELD_NUMBER: _builtins.int
     SIZE_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
-    COPY_TERMS_FIELD_NUMBER: _builtins.int
-    RING_EPOCH_FIELD_NUMBER: _builtins.int
     has_more: _builtins.bool
     """True: more members follow."""
     size: _builtins.int
     """How many members the set has; 0 when it does not exist."""
     version: _builtins.int
     """Its version; 0 when it does not exist."""
-    ring_epoch: _builtins.int
-    """The called node's ring epoch."""
     @_builtins.property
     def members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """In the order of their bytes, or at random."""
-
-    @_builtins.property
-    def copy_terms(self) -> Global___CopyTerms:
-        """With for_copy: how long the response may be kept. Absent: not at all."""
 
     def __init__(
         self,
@@ -1820,12 +1646,10 @@ class SetMembersResponse(_message.Message):
         has_more: _builtins.bool = ...,
         size: _builtins.int = ...,
         version: _builtins.int = ...,
-        copy_terms: Global___CopyTerms | None = ...,
-        ring_epoch: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["copy_terms", b"copy_terms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copy_terms", b"copy_terms", "has_more", b"has_more", "members", b"members", "ring_epoch", b"ring_epoch", "size", b"size", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_more", b"has_more", "members", b"members", "size", b"size", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1881,13 +1705,10 @@ class SetCombineResponse(_message.Message):
     MEMBERS_FIELD_NUMBER: _builtins.int
     SIZE_FIELD_NUMBER: _builtins.int
     HAS_MORE_FIELD_NUMBER: _builtins.int
-    RING_EPOCH_FIELD_NUMBER: _builtins.int
     size: _builtins.int
     """How many there are without the limit."""
     has_more: _builtins.bool
     """True: more members follow."""
-    ring_epoch: _builtins.int
-    """The called node's ring epoch."""
     @_builtins.property
     def members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """In the order of their bytes."""
@@ -1898,298 +1719,11 @@ class SetCombineResponse(_message.Message):
         members: _abc.Iterable[_builtins.str] | None = ...,
         size: _builtins.int = ...,
         has_more: _builtins.bool = ...,
-        ring_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_more", b"has_more", "members", b"members", "ring_epoch", b"ring_epoch", "size", b"size"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_more", b"has_more", "members", b"members", "size", b"size"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SetCombineResponse: _TypeAlias = SetCombineResponse  # noqa: Y015
-
-@_typing.final
-class CollectionOperation(_message.Message):
-    """One operation on a collection, as it travels in batches and between nodes."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    SORTED_SET_ADD_FIELD_NUMBER: _builtins.int
-    SORTED_SET_INCREMENT_FIELD_NUMBER: _builtins.int
-    SORTED_SET_REMOVE_FIELD_NUMBER: _builtins.int
-    SORTED_SET_RANGE_FIELD_NUMBER: _builtins.int
-    SORTED_SET_SCORES_FIELD_NUMBER: _builtins.int
-    HASH_SET_FIELD_NUMBER: _builtins.int
-    HASH_GET_FIELD_NUMBER: _builtins.int
-    HASH_REMOVE_FIELD_NUMBER: _builtins.int
-    HASH_INCREMENT_FIELD_NUMBER: _builtins.int
-    LIST_PUSH_FIELD_NUMBER: _builtins.int
-    LIST_POP_FIELD_NUMBER: _builtins.int
-    LIST_RANGE_FIELD_NUMBER: _builtins.int
-    SET_ADD_FIELD_NUMBER: _builtins.int
-    SET_REMOVE_FIELD_NUMBER: _builtins.int
-    SET_CONTAINS_FIELD_NUMBER: _builtins.int
-    SET_MEMBERS_FIELD_NUMBER: _builtins.int
-    SET_COMBINE_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def sorted_set_add(self) -> Global___SortedSetAddRequest:
-        """A request of the rpc SortedSetAdd."""
-
-    @_builtins.property
-    def sorted_set_increment(self) -> Global___SortedSetIncrementRequest:
-        """A request of the rpc SortedSetIncrement."""
-
-    @_builtins.property
-    def sorted_set_remove(self) -> Global___SortedSetRemoveRequest:
-        """A request of the rpc SortedSetRemove."""
-
-    @_builtins.property
-    def sorted_set_range(self) -> Global___SortedSetRangeRequest:
-        """A request of the rpc SortedSetRange."""
-
-    @_builtins.property
-    def sorted_set_scores(self) -> Global___SortedSetScoresRequest:
-        """A request of the rpc SortedSetScores."""
-
-    @_builtins.property
-    def hash_set(self) -> Global___HashSetRequest:
-        """A request of the rpc HashSet."""
-
-    @_builtins.property
-    def hash_get(self) -> Global___HashGetRequest:
-        """A request of the rpc HashGet."""
-
-    @_builtins.property
-    def hash_remove(self) -> Global___HashRemoveRequest:
-        """A request of the rpc HashRemove."""
-
-    @_builtins.property
-    def hash_increment(self) -> Global___HashIncrementRequest:
-        """A request of the rpc HashIncrement."""
-
-    @_builtins.property
-    def list_push(self) -> Global___ListPushRequest:
-        """A request of the rpc ListPush."""
-
-    @_builtins.property
-    def list_pop(self) -> Global___ListPopRequest:
-        """A request of the rpc ListPop."""
-
-    @_builtins.property
-    def list_range(self) -> Global___ListRangeRequest:
-        """A request of the rpc ListRange."""
-
-    @_builtins.property
-    def set_add(self) -> Global___SetAddRequest:
-        """A request of the rpc SetAdd."""
-
-    @_builtins.property
-    def set_remove(self) -> Global___SetRemoveRequest:
-        """A request of the rpc SetRemove."""
-
-    @_builtins.property
-    def set_contains(self) -> Global___SetContainsRequest:
-        """A request of the rpc SetContains."""
-
-    @_builtins.property
-    def set_members(self) -> Global___SetMembersRequest:
-        """A request of the rpc SetMembers."""
-
-    @_builtins.property
-    def set_combine(self) -> Global___SetCombineRequest:
-        """A request of the rpc SetCombine."""
-
-    def __init__(
-        self,
-        *,
-        sorted_set_add: Global___SortedSetAddRequest | None = ...,
-        sorted_set_increment: Global___SortedSetIncrementRequest | None = ...,
-        sorted_set_remove: Global___SortedSetRemoveRequest | None = ...,
-        sorted_set_range: Global___SortedSetRangeRequest | None = ...,
-        sorted_set_scores: Global___SortedSetScoresRequest | None = ...,
-        hash_set: Global___HashSetRequest | None = ...,
-        hash_get: Global___HashGetRequest | None = ...,
-        hash_remove: Global___HashRemoveRequest | None = ...,
-        hash_increment: Global___HashIncrementRequest | None = ...,
-        list_push: Global___ListPushRequest | None = ...,
-        list_pop: Global___ListPopRequest | None = ...,
-        list_range: Global___ListRangeRequest | None = ...,
-        set_add: Global___SetAddRequest | None = ...,
-        set_remove: Global___SetRemoveRequest | None = ...,
-        set_contains: Global___SetContainsRequest | None = ...,
-        set_members: Global___SetMembersRequest | None = ...,
-        set_combine: Global___SetCombineRequest | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["hash_get", b"hash_get", "hash_increment", b"hash_increment", "hash_remove", b"hash_remove", "hash_set", b"hash_set", "list_pop", b"list_pop", "list_push", b"list_push", "list_range", b"list_range", "operation", b"operation", "set_add", b"set_add", "set_combine", b"set_combine", "set_contains", b"set_contains", "set_members", b"set_members", "set_remove", b"set_remove", "sorted_set_add", b"sorted_set_add", "sorted_set_increment", b"sorted_set_increment", "sorted_set_range", b"sorted_set_range", "sorted_set_remove", b"sorted_set_remove", "sorted_set_scores", b"sorted_set_scores"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["hash_get", b"hash_get", "hash_increment", b"hash_increment", "hash_remove", b"hash_remove", "hash_set", b"hash_set", "list_pop", b"list_pop", "list_push", b"list_push", "list_range", b"list_range", "operation", b"operation", "set_add", b"set_add", "set_combine", b"set_combine", "set_contains", b"set_contains", "set_members", b"set_members", "set_remove", b"set_remove", "sorted_set_add", b"sorted_set_add", "sorted_set_increment", b"sorted_set_increment", "sorted_set_range", b"sorted_set_range", "sorted_set_remove", b"sorted_set_remove", "sorted_set_scores", b"sorted_set_scores"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["sorted_set_add", "sorted_set_increment", "sorted_set_remove", "sorted_set_range", "sorted_set_scores", "hash_set", "hash_get", "hash_remove", "hash_increment", "list_push", "list_pop", "list_range", "set_add", "set_remove", "set_contains", "set_members", "set_combine"]  # noqa: Y015
-    _WhichOneofArgType_operation: _TypeAlias = _typing.Literal["operation", b"operation"]  # noqa: Y015
-    def WhichOneof(self, oneof_group: _WhichOneofArgType_operation) -> _WhichOneofReturnType_operation | None: ...
-
-Global___CollectionOperation: _TypeAlias = CollectionOperation  # noqa: Y015
-
-@_typing.final
-class CollectionResult(_message.Message):
-    """The result of one operation on a collection."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    SORTED_SET_ADD_FIELD_NUMBER: _builtins.int
-    SORTED_SET_INCREMENT_FIELD_NUMBER: _builtins.int
-    SORTED_SET_REMOVE_FIELD_NUMBER: _builtins.int
-    SORTED_SET_RANGE_FIELD_NUMBER: _builtins.int
-    SORTED_SET_SCORES_FIELD_NUMBER: _builtins.int
-    HASH_SET_FIELD_NUMBER: _builtins.int
-    HASH_GET_FIELD_NUMBER: _builtins.int
-    HASH_REMOVE_FIELD_NUMBER: _builtins.int
-    HASH_INCREMENT_FIELD_NUMBER: _builtins.int
-    LIST_PUSH_FIELD_NUMBER: _builtins.int
-    LIST_POP_FIELD_NUMBER: _builtins.int
-    LIST_RANGE_FIELD_NUMBER: _builtins.int
-    SET_ADD_FIELD_NUMBER: _builtins.int
-    SET_REMOVE_FIELD_NUMBER: _builtins.int
-    SET_CONTAINS_FIELD_NUMBER: _builtins.int
-    SET_MEMBERS_FIELD_NUMBER: _builtins.int
-    SET_COMBINE_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def sorted_set_add(self) -> Global___SortedSetAddResponse:
-        """The response to `sorted_set_add`."""
-
-    @_builtins.property
-    def sorted_set_increment(self) -> Global___SortedSetIncrementResponse:
-        """The response to `sorted_set_increment`."""
-
-    @_builtins.property
-    def sorted_set_remove(self) -> Global___SortedSetRemoveResponse:
-        """The response to `sorted_set_remove`."""
-
-    @_builtins.property
-    def sorted_set_range(self) -> Global___SortedSetRangeResponse:
-        """The response to `sorted_set_range`."""
-
-    @_builtins.property
-    def sorted_set_scores(self) -> Global___SortedSetScoresResponse:
-        """The response to `sorted_set_scores`."""
-
-    @_builtins.property
-    def hash_set(self) -> Global___HashSetResponse:
-        """The response to `hash_set`."""
-
-    @_builtins.property
-    def hash_get(self) -> Global___HashGetResponse:
-        """The response to `hash_get`."""
-
-    @_builtins.property
-    def hash_remove(self) -> Global___HashRemoveResponse:
-        """The response to `hash_remove`."""
-
-    @_builtins.property
-    def hash_increment(self) -> Global___HashIncrementResponse:
-        """The response to `hash_increment`."""
-
-    @_builtins.property
-    def list_push(self) -> Global___ListPushResponse:
-        """The response to `list_push`."""
-
-    @_builtins.property
-    def list_pop(self) -> Global___ListPopResponse:
-        """The response to `list_pop`."""
-
-    @_builtins.property
-    def list_range(self) -> Global___ListRangeResponse:
-        """The response to `list_range`."""
-
-    @_builtins.property
-    def set_add(self) -> Global___SetAddResponse:
-        """The response to `set_add`."""
-
-    @_builtins.property
-    def set_remove(self) -> Global___SetRemoveResponse:
-        """The response to `set_remove`."""
-
-    @_builtins.property
-    def set_contains(self) -> Global___SetContainsResponse:
-        """The response to `set_contains`."""
-
-    @_builtins.property
-    def set_members(self) -> Global___SetMembersResponse:
-        """The response to `set_members`."""
-
-    @_builtins.property
-    def set_combine(self) -> Global___SetCombineResponse:
-        """The response to `set_combine`."""
-
-    def __init__(
-        self,
-        *,
-        sorted_set_add: Global___SortedSetAddResponse | None = ...,
-        sorted_set_increment: Global___SortedSetIncrementResponse | None = ...,
-        sorted_set_remove: Global___SortedSetRemoveResponse | None = ...,
-        sorted_set_range: Global___SortedSetRangeResponse | None = ...,
-        sorted_set_scores: Global___SortedSetScoresResponse | None = ...,
-        hash_set: Global___HashSetResponse | None = ...,
-        hash_get: Global___HashGetResponse | None = ...,
-        hash_remove: Global___HashRemoveResponse | None = ...,
-        hash_increment: Global___HashIncrementResponse | None = ...,
-        list_push: Global___ListPushResponse | None = ...,
-        list_pop: Global___ListPopResponse | None = ...,
-        list_range: Global___ListRangeResponse | None = ...,
-        set_add: Global___SetAddResponse | None = ...,
-        set_remove: Global___SetRemoveResponse | None = ...,
-        set_contains: Global___SetContainsResponse | None = ...,
-        set_members: Global___SetMembersResponse | None = ...,
-        set_combine: Global___SetCombineResponse | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["hash_get", b"hash_get", "hash_increment", b"hash_increment", "hash_remove", b"hash_remove", "hash_set", b"hash_set", "list_pop", b"list_pop", "list_push", b"list_push", "list_range", b"list_range", "result", b"result", "set_add", b"set_add", "set_combine", b"set_combine", "set_contains", b"set_contains", "set_members", b"set_members", "set_remove", b"set_remove", "sorted_set_add", b"sorted_set_add", "sorted_set_increment", b"sorted_set_increment", "sorted_set_range", b"sorted_set_range", "sorted_set_remove", b"sorted_set_remove", "sorted_set_scores", b"sorted_set_scores"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["hash_get", b"hash_get", "hash_increment", b"hash_increment", "hash_remove", b"hash_remove", "hash_set", b"hash_set", "list_pop", b"list_pop", "list_push", b"list_push", "list_range", b"list_range", "result", b"result", "set_add", b"set_add", "set_combine", b"set_combine", "set_contains", b"set_contains", "set_members", b"set_members", "set_remove", b"set_remove", "sorted_set_add", b"sorted_set_add", "sorted_set_increment", b"sorted_set_increment", "sorted_set_range", b"sorted_set_range", "sorted_set_remove", b"sorted_set_remove", "sorted_set_scores", b"sorted_set_scores"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["sorted_set_add", "sorted_set_increment", "sorted_set_remove", "sorted_set_range", "sorted_set_scores", "hash_set", "hash_get", "hash_remove", "hash_increment", "list_push", "list_pop", "list_range", "set_add", "set_remove", "set_contains", "set_members", "set_combine"]  # noqa: Y015
-    _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
-    def WhichOneof(self, oneof_group: _WhichOneofArgType_result) -> _WhichOneofReturnType_result | None: ...
-
-Global___CollectionResult: _TypeAlias = CollectionResult  # noqa: Y015
-
-@_typing.final
-class Attempt(_message.Message):
-    """Identifies a write across its attempts, so that it is executed at most once, whichever nodes they reach. A retry
-    gets the original response. Nodes keep responses for a minute, as far as their memory for them allows.
-
-    A first attempt that fails, or whose condition does not hold, is evaluated again. So is an unconditional Set,
-    Delete or Touch outside strict namespaces. Writes with a lease_token ignore this message. If a retry fails because
-    of the entry, as with WRONG_KIND, attempts that arrive later get the same error.
-    """
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    REQUEST_ID_FIELD_NUMBER: _builtins.int
-    RETRY_WINDOW_MS_FIELD_NUMBER: _builtins.int
-    TIMEOUT_MS_FIELD_NUMBER: _builtins.int
-    request_id: _builtins.int
-    """A random number that is the same in all attempts; 0 for none. Only its low 62 bits count."""
-    retry_window_ms: _builtins.int
-    """0 in the first attempt. In a retry, which must have a deadline: the milliseconds from the start of the first
-    attempt to that deadline. A node whose records do not reach back so far, as after a restart, refuses with
-    UNAVAILABLE, reason OUTCOME_UNKNOWN. With 0, such a node would execute the write again.
-    """
-    timeout_ms: _builtins.int
-    """The milliseconds from sending this attempt to its deadline on the node's clock; 0 if unknown. If nodes have
-    joined, left or restarted since it was sent, the record of its retry may be lost. It is then refused with
-    UNAVAILABLE, reason NOT_READY and the metadata key "resend". Send it again at once, to any node.
-    """
-    def __init__(
-        self,
-        *,
-        request_id: _builtins.int = ...,
-        retry_window_ms: _builtins.int = ...,
-        timeout_ms: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["request_id", b"request_id", "retry_window_ms", b"retry_window_ms", "timeout_ms", b"timeout_ms"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___Attempt: _TypeAlias = Attempt  # noqa: Y015

@@ -134,7 +134,7 @@ class CollectionServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def SortedSetIncrement(self, request, context):
-        """Adds to the score of a member, which begins at 0. Not idempotent without a request_id.
+        """Adds to the score of a member, which begins at 0. Not idempotent without an idempotency_key.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -183,21 +183,21 @@ class CollectionServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def HashIncrement(self, request, context):
-        """Adds to a decimal counter in a field, creating it when absent. Not idempotent without a request_id.
+        """Adds to a decimal counter in a field, creating it when absent. Not idempotent without an idempotency_key.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListPush(self, request, context):
-        """Adds elements to an end of a list. Not idempotent without a request_id.
+        """Adds elements to an end of a list. Not idempotent without an idempotency_key.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListPop(self, request, context):
-        """Removes elements from an end of a list and returns them. Not idempotent without a request_id.
+        """Removes elements from an end of a list and returns them. Not idempotent without an idempotency_key.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

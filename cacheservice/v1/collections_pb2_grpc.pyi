@@ -12,8 +12,7 @@ The conventions of cache.proto hold here, too. In addition:
   - An empty collection does not exist: removing the last member removes the entry, and so does the expiry of
     the last field of a hash.
   - An operation on a key that holds something else ends with FAILED_PRECONDITION, reason WRONG_KIND, whose
-    metadata `found` names it: value, sorted_set, hash, list or set. So does Get on a collection, which
-    also reports its `version` and `age_ms`.
+    metadata `found` names it: value, sorted_set, hash, list or set. So does Get on a collection.
   - Watch reports each change by its key. It also reports a write that finds no collection to change, because
     watchers may have copies of one that was evicted.
   - A write that finds no collection to change voids the key's lease, as Delete does. If its outcome is CONFLICT,
@@ -27,7 +26,7 @@ The conventions of cache.proto hold here, too. In addition:
     100,000 elements or max_message_bytes, it ends with RESOURCE_EXHAUSTED, reason COLLECTION_TOO_LARGE.
   - So does a write that would remove more than 10,000 members of a sorted set by rank, score or `keep_` bound,
     unless fewer than 10,000 remain. It changes nothing; use the `limit` of SortedSetRemove.
-  - A write that lists no members, fields or elements is valid. Its terms and `keep_` bounds apply, and it creates
+  - A write that lists no members, fields or elements is valid. Its options and `keep_` bounds apply, and it creates
     no collection.
 """
 
@@ -64,7 +63,7 @@ class CollectionServiceStub:
     SortedSetAdd: _grpc.UnaryUnaryMultiCallable[_collections_pb2.SortedSetAddRequest, _collections_pb2.SortedSetAddResponse]
     """Adds members to a sorted set, or changes their scores. Idempotent, except for a condition on the version."""
     SortedSetIncrement: _grpc.UnaryUnaryMultiCallable[_collections_pb2.SortedSetIncrementRequest, _collections_pb2.SortedSetIncrementResponse]
-    """Adds to the score of a member, which begins at 0. Not idempotent without a request_id."""
+    """Adds to the score of a member, which begins at 0. Not idempotent without an idempotency_key."""
     SortedSetRemove: _grpc.UnaryUnaryMultiCallable[_collections_pb2.SortedSetRemoveRequest, _collections_pb2.SortedSetRemoveResponse]
     """Removes members by name, by rank or by score. Idempotent by name and by score."""
     SortedSetRange: _grpc.UnaryUnaryMultiCallable[_collections_pb2.SortedSetRangeRequest, _collections_pb2.SortedSetRangeResponse]
@@ -78,11 +77,11 @@ class CollectionServiceStub:
     HashRemove: _grpc.UnaryUnaryMultiCallable[_collections_pb2.HashRemoveRequest, _collections_pb2.HashRemoveResponse]
     """Removes fields of a hash. Idempotent."""
     HashIncrement: _grpc.UnaryUnaryMultiCallable[_collections_pb2.HashIncrementRequest, _collections_pb2.HashIncrementResponse]
-    """Adds to a decimal counter in a field, creating it when absent. Not idempotent without a request_id."""
+    """Adds to a decimal counter in a field, creating it when absent. Not idempotent without an idempotency_key."""
     ListPush: _grpc.UnaryUnaryMultiCallable[_collections_pb2.ListPushRequest, _collections_pb2.ListPushResponse]
-    """Adds elements to an end of a list. Not idempotent without a request_id."""
+    """Adds elements to an end of a list. Not idempotent without an idempotency_key."""
     ListPop: _grpc.UnaryUnaryMultiCallable[_collections_pb2.ListPopRequest, _collections_pb2.ListPopResponse]
-    """Removes elements from an end of a list and returns them. Not idempotent without a request_id."""
+    """Removes elements from an end of a list and returns them. Not idempotent without an idempotency_key."""
     ListRange: _grpc.UnaryUnaryMultiCallable[_collections_pb2.ListRangeRequest, _collections_pb2.ListRangeResponse]
     """Reads elements of a list. Idempotent."""
     SetAdd: _grpc.UnaryUnaryMultiCallable[_collections_pb2.SetAddRequest, _collections_pb2.SetAddResponse]
@@ -104,7 +103,7 @@ class CollectionServiceAsyncStub(CollectionServiceStub):
     SortedSetAdd: _aio.UnaryUnaryMultiCallable[_collections_pb2.SortedSetAddRequest, _collections_pb2.SortedSetAddResponse]  # type: ignore[assignment]
     """Adds members to a sorted set, or changes their scores. Idempotent, except for a condition on the version."""
     SortedSetIncrement: _aio.UnaryUnaryMultiCallable[_collections_pb2.SortedSetIncrementRequest, _collections_pb2.SortedSetIncrementResponse]  # type: ignore[assignment]
-    """Adds to the score of a member, which begins at 0. Not idempotent without a request_id."""
+    """Adds to the score of a member, which begins at 0. Not idempotent without an idempotency_key."""
     SortedSetRemove: _aio.UnaryUnaryMultiCallable[_collections_pb2.SortedSetRemoveRequest, _collections_pb2.SortedSetRemoveResponse]  # type: ignore[assignment]
     """Removes members by name, by rank or by score. Idempotent by name and by score."""
     SortedSetRange: _aio.UnaryUnaryMultiCallable[_collections_pb2.SortedSetRangeRequest, _collections_pb2.SortedSetRangeResponse]  # type: ignore[assignment]
@@ -118,11 +117,11 @@ class CollectionServiceAsyncStub(CollectionServiceStub):
     HashRemove: _aio.UnaryUnaryMultiCallable[_collections_pb2.HashRemoveRequest, _collections_pb2.HashRemoveResponse]  # type: ignore[assignment]
     """Removes fields of a hash. Idempotent."""
     HashIncrement: _aio.UnaryUnaryMultiCallable[_collections_pb2.HashIncrementRequest, _collections_pb2.HashIncrementResponse]  # type: ignore[assignment]
-    """Adds to a decimal counter in a field, creating it when absent. Not idempotent without a request_id."""
+    """Adds to a decimal counter in a field, creating it when absent. Not idempotent without an idempotency_key."""
     ListPush: _aio.UnaryUnaryMultiCallable[_collections_pb2.ListPushRequest, _collections_pb2.ListPushResponse]  # type: ignore[assignment]
-    """Adds elements to an end of a list. Not idempotent without a request_id."""
+    """Adds elements to an end of a list. Not idempotent without an idempotency_key."""
     ListPop: _aio.UnaryUnaryMultiCallable[_collections_pb2.ListPopRequest, _collections_pb2.ListPopResponse]  # type: ignore[assignment]
-    """Removes elements from an end of a list and returns them. Not idempotent without a request_id."""
+    """Removes elements from an end of a list and returns them. Not idempotent without an idempotency_key."""
     ListRange: _aio.UnaryUnaryMultiCallable[_collections_pb2.ListRangeRequest, _collections_pb2.ListRangeResponse]  # type: ignore[assignment]
     """Reads elements of a list. Idempotent."""
     SetAdd: _aio.UnaryUnaryMultiCallable[_collections_pb2.SetAddRequest, _collections_pb2.SetAddResponse]  # type: ignore[assignment]
@@ -153,7 +152,7 @@ class CollectionServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _collections_pb2.SortedSetIncrementRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_collections_pb2.SortedSetIncrementResponse, _abc.Awaitable[_collections_pb2.SortedSetIncrementResponse]]:
-        """Adds to the score of a member, which begins at 0. Not idempotent without a request_id."""
+        """Adds to the score of a member, which begins at 0. Not idempotent without an idempotency_key."""
 
     @_abc_1.abstractmethod
     def SortedSetRemove(
@@ -209,7 +208,7 @@ class CollectionServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _collections_pb2.HashIncrementRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_collections_pb2.HashIncrementResponse, _abc.Awaitable[_collections_pb2.HashIncrementResponse]]:
-        """Adds to a decimal counter in a field, creating it when absent. Not idempotent without a request_id."""
+        """Adds to a decimal counter in a field, creating it when absent. Not idempotent without an idempotency_key."""
 
     @_abc_1.abstractmethod
     def ListPush(
@@ -217,7 +216,7 @@ class CollectionServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _collections_pb2.ListPushRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_collections_pb2.ListPushResponse, _abc.Awaitable[_collections_pb2.ListPushResponse]]:
-        """Adds elements to an end of a list. Not idempotent without a request_id."""
+        """Adds elements to an end of a list. Not idempotent without an idempotency_key."""
 
     @_abc_1.abstractmethod
     def ListPop(
@@ -225,7 +224,7 @@ class CollectionServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _collections_pb2.ListPopRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_collections_pb2.ListPopResponse, _abc.Awaitable[_collections_pb2.ListPopResponse]]:
-        """Removes elements from an end of a list and returns them. Not idempotent without a request_id."""
+        """Removes elements from an end of a list and returns them. Not idempotent without an idempotency_key."""
 
     @_abc_1.abstractmethod
     def ListRange(

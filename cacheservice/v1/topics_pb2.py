@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1c\x63\x61\x63heservice/v1/topics.proto\x12\x0f\x63\x61\x63heservice.v1\".\n\x0ePublishRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c\":\n\x0fPublishResponse\x12\x13\n\x0bsubscribers\x18\x01 \x01(\x04\x12\x12\n\nring_epoch\x18\x0f \x01(\x06\"0\n\rTopicPosition\x12\r\n\x05\x65poch\x18\x01 \x01(\x06\x12\x10\n\x08sequence\x18\x02 \x01(\x04\"O\n\x10SubscribeRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12,\n\x04seen\x18\x02 \x03(\x0b\x32\x1e.cacheservice.v1.TopicPosition\"\x18\n\x08TopicGap\x12\x0c\n\x04lost\x18\x01 \x01(\x04\"\x10\n\x0eTopicHeartbeat\"\xd3\x01\n\x11SubscribeResponse\x12\x30\n\x08position\x18\x01 \x01(\x0b\x32\x1e.cacheservice.v1.TopicPosition\x12\x0f\n\x05value\x18\x02 \x01(\x0cH\x00\x12(\n\x03gap\x18\x03 \x01(\x0b\x32\x19.cacheservice.v1.TopicGapH\x00\x12\x34\n\theartbeat\x18\x04 \x01(\x0b\x32\x1f.cacheservice.v1.TopicHeartbeatH\x00\x12\x12\n\nring_epoch\x18\x0f \x01(\x06\x42\x07\n\x05\x65vent2\xb2\x01\n\x0cTopicService\x12L\n\x07Publish\x12\x1f.cacheservice.v1.PublishRequest\x1a .cacheservice.v1.PublishResponse\x12T\n\tSubscribe\x12!.cacheservice.v1.SubscribeRequest\x1a\".cacheservice.v1.SubscribeResponse0\x01\x42\x33\n\x0f\x63\x61\x63heservice.v1P\x01Z\x1e\x63\x61\x63heservice/v1;cacheservicev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1c\x63\x61\x63heservice/v1/topics.proto\x12\x0f\x63\x61\x63heservice.v1\".\n\x0ePublishRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c\"&\n\x0fPublishResponse\x12\x13\n\x0bsubscribers\x18\x01 \x01(\x04\"0\n\rTopicPosition\x12\r\n\x05\x65poch\x18\x01 \x01(\x06\x12\x10\n\x08sequence\x18\x02 \x01(\x04\"O\n\x10SubscribeRequest\x12\r\n\x05topic\x18\x01 \x01(\t\x12,\n\x04seen\x18\x02 \x03(\x0b\x32\x1e.cacheservice.v1.TopicPosition\"\x18\n\x08TopicGap\x12\x0c\n\x04lost\x18\x01 \x01(\x04\"\x10\n\x0eTopicHeartbeat\"\xbf\x01\n\x11SubscribeResponse\x12\x30\n\x08position\x18\x01 \x01(\x0b\x32\x1e.cacheservice.v1.TopicPosition\x12\x0f\n\x05value\x18\x02 \x01(\x0cH\x00\x12(\n\x03gap\x18\x03 \x01(\x0b\x32\x19.cacheservice.v1.TopicGapH\x00\x12\x34\n\theartbeat\x18\x04 \x01(\x0b\x32\x1f.cacheservice.v1.TopicHeartbeatH\x00\x42\x07\n\x05\x65vent2\xb2\x01\n\x0cTopicService\x12L\n\x07Publish\x12\x1f.cacheservice.v1.PublishRequest\x1a .cacheservice.v1.PublishResponse\x12T\n\tSubscribe\x12!.cacheservice.v1.SubscribeRequest\x1a\".cacheservice.v1.SubscribeResponse0\x01\x42\x33\n\x0f\x63\x61\x63heservice.v1P\x01Z\x1e\x63\x61\x63heservice/v1;cacheservicev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -35,17 +35,17 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_PUBLISHREQUEST']._serialized_start=49
   _globals['_PUBLISHREQUEST']._serialized_end=95
   _globals['_PUBLISHRESPONSE']._serialized_start=97
-  _globals['_PUBLISHRESPONSE']._serialized_end=155
-  _globals['_TOPICPOSITION']._serialized_start=157
-  _globals['_TOPICPOSITION']._serialized_end=205
-  _globals['_SUBSCRIBEREQUEST']._serialized_start=207
-  _globals['_SUBSCRIBEREQUEST']._serialized_end=286
-  _globals['_TOPICGAP']._serialized_start=288
-  _globals['_TOPICGAP']._serialized_end=312
-  _globals['_TOPICHEARTBEAT']._serialized_start=314
-  _globals['_TOPICHEARTBEAT']._serialized_end=330
-  _globals['_SUBSCRIBERESPONSE']._serialized_start=333
-  _globals['_SUBSCRIBERESPONSE']._serialized_end=544
-  _globals['_TOPICSERVICE']._serialized_start=547
-  _globals['_TOPICSERVICE']._serialized_end=725
+  _globals['_PUBLISHRESPONSE']._serialized_end=135
+  _globals['_TOPICPOSITION']._serialized_start=137
+  _globals['_TOPICPOSITION']._serialized_end=185
+  _globals['_SUBSCRIBEREQUEST']._serialized_start=187
+  _globals['_SUBSCRIBEREQUEST']._serialized_end=266
+  _globals['_TOPICGAP']._serialized_start=268
+  _globals['_TOPICGAP']._serialized_end=292
+  _globals['_TOPICHEARTBEAT']._serialized_start=294
+  _globals['_TOPICHEARTBEAT']._serialized_end=310
+  _globals['_SUBSCRIBERESPONSE']._serialized_start=313
+  _globals['_SUBSCRIBERESPONSE']._serialized_end=504
+  _globals['_TOPICSERVICE']._serialized_start=507
+  _globals['_TOPICSERVICE']._serialized_end=685
 # @@protoc_insertion_point(module_scope)

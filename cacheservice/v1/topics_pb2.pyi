@@ -59,22 +59,18 @@ class PublishResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     SUBSCRIBERS_FIELD_NUMBER: _builtins.int
-    RING_EPOCH_FIELD_NUMBER: _builtins.int
     subscribers: _builtins.int
     """Number of subscribers on all nodes to which the message was sent. Approximate while subscribers come and go,
     and no guarantee of delivery.
     """
-    ring_epoch: _builtins.int
-    """The called node's ring epoch."""
     def __init__(
         self,
         *,
         subscribers: _builtins.int = ...,
-        ring_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ring_epoch", b"ring_epoch", "subscribers", b"subscribers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["subscribers", b"subscribers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -187,11 +183,8 @@ class SubscribeResponse(_message.Message):
     VALUE_FIELD_NUMBER: _builtins.int
     GAP_FIELD_NUMBER: _builtins.int
     HEARTBEAT_FIELD_NUMBER: _builtins.int
-    RING_EPOCH_FIELD_NUMBER: _builtins.int
     value: _builtins.bytes
     """A message, as it was published."""
-    ring_epoch: _builtins.int
-    """The called node's ring epoch."""
     @_builtins.property
     def position(self) -> Global___TopicPosition:
         """The position of the message; otherwise of the last one before."""
@@ -211,11 +204,10 @@ class SubscribeResponse(_message.Message):
         value: _builtins.bytes = ...,
         gap: Global___TopicGap | None = ...,
         heartbeat: Global___TopicHeartbeat | None = ...,
-        ring_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["event", b"event", "gap", b"gap", "heartbeat", b"heartbeat", "position", b"position", "value", b"value"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["event", b"event", "gap", b"gap", "heartbeat", b"heartbeat", "position", b"position", "ring_epoch", b"ring_epoch", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["event", b"event", "gap", b"gap", "heartbeat", b"heartbeat", "position", b"position", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_event: _TypeAlias = _typing.Literal["value", "gap", "heartbeat"]  # noqa: Y015
     _WhichOneofArgType_event: _TypeAlias = _typing.Literal["event", b"event"]  # noqa: Y015

@@ -13,6 +13,7 @@ from typing import Any, Final, TypeAlias
 from google.protobuf.message_factory import GetMessageClass
 from librt.strings import BytesWriter, read_i32_le, read_i64_le, write_f64_le, write_i32_le, write_i64_le
 
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import collections_pb2
 
@@ -38,12 +39,12 @@ HASH_SET: Final = 13
 
 # The values of FlatPeerKind.
 PEER_GET: Final = 1
-PEER_COPY: Final = 7
-PEER_FORWARD: Final = 8
+PEER_COPY: Final = 2
+PEER_FORWARD: Final = 3
 
-_FLAT_TAG: Final = 0x7A
+_FLAT_TAG: Final = 0x3A
 """The tag of `flat` in ExchangeRequest and in ExchangeResponse. Other tags are literals below."""
-PEER_RESPONSE_TAG: Final = 0x72
+PEER_RESPONSE_TAG: Final = 0x5A
 """The tag of `flat` in PeerServiceExchangeResponse."""
 _REQUEST_BYTES: Final = 71
 _PEER_REQUEST_BYTES: Final = 26
@@ -59,7 +60,7 @@ Numbers: TypeAlias = tuple[int, int, int]
 
 
 class FlatRequest:
-    """The fields of a FlatRequest. FlatKind in cache.proto says what they mean for each operation.
+    """The fields of a FlatRequest. FlatKind in driver.proto says what they mean for each operation.
 
     Its reader checks only their encoding, not their bounds.
     """
@@ -129,7 +130,7 @@ def read_request(message: bytes) -> FlatRequest | None:
     return request
 
 
-def request_from_proto(sent: pb.FlatRequest) -> FlatRequest:
+def request_from_proto(sent: driver_pb2.FlatRequest) -> FlatRequest:
     request = FlatRequest(sent.kind, sent.key, sent.value, sent.ttl_ms, (sent.first, sent.second, sent.third))
     request.batch_id, request.timeout_ms = sent.batch_id, sent.timeout_ms
     request.deadline_ms, request.request_id = sent.deadline_ms, sent.request_id
@@ -161,34 +162,34 @@ class FlatPeerRequest:
     def serialize(self) -> bytes:
         """Returns a PeerServiceExchangeRequest with nothing but the header and this request."""
         key, out = self.key.encode(), BytesWriter()
-        _write_delimited(out, 0x7A, self.header)
-        out.append(0xC2)
+        _write_delimited(out, 0x62, self.header)
+        out.append(0xAA)
         out.append(0x01)
         size = _delimited_bytes(key) + _delimited_bytes(self.value)
         _write_length(out, _PEER_REQUEST_BYTES + size + 1)
         _write_unsigned(out, 0x09, self.request_id)
         _write_unsigned32(out, 0x15, self.timeout_ms)
-        _write_unsigned(out, 0x21, self.term)
-        out.append(0x28)
+        _write_unsigned(out, 0x19, self.term)
+        out.append(0x20)
         out.append(self.kind)
-        _write_delimited(out, 0x52, key)
-        return _end(out, 0x5A, self.value)
+        _write_delimited(out, 0x2A, key)
+        return _end(out, 0x32, self.value)
 
 
 def read_peer_request(message: bytes) -> FlatPeerRequest | None:
     """Reads a PeerServiceExchangeRequest that has only `header` and a complete `flat`, or returns None."""
     size = len(message)
-    if not size or message[0] != 0x7A:
+    if not size or message[0] != 0x62:
         return None
     header_start, header_end = _span_at(message, 1)
     at, end = _span_at(message, header_end + 2)
     if end != size or at + _PEER_REQUEST_BYTES > size:
         return None
-    if not (message[header_end] == 0xC2 and message[header_end + 1] == 0x01 and _has_peer_tags(message, at)):
+    if not (message[header_end] == 0xAA and message[header_end + 1] == 0x01 and _has_peer_tags(message, at)):
         return None
     key_start, key_end = _span_at(message, at + _PEER_REQUEST_BYTES)
     value_start, value_end = _span_at(message, key_end + 1)
-    if value_end != size or message[key_end] != 0x5A:
+    if value_end != size or message[key_end] != 0x32:
         return None
     try:
         key = message[key_start:key_end].decode()
@@ -204,8 +205,8 @@ def read_peer_request(message: bytes) -> FlatPeerRequest | None:
 
 def _has_peer_tags(message: bytes, at: int) -> bool:
     """Whether the numbers of a FlatPeerRequest begin at `at`."""
-    return (message[at] == 0x09 and message[at + 9] == 0x15 and message[at + 14] == 0x21) and (
-        message[at + 23] == 0x28 and message[at + 24] < 0x80 and message[at + 25] == 0x52
+    return (message[at] == 0x09 and message[at + 9] == 0x15 and message[at + 14] == 0x19) and (
+        message[at + 23] == 0x20 and message[at + 24] < 0x80 and message[at + 25] == 0x2A
     )
 
 
@@ -220,7 +221,7 @@ def _has_request_tags(message: bytes, at: int) -> bool:
 
 
 class FlatResponse:
-    """The fields of a FlatResponse. FlatKind in cache.proto says what they mean for each operation."""
+    """The fields of a FlatResponse. FlatKind in driver.proto says what they mean for each operation."""
 
     def __init__(
         self,
@@ -316,7 +317,7 @@ def read_fields(message: bytes) -> list[tuple[bytes, bytes]] | None:
 
 def hash_request(request: FlatRequest) -> Any:
     """Returns the request of CollectionService that a valid HASH_GET or HASH_SET stands for."""
-    kind = collections_pb2.HashGetRequest if request.kind == HASH_GET else collections_pb2.HashSetRequest
+    kind = driver_pb2.HashGetRequest if request.kind == HASH_GET else collections_pb2.HashSetRequest
     message = kind()
     fill_hash_request(message, request)
     return message
@@ -336,9 +337,9 @@ def fill_hash_request(message: Any, request: FlatRequest) -> None:
     if if_absent:
         message.if_absent = True
     if request.ttl_ms:
-        message.terms.ttl_seconds = request.ttl_ms / 1_000
+        message.options.ttl_seconds = request.ttl_ms / 1_000
     if renews:
-        message.terms.renews = True
+        message.options.renews = True
 
 
 def varint_field(tag: int, number: int) -> bytes:
@@ -366,14 +367,7 @@ def read_only_key(message: bytes) -> str:
 
 
 def write_get_response(
-    outcome: int,
-    value: bytes,
-    version: int,
-    ttl_ms: int,
-    age_ms: int,
-    served_by: str,
-    hops: int,
-    ring_epoch: int,
+    outcome: int, value: bytes, version: int, ttl_ms: int, age_ms: int, served_by: str, hops: int
 ) -> bytes:
     """Returns a GetResponse that has no other fields. The value comes last, so that it is copied once."""
     out = BytesWriter()
@@ -381,9 +375,8 @@ def write_get_response(
     _write_varint(out, 0x18, version)
     _write_seconds(out, 0x21, ttl_ms)
     _write_seconds(out, 0x29, age_ms)
-    _write_delimited(out, 0x3A, served_by.encode())
-    _write_varint(out, 0x40, hops)
-    _write_unsigned(out, 0x79, ring_epoch)
+    _write_delimited(out, 0x32, served_by.encode())
+    _write_varint(out, 0x38, hops)
     _write_varint(out, 0x12, len(value))
     return out.getvalue() + value
 
@@ -494,26 +487,24 @@ class Rpc:
         self.number: int = field.number
         self.field: str = field.name
         """Its name in KeyOperation and KeyResult, or in CollectionOperation and CollectionResult."""
+        self.service: str = method.containing_service.name
         self.method: str = method.name
         self.request_type: Any = GetMessageClass(method.input_type)
-        self.has_attempt = not {"attempt", "terms"}.isdisjoint(method.input_type.fields_by_name)
+        self.has_attempt = not {"attempt", "options"}.isdisjoint(method.input_type.fields_by_name)
         """Whether its request can carry a request id, as that of every write of an entry does."""
         self.parse_response: Callable[[bytes], Any] = GetMessageClass(method.output_type).FromString
 
 
-def _rpcs(kind: int, operation: Any, service: Any) -> list[Rpc]:
-    methods = {method.input_type: method for method in service.methods}
+def _rpcs(kind: int, operation: Any, public: Any) -> list[Rpc]:
+    services = [*public.services_by_name.values(), *driver_pb2.DESCRIPTOR.services_by_name.values()]
+    methods = {method.input_type: method for service in services for method in service.methods}
     fields = [field for field in operation.DESCRIPTOR.fields if field.message_type in methods]
     return [Rpc(kind, field, methods[field.message_type]) for field in fields]
 
 
 _RPCS: Final = [
-    *_rpcs(KEY_RPC, pb.KeyOperation, pb.DESCRIPTOR.services_by_name["CacheService"]),
-    *_rpcs(
-        COLLECTION_RPC,
-        collections_pb2.CollectionOperation,
-        collections_pb2.DESCRIPTOR.services_by_name["CollectionService"],
-    ),
+    *_rpcs(KEY_RPC, driver_pb2.KeyOperation, pb.DESCRIPTOR),
+    *_rpcs(COLLECTION_RPC, driver_pb2.CollectionOperation, collections_pb2.DESCRIPTOR),
 ]
 RPC_BY_REQUEST: Final[dict[type, Rpc]] = {rpc.request_type: rpc for rpc in _RPCS}
 KEY_RPCS: Final = {rpc.number: rpc for rpc in _RPCS if rpc.kind == KEY_RPC}

@@ -58,8 +58,8 @@ DOMAIN: Final = "cacheservice"
 STATUS_DETAILS_KEY: Final = "grpc-status-details-bin"
 CLUSTER_HEADER = "cacheservice-cluster"
 """Header with the percent-encoded id of the intended cluster. Nodes of other clusters refuse the call."""
-EXCHANGE: Final = "/cacheservice.v1.CacheService/Exchange"
-PEER_EXCHANGE: Final = "/cacheservice.v1.PeerService/Exchange"
+EXCHANGE: Final = "/cacheservice.driver.v1.DriverService/Exchange"
+PEER_EXCHANGE: Final = "/cacheservice.peer.v1.PeerService/Exchange"
 """Full names of the two methods that stream batches."""
 INVALIDATIONS: Final = (
     "/cacheservice.v1.CacheService/InvalidateTag",

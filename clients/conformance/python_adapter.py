@@ -13,7 +13,7 @@ from typing import Any
 from cacheservice import Client, JsonCodec, Tls, recently_changed
 from cacheservice.client.locks import Lock
 from cacheservice.errors import CacheServiceError, DeadlineExceeded, InvalidArgument
-from cacheservice.v1.collections_pb2 import Attempt
+from cacheservice.v1.cache_pb2 import Attempt
 from clients.conformance.adapter import MAX_LINE_BYTES
 
 _request_id: ContextVar[int] = ContextVar("request_id")

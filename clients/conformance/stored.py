@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from cacheservice import Client
-from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.driver.v1 import driver_pb2
+from cacheservice.v1 import explain_pb2
 from clients.conformance.adapter import WAIT_SECONDS, polling
 
 HOUR_MS = 3_600_000
@@ -11,9 +12,9 @@ LEASE_MS = 6_000
 """The length of leases and locks that have to be renewed. All others outlast their scenario."""
 
 
-async def ask_for_lease(raw: Client, key: str, exclusive: bool = False) -> pb.GetResponse:
-    request = pb.GetRequest(key=key, lease=pb.LeaseOptions(exclusive=exclusive))
-    return await raw.nodes.at(raw.nodes.targets[0]).cache.Get(request, timeout=WAIT_SECONDS)
+async def ask_for_lease(raw: Client, key: str, exclusive: bool = False) -> driver_pb2.GetResponse:
+    request = driver_pb2.GetRequest(key=key, lease=driver_pb2.LeaseOptions(exclusive=exclusive))
+    return await raw.nodes.at(raw.nodes.targets[0]).driver.Get(request, timeout=WAIT_SECONDS)
 
 
 async def take_lease(raw: Client, key: str) -> bytes:
@@ -32,4 +33,6 @@ async def until_stored(raw: Client, key: str, outcome: str, value: bytes | None 
 
 
 async def cause_of_miss(raw: Client, key: str) -> str:
-    return (await raw.nodes.at(raw.nodes.targets[0]).cache.Explain(pb.ExplainRequest(key=key))).miss.cause
+    return (
+        await raw.nodes.at(raw.nodes.targets[0]).explain.Explain(explain_pb2.ExplainRequest(key=key))
+    ).miss.cause

@@ -17,8 +17,7 @@ import pytest_asyncio
 from cacheservice import Client
 from cacheservice.rpc.channel import CallFailed
 from cacheservice.testing import LocalCluster, ProcessCluster, free_port, wait_until
-from cacheservice.v1.cache_pb2 import IncrementRequest
-from cacheservice.v1.collections_pb2 import Attempt
+from cacheservice.v1.cache_pb2 import Attempt, IncrementRequest
 from clients.conformance.adapter import TIMEOUT_MS, WAIT_SECONDS, Adapter, CallError, polling
 from clients.conformance.proxy import Proxy
 from tests.e2e.processes import patient_cluster, settled, wait_settled
@@ -45,7 +44,7 @@ async def node() -> AsyncIterator[ProxiedNode]:
         Client(f"127.0.0.1:{back}", routing="proxy", timeout=WAIT_SECONDS) as raw,
     ):
         # A node refuses retries of writes that may be older than itself, and clients underestimate its clock.
-        retry = IncrementRequest(key="age", attempt=Attempt(request_id=1, retry_window_ms=4_000))
+        retry = IncrementRequest(key="age", attempt=Attempt(request_id=1, retry_window_seconds=4))
         async for _ in polling():
             with suppress(CallFailed):
                 await raw.nodes.at(f"127.0.0.1:{back}").cache.Increment(retry, timeout=1)

@@ -10,8 +10,8 @@ from itertools import product
 import pytest
 
 from cacheservice import Client
+from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.testing import LocalCluster
-from cacheservice.v1 import cache_pb2 as pb
 from clients.conformance.adapter import WAIT_SECONDS, Adapter, CallError, polling
 from clients.conformance.stored import HOUR_MS, ask_for_lease, cause_of_miss, take_lease, until_stored
 
@@ -110,7 +110,7 @@ async def test_a_failed_load_is_reported_to_others(client: Adapter, raw: Client,
         await call
     # Loads are only paused if the client has reported the first of two slow failures.
     second = pb.ReleaseLeaseRequest(key=key, lease_token=await take_lease(raw, key), error="no database")
-    await raw.nodes.at(raw.nodes.targets[0]).cache.ReleaseLease(second)
+    await raw.nodes.at(raw.nodes.targets[0]).driver.ReleaseLease(second)
     with pytest.raises(CallError, match=r"LOAD_FAILED.*no database"):
         await client("get_or_load", key=key)
 
@@ -183,7 +183,7 @@ async def test_the_failure_of_a_load_in_the_background_counts(client: Adapter, r
     await asyncio.gather(call, return_exceptions=True)
     await client("loaded", call=call.id, error="no database")
     second = pb.ReleaseLeaseRequest(key=key, lease_token=await take_lease(raw, key), error="still none")
-    await raw.nodes.at(raw.nodes.targets[0]).cache.ReleaseLease(second)
+    await raw.nodes.at(raw.nodes.targets[0]).driver.ReleaseLease(second)
     with pytest.raises(CallError, match="LOAD_FAILED"):  # Only a second failure pauses the loads.
         await client("get_or_load", key=key)
 

@@ -15,7 +15,7 @@ from cacheservice import Client
 from cacheservice.client.values.values import COMPRESSED
 from cacheservice.testing import LocalCluster
 from cacheservice.v1.admin_pb2 import StatsRequest
-from cacheservice.v1.collections_pb2 import Attempt
+from cacheservice.v1.cache_pb2 import Attempt
 from clients.conformance.adapter import Adapter, CallError, polling
 from clients.conformance.stored import HOUR_MS, LEASE_MS, until_stored
 from clients.conformance.write_vectors import JSON_VALUES
@@ -211,7 +211,7 @@ async def test_a_64_bit_id_is_kept_or_refused(client: Adapter, raw: Client, key:
 
 
 async def test_protobuf_messages_keep_their_bytes(client: Adapter, raw: Client, key: str) -> None:
-    for message in (Attempt(request_id=2**62 + 1, timeout_ms=7), Attempt()):
+    for message in (Attempt(request_id=2**62 + 1, timeout_seconds=7), Attempt()):
         await raw.set(key, message.SerializeToString())
         await client("copy", key=key, to=f"{key}:copy", message=True)
         assert await raw.get(f"{key}:copy") == message.SerializeToString()

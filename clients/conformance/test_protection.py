@@ -15,13 +15,14 @@ import pytest
 import pytest_asyncio
 
 from cacheservice import Client, SyncClient
+from cacheservice.driver.v1.driver_pb2 import ReleaseLeaseRequest
 from cacheservice.errors import OriginBusy, Overloaded
 from cacheservice.node.shard.origins import NodeOrigin
 from cacheservice.origin import AT_LIMIT, BRAKING, LIFT_SECONDS, WINDOW_LOADS, WINDOW_SECONDS
 from cacheservice.server.admission import Admission
 from cacheservice.testing import LocalCluster, free_port
-from cacheservice.v1.cache_pb2 import ExplainRequest, ReleaseLeaseRequest
 from cacheservice.v1.cluster_pb2 import DescribeRequest
+from cacheservice.v1.explain_pb2 import ExplainRequest
 from clients.conformance.adapter import WAIT_SECONDS, Adapter, Call, CallError, polling
 from clients.conformance.stored import HOUR_MS, ask_for_lease, take_lease, until_stored
 
@@ -94,7 +95,7 @@ async def assert_held_back(
 async def until_braked(raw: Client, namespace: str) -> None:
     node = raw.nodes.at(raw.nodes.targets[0])
     async for _ in polling(0.01):
-        if (await node.cache.Explain(ExplainRequest(key=new_key(namespace)))).loads.brake_limit:
+        if (await node.explain.Explain(ExplainRequest(key=new_key(namespace)))).loads.brake_limit:
             break
 
 
@@ -246,7 +247,7 @@ async def test_a_thread_does_not_join_a_standing_queue_unless_it_asks_to(raw: Cl
         task = asyncio.create_task(raw.get_or_load(new_key("users"), lambda _: asyncio.sleep(0, b"1")))
         with pytest.raises(OriginBusy):
             await call()
-        await raw.nodes.at(raw.nodes.targets[0]).cache.ReleaseLease(
+        await raw.nodes.at(raw.nodes.targets[0]).driver.ReleaseLease(
             ReleaseLeaseRequest(key=key, lease_token=token)
         )
         assert await job == await task == b"1"

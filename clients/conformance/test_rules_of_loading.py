@@ -12,9 +12,10 @@ import pytest
 import pytest_asyncio
 
 from cacheservice import Client
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.node.shard.leases import Leases
 from cacheservice.testing import LocalCluster
-from cacheservice.v1 import admin_pb2, cache_pb2
+from cacheservice.v1 import admin_pb2
 from clients.conformance.adapter import WAIT_SECONDS, Adapter, Call, CallError, polling, started
 from clients.conformance.stored import HOUR_MS, take_lease
 
@@ -218,8 +219,8 @@ async def test_a_failed_loader_says_how_long_it_has_waited_for_other_loads(
         return fail(leases, release, policy)
 
     async def fail_inner(token: bytes) -> None:
-        await node.cache.ReleaseLease(
-            cache_pb2.ReleaseLeaseRequest(key=inner, lease_token=token, error="down")
+        await node.driver.ReleaseLease(
+            driver_pb2.ReleaseLeaseRequest(key=inner, lease_token=token, error="down")
         )
 
     monkeypatch.setattr(Leases, "fail", observed)

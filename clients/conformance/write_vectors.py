@@ -53,7 +53,7 @@ def ring_vectors() -> dict[str, list[Any]]:
             _ring("one token each", *[{"virtual_nodes": 1}] * 3),
             _ring("weights", {"weight": 3}, {"virtual_nodes": 16}, {}),
             _ring("zones", *({"zone": zone} for zone in "aaabb"), copies=3),
-            _ring("failure domains", *({"host": host} for host in "aabb"), copies=3),
+            _ring("failure domains", *({"failure_domain": host} for host in "aabb"), copies=3),
             _ring(
                 "states",
                 {"state": "MEMBER_STATE_SUSPECT"},

@@ -17,6 +17,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	driver "cacheservice/driver/v1"
 	pb "cacheservice/v1"
 )
 
@@ -54,7 +55,7 @@ type batch struct {
 	inLoader     bool
 	requestID    uint64 // Of row 0. The other rows count up from it.
 	keys         []string
-	operations   []*pb.KeyOperation
+	operations   []*driver.KeyOperation
 	retries      []retry
 	traceparents []string
 	bytes        int
@@ -68,7 +69,7 @@ type batch struct {
 	expires   time.Time // When the node will no longer execute it. Zero if it certainly was not executed.
 	err       error
 	rowErrors map[int]error
-	response  *pb.ExchangeResponse
+	response  *driver.ExchangeResponse
 }
 
 // retry is a row that keeps the request id of an earlier attempt.
@@ -197,7 +198,7 @@ func (n *node) serve(q *queue) {
 // stream is an Exchange stream that is opened on demand.
 type stream struct {
 	node     *node
-	exchange pb.CacheService_ExchangeClient
+	exchange driver.DriverService_ExchangeClient
 	cancel   context.CancelFunc
 	watchdog *time.Timer
 	clock    clock
@@ -239,7 +240,7 @@ func (s *stream) open(timeout time.Duration) (err error) {
 	}
 	ctx, cancel := context.WithCancel(s.node.outgoing(s.node.life))
 	s.cancel, s.watchdog, s.clock = cancel, time.AfterFunc(timeout, cancel), clock{}
-	if s.exchange, err = pb.NewCacheServiceClient(s.node.conn).Exchange(ctx); err != nil {
+	if s.exchange, err = driver.NewDriverServiceClient(s.node.conn).Exchange(ctx); err != nil {
 		return err
 	}
 	header, _ := s.exchange.Header()
@@ -331,44 +332,45 @@ func (b *batch) withdraw(row int) bool {
 	if b.sealed || b.kind != operations {
 		return false
 	}
-	b.operations[row] = getOperation(&pb.GetRequest{Key: b.keys[row]})
+	b.operations[row] = getOperation(&driver.GetRequest{Key: b.keys[row]})
 	return true
 }
 
-func (b *batch) request(expires time.Time, clock clock) *pb.ExchangeRequest {
+func (b *batch) request(expires time.Time, clock clock) *driver.ExchangeRequest {
 	timeout := uint32(max(1, time.Until(expires).Milliseconds()))
 	if flat := b.flatten(timeout, clock.at(expires)); flat != nil {
-		return &pb.ExchangeRequest{Batch: &pb.ExchangeRequest_Flat{Flat: flat}}
+		return &driver.ExchangeRequest{Batch: &driver.ExchangeRequest_Flat{Flat: flat}}
 	}
-	request := &pb.ExchangeRequest{TimeoutMs: timeout, Traceparents: b.traceparents}
+	request := &driver.ExchangeRequest{TimeoutMs: timeout, Traceparents: b.traceparents}
 	switch b.kind {
 	case getColumns, leasedGetColumns:
-		columns := &pb.GetColumns{Keys: b.sentKeys, ValuesOnly: true, InLoader: b.inLoader}
+		columns := &driver.GetColumns{Keys: b.sentKeys, ValuesOnly: true, InLoader: b.inLoader}
 		if b.kind == leasedGetColumns {
-			columns.Lease = &pb.LeaseOptions{ShortFirst: true, Verifies: true}
+			columns.Lease = &driver.LeaseOptions{ShortFirst: true, Verifies: true}
 		}
-		request.Batch = &pb.ExchangeRequest_Get{Get: columns}
+		request.Batch = &driver.ExchangeRequest_Get{Get: columns}
 		return request
 	case setColumns:
-		columns := &pb.SetColumns{Keys: b.keys}
+		columns := &driver.SetColumns{Keys: b.keys}
 		for _, operation := range b.operations {
 			columns.Values = append(columns.Values, operation.GetSet().Value)
 			columns.TtlMs = append(columns.TtlMs, milliseconds(operation.GetSet().TtlSeconds))
 		}
-		request.Batch = &pb.ExchangeRequest_Set{Set: columns}
+		request.Batch = &driver.ExchangeRequest_Set{Set: columns}
 	case operations:
-		request.Batch = &pb.ExchangeRequest_Operations{Operations: &pb.KeyOperations{Operations: b.operations}}
+		request.Batch = &driver.ExchangeRequest_Operations{Operations: &driver.KeyOperations{Operations: b.operations}}
 	default:
 		panic(b.kind.unknown())
 	}
-	request.DeadlineMs, request.Attempt = clock.at(expires), &pb.Attempt{RequestId: b.requestID, TimeoutMs: timeout}
+	request.DeadlineMs, request.Attempt = clock.at(expires), &pb.Attempt{RequestId: b.requestID, TimeoutSeconds: float64(timeout) / 1e3}
 	for _, r := range b.retries {
-		r.attempt.TimeoutMs, r.attempt.RetryWindowMs = timeout, uint32(expires.Sub(r.since).Milliseconds()+1)
+		r.attempt.TimeoutSeconds = request.Attempt.TimeoutSeconds
+		r.attempt.RetryWindowSeconds = float64(expires.Sub(r.since).Milliseconds()+1) / 1e3
 	}
 	return request
 }
 
-func (b *batch) settle(response *pb.ExchangeResponse) {
+func (b *batch) settle(response *driver.ExchangeResponse) {
 	var rows int
 	switch b.kind {
 	case getColumns, leasedGetColumns:
@@ -398,7 +400,7 @@ func (b *batch) settle(response *pb.ExchangeResponse) {
 	if cutOff {
 		b.node.avoid()
 	} else if b.kind == leasedGetColumns {
-		b.node.cluster.refreshShare(b.node)
+		b.node.cluster.refreshIfDue(b.node)
 	}
 	b.node.observeEpoch(response.RingEpoch)
 }

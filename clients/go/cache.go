@@ -7,6 +7,7 @@ import (
 	"strings"
 	"time"
 
+	driver "cacheservice/driver/v1"
 	"cacheservice/internal/envelope"
 	pb "cacheservice/v1"
 )
@@ -41,7 +42,7 @@ func (c Cache[T]) Get(ctx context.Context, key string) (value T, err error) {
 func (c Cache[T]) Lookup(ctx context.Context, key string) (entry Entry[T], err error) {
 	ctx, span := startSpan(ctx, "lookup")
 	defer span.end(&err)
-	found, err := c.client.cluster.lookup(ctx, &pb.GetRequest{Key: key, InLoader: isInLoader(ctx)})
+	found, err := c.client.cluster.lookup(ctx, &driver.GetRequest{Key: key, InLoader: isInLoader(ctx)})
 	if err != nil {
 		return entry, err
 	}
@@ -91,7 +92,7 @@ func (c Cache[T]) Touch(ctx context.Context, key string, ttl time.Duration) (fou
 	}
 	key = strings.Clone(key)
 	request := &pb.TouchRequest{Key: key, TtlSeconds: seconds(ttl)}
-	operation := &pb.KeyOperation{Operation: &pb.KeyOperation_Touch{Touch: request}}
+	operation := &driver.KeyOperation{Operation: &driver.KeyOperation_Touch{Touch: request}}
 	result, err := c.client.cluster.run(ctx, &call{key: key, operation: operation, attempt: &request.Attempt})
 	return result.GetTouch().GetOutcome() == pb.TouchOutcome_TOUCH_OUTCOME_TOUCHED, err
 }

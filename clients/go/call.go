@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
+	driver "cacheservice/driver/v1"
 	pb "cacheservice/v1"
 )
 
@@ -26,8 +27,8 @@ const (
 // call is one operation on one key, through all its attempts.
 type call struct {
 	key       string
-	operation *pb.KeyOperation // Nil for reads in columns.
-	attempt   **pb.Attempt     // The operation's field, if it is a write.
+	operation *driver.KeyOperation // Nil for reads in columns.
+	attempt   **pb.Attempt         // The operation's field, if it is a write.
 	kind      batchKind
 	inLoader  bool // For reads in columns.
 	once      bool // The write is not idempotent, so its caller must learn whether it was executed.
@@ -50,7 +51,7 @@ func (c *call) isPaused(now, deadline time.Time) bool {
 	return !c.resumes.IsZero() && (now.Before(c.resumes) || deadline.Sub(now) < minAttempt)
 }
 
-func (c *call) result() *pb.KeyResult { return c.batch.response.GetOperations().Results[c.row] }
+func (c *call) result() *driver.KeyResult { return c.batch.response.GetOperations().Results[c.row] }
 
 // attemptTimeout leaves half of the remaining time for failover. Its limit grows with the time that the call has spent,
 // so that a frozen node is left early, and a slow network still gets through.

@@ -30,6 +30,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/keepalive"
 
+	driver "cacheservice/driver/v1"
 	pb "cacheservice/v1"
 )
 
@@ -178,7 +179,7 @@ func (c *Client) Increment(ctx context.Context, key string, delta int64, ttl tim
 	}
 	request := &pb.IncrementRequest{Key: strings.Clone(key), Delta: delta, TtlSeconds: seconds(ttl)}
 	call := call{key: key, attempt: &request.Attempt, once: true}
-	call.operation = &pb.KeyOperation{Operation: &pb.KeyOperation_Increment{Increment: request}}
+	call.operation = &driver.KeyOperation{Operation: &driver.KeyOperation_Increment{Increment: request}}
 	result, err := c.cluster.run(ctx, &call)
 	return result.GetIncrement().GetValue(), err
 }
@@ -213,7 +214,7 @@ func (c *Client) RateLimit(ctx context.Context, key string, limit Limit, cost in
 		Burst: new(uint32(cmp.Or(limit.Burst, limit.Rate))), Cost: new(uint32(cost)),
 	}
 	call := call{key: key, attempt: &request.Attempt, once: true}
-	call.operation = &pb.KeyOperation{Operation: &pb.KeyOperation_RateLimit{RateLimit: request}}
+	call.operation = &driver.KeyOperation{Operation: &driver.KeyOperation_RateLimit{RateLimit: request}}
 	result, err := c.cluster.run(ctx, &call)
 	r := result.GetRateLimit()
 	return Decision{r.GetAllowed(), int(r.GetRemaining()), duration(r.GetRetryAfterSeconds()), duration(r.GetResetAfterSeconds())}, err

@@ -52,7 +52,7 @@ type view struct {
 	epoch uint64
 	nodes []*node // The ring's members in their order, then the seeds and the members that are said to be dead.
 
-	protected      *pb.ProtectedKeys // Nil if unknown.
+	protected      *pb.KeySet // Nil if unknown.
 	origins        []*pb.OriginSettings
 	loadingClients uint32
 	lacksMajority  bool // The topology is from a node without a majority.
@@ -126,8 +126,8 @@ func (c *cluster) refreshFrom(n *node) {
 	}
 }
 
-// refreshShare keeps the client's share of each origin up to date, which changes without a new ring epoch.
-func (c *cluster) refreshShare(n *node) {
+// refreshIfDue learns what no ring epoch reports: the client's share of each origin, and the ring if only stubs are used.
+func (c *cluster) refreshIfDue(n *node) {
 	pause := sharePause
 	if !c.view.Load().hasLimit() {
 		pause *= 5 // Nodes get a limit only by a restart.
@@ -335,8 +335,8 @@ func (c *cluster) Invoke(ctx context.Context, method string, request, response a
 	}
 	n := c.pick(key, nil)
 	err := n.conn.Invoke(n.outgoing(ctx), method, request, response, options...)
-	if routed, ok := response.(interface{ GetRingEpoch() uint64 }); ok && err == nil {
-		n.observeEpoch(routed.GetRingEpoch())
+	if err == nil && !n.avoided.Load() {
+		c.refreshIfDue(n)
 	}
 	n.observeError(ctx, err)
 	return err

@@ -13,7 +13,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	. "cacheservice"
-	pb "cacheservice/v1"
+	driver "cacheservice/driver/v1"
 )
 
 type audit struct {
@@ -57,7 +57,7 @@ func TestValueThatJSONWouldChangeIsRefused(t *testing.T) {
 			"hidden field":      {audit: audit{ID: 1}},
 			"only the embedded": {Extra: map[string]any{"event": event{time.Unix(5, 0), "paid"}}},
 			"big.Int":           {Extra: map[string]any{"total": *big.NewInt(7)}},
-			"use Proto":         {Extra: map[string]any{"request": &pb.GetRequest{}}},
+			"use Proto":         {Extra: map[string]any{"request": &driver.GetRequest{}}},
 		} {
 			f.equal(must(Typed[order](f.client).GetOrLoad(f.ctx, why, func(context.Context) (order, error) { return value, nil })), value)
 			f.is(errorOf(f.client.Get(f.ctx, why)), ErrCacheMiss)
@@ -96,8 +96,8 @@ func TestJSONThatWouldBeReadAsAnotherValueIsUndecodable(t *testing.T) {
 
 func TestProto(t *testing.T) {
 	simulate(t, func(f fixture, _ *network) {
-		requests := Proto[*pb.SetRequest](f.client)
-		for _, message := range []*pb.SetRequest{{}, {Condition: &pb.SetRequest_IfVersion{IfVersion: 1<<63 + 1}}} {
+		requests := Proto[*driver.SetRequest](f.client)
+		for _, message := range []*driver.SetRequest{{}, {Condition: &driver.SetRequest_IfVersion{IfVersion: 1<<63 + 1}}} {
 			must(requests.Set(f.ctx, f.key, message))
 			f.equal(proto.Equal(must(requests.Get(f.ctx, f.key)), message), true)
 		}

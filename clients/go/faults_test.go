@@ -20,6 +20,7 @@ import (
 
 	. "cacheservice"
 	"cacheservice/cachetest"
+	driver "cacheservice/driver/v1"
 	pb "cacheservice/v1"
 )
 
@@ -30,7 +31,7 @@ type network struct {
 	batches                     atomic.Int32
 	frozen                      atomic.Pointer[chan struct{}] // Holds all calls until it is closed.
 	topology                    atomic.Pointer[pb.Topology]   // The fake has none.
-	last                        atomic.Pointer[pb.ExchangeRequest]
+	last                        atomic.Pointer[driver.ExchangeRequest]
 }
 
 type faultyStream struct {
@@ -40,7 +41,7 @@ type faultyStream struct {
 
 func (s faultyStream) SendMsg(message any) error {
 	s.batches.Add(1)
-	if s.last.Store(message.(*pb.ExchangeRequest)); s.slowRequests.Add(-1) >= 0 {
+	if s.last.Store(message.(*driver.ExchangeRequest)); s.slowRequests.Add(-1) >= 0 {
 		time.Sleep(500 * time.Millisecond)
 	}
 	return s.ClientStream.SendMsg(message)
@@ -163,7 +164,7 @@ func TestIncrementHappensOnceOrItsOutcomeIsUnknown(t *testing.T) {
 	simulate(t, func(f fixture, n *network) {
 		n.lostResponses.Store(2)
 		f.equal(must(f.client.Increment(f.ctx, f.key, 1, 0)), int64(1))
-		f.equal(n.last.Load().GetOperations().Operations[0].GetIncrement().Attempt.RetryWindowMs > 0, true)
+		f.equal(n.last.Load().GetOperations().Operations[0].GetIncrement().Attempt.RetryWindowSeconds > 0, true)
 		n.lostResponses.Store(1_000)
 		f.is(errorOf(f.client.Increment(f.ctx, f.key, 1, 0)), ErrOutcomeUnknown)
 	})
@@ -325,7 +326,7 @@ func TestLoadsOfManyKeysAreAwaitedInBatches(t *testing.T) {
 			callers.Go(func() { f.equal(must(f.other.GetOrLoad(f.ctx, key, returning("a", nil))), "a") })
 		}
 		time.Sleep(time.Second / 2)
-		f.equal(n.last.Load().GetOperations() != nil || n.last.Load().GetFlat().GetKind() == pb.FlatKind_FLAT_KIND_KEY_RPC, true)
+		f.equal(n.last.Load().GetOperations() != nil || n.last.Load().GetFlat().GetKind() == driver.FlatKind_FLAT_KIND_KEY_RPC, true)
 		f.client.Close()
 		callers.Wait()
 	})

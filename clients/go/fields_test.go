@@ -8,6 +8,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
+	driver "cacheservice/driver/v1"
 	pb "cacheservice/v1"
 )
 
@@ -20,19 +21,19 @@ func fieldsOf(message protoreflect.Message) (fields []protoreflect.FieldDescript
 	return fields
 }
 
-func requestIn(operation *pb.KeyOperation) protoreflect.Message {
+func requestIn(operation *driver.KeyOperation) protoreflect.Message {
 	message := operation.ProtoReflect()
 	return message.Get(message.WhichOneof(message.Descriptor().Oneofs().Get(0))).Message()
 }
 
 // eachOperation returns operations of all kinds, in the form that is flat if there is one.
-func eachOperation() []*pb.KeyOperation {
-	all := []*pb.KeyOperation{
-		{Operation: &pb.KeyOperation_Set{Set: &pb.SetRequest{Condition: &pb.SetRequest_IfAbsent{IfAbsent: true}}}},
-		{Operation: &pb.KeyOperation_RateLimit{RateLimit: &pb.RateLimitRequest{PeriodSeconds: 1}}},
+func eachOperation() []*driver.KeyOperation {
+	all := []*driver.KeyOperation{
+		{Operation: &driver.KeyOperation_Set{Set: &driver.SetRequest{Condition: &driver.SetRequest_IfAbsent{IfAbsent: true}}}},
+		{Operation: &driver.KeyOperation_RateLimit{RateLimit: &pb.RateLimitRequest{PeriodSeconds: 1}}},
 	}
 	for _, field := range fieldsOf(all[0].ProtoReflect()) {
-		operation := &pb.KeyOperation{}
+		operation := &driver.KeyOperation{}
 		operation.ProtoReflect().Mutable(field)
 		all = append(all, operation)
 	}
@@ -56,8 +57,8 @@ func change(message protoreflect.Message, field protoreflect.FieldDescriptor) {
 	}
 }
 
-func sent(operation *pb.KeyOperation, rows int) *pb.ExchangeRequest {
-	b := batch{keys: make([]string, rows), operations: slices.Repeat([]*pb.KeyOperation{operation}, rows)}
+func sent(operation *driver.KeyOperation, rows int) *driver.ExchangeRequest {
+	b := batch{keys: make([]string, rows), operations: slices.Repeat([]*driver.KeyOperation{operation}, rows)}
 	if set := operation.GetSet(); set != nil {
 		b.kind = setCall(set).kind
 	}
@@ -82,12 +83,12 @@ func TestEachFieldOfARequestIsSentAloneAndInABatch(t *testing.T) {
 }
 
 func TestFlatResponseFillsEachFieldThatTheClientUses(t *testing.T) {
-	unused := []protoreflect.Name{"ring_epoch", "replicas", "reason", "not_found"}
+	unused := []protoreflect.Name{"replicas", "reason", "not_found"}
 	one := new(int64(1))
-	response := &pb.FlatResponse{Outcome: new(uint32(1)), Version: new(uint64(1)), First: one, Second: one, Third: one}
+	response := &driver.FlatResponse{Outcome: new(uint32(1)), Version: new(uint64(1)), First: one, Second: one, Third: one}
 	for _, operation := range eachOperation() {
 		var flat flatRequest
-		if !flat.setOperation(operation) || flat.kind == pb.FlatKind_FLAT_KIND_KEY_RPC {
+		if !flat.setOperation(operation) || flat.kind == driver.FlatKind_FLAT_KIND_KEY_RPC {
 			continue
 		}
 		result, err := flatResult(flat.kind, operation, response)

@@ -5,6 +5,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	driver "cacheservice/driver/v1"
 	pb "cacheservice/v1"
 )
 
@@ -12,30 +13,30 @@ import (
 
 const maxFlatBytes = 32 << 10 // Nodes gain nothing from a larger flat message.
 
-// flatRequest has the fields of a pb.FlatRequest without pointers, so that none can be left unset.
+// flatRequest has the fields of a driver.FlatRequest without pointers, so that none can be left unset.
 type flatRequest struct {
 	batchID, deadlineMs, requestID, ttlMs uint64
 	timeoutMs                             uint32
-	kind                                  pb.FlatKind
+	kind                                  driver.FlatKind
 	first, second, third                  int64
 	key                                   string
 	value                                 []byte
 }
 
 // flatten returns the flat form of a batch, or nil if it has none.
-func (b *batch) flatten(timeoutMs uint32, deadlineMs uint64) *pb.FlatRequest {
+func (b *batch) flatten(timeoutMs uint32, deadlineMs uint64) *driver.FlatRequest {
 	if len(b.keys) > 1 || b.inLoader || len(b.retries) > 0 || len(b.traceparents) > 0 || b.bytes >= maxFlatBytes {
 		return nil
 	}
 	f := &flatRequest{timeoutMs: timeoutMs, key: b.keys[0]}
 	switch b.kind {
 	case getColumns:
-		f.kind = pb.FlatKind_FLAT_KIND_GET
+		f.kind = driver.FlatKind_FLAT_KIND_GET
 	case leasedGetColumns:
-		f.kind = pb.FlatKind_FLAT_KIND_GET_OR_LEASE
+		f.kind = driver.FlatKind_FLAT_KIND_GET_OR_LEASE
 	case setColumns:
 		set := b.operations[0].GetSet()
-		f.kind, f.value, f.ttlMs = pb.FlatKind_FLAT_KIND_SET, set.Value, milliseconds(set.TtlSeconds)
+		f.kind, f.value, f.ttlMs = driver.FlatKind_FLAT_KIND_SET, set.Value, milliseconds(set.TtlSeconds)
 	case operations:
 		if !f.setOperation(b.operations[0]) {
 			return nil
@@ -49,41 +50,41 @@ func (b *batch) flatten(timeoutMs uint32, deadlineMs uint64) *pb.FlatRequest {
 	if f.value == nil {
 		f.value = []byte{}
 	}
-	return &pb.FlatRequest{
+	return &driver.FlatRequest{
 		BatchId: &f.batchID, TimeoutMs: &f.timeoutMs, DeadlineMs: &f.deadlineMs, RequestId: &f.requestID, Kind: &f.kind,
 		TtlMs: &f.ttlMs, First: &f.first, Second: &f.second, Third: &f.third, Key: &f.key, Value: f.value,
 	}
 }
 
 // setOperation reports whether the operation has a flat form.
-func (f *flatRequest) setOperation(operation *pb.KeyOperation) bool {
+func (f *flatRequest) setOperation(operation *driver.KeyOperation) bool {
 	switch o := operation.Operation.(type) {
-	case *pb.KeyOperation_Set:
+	case *driver.KeyOperation_Set:
 		r := o.Set
-		plain := &pb.SetRequest{Key: r.Key, Value: r.Value, TtlSeconds: r.TtlSeconds, StaleSeconds: r.StaleSeconds, Condition: r.Condition}
+		plain := &driver.SetRequest{Key: r.Key, Value: r.Value, TtlSeconds: r.TtlSeconds, StaleSeconds: r.StaleSeconds, Condition: r.Condition}
 		if !r.GetIfAbsent() || proto.Size(r) != proto.Size(plain) { // It has other fields, such as tags.
 			return f.setRPC(operation)
 		}
-		f.kind, f.value = pb.FlatKind_FLAT_KIND_SET_IF_ABSENT, r.Value
+		f.kind, f.value = driver.FlatKind_FLAT_KIND_SET_IF_ABSENT, r.Value
 		f.ttlMs, f.first = milliseconds(r.TtlSeconds), int64(milliseconds(r.StaleSeconds))
-	case *pb.KeyOperation_Delete:
-		if o.Delete.IfVersion != nil || o.Delete.Cause != pb.DeleteCause_DELETE_CAUSE_UNSPECIFIED {
+	case *driver.KeyOperation_Delete:
+		if o.Delete.IfVersion != nil || o.Delete.Cause != driver.DeleteCause_DELETE_CAUSE_UNSPECIFIED {
 			return f.setRPC(operation)
 		}
-		f.kind = pb.FlatKind_FLAT_KIND_DELETE
-	case *pb.KeyOperation_Touch:
-		f.kind, f.ttlMs = pb.FlatKind_FLAT_KIND_TOUCH, milliseconds(o.Touch.TtlSeconds)
-	case *pb.KeyOperation_Increment:
+		f.kind = driver.FlatKind_FLAT_KIND_DELETE
+	case *driver.KeyOperation_Touch:
+		f.kind, f.ttlMs = driver.FlatKind_FLAT_KIND_TOUCH, milliseconds(o.Touch.TtlSeconds)
+	case *driver.KeyOperation_Increment:
 		if o.Increment.Initial != 0 || o.Increment.IfPresent {
 			return f.setRPC(operation)
 		}
-		f.kind, f.ttlMs, f.first = pb.FlatKind_FLAT_KIND_INCREMENT, milliseconds(o.Increment.TtlSeconds), o.Increment.Delta
-	case *pb.KeyOperation_RateLimit:
+		f.kind, f.ttlMs, f.first = driver.FlatKind_FLAT_KIND_INCREMENT, milliseconds(o.Increment.TtlSeconds), o.Increment.Delta
+	case *driver.KeyOperation_RateLimit:
 		r := o.RateLimit
-		f.kind, f.ttlMs = pb.FlatKind_FLAT_KIND_RATE_LIMIT, milliseconds(r.PeriodSeconds)
+		f.kind, f.ttlMs = driver.FlatKind_FLAT_KIND_RATE_LIMIT, milliseconds(r.PeriodSeconds)
 		f.first, f.second, f.third = int64(r.Limit), int64(r.GetBurst()), int64(r.GetCost())
 		return f.ttlMs > 0 // Otherwise the node's error would name ttl_ms, not the period.
-	case *pb.KeyOperation_Get, *pb.KeyOperation_Release:
+	case *driver.KeyOperation_Get, *driver.KeyOperation_Release:
 		return f.setRPC(operation)
 	default:
 		return false
@@ -91,16 +92,16 @@ func (f *flatRequest) setOperation(operation *pb.KeyOperation) bool {
 	return true
 }
 
-func (f *flatRequest) setRPC(operation *pb.KeyOperation) bool {
+func (f *flatRequest) setRPC(operation *driver.KeyOperation) bool {
 	message := operation.ProtoReflect()
 	field := message.WhichOneof(message.Descriptor().Oneofs().Get(0))
 	value, err := proto.Marshal(message.Get(field).Message().Interface())
-	f.kind, f.first, f.value = pb.FlatKind_FLAT_KIND_KEY_RPC, int64(field.Number()), value
+	f.kind, f.first, f.value = driver.FlatKind_FLAT_KIND_KEY_RPC, int64(field.Number()), value
 	return err == nil
 }
 
 // unflatten turns the response to a flat request into the one that the batch would have got.
-func (b *batch) unflatten(request *pb.FlatRequest, response *pb.ExchangeResponse) error {
+func (b *batch) unflatten(request *driver.FlatRequest, response *driver.ExchangeResponse) error {
 	r := response.GetFlat()
 	if r == nil {
 		return nil
@@ -108,13 +109,13 @@ func (b *batch) unflatten(request *pb.FlatRequest, response *pb.ExchangeResponse
 	response.RingEpoch, response.ClockMs = r.GetRingEpoch(), r.GetClockMs()
 	switch b.kind {
 	case getColumns, leasedGetColumns:
-		columns := &pb.GetResultColumns{Outcomes: []pb.GetOutcome{pb.GetOutcome(r.GetOutcome())}, Values: [][]byte{r.Value}}
-		response.Batch = &pb.ExchangeResponse_Get{Get: columns}
+		columns := &driver.GetResultColumns{Outcomes: []pb.GetOutcome{pb.GetOutcome(r.GetOutcome())}, Values: [][]byte{r.Value}}
+		response.Batch = &driver.ExchangeResponse_Get{Get: columns}
 	case setColumns:
-		response.Batch = &pb.ExchangeResponse_Set{Set: &pb.SetResultColumns{Versions: []uint64{r.GetVersion()}}}
+		response.Batch = &driver.ExchangeResponse_Set{Set: &driver.SetResultColumns{Versions: []uint64{r.GetVersion()}}}
 	case operations:
 		result, err := flatResult(request.GetKind(), b.operations[0], r)
-		response.Batch = &pb.ExchangeResponse_Operations{Operations: &pb.KeyResults{Results: []*pb.KeyResult{result}}}
+		response.Batch = &driver.ExchangeResponse_Operations{Operations: &driver.KeyResults{Results: []*driver.KeyResult{result}}}
 		return err
 	default:
 		panic(b.kind.unknown())
@@ -122,23 +123,23 @@ func (b *batch) unflatten(request *pb.FlatRequest, response *pb.ExchangeResponse
 	return nil
 }
 
-func flatResult(kind pb.FlatKind, operation *pb.KeyOperation, r *pb.FlatResponse) (*pb.KeyResult, error) {
-	result, outcome, version := &pb.KeyResult{}, r.GetOutcome(), r.GetVersion()
+func flatResult(kind driver.FlatKind, operation *driver.KeyOperation, r *driver.FlatResponse) (*driver.KeyResult, error) {
+	result, outcome, version := &driver.KeyResult{}, r.GetOutcome(), r.GetVersion()
 	switch kind {
-	case pb.FlatKind_FLAT_KIND_SET_IF_ABSENT:
-		result.Result = &pb.KeyResult_Set{Set: &pb.SetResponse{Outcome: pb.SetOutcome(outcome), Version: version}}
-	case pb.FlatKind_FLAT_KIND_DELETE:
-		result.Result = &pb.KeyResult_Delete{Delete: &pb.DeleteResponse{Outcome: pb.DeleteOutcome(outcome), Version: version}}
-	case pb.FlatKind_FLAT_KIND_TOUCH:
-		result.Result = &pb.KeyResult_Touch{Touch: &pb.TouchResponse{Outcome: pb.TouchOutcome(outcome), Version: version}}
-	case pb.FlatKind_FLAT_KIND_INCREMENT:
-		result.Result = &pb.KeyResult_Increment{Increment: &pb.IncrementResponse{Value: r.GetFirst(), Version: version}}
-	case pb.FlatKind_FLAT_KIND_RATE_LIMIT:
-		result.Result = &pb.KeyResult_RateLimit{RateLimit: &pb.RateLimitResponse{
+	case driver.FlatKind_FLAT_KIND_SET_IF_ABSENT:
+		result.Result = &driver.KeyResult_Set{Set: &driver.SetResponse{Outcome: pb.SetOutcome(outcome), Version: version}}
+	case driver.FlatKind_FLAT_KIND_DELETE:
+		result.Result = &driver.KeyResult_Delete{Delete: &pb.DeleteResponse{Outcome: pb.DeleteOutcome(outcome), Version: version}}
+	case driver.FlatKind_FLAT_KIND_TOUCH:
+		result.Result = &driver.KeyResult_Touch{Touch: &pb.TouchResponse{Outcome: pb.TouchOutcome(outcome), Version: version}}
+	case driver.FlatKind_FLAT_KIND_INCREMENT:
+		result.Result = &driver.KeyResult_Increment{Increment: &pb.IncrementResponse{Value: r.GetFirst(), Version: version}}
+	case driver.FlatKind_FLAT_KIND_RATE_LIMIT:
+		result.Result = &driver.KeyResult_RateLimit{RateLimit: &pb.RateLimitResponse{
 			Allowed: outcome == 1, Remaining: uint32(r.GetFirst()), Version: version,
 			RetryAfterSeconds: float64(r.GetSecond()) / 1_000, ResetAfterSeconds: float64(r.GetThird()) / 1_000,
 		}}
-	case pb.FlatKind_FLAT_KIND_KEY_RPC: // A result's field has the name of its operation's.
+	case driver.FlatKind_FLAT_KIND_KEY_RPC: // A result's field has the name of its operation's.
 		sent, message := operation.ProtoReflect(), result.ProtoReflect()
 		field := message.Descriptor().Fields().ByName(sent.WhichOneof(sent.Descriptor().Oneofs().Get(0)).Name())
 		return result, proto.Unmarshal(r.Value, message.Mutable(field).Message().Interface())

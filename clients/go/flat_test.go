@@ -14,7 +14,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	. "cacheservice"
-	pb "cacheservice/v1"
+	driver "cacheservice/driver/v1"
 )
 
 func wrapStreams(wrap func(grpc.ClientStream) grpc.ClientStream) grpc.DialOption {
@@ -29,17 +29,17 @@ func wrapStreams(wrap func(grpc.ClientStream) grpc.ClientStream) grpc.DialOption
 // tap keeps the last request of a client.
 type tap struct {
 	grpc.ClientStream
-	last *atomic.Pointer[pb.ExchangeRequest]
+	last *atomic.Pointer[driver.ExchangeRequest]
 }
 
 func (s tap) SendMsg(message any) error {
-	s.last.Store(message.(*pb.ExchangeRequest))
+	s.last.Store(message.(*driver.ExchangeRequest))
 	return s.ClientStream.SendMsg(message)
 }
 
 func TestLoneCallsAreFlatAndHaveTheResultsOfBatches(t *testing.T) {
 	f := onCluster(t)
-	var last atomic.Pointer[pb.ExchangeRequest]
+	var last atomic.Pointer[driver.ExchangeRequest]
 	c := newFixture(t, Config{
 		Addresses:   strings.Split(os.Getenv("CACHESERVICE_TARGET"), ","),
 		Timeout:     30 * time.Second,
@@ -106,14 +106,14 @@ func TestFlatRequestHasItsNumbersAtFixedPositions(t *testing.T) {
 		for _, at := range []int{0, 2, 11, 16, 25, 34, 36, 45, 54, 63} {
 			tags = append(tags, message[at])
 		}
-		f.equal(string(tags)+string(message[72:]), "\x7a\x09\x15\x19\x21\x28\x31\x39\x41\x49"+"\x52\x01k\x5a\x00")
+		f.equal(string(tags)+string(message[72:]), "\x3a\x09\x15\x19\x21\x28\x31\x39\x41\x49"+"\x52\x01k\x5a\x00")
 	})
 }
 
 func TestLockKeepsItsExactTTLWhenAlone(t *testing.T) {
 	simulate(t, func(f fixture, n *network) {
 		must(f.client.TryLock(f.ctx, f.key, time.Hour))
-		var request pb.SetRequest
+		var request driver.SetRequest
 		f.is(proto.Unmarshal(n.last.Load().GetFlat().GetValue(), &request), nil)
 		f.equal(request.ExactTtl, true)
 	})

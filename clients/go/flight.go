@@ -14,6 +14,7 @@ import (
 
 	"google.golang.org/grpc/codes"
 
+	driver "cacheservice/driver/v1"
 	"cacheservice/internal/origin"
 	pb "cacheservice/v1"
 )
@@ -59,10 +60,10 @@ type flight struct {
 type outcome struct {
 	data         []byte
 	err          error
-	storedAt     uint64          // When the Set was sent that has stored it, by loads.clock.
-	isAbandoned  bool            // The loader's caller has left.
-	heldBack     *pb.LoadFailure // In an outage, why its load has got no place.
-	refutesEntry bool            // It is from a verification that has shown the cached entry to be stale.
+	storedAt     uint64              // When the Set was sent that has stored it, by loads.clock.
+	isAbandoned  bool                // The loader's caller has left.
+	heldBack     *driver.LoadFailure // In an outage, why its load has got no place.
+	refutesEntry bool                // It is from a verification that has shown the cached entry to be stale.
 }
 
 // isLoaded reports whether the outcome is a value or an absence. No other is shared.

@@ -15,6 +15,7 @@ import (
 	"go.opentelemetry.io/otel/trace"
 	"google.golang.org/grpc/codes"
 
+	driver "cacheservice/driver/v1"
 	"cacheservice/internal/origin"
 	pb "cacheservice/v1"
 )
@@ -138,7 +139,7 @@ func (c Cache[T]) removeUndecodable(ctx context.Context, key string) {
 	if entry, err := c.Lookup(ctx, key); errors.Is(err, ErrUndecodable) {
 		c.client.cluster.log.Warn("cacheservice: replacing an undecodable value", "error", err)
 		// If this fails, the caller loads without the cache.
-		c.client.cluster.discard(ctx, key, entry.Version, pb.DeleteCause_DELETE_CAUSE_UNDECODABLE)
+		c.client.cluster.discard(ctx, key, entry.Version, driver.DeleteCause_DELETE_CAUSE_UNDECODABLE)
 	}
 }
 
@@ -170,25 +171,25 @@ type load struct {
 	began     time.Time
 	waitEnds  time.Time
 	waited    *waitTime
-	heldBack  *pb.LoadFailure // Why nobody may load the key yet, if that is so.
-	freePlace freePlace       // Set if its load has one of the client's places in an outage.
+	heldBack  *driver.LoadFailure // Why nobody may load the key yet, if that is so.
+	freePlace freePlace           // Set if its load has one of the client's places in an outage.
 
-	verification *pb.Verification // Under a lease for that, the loader fills it in.
+	verification *driver.Verification // Under a lease for that, the loader fills it in.
 }
 
 // reading is the response to a read that asks for the lease.
 type reading struct {
 	outcome pb.GetOutcome
 	data    []byte
-	lease   *pb.LeaseAt
-	failure *pb.LoadFailure
+	lease   *driver.LeaseAt
+	failure *driver.LoadFailure
 	ticket  uint64
-	awaited pb.AwaitedLoad
+	awaited driver.AwaitedLoad
 }
 
 func (r reading) mustWait() bool {
 	return r.outcome == pb.GetOutcome_GET_OUTCOME_MISS && r.lease == nil &&
-		r.awaited == pb.AwaitedLoad_AWAITED_LOAD_UNSPECIFIED && (r.failure == nil || r.failure.MayWait)
+		r.awaited == driver.AwaitedLoad_AWAITED_LOAD_UNSPECIFIED && (r.failure == nil || r.failure.MayWait)
 }
 
 // get tries the cache again for as long as the load is held back in an outage.
@@ -243,9 +244,9 @@ func (l load) try(ctx context.Context) outcome {
 		return l.refresh(ctx, found.lease, outcomeOf(found.outcome, found.data))
 	case found.lease != nil:
 		return l.lead(ctx, found.lease, l.start(l.key))
-	case found.awaited == pb.AwaitedLoad_AWAITED_LOAD_FAILED:
+	case found.awaited == driver.AwaitedLoad_AWAITED_LOAD_FAILED:
 		return l.lead(ctx, nil, nil)
-	case found.awaited != pb.AwaitedLoad_AWAITED_LOAD_UNSPECIFIED:
+	case found.awaited != driver.AwaitedLoad_AWAITED_LOAD_UNSPECIFIED:
 		return l.withoutLease(ctx, false)
 	}
 	return loadFailed(found.failure.Error, found.failure.RetryAfterMs)
@@ -309,7 +310,7 @@ func (l load) poll(ctx context.Context, last reading, round int) (reading, error
 		close(p.done)
 	case !l.await(ctx, p.done, l.timeout) || p.isAbandoned || p.err == nil && p.sentAt <= l.calledAt:
 		return last, nil
-	case p.found.awaited == pb.AwaitedLoad_AWAITED_LOAD_FAILED:
+	case p.found.awaited == driver.AwaitedLoad_AWAITED_LOAD_FAILED:
 		return l.ask(ctx, ticket, 0) // Each load counts towards the limits.
 	case p.found.lease != nil:
 		return reading{outcome: pb.GetOutcome_GET_OUTCOME_MISS, ticket: ticket}, nil
@@ -329,8 +330,8 @@ func (l load) ask(ctx context.Context, ticket uint64, wait time.Duration) (_ rea
 	if l.heldBack != nil {
 		patience = max(patience, l.cluster.timeout) // A late response must not let this caller pass.
 	}
-	request := &pb.GetRequest{Key: l.key, Lease: &pb.LeaseOptions{ShortFirst: true}, Ticket: ticket, InLoader: l.inLoader}
-	var r *pb.GetResponse
+	request := &driver.GetRequest{Key: l.key, Lease: &driver.LeaseOptions{ShortFirst: true}, Ticket: ticket, InLoader: l.inLoader}
+	var r *driver.GetResponse
 	isUnary := wait > 0 && l.waits.tryAcquire() // Thousands of unary calls would overload the node.
 	if isUnary {
 		defer l.waits.release()
@@ -338,7 +339,7 @@ func (l load) ask(ctx context.Context, ticket uint64, wait time.Duration) (_ rea
 		defer cancel()
 		request.Lease.WaitMs = uint32(wait.Milliseconds())
 		err = l.cluster.unary(ctx, l.key, wait, func(ctx context.Context, n *node) (err error) {
-			r, err = pb.NewCacheServiceClient(n.conn).Get(ctx, request)
+			r, err = driver.NewDriverServiceClient(n.conn).Get(ctx, request)
 			return err
 		})
 	}
@@ -351,7 +352,7 @@ func (l load) ask(ctx context.Context, ticket uint64, wait time.Duration) (_ rea
 	}
 	found := reading{r.GetOutcome(), r.GetValue(), nil, r.GetLoadFailure(), r.GetTicket(), r.GetAwaitedLoad()}
 	if len(r.GetLeaseToken()) > 0 {
-		found.lease = &pb.LeaseAt{Token: r.LeaseToken, LeaseMs: r.LeaseMs, RecentlyChanged: r.RecentlyChanged}
+		found.lease = &driver.LeaseAt{Token: r.LeaseToken, LeaseMs: r.LeaseMs, RecentlyChanged: r.RecentlyChanged}
 	}
 	return found, err
 }
@@ -363,7 +364,7 @@ func (l load) withoutLease(ctx context.Context, isInOutage bool) outcome {
 		awaited = 0
 	}
 	l.heldBack = nil
-	var heldBack *pb.LoadFailure
+	var heldBack *driver.LoadFailure
 	admit := func() bool {
 		if isInOutage && !l.inLoader {
 			l.freePlace, heldBack = l.origins.admit(l.key)
@@ -436,7 +437,7 @@ func (l load) stopWaiting(ctx context.Context) outcome {
 }
 
 // refresh returns a new value if this caller has the lease and can load one, and otherwise the cached one.
-func (l load) refresh(ctx context.Context, lease *pb.LeaseAt, cached outcome) outcome {
+func (l load) refresh(ctx context.Context, lease *driver.LeaseAt, cached outcome) outcome {
 	switch {
 	case lease == nil:
 	case l.options.inBackground:
@@ -454,7 +455,7 @@ func (l load) refresh(ctx context.Context, lease *pb.LeaseAt, cached outcome) ou
 }
 
 // loadInBackground starts a load, or releases the lease if there are too many such loads.
-func (l load) loadInBackground(ctx context.Context, lease *pb.LeaseAt) {
+func (l load) loadInBackground(ctx context.Context, lease *driver.LeaseAt) {
 	if !l.refreshes.tryAcquire() { // No caller waits for these, so a slow origin would otherwise get ever more loads.
 		go l.cluster.release(l.cluster.life, l.key, lease.Token)
 		return
@@ -466,7 +467,7 @@ func (l load) loadInBackground(ctx context.Context, lease *pb.LeaseAt) {
 }
 
 // lead returns the outcome of this caller's loader.
-func (l load) lead(ctx context.Context, lease *pb.LeaseAt, f *flight) outcome {
+func (l load) lead(ctx context.Context, lease *driver.LeaseAt, f *flight) outcome {
 	if !l.options.inBackground {
 		return l.runLoader(ctx, lease, f)
 	}
@@ -490,7 +491,7 @@ func (l load) lead(ctx context.Context, lease *pb.LeaseAt, f *flight) outcome {
 
 // runLoader calls the loader. Another goroutine looks after the lease and the flight, so that they end in time even if
 // the loader does not. Either may be nil.
-func (l load) runLoader(caller context.Context, lease *pb.LeaseAt, f *flight) (result outcome) {
+func (l load) runLoader(caller context.Context, lease *driver.LeaseAt, f *flight) (result outcome) {
 	ctx, cancel := l.loaderContext(caller, lease)
 	defer cancel()
 	wanted, giveUp := context.WithCancelCause(l.life) // It ends once the loader's result would be discarded.
@@ -544,7 +545,7 @@ func detached(ctx context.Context) context.Context {
 	return trace.ContextWithSpan(context.Background(), trace.SpanFromContext(ctx))
 }
 
-func (l load) loaderContext(ctx context.Context, lease *pb.LeaseAt) (context.Context, context.CancelFunc) {
+func (l load) loaderContext(ctx context.Context, lease *driver.LeaseAt) (context.Context, context.CancelFunc) {
 	ctx = context.WithValue(context.WithValue(ctx, loading{}, l.waited), loading{l.loads, l.key}, true)
 	if lease.GetRecentlyChanged() {
 		ctx = context.WithValue(ctx, recentlyChanged{}, true)
@@ -561,7 +562,7 @@ func (l load) loaderContext(ctx context.Context, lease *pb.LeaseAt) (context.Con
 //
 // Renewals go on after a refusal, which may only mean that the key's primary was unreachable. The pauses double, and
 // no renewal waits for an earlier one, so a short lease survives the loss of the first.
-func (l load) supervise(wanted, running, ctx context.Context, lease *pb.LeaseAt, loaded <-chan outcome) (outcome, bool) {
+func (l load) supervise(wanted, running, ctx context.Context, lease *driver.LeaseAt, loaded <-chan outcome) (outcome, bool) {
 	began, longest := time.Now(), time.Duration(max(lease.GetLeaseMs(), 3))*time.Millisecond/3
 	for age, pause := time.Duration(0), min(firstRenewal, longest); ; pause = min(age, longest) {
 		var renewal <-chan time.Time
@@ -571,7 +572,7 @@ func (l load) supervise(wanted, running, ctx context.Context, lease *pb.LeaseAt,
 		select {
 		case <-renewal:
 			age += pause
-			operation := &pb.KeyOperation{Operation: &pb.KeyOperation_Renew{Renew: &pb.HeldLease{Key: l.key, LeaseToken: lease.Token}}}
+			operation := &driver.KeyOperation{Operation: &driver.KeyOperation_Renew{Renew: &driver.HeldLease{Key: l.key, LeaseToken: lease.Token}}}
 			go l.cluster.execute(ctx, &call{key: l.key, operation: operation})
 		case result := <-loaded:
 			return l.end(ctx, lease, result, time.Since(began)), false
@@ -588,13 +589,13 @@ func (l load) supervise(wanted, running, ctx context.Context, lease *pb.LeaseAt,
 	}
 }
 
-func (l load) releaseRequest(lease *pb.LeaseAt, stillLoading bool) *pb.ReleaseLeaseRequest {
+func (l load) releaseRequest(lease *driver.LeaseAt, stillLoading bool) *driver.ReleaseLeaseRequest {
 	waited := time.Duration(l.waited.total.Load())
-	return &pb.ReleaseLeaseRequest{Key: l.key, LeaseToken: lease.Token, WaitedMs: uint32(waited.Milliseconds()), StillLoading: stillLoading}
+	return &driver.ReleaseLeaseRequest{Key: l.key, LeaseToken: lease.Token, WaitedMs: uint32(waited.Milliseconds()), StillLoading: stillLoading}
 }
 
 // release ends the lease of a load that has failed or was abandoned. After a failure, the node may offer an old value.
-func (l load) release(ctx context.Context, lease *pb.LeaseAt, result outcome, stillLoading bool) outcome {
+func (l load) release(ctx context.Context, lease *driver.LeaseAt, result outcome, stillLoading bool) outcome {
 	request := l.releaseRequest(lease, stillLoading)
 	if !result.isAbandoned {
 		l.cluster.log.WarnContext(ctx, "cacheservice: a loader failed", "error", result.err)
@@ -607,7 +608,7 @@ func (l load) release(ctx context.Context, lease *pb.LeaseAt, result outcome, st
 }
 
 // end stores the loader's result, or reports its failure or its verification.
-func (l load) end(ctx context.Context, lease *pb.LeaseAt, result outcome, took time.Duration) outcome {
+func (l load) end(ctx context.Context, lease *driver.LeaseAt, result outcome, took time.Duration) outcome {
 	request := l.options.request(l.key, result.data)
 	switch _, isUnencodable := result.err.(*unencodable); {
 	case lease == nil:
@@ -620,23 +621,23 @@ func (l load) end(ctx context.Context, lease *pb.LeaseAt, result outcome, took t
 	case lease.Verify:
 		return l.report(ctx, lease, result)
 	case result.err != nil:
-		request = &pb.SetRequest{Key: l.key, Absent: true, TtlSeconds: seconds(l.options.absentTTL), Tags: l.options.tags}
+		request = &driver.SetRequest{Key: l.key, Absent: true, TtlSeconds: seconds(l.options.absentTTL), Tags: l.options.tags}
 	}
 	request.LeaseToken, request.LoadSeconds = lease.Token, seconds(took)
 	sentAt := l.clock.Add(1)
 	if response, err := l.cluster.run(ctx, setCall(request)); err != nil {
 		l.notStored(ctx, lease, err, isTooLarge(err))
 	} else if set := response.GetSet(); set.GetOutcome() == pb.SetOutcome_SET_OUTCOME_STORED ||
-		set.GetReason() == pb.NotStoredReason_NOT_STORED_REASON_NO_TTL {
+		set.GetReason() == driver.NotStoredReason_NOT_STORED_REASON_NO_TTL {
 		result.storedAt = sentAt // The lease shows that nobody wrote the key during the load.
 	}
 	return result
 }
 
-func (l load) notStored(ctx context.Context, lease *pb.LeaseAt, err error, tooLarge bool) {
+func (l load) notStored(ctx context.Context, lease *driver.LeaseAt, err error, tooLarge bool) {
 	l.cluster.log.WarnContext(ctx, "cacheservice: could not store a loaded value", "error", err)
 	if !isTransient(err) {
-		l.cluster.sendRelease(ctx, &pb.ReleaseLeaseRequest{Key: l.key, LeaseToken: lease.Token, TooLarge: tooLarge, NotCacheable: describe(err)})
+		l.cluster.sendRelease(ctx, &driver.ReleaseLeaseRequest{Key: l.key, LeaseToken: lease.Token, TooLarge: tooLarge, NotCacheable: describe(err)})
 	}
 }
 

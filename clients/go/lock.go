@@ -11,7 +11,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	pb "cacheservice/v1"
+	driver "cacheservice/driver/v1"
 )
 
 const (
@@ -130,9 +130,9 @@ func (l *Lock) renew() {
 // write creates or renews the entry. Only an acknowledged write extends the lock, from before it was sent.
 func (l *Lock) write(ctx context.Context) error {
 	for range maxLockWrites {
-		request := &pb.SetRequest{Key: l.key, Value: l.holder, TtlSeconds: seconds(l.ttl), ExactTtl: true}
-		if request.Condition = (&pb.SetRequest_IfAbsent{IfAbsent: true}); l.version != 0 {
-			request.Condition = &pb.SetRequest_IfVersion{IfVersion: l.version}
+		request := &driver.SetRequest{Key: l.key, Value: l.holder, TtlSeconds: seconds(l.ttl), ExactTtl: true}
+		if request.Condition = (&driver.SetRequest_IfAbsent{IfAbsent: true}); l.version != 0 {
+			request.Condition = &driver.SetRequest_IfVersion{IfVersion: l.version}
 		}
 		validUntil := time.Now().Add(l.ttl - l.ttl/50) // The node's clock may run faster.
 		call := setCall(request)
@@ -255,7 +255,7 @@ func (l *Lock) remove(ctx context.Context) error {
 
 // readVersion sets the version to that of the entry if it is this holder's, and otherwise to 0.
 func (l *Lock) readVersion(ctx context.Context) error {
-	found, err := l.cluster.lookup(ctx, &pb.GetRequest{Key: l.key})
+	found, err := l.cluster.lookup(ctx, &driver.GetRequest{Key: l.key})
 	if err != nil {
 		return err
 	}

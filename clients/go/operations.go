@@ -7,6 +7,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	driver "cacheservice/driver/v1"
 	pb "cacheservice/v1"
 )
 
@@ -14,27 +15,27 @@ import (
 // a cancelled call, and frameworks such as Fiber then reuse the memory of its strings.
 
 // run executes a call that is not in columns, and returns its result.
-func (c *cluster) run(ctx context.Context, call *call) (*pb.KeyResult, error) {
+func (c *cluster) run(ctx context.Context, call *call) (*driver.KeyResult, error) {
 	if err := c.execute(ctx, call); err != nil {
 		return nil, err
 	}
 	return call.result(), nil
 }
 
-func getOperation(request *pb.GetRequest) *pb.KeyOperation {
-	return &pb.KeyOperation{Operation: &pb.KeyOperation_Get{Get: request}}
+func getOperation(request *driver.GetRequest) *driver.KeyOperation {
+	return &driver.KeyOperation{Operation: &driver.KeyOperation_Get{Get: request}}
 }
 
 // lookup reads an entry with its version.
-func (c *cluster) lookup(ctx context.Context, request *pb.GetRequest) (*pb.GetResponse, error) {
+func (c *cluster) lookup(ctx context.Context, request *driver.GetRequest) (*driver.GetResponse, error) {
 	request.Key = strings.Clone(request.Key)
 	result, err := c.run(ctx, &call{key: request.Key, operation: getOperation(request)})
 	return result.GetGet(), err
 }
 
-func setCall(request *pb.SetRequest) *call {
+func setCall(request *driver.SetRequest) *call {
 	c := &call{key: request.Key, once: request.Condition != nil}
-	c.operation = &pb.KeyOperation{Operation: &pb.KeyOperation_Set{Set: request}}
+	c.operation = &driver.KeyOperation{Operation: &driver.KeyOperation_Set{Set: request}}
 	if request.LeaseToken != nil {
 		return c // Any later write voids the token, so a late attempt is harmless.
 	}
@@ -46,7 +47,7 @@ func setCall(request *pb.SetRequest) *call {
 }
 
 // fitsColumns reports whether a new write has only a key, a value and a time to live.
-func fitsColumns(r *pb.SetRequest) bool {
+func fitsColumns(r *driver.SetRequest) bool {
 	key, value, ttl := r.Key, r.Value, r.TtlSeconds
 	r.Key, r.Value, r.TtlSeconds = "", nil, 0 // In place, because a copy would cost each write an allocation.
 	others := proto.Size(r)
@@ -67,7 +68,7 @@ func (c *call) storedVersion() (uint64, error) {
 	return c.result().GetSet().Version, nil
 }
 
-func (c *cluster) set(ctx context.Context, request *pb.SetRequest) (uint64, error) {
+func (c *cluster) set(ctx context.Context, request *driver.SetRequest) (uint64, error) {
 	call := setCall(request)
 	c.execute(ctx, call)
 	c.discardOutdated(ctx, call)
@@ -79,14 +80,14 @@ func (c *cluster) discardOutdated(ctx context.Context, write *call) {
 	isLarge := len(write.operation.GetSet().GetValue()) > maxBatchBytes
 	if isLarge && !write.once && isTooLarge(write.err) && !errors.Is(write.err, ErrInvalidArgument) {
 		call := deleteCall(write.key, nil)
-		call.operation.GetDelete().Cause = pb.DeleteCause_DELETE_CAUSE_TOO_LARGE
+		call.operation.GetDelete().Cause = driver.DeleteCause_DELETE_CAUSE_TOO_LARGE
 		c.execute(ctx, call)
 	}
 }
 
 func deleteCall(key string, version *uint64) *call {
-	request := &pb.DeleteRequest{Key: strings.Clone(key), IfVersion: version}
-	operation := &pb.KeyOperation{Operation: &pb.KeyOperation_Delete{Delete: request}}
+	request := &driver.DeleteRequest{Key: strings.Clone(key), IfVersion: version}
+	operation := &driver.KeyOperation{Operation: &driver.KeyOperation_Delete{Delete: request}}
 	return &call{key: key, operation: operation, attempt: &request.Attempt, once: version != nil}
 }
 
@@ -96,7 +97,7 @@ func (c *cluster) delete(ctx context.Context, key string, version *uint64) (bool
 }
 
 // discard makes a deletion that the application has not asked for.
-func (c *cluster) discard(ctx context.Context, key string, version uint64, cause pb.DeleteCause) error {
+func (c *cluster) discard(ctx context.Context, key string, version uint64, cause driver.DeleteCause) error {
 	call := deleteCall(key, &version)
 	call.operation.GetDelete().Cause = cause
 	return c.execute(ctx, call)
@@ -104,12 +105,12 @@ func (c *cluster) discard(ctx context.Context, key string, version uint64, cause
 
 // release gives up a lease. If that fails, the lease expires.
 func (c *cluster) release(ctx context.Context, key string, token []byte) {
-	c.sendRelease(ctx, &pb.ReleaseLeaseRequest{Key: key, LeaseToken: token})
+	c.sendRelease(ctx, &driver.ReleaseLeaseRequest{Key: key, LeaseToken: token})
 }
 
 // sendRelease returns nil if the call fails.
-func (c *cluster) sendRelease(ctx context.Context, request *pb.ReleaseLeaseRequest) *pb.ReleaseLeaseResponse {
-	result, _ := c.run(ctx, &call{key: request.Key, operation: &pb.KeyOperation{Operation: &pb.KeyOperation_Release{Release: request}}})
+func (c *cluster) sendRelease(ctx context.Context, request *driver.ReleaseLeaseRequest) *driver.ReleaseLeaseResponse {
+	result, _ := c.run(ctx, &call{key: request.Key, operation: &driver.KeyOperation{Operation: &driver.KeyOperation_Release{Release: request}}})
 	return result.GetRelease()
 }
 

@@ -5,7 +5,7 @@ import (
 	"strings"
 	"time"
 
-	pb "cacheservice/v1"
+	driver "cacheservice/driver/v1"
 )
 
 const (
@@ -21,7 +21,7 @@ type Option func(*options)
 type options struct {
 	ttl, stale, staleIfError, absentTTL time.Duration
 	tags                                []string
-	conditions                          []func(*pb.SetRequest)
+	conditions                          []func(*driver.SetRequest)
 	inBackground                        bool
 }
 
@@ -53,20 +53,20 @@ func InBackground() Option { return func(o *options) { o.inBackground = true } }
 
 // IfAbsent makes Set fail with [ErrConflict] if the key has an entry.
 func IfAbsent() Option {
-	return condition(func(r *pb.SetRequest) { r.Condition = &pb.SetRequest_IfAbsent{IfAbsent: true} })
+	return condition(func(r *driver.SetRequest) { r.Condition = &driver.SetRequest_IfAbsent{IfAbsent: true} })
 }
 
 // IfPresent makes Set fail with [ErrConflict] unless the key has an entry.
 func IfPresent() Option {
-	return condition(func(r *pb.SetRequest) { r.Condition = &pb.SetRequest_IfPresent{IfPresent: true} })
+	return condition(func(r *driver.SetRequest) { r.Condition = &driver.SetRequest_IfPresent{IfPresent: true} })
 }
 
 // IfVersion makes Set fail with [ErrConflict] unless the entry has this version, which must not be 0.
 func IfVersion(version uint64) Option {
-	return condition(func(r *pb.SetRequest) { r.Condition = &pb.SetRequest_IfVersion{IfVersion: version} })
+	return condition(func(r *driver.SetRequest) { r.Condition = &driver.SetRequest_IfVersion{IfVersion: version} })
 }
 
-func condition(apply func(*pb.SetRequest)) Option {
+func condition(apply func(*driver.SetRequest)) Option {
 	return func(o *options) { o.conditions = append(o.conditions, apply) }
 }
 
@@ -114,8 +114,8 @@ func checkDuration(field string, d time.Duration) error {
 	return nil
 }
 
-func (o *options) request(key string, value []byte) *pb.SetRequest {
-	request := &pb.SetRequest{
+func (o *options) request(key string, value []byte) *driver.SetRequest {
+	request := &driver.SetRequest{
 		Key: strings.Clone(key), Value: value, Tags: o.tags,
 		TtlSeconds: seconds(o.ttl), StaleSeconds: seconds(o.stale), StaleIfErrorSeconds: seconds(o.staleIfError),
 	}

@@ -6,6 +6,7 @@ import (
 	"sync"
 	"time"
 
+	driver "cacheservice/driver/v1"
 	"cacheservice/internal/origin"
 	pb "cacheservice/v1"
 )
@@ -26,7 +27,7 @@ type outageOrigins struct {
 type freePlace func(waited time.Duration, hasSucceeded bool)
 
 // admit gives the key's load a place, or returns why it is held back. Both are nil if it needs no place.
-func (o *outageOrigins) admit(key string) (freePlace, *pb.LoadFailure) {
+func (o *outageOrigins) admit(key string) (freePlace, *driver.LoadFailure) {
 	v, namespace := o.cluster.view.Load(), namespaceOf(key)
 	settings := v.originOf(namespace)
 	if settings.GetMaxConcurrentLoads() == 0 && !settings.GetLoadBrake() {
@@ -41,9 +42,9 @@ func (o *outageOrigins) admit(key string) (freePlace, *pb.LoadFailure) {
 	places.Configure(settings.MaxConcurrentLoads, v.loadingClients, settings.LoadBrake, now)
 	place := places.Begin(now)
 	if place == nil && places.IsBraking(now) {
-		return nil, &pb.LoadFailure{Error: braking}
+		return nil, &driver.LoadFailure{Error: braking}
 	} else if place == nil {
-		return nil, &pb.LoadFailure{Error: atLimit}
+		return nil, &driver.LoadFailure{Error: atLimit}
 	}
 	return func(waited time.Duration, hasSucceeded bool) {
 		o.mutex.Lock()

@@ -9,8 +9,8 @@ import (
 	"github.com/zeebo/xxh3"
 	"google.golang.org/protobuf/proto"
 
+	driver "cacheservice/driver/v1"
 	"cacheservice/internal/exactjson"
-	pb "cacheservice/v1"
 )
 
 // This file compares a cached value with one that was loaded again. The key's primary decides whether it is stale.
@@ -22,14 +22,14 @@ type comparer interface {
 }
 
 // verify returns the cached outcome, unless the entry proves stale. No other caller shares this load.
-func (l load) verify(ctx context.Context, lease *pb.LeaseAt, cached outcome) outcome {
+func (l load) verify(ctx context.Context, lease *driver.LeaseAt, cached outcome) outcome {
 	if cached.err == nil && !l.values.canDecode(cached.data) {
 		go l.cluster.release(l.cluster.life, l.key, lease.Token)
 		return cached
 	}
 	// The comparison is a part of the loader, so that a codec's panic is an error too.
 	loader, old := l.loader, bytes.Clone(cached.data)
-	l.verification = &pb.Verification{}
+	l.verification = &driver.Verification{}
 	l.loader = func(ctx context.Context) ([]byte, error) {
 		data, err := loader(ctx)
 		if err != nil {
@@ -48,12 +48,12 @@ func (l load) verify(ctx context.Context, lease *pb.LeaseAt, cached outcome) out
 }
 
 // report ends the lease with the verification, and deletes the entry if it is stale.
-func (l load) report(ctx context.Context, lease *pb.LeaseAt, result outcome) outcome {
-	response := l.cluster.sendRelease(ctx, &pb.ReleaseLeaseRequest{Key: l.key, LeaseToken: lease.Token, Verification: l.verification})
+func (l load) report(ctx context.Context, lease *driver.LeaseAt, result outcome) outcome {
+	response := l.cluster.sendRelease(ctx, &driver.ReleaseLeaseRequest{Key: l.key, LeaseToken: lease.Token, Verification: l.verification})
 	if version := response.GetStaleVersion(); version != 0 {
 		result.refutesEntry = true
 		l.cluster.log.WarnContext(ctx, "cacheservice: a cached value is stale", "key", l.key, "age", duration(response.StaleAgeSeconds))
-		if err := l.cluster.discard(ctx, l.key, version, pb.DeleteCause_DELETE_CAUSE_FOUND_STALE); err != nil {
+		if err := l.cluster.discard(ctx, l.key, version, driver.DeleteCause_DELETE_CAUSE_FOUND_STALE); err != nil {
 			l.cluster.log.WarnContext(ctx, "cacheservice: could not delete a stale value", "key", l.key, "error", err)
 		}
 	}

@@ -5,12 +5,12 @@ import (
 	"testing"
 	"time"
 
-	pb "cacheservice/v1"
+	driver "cacheservice/driver/v1"
 )
 
 func TestValuesAreComparedDecoded(t *testing.T) {
 	client := &Client{}
-	raw, message := Typed[json.RawMessage](client), Proto[*pb.HeldLease](client)
+	raw, message := Typed[json.RawMessage](client), Proto[*driver.HeldLease](client)
 	for _, c := range []struct {
 		values         comparer
 		cached, loaded string

@@ -6,7 +6,9 @@ inputs:
       - ../../proto/cacheservice/v1/cache.proto
       - ../../proto/cacheservice/v1/cluster.proto
       - ../../proto/cacheservice/v1/collections.proto
+      - ../../proto/cacheservice/v1/explain.proto
       - ../../proto/cacheservice/v1/topics.proto
+      - ../../proto/cacheservice/driver/v1/driver.proto
 plugins:
   - local: protoc-gen-ts_proto
     out: src/generated

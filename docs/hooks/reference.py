@@ -24,7 +24,7 @@ from cacheservice import client, testing
 from cacheservice.cli.main import app
 
 ROOT = Path(__file__).resolve().parents[2]
-_PUBLIC_PROTOS = ("cache", "collections", "topics", "cluster", "admin")
+_PUBLIC_PROTOS = ("cache", "collections", "explain", "topics", "cluster", "admin")
 _RANKED_AFTER_GUIDES = "---\nsearch: {boost: 0.05}\n---\n"
 _PYTHON_PAGES = {
     "client": ("Client", ["client.Client"]),

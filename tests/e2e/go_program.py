@@ -36,11 +36,7 @@ def built(folder: Path, tools: Path) -> Path:
         **GO_SETTINGS,
     }
     for command in (
-        [
-            *(str(PROTO_PYTHON), "-m", "grpc_tools.protoc"),
-            *("-I", str(PROTO), "--go_out=.", "--go-grpc_out=."),
-            *sorted(map(str, PROTO.glob("cacheservice/v1/*.proto"))),
-        ],
+        ["sh", "generate.sh", str(PROTO_PYTHON), str(PROTO)],
         ["go", "vet", "."],
         ["go", "build", "-o", "program", "."],
     ):

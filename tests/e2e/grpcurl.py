@@ -95,7 +95,7 @@ class Nodes:
         self._addresses = {member["node_id"]: member["address"] for member in topology["members"]}
         self.ring = Ring(
             [
-                RingMember(m["node_id"], m.get("zone", ""), m["weight"], m.get("host", ""))
+                RingMember(m["node_id"], m.get("zone", ""), m["weight"], m.get("failure_domain", ""))
                 for m in topology["members"]
             ],
             topology["virtual_nodes"],

@@ -7,21 +7,22 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from cacheservice.client import SyncClient
+from cacheservice.driver.v1.driver_pb2 import BatchGetRequest
+from cacheservice.driver.v1.driver_pb2_grpc import DriverServiceStub
 from cacheservice.errors import CacheServiceError
-from cacheservice.server.codecs.configuration import status_from_proto
-from cacheservice.server.peers.requests import PeerHeaders
-from cacheservice.testing import NodeProcess, ProcessCluster, wait_until
-from cacheservice.testing.processes import DEADLINE_SECONDS
-from cacheservice.util.certificates import Tls
-from cacheservice.v1.cache_pb2 import GET_OUTCOME_HIT, BatchGetRequest
-from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
-from cacheservice.v1.peer_pb2 import (
+from cacheservice.peer.v1.peer_pb2 import (
     AgreeRequest,
     HeldRequest,
     PeerServiceExchangeRequest,
     PeerServiceExchangeResponse,
 )
-from cacheservice.v1.peer_pb2_grpc import PeerServiceStub
+from cacheservice.peer.v1.peer_pb2_grpc import PeerServiceStub
+from cacheservice.server.codecs.configuration import status_from_proto
+from cacheservice.server.peers.requests import PeerHeaders
+from cacheservice.testing import NodeProcess, ProcessCluster, wait_until
+from cacheservice.testing.processes import DEADLINE_SECONDS
+from cacheservice.util.certificates import Tls
+from cacheservice.v1.cache_pb2 import GET_OUTCOME_HIT
 from cacheservice.wire.status import from_status
 
 PATIENT = (
@@ -111,7 +112,7 @@ def stored_versions(node: NodeProcess, keys: Sequence[str]) -> dict[str, int]:
 def read_via(node: NodeProcess, keys: Sequence[str]) -> dict[str, tuple[int, bytes] | CacheServiceError]:
     """Reads the keys through one node. Returns (version, value) or an error for each, and omits misses."""
     with node.channel() as channel:
-        response = CacheServiceStub(channel).BatchGet(BatchGetRequest(keys=keys), timeout=DEADLINE_SECONDS)
+        response = DriverServiceStub(channel).BatchGet(BatchGetRequest(keys=keys), timeout=DEADLINE_SECONDS)
     found: dict[str, tuple[int, bytes] | CacheServiceError] = {}
     for key, result in zip(keys, response.results, strict=True):
         if result.HasField("error"):

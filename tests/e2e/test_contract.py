@@ -8,10 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from cacheservice.v1 import admin_pb2, cache_pb2, cluster_pb2, collections_pb2, peer_pb2, topics_pb2
+from cacheservice.driver.v1 import driver_pb2
+from cacheservice.peer.v1 import peer_pb2
+from tests.stubs import FILES
 
 ROOT = Path(__file__).resolve().parents[2]
-STUBS = ROOT / "cacheservice" / "v1"
+STUBS = ROOT / "cacheservice"
 GENERATOR = ROOT / ".venv-proto" / "bin" / "python"
 
 
@@ -19,8 +21,11 @@ def test_the_stubs_are_fresh(tmp_path: Path) -> None:
     if not GENERATOR.exists():
         pytest.fail("the generator is missing: run `make proto`")
     subprocess.run([GENERATOR, ROOT / "scripts" / "generate_stubs.py", tmp_path], check=True)
-    generated = {path.name: path.read_bytes() for path in tmp_path.iterdir()}
-    committed = {path.name: path.read_bytes() for path in [*STUBS.glob("*_pb2*"), STUBS / "comments.binpb"]}
+    generated = {path.relative_to(tmp_path): path.read_bytes() for path in tmp_path.rglob("*.*")}
+    committed = {
+        path.relative_to(STUBS): path.read_bytes()
+        for path in [*STUBS.glob("**/v1/*_pb2*"), STUBS / "v1/comments.binpb"]
+    }
     assert generated.keys() == committed.keys()
     stale = [name for name in generated if generated[name] != committed[name]]
     assert stale == [], "run `make proto`"
@@ -29,8 +34,8 @@ def test_the_stubs_are_fresh(tmp_path: Path) -> None:
 def test_nodes_forward_operations_as_clients_send_them() -> None:
     """So the same functions decode and encode both."""
     for of_clients, of_nodes in (
-        (cache_pb2.KeyOperation, peer_pb2.Operation),
-        (cache_pb2.KeyResult, peer_pb2.OperationResult),
+        (driver_pb2.KeyOperation, peer_pb2.Operation),
+        (driver_pb2.KeyResult, peer_pb2.OperationResult),
     ):
         fields = [
             {field.name: (field.number, field.type, field.message_type) for field in kind.DESCRIPTOR.fields}
@@ -46,8 +51,9 @@ def test_the_documents_say_which_rpcs_are_served() -> None:
     rows = re.findall(r"^\| `(\w+/\w+)` \|", (ROOT / "docs/reference/grpc-api.md").read_text(), re.MULTILINE)
     expected = {
         f"{service.name}/{method.name}"
-        for file in (cache_pb2, collections_pb2, topics_pb2, cluster_pb2, admin_pb2)
-        for service in file.DESCRIPTOR.services_by_name.values()
+        for file in FILES
+        if file.package == "cacheservice.v1"
+        for service in file.services_by_name.values()
         for method in service.methods
     }
     assert sorted(rows) == sorted(expected)

@@ -46,7 +46,7 @@ def test_the_stubs_are_up_to_date(tool: Callable[[str], str], tmp_path: Path) ->
 
     tool("protoc-gen-go")
     run(["./generate.sh", str(tmp_path)], CLIENT, None, BUILD_SECONDS)
-    is_current = code(tmp_path / "v1") == code(CLIENT / "v1")
+    is_current = all(code(tmp_path / name) == code(CLIENT / name) for name in ("v1", "driver/v1"))
     assert is_current, "run `make proto-go`"
 
 

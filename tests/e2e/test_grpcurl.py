@@ -27,8 +27,7 @@ SERVICES = [
     f"{PACKAGE}.CacheService",
     f"{PACKAGE}.ClusterService",
     f"{PACKAGE}.CollectionService",
-    f"{PACKAGE}.PeerService",
-    f"{PACKAGE}.RegionService",
+    f"{PACKAGE}.ExplainService",
     f"{PACKAGE}.TopicService",
     "grpc.health.v1.Health",
     "grpc.reflection.v1alpha.ServerReflection",
@@ -38,9 +37,6 @@ CACHE_RPCS = {
     "BatchGet": ("", ""),
     "BatchSet": ("", ""),
     "Delete": ("", ""),
-    "Exchange": ("stream ", "stream "),
-    "Explain": ("", ""),
-    "Export": ("", ""),
     "Get": ("", ""),
     "GetOrLease": ("", ""),
     "Increment": ("", ""),
@@ -48,7 +44,6 @@ CACHE_RPCS = {
     "InvalidateTag": ("", ""),
     "RateLimit": ("", ""),
     "ReleaseLease": ("", ""),
-    "RenewLeases": ("", ""),
     "Scan": ("", ""),
     "Set": ("", ""),
     "Touch": ("", ""),
@@ -61,7 +56,7 @@ def without_comments(described: str) -> list[str]:
     return [line for line in described.splitlines() if not line.lstrip().startswith("//")]
 
 
-def test_list_shows_every_service(nodes: Nodes) -> None:
+def test_list_shows_the_services_of_applications_and_operators(nodes: Nodes) -> None:
     assert nodes.any.ask("list").splitlines() == SERVICES
 
 
@@ -84,7 +79,7 @@ def test_describe_shows_the_fields_of_a_message(nodes: Nodes) -> None:
         "message TouchRequest {",
         "  string key = 1;",
         "  double ttl_seconds = 2;",
-        f"  .{PACKAGE}.Attempt attempt = 15;",
+        f"  .{PACKAGE}.Attempt attempt = 3;",
         "}",
     ]
 
@@ -104,7 +99,6 @@ def test_a_written_value_is_readable_at_any_node(nodes: Nodes, key: str, place: 
         "outcome": "SET_OUTCOME_STORED",
         "version": version,
         "replicas": 2,
-        "ring_epoch": nodes.ring_epoch,
     }
     read = grpcurl.call("CacheService/Get", {"key": key})
     assert 0 < read.pop("age_seconds") < 60
@@ -115,7 +109,6 @@ def test_a_written_value_is_readable_at_any_node(nodes: Nodes, key: str, place: 
         "version": version,
         "served_by": nodes.name(key, OWNER),
         **({} if place == OWNER else {"hops": 1}),
-        "ring_epoch": nodes.ring_epoch,
     }
 
 
@@ -134,7 +127,6 @@ def test_a_miss_is_no_error(nodes: Nodes, grpcurl: Grpcurl, key: str) -> None:
         "outcome": "GET_OUTCOME_MISS",
         "served_by": nodes.name(key, OWNER),
         "hops": 1,
-        "ring_epoch": nodes.ring_epoch,
     }
 
 
@@ -156,12 +148,11 @@ def test_delete_removes_the_entry(grpcurl: Grpcurl, key: str) -> None:
     assert grpcurl.call("CacheService/Delete", {"key": key})["outcome"] == "DELETE_OUTCOME_NOT_FOUND"
 
 
-def test_delete_of_another_version_is_a_conflict(nodes: Nodes, grpcurl: Grpcurl, key: str) -> None:
+def test_delete_of_another_version_is_a_conflict(grpcurl: Grpcurl, key: str) -> None:
     version = stored(grpcurl, key)
     assert grpcurl.call("CacheService/Delete", {"key": key, "if_version": str(int(version) + 1)}) == {
         "outcome": "DELETE_OUTCOME_CONFLICT",
         "version": version,
-        "ring_epoch": nodes.ring_epoch,
     }
     assert grpcurl.call("CacheService/Get", {"key": key})["version"] == version
     removed = grpcurl.call("CacheService/Delete", {"key": key, "if_version": version})
@@ -176,7 +167,6 @@ def test_batches_answer_in_order_whoever_owns_the_keys(nodes: Nodes, grpcurl: Gr
 
     requests = [{"key": each, "value": encoded(each.encode())} for each in keys]
     written = grpcurl.call("CacheService/BatchSet", {"requests": requests})
-    assert written["ring_epoch"] == nodes.ring_epoch
     versions = [result["response"]["version"] for result in written["results"]]
     assert written["results"] == [
         {"response": {"outcome": "SET_OUTCOME_STORED", "version": version, "replicas": 2}}
@@ -198,11 +188,10 @@ def test_batches_answer_in_order_whoever_owns_the_keys(nodes: Nodes, grpcurl: Gr
     assert outcomes == ["DELETE_OUTCOME_DELETED"] * len(keys) + ["DELETE_OUTCOME_NOT_FOUND"]
 
 
-def test_touch_changes_the_ttl_and_keeps_the_value(nodes: Nodes, grpcurl: Grpcurl, key: str) -> None:
+def test_touch_changes_the_ttl_and_keeps_the_value(grpcurl: Grpcurl, key: str) -> None:
     request = {"key": key, "ttl_seconds": 6_000}
     assert grpcurl.call("CacheService/Touch", request) == {
         "outcome": "TOUCH_OUTCOME_NOT_FOUND",
-        "ring_epoch": nodes.ring_epoch,
     }
     version = stored(grpcurl, key, ttl_seconds=600)
     touched = grpcurl.call("CacheService/Touch", request)
@@ -222,12 +211,11 @@ def test_increment_returns_and_stores_the_sum(grpcurl: Grpcurl, key: str) -> Non
     assert (read["value"], read["version"]) == (encoded(b"-8"), second["version"])
 
 
-def test_set_if_absent_and_if_present(nodes: Nodes, grpcurl: Grpcurl, key: str) -> None:
+def test_set_if_absent_and_if_present(grpcurl: Grpcurl, key: str) -> None:
     def not_stored(condition: str) -> Json:
         answer = grpcurl.call("CacheService/Set", {"key": key, "value": encoded(b"never"), condition: True})
         assert answer.pop("outcome") == "SET_OUTCOME_NOT_STORED"
         assert answer.pop("reason") == "NOT_STORED_REASON_CONDITION"
-        assert answer.pop("ring_epoch") == nodes.ring_epoch
         return answer
 
     assert not_stored("if_present") == {}
@@ -238,7 +226,7 @@ def test_set_if_absent_and_if_present(nodes: Nodes, grpcurl: Grpcurl, key: str) 
     assert (read["value"], read["version"]) == (encoded(b"second"), second)
 
 
-def test_set_with_an_old_version_conflicts(nodes: Nodes, grpcurl: Grpcurl, key: str) -> None:
+def test_set_with_an_old_version_conflicts(grpcurl: Grpcurl, key: str) -> None:
     first = stored(grpcurl, key, b"first")
     second = stored(grpcurl, key, b"second", if_version=first)
     late = {"key": key, "value": encoded(b"late"), "if_version": first}
@@ -246,7 +234,6 @@ def test_set_with_an_old_version_conflicts(nodes: Nodes, grpcurl: Grpcurl, key: 
         "outcome": "SET_OUTCOME_NOT_STORED",
         "version": second,
         "reason": "NOT_STORED_REASON_CONDITION",
-        "ring_epoch": nodes.ring_epoch,
     }
     read = grpcurl.call("CacheService/Get", {"key": key})
     assert (read["value"], read["version"]) == (encoded(b"second"), second)

@@ -6,21 +6,20 @@ import asyncio
 from collections.abc import Iterator
 from pathlib import Path
 from random import Random
-from typing import Any
 
 import grpc
 import pytest
 
 from cacheservice import Client
+from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.rpc.http2.connection import Stream
 from cacheservice.rpc.http2.headers import request_head
 from cacheservice.rpc.http2.messages import MESSAGE_HEADER_BYTES
 from cacheservice.rpc.http2.protocol import Http2Protocol
 from cacheservice.testing import NodeProcess
-from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from tests.e2e.large_writes import LARGE, write_at_a_time
 from tests.e2e.processes import PATIENT
+from tests.stubs import cache_stub
 from tests.unit.rpc.both_ends import Heard
 
 SMALL = b"v" * 1_000
@@ -89,7 +88,7 @@ async def test_leases_that_nobody_fills_leave_the_entries_their_room(tmp_path: P
     batches, value = 210, Random(1).randbytes(10_000)
     try:
         async with grpc.aio.insecure_channel(node.address) as channel:
-            cache: Any = CacheServiceStub(channel)
+            cache = cache_stub(channel)
             for first in range(0, leases, 1_000):
                 keys = [f"product:{number:012}:details" for number in range(first, first + 1_000)]
                 await cache.BatchGet(pb.BatchGetRequest(keys=keys, lease=pb.LeaseOptions()))

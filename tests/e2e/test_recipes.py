@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from cacheservice.client import SyncClient
+from cacheservice.driver.v1.driver_pb2 import SetRequest
 from cacheservice.testing import LocalCluster
-from cacheservice.v1.cache_pb2 import SetRequest
 from tests.documents import ROOT, blocks_of
 
 GUIDE = ROOT / "docs/guides/other-languages.md"

@@ -17,10 +17,10 @@ from google.protobuf.message import Message
 
 from cacheservice.testing import LocalCluster, ProcessCluster, free_port, wait_until
 from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.v1.cache_pb2 import Attempt
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from cacheservice.v1.cluster_pb2 import DescribeRequest, DescribeResponse
 from cacheservice.v1.cluster_pb2_grpc import ClusterServiceStub
-from cacheservice.v1.collections_pb2 import Attempt
 from clients.conformance.adapter import polling
 from clients.conformance.proxy import Proxy
 from tests.documents import ROOT
@@ -70,7 +70,7 @@ def test_the_methods_exist_and_no_write_is_hedged() -> None:
         for name in config["name"]:
             method = descriptor_pool.Default().FindMethodByName(f"{name['service']}.{name['method']}")
             if "hedgingPolicy" in config:
-                assert not {"attempt", "terms"} & set(method.input_type.fields_by_name), name
+                assert not {"attempt", "options"} & set(method.input_type.fields_by_name), name
                 assert method.name != "GetOrLease"  # A discarded response may have the token.
 
 

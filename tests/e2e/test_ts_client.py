@@ -48,6 +48,6 @@ def test_versions_keep_all_their_bits(build: Callable[[str], Path], shared_clust
     folder = build(f"{OPTIONS},forceLong=bigint")
     written = json.loads(run("node", "client.js", address, folder=folder))
     assert (written["value"], written["isSameVersion"]) == ("Ada", True)
-    assert int(written["ringEpoch"]) == shared_cluster.nodes[0].topology().ring_epoch
+    assert int(written["version"]) > 2**53
     read = json.loads(run("node", "loaded.js", str(PROTO), address, folder=folder))
-    assert read == {"value": "Bob", "version": written["version"], "ringEpoch": written["ringEpoch"]}
+    assert read == {"value": "Bob", "version": written["version"]}

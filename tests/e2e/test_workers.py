@@ -108,7 +108,7 @@ async def test_workers_are_members_and_end_with_their_parent(start_hosts: StartH
     [host] = start_hosts("n1")
     members = {member.node_id: member for member in host.topology().members}
     assert [member.address for member in members.values()] == host.addresses
-    assert {member.host for member in members.values()} == {"n1"}
+    assert {member.failure_domain for member in members.values()} == {"n1"}
     *shown, warning, few_nodes = cli("members", "--target", host.address).stdout.splitlines()
     assert warning.startswith("warning: each entry has 1 copy, but replication_factor is 2")
     assert "1 failure domain (shared: 'n1')" in few_nodes
@@ -151,7 +151,7 @@ async def test_a_killed_worker_is_started_anew_and_nothing_is_lost(start_hosts: 
     assert set(load.acknowledged) == set(load.keys)
     assert len(first.pids(victim)) == 2
     assert len(first.pids(first.workers[0])) == 1
-    host_of = {member.node_id: member.host for member in first.topology().members}
+    host_of = {member.node_id: member.failure_domain for member in first.topology().members}
     ring = Ring(RingMember(node_id, failure_domain=host) for node_id, host in host_of.items())
     assert ring.epoch == first.topology().ring_epoch
     for key in load.keys:

@@ -10,6 +10,7 @@ import pytest
 from google.protobuf.message import DecodeError
 from hpack import Decoder, Encoder, HPACKError, NeverIndexedHeaderTuple
 
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import InvalidArgument
 from cacheservice.rpc.http2 import frames
 from cacheservice.rpc.http2.connection import Connection
@@ -42,7 +43,7 @@ from tests.unit.wire.flat_model import field_of
 
 LARGE_BYTES = 20
 """Size from which a field counts as large here: no input has the megabyte that a node asks for."""
-_KINDS: tuple[Any, ...] = (pb.SetRequest, pb.ExchangeRequest)
+_KINDS: tuple[Any, ...] = (driver_pb2.SetRequest, driver_pb2.ExchangeRequest)
 
 
 def read_headers(data: bytes) -> None:
@@ -140,17 +141,22 @@ def _serialised(kind: Any, message: Any) -> object:
 
 def field_seeds() -> Iterator[bytes]:
     value = b"v" * LARGE_BYTES
-    single = pb.SetRequest(key="k", value=value, ttl_seconds=1.5, tags=["t"], lease_token=b"token")
-    columns = pb.SetColumns(keys=["k"], values=[value], ttl_ms=[1, 300])
+    single = driver_pb2.SetRequest(key="k", value=value, ttl_seconds=1.5, tags=["t"], lease_token=b"token")
+    columns = driver_pb2.SetColumns(keys=["k"], values=[value], ttl_ms=[1, 300])
     yield b"\0" + single.SerializeToString()
-    yield b"\1" + pb.ExchangeRequest(set=columns, more=[pb.ExchangeRequest(set=columns)]).SerializeToString()
+    yield (
+        b"\1"
+        + driver_pb2.ExchangeRequest(
+            set=columns, more=[driver_pb2.ExchangeRequest(set=columns)]
+        ).SerializeToString()
+    )
 
 
 def read_flat(data: bytes) -> None:
     """Reads a flat message or hash fields without protobuf. Whatever is accepted must mean the same to it."""
     readers: list[tuple[Any, Any]] = [
-        (read_request, pb.ExchangeRequest),
-        (read_response, pb.ExchangeResponse),
+        (read_request, driver_pb2.ExchangeRequest),
+        (read_response, driver_pb2.ExchangeResponse),
     ]
     for reader, kind in readers:
         if (found := reader(data)) is not None:
@@ -166,6 +172,6 @@ def read_flat(data: bytes) -> None:
 
 def flat_seeds() -> Iterator[bytes]:
     for value in (b"", bytes(200)):
-        yield FlatRequest(pb.FLAT_KIND_SET, "k\N{EURO SIGN}", value, 1_000, (-1, 0, 0)).serialize()
+        yield FlatRequest(driver_pb2.FLAT_KIND_SET, "k\N{EURO SIGN}", value, 1_000, (-1, 0, 0)).serialize()
         yield FlatResponse(pb.GET_OUTCOME_HIT, value, 1 << 63, (-1, 0, 0)).serialize(1, 2, 3)
         yield write_fields([("\N{EURO SIGN}".encode(), value), (b"", b"1"), (b"name", b"\x12\x00")])

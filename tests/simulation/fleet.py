@@ -22,12 +22,12 @@ from cacheservice.node.cluster.configuration import Configuration, Lifeline, Mes
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.node import Node
 from cacheservice.node.shard.tombstones import RangeTombstone
+from cacheservice.peer.v1.configuration_pb2 import NodeStatus
+from cacheservice.peer.v1.peer_pb2 import AgreeRequest, GossipMessage
 from cacheservice.ring import Ring, RingMember
 from cacheservice.server.codecs import configuration as codec
 from cacheservice.server.codecs import gossip as gossip_codec
 from cacheservice.server.codecs import peer as peer_codec
-from cacheservice.v1.configuration_pb2 import NodeStatus
-from cacheservice.v1.peer_pb2 import AgreeRequest, GossipMessage
 from tests.simulation import world as worlds
 from tests.simulation.cpu_time import ChargingLoop
 from tests.simulation.virtual_time import PROCESS, Process, now

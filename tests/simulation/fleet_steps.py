@@ -62,7 +62,7 @@ def print_steps(machines: int, workers: int) -> None:
     timed("place 16 new members", lambda: ring.owners("key", 2))
     timed("a ring without one machine", lambda: Ring(ring.members[workers:]).owners("key", 2))
     timed("all shares, for the status page", ring.shares)
-    protos = map(gossip_codec.member_to_proto, members)
+    protos = map(gossip_codec.described_member, members)
     topology = Topology(ring_epoch=ring.epoch, virtual_nodes=DEFAULT_VIRTUAL_NODES, members=protos)
     timed("a client's placement", lambda: Placement(topology))
     proposal = next_term(next_term(Configuration(), ring.members), ring.members[2 * workers :])

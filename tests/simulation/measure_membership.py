@@ -14,8 +14,8 @@ from statistics import median
 
 from cacheservice.membership import MembershipConfig, State
 from cacheservice.membership.messages import MemberChanged, SeedsResolved, Send, Serve, Sync
+from cacheservice.peer.v1 import peer_pb2
 from cacheservice.server.codecs import gossip as gossip_codec
-from cacheservice.v1 import peer_pb2
 from tests.simulation.gossip import GossipWorld, SimMember
 
 SECOND = 1_000

@@ -6,6 +6,7 @@ import asyncio
 from random import Random
 from typing import Any
 
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.node.collections.stored import StoredCollection
 from cacheservice.node.operations import (
     CollectionRead,
@@ -27,10 +28,10 @@ CERTAIN = 10
 """Of so many last additions, those confirmed must be among them. Others may have been made late."""
 ATTEMPTS = 3
 READS = {
-    "list": pb.ListRangeRequest,
-    "sorted_set": pb.SortedSetRangeRequest,
-    "hash": pb.HashGetRequest,
-    "set": pb.SetMembersRequest,
+    "list": driver_pb2.ListRangeRequest,
+    "sorted_set": driver_pb2.SortedSetRangeRequest,
+    "hash": driver_pb2.HashGetRequest,
+    "set": driver_pb2.SetMembersRequest,
 }
 KINDS = tuple(READS)
 
@@ -38,16 +39,16 @@ KINDS = tuple(READS)
 def addition(kind: str, key: str, number: int) -> Any:
     """Sorted sets and hashes get increments, because these show if they are made twice."""
     name = str(number)
-    terms = pb.CollectionTerms(request_id=name.encode())
+    terms = pb.CollectionOptions(idempotency_key=name.encode())
     if kind == "list":
-        return pb.ListPushRequest(key=key, elements=[name.encode()], keep_newest=KEPT, terms=terms)
+        return pb.ListPushRequest(key=key, elements=[name.encode()], keep_newest=KEPT, options=terms)
     if kind == "sorted_set":
         return pb.SortedSetIncrementRequest(
-            key=key, member=name, delta=number, keep_highest=KEPT, terms=terms
+            key=key, member=name, delta=number, keep_highest=KEPT, options=terms
         )
     if kind == "hash":
-        return pb.HashIncrementRequest(key=key, name=name, delta=1, terms=terms)
-    return pb.SetAddRequest(key=key, members=[name], terms=terms)
+        return pb.HashIncrementRequest(key=key, name=name, delta=1, options=terms)
+    return pb.SetAddRequest(key=key, members=[name], options=terms)
 
 
 def numbers_in(kind: str, response: Any) -> list[int]:

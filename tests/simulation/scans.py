@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable
 from typing import cast
 
+from cacheservice.driver.v1.driver_pb2 import ScanResponse
 from cacheservice.node.node import Node
 from cacheservice.server.peers.transport import GrpcTransport
 from cacheservice.server.scan import ClusterScan
-from cacheservice.v1.cache_pb2 import ScanRequest, ScanResponse
+from cacheservice.v1.cache_pb2 import ScanRequest
 from tests.simulation.world import World
 
 LISTINGS = ("Scan", "pattern", "SCAN")

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.node.operations import CollectionOutcome, Get, GetResult
 from cacheservice.server.codecs import collections as codec
 from cacheservice.v1 import collections_pb2 as pb
@@ -15,12 +16,12 @@ from tests.simulation.restarts import TIMEOUT_MS
 from tests.simulation.world import World
 
 KEY = "feed"
-ADD = pb.SetAddRequest(key=KEY, members=["new"], terms=pb.CollectionTerms(if_present=True))
+ADD = pb.SetAddRequest(key=KEY, members=["new"], options=pb.CollectionOptions(if_present=True))
 WRITES = (
     ADD,
     pb.SetRemoveRequest(key=KEY, members=["old"]),
     pb.HashRemoveRequest(key=KEY, names=["old"]),
-    pb.ListPopRequest(key=KEY, terms=pb.CollectionTerms(request_id=b"1")),
+    driver_pb2.ListPopRequest(key=KEY, options=pb.CollectionOptions(idempotency_key=b"1")),
     pb.SortedSetAddRequest(key=KEY, members=[pb.ScoredMember(member="old")], rule=pb.SCORE_RULE_IF_PRESENT),
 )
 
@@ -42,7 +43,7 @@ async def begin_load(world: World) -> pb.SetAddRequest:
     assert isinstance(answer, GetResult)
     assert answer.lease is not None
     return pb.SetAddRequest(
-        key=KEY, members=["old"], terms=pb.CollectionTerms(lease_token=answer.lease.token)
+        key=KEY, members=["old"], options=pb.CollectionOptions(lease_token=answer.lease.token)
     )
 
 
@@ -66,7 +67,7 @@ def test_without_a_load_nothing_is_left_behind() -> None:
     async def story(world: World) -> None:
         for write in WRITES:
             await call(world, write)
-        conditional = pb.SetAddRequest(key=KEY, members=["new"], terms=pb.CollectionTerms(if_version=7))
+        conditional = pb.SetAddRequest(key=KEY, members=["new"], options=pb.CollectionOptions(if_version=7))
         await call(world, conditional, reaches_owner=False)
         assert not any(node.node.shard.knows(KEY) for node in world.nodes.values())
 
@@ -75,7 +76,7 @@ def test_without_a_load_nothing_is_left_behind() -> None:
 
 def test_the_ids_of_earlier_writes_outlast_a_void_load() -> None:
     async def story(world: World) -> None:
-        once = pb.SetAddRequest(key=KEY, members=["a"], terms=pb.CollectionTerms(request_id=b"1"))
+        once = pb.SetAddRequest(key=KEY, members=["a"], options=pb.CollectionOptions(idempotency_key=b"1"))
         await call(world, once)
         await call(world, pb.SetRemoveRequest(key=KEY, members=["a"]))
         fill = await begin_load(world)

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import CollectionTooLarge
 from cacheservice.node.collections.checks import check
 from cacheservice.node.collections.lists import PackedList
@@ -32,20 +33,26 @@ async def call(world: World, request: Any) -> Any:
 
 async def add(world: World, members: Sequence[str], prefix: str = "", ttl: float = 0) -> None:
     """Adds the members to a collection of each kind."""
-    terms = pb.CollectionTerms(ttl_seconds=ttl)
+    terms = pb.CollectionOptions(ttl_seconds=ttl)
     scored = [pb.ScoredMember(member=member) for member in members]
     fields = [pb.HashField(name=member) for member in members]
-    await call(world, pb.SortedSetAddRequest(key=f"{prefix}sorted_set", members=scored, terms=terms))
-    await call(world, pb.HashSetRequest(key=f"{prefix}hash", fields=fields, terms=terms))
-    await call(world, pb.ListPushRequest(key=f"{prefix}list", elements=map(str.encode, members), terms=terms))
-    await call(world, pb.SetAddRequest(key=f"{prefix}set", members=members, terms=terms))
+    await call(world, pb.SortedSetAddRequest(key=f"{prefix}sorted_set", members=scored, options=terms))
+    await call(world, pb.HashSetRequest(key=f"{prefix}hash", fields=fields, options=terms))
+    await call(
+        world, pb.ListPushRequest(key=f"{prefix}list", elements=map(str.encode, members), options=terms)
+    )
+    await call(world, pb.SetAddRequest(key=f"{prefix}set", members=members, options=terms))
 
 
 async def expect(world: World, members: list[str]) -> None:
-    assert (await call(world, pb.SortedSetRangeRequest(key="sorted_set"))).members == members
-    assert [field.name for field in (await call(world, pb.HashGetRequest(key="hash"))).fields] == members
-    assert (await call(world, pb.ListRangeRequest(key="list"))).elements == list(map(str.encode, members))
-    assert (await call(world, pb.SetMembersRequest(key="set"))).members == members
+    assert (await call(world, driver_pb2.SortedSetRangeRequest(key="sorted_set"))).members == members
+    assert [
+        field.name for field in (await call(world, driver_pb2.HashGetRequest(key="hash"))).fields
+    ] == members
+    assert (await call(world, driver_pb2.ListRangeRequest(key="list"))).elements == list(
+        map(str.encode, members)
+    )
+    assert (await call(world, driver_pb2.SetMembersRequest(key="set"))).members == members
 
 
 def test_collections_expire() -> None:

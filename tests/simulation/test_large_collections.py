@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import CacheServiceError
 from cacheservice.node.collections.sorted_sets import PackedSortedSet
 from cacheservice.node.collections.tree import rows_between
@@ -128,7 +129,9 @@ class Increments:
         """Stops, and checks that each increment is there once."""
         self._is_over = True
         await self._task
-        response = (await execute(self._world, codec.decode(pb.SortedSetRangeRequest(key=KEY)))).response
+        response = (
+            await execute(self._world, codec.decode(driver_pb2.SortedSetRangeRequest(key=KEY)))
+        ).response
         assert sum(response.scores) == sum(range(MEMBERS)) + 1_000 * self.count
 
 

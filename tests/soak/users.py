@@ -17,12 +17,13 @@ from random import Random
 
 import grpc
 
+from cacheservice.driver.v1.driver_pb2 import BatchSetRequest, DeleteRequest, GetRequest, SetRequest
 from cacheservice.testing import wait_until
-from cacheservice.v1.cache_pb2 import GET_OUTCOME_HIT, BatchSetRequest, DeleteRequest, GetRequest, SetRequest
-from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
+from cacheservice.v1.cache_pb2 import GET_OUTCOME_HIT
 from tests.documents import ROOT
 from tests.soak.applications import Applications
 from tests.soak.release import NAME, NAMESPACE, WAIT_SECONDS, Release
+from tests.stubs import cache_stub
 
 MIN_PAUSE_SECONDS, MAX_PAUSE_SECONDS = 0.15, 1.0
 """Between two actions of a user. It is longer after slow ones, so that a busy machine still gets through."""
@@ -273,7 +274,7 @@ class Catalog(User):
         self._channel = grpc.secure_channel(
             target, grpc.ssl_channel_credentials(*pems), list(options.items())
         )
-        self._stub = CacheServiceStub(self._channel)
+        self._stub = cache_stub(self._channel)
 
     def reconnect(self) -> None:
         with self.lock:

@@ -15,12 +15,8 @@ from cacheservice.client.batching.batch import Batch, RevocationBatch
 from cacheservice.client.batching.callers import Future
 from cacheservice.client.batching.operations import RpcOperation
 from cacheservice.client.cluster.nodes import NO_RESPONSE, error_of
-from cacheservice.errors import InvalidArgument
+from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.rpc.channel import CallFailed
-from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.v1.collections_pb2 import Attempt
-
-_NO_SUCH_VERSION = 1
 
 
 @dataclass(slots=True)
@@ -46,17 +42,13 @@ class UnansweredWrite:
         caller, revocation = self.caller, self.revocation
         if caller is not None and caller.done() and not caller.cancelled() and caller.exception() is None:
             return True
-        if revocation is None or not revocation.done():
-            return False
-        # InvalidArgument means that the id has a record already: the write itself came first.
-        return revocation.exception() is None or isinstance(revocation.exception(), InvalidArgument)
+        return revocation is not None and revocation.done() and revocation.exception() is None
 
     def revoke(self, result: Future[Any]) -> RpcOperation:
         """Returns the operation that revokes the write. Its response must go to `result`."""
         self.revocation = result
         result.add_done_callback(lambda done: done.exception())  # Or asyncio would log a failure.
-        attempt = Attempt(request_id=self.request_id, retry_window_ms=1)
-        request = pb.DeleteRequest(key=self.key, if_version=_NO_SUCH_VERSION, attempt=attempt)
+        request = pb.RevokeRequest(key=self.key, request_id=self.request_id)
         return RpcOperation(self.key, request, upkeep=RevocationBatch)
 
 

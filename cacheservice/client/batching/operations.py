@@ -28,7 +28,7 @@ from cacheservice.client.batching.batch import (
     WriteBatch,
     new_request_id,
     new_tuple,
-    window_ms,
+    window_seconds,
     without_lease,
 )
 from cacheservice.client.batching.callers import Future, SingleKeyCallers
@@ -45,6 +45,7 @@ from cacheservice.client.values.arguments import (
 )
 from cacheservice.client.values.keys import checked_key
 from cacheservice.client.values.results import RateLimitResult, SetResult
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import InvalidArgument
 from cacheservice.limits import MAX_TTL_SECONDS, MIN_PERIOD_SECONDS
 from cacheservice.v1 import cache_pb2 as pb
@@ -64,8 +65,8 @@ _STORED: Final[int] = pb.SET_OUTCOME_STORED
 _TOUCHED: Final[int] = pb.TOUCH_OUTCOME_TOUCHED
 _DONE: Final[int] = collections_pb2.COLLECTION_OUTCOME_DONE
 _ALREADY_DONE: Final[int] = collections_pb2.COLLECTION_OUTCOME_ALREADY_DONE
-_LOOKUP: Final = flat.RPC_BY_REQUEST[pb.GetRequest]
-_HASH_GET: Final = flat.RPC_BY_REQUEST[collections_pb2.HashGetRequest]
+_LOOKUP: Final = flat.RPC_BY_REQUEST[driver_pb2.GetRequest]
+_HASH_GET: Final = flat.RPC_BY_REQUEST[driver_pb2.HashGetRequest]
 _HASH_SET: Final = flat.RPC_BY_REQUEST[collections_pb2.HashSetRequest]
 
 
@@ -130,13 +131,13 @@ class Set(Operation):
         callers = SingleKeyCallers([future])
         return WriteBatch([self.key], [self.value], [self.ttl_ms], [self.stale_ms], callers, deadlines)
 
-    def fill(self, message: pb.KeyOperation) -> None:
+    def fill(self, message: driver_pb2.KeyOperation) -> None:
         """Describes a write `if_absent`; others travel as columns."""
         request = message.set
         request.key, request.value, request.if_absent = self.key, self.value, True
         request.ttl_seconds, request.stale_seconds = self.ttl_ms / 1_000, self.stale_ms / 1_000
 
-    def result(self, message: pb.KeyResult) -> Any:
+    def result(self, message: driver_pb2.KeyResult) -> Any:
         return _set_result(message.set)
 
 
@@ -161,7 +162,9 @@ def set_operation(
         return Set(key, value, ttl_ms, stale_ms, bool(if_absent))
     if bool(if_absent) + bool(if_present) + (if_version is not None) > 1:
         raise ValueError("only one of if_absent, if_present and if_version may be given")
-    request = pb.SetRequest(key=key, value=value, ttl_seconds=ttl_ms / 1_000, stale_seconds=stale_ms / 1_000)
+    request = driver_pb2.SetRequest(
+        key=key, value=value, ttl_seconds=ttl_ms / 1_000, stale_seconds=stale_ms / 1_000
+    )
     request.min_replicas = checked_uint32("min_replicas", min_replicas)
     if tags != ():
         request.tags.extend(checked_texts("tags", tags, "tag"))
@@ -217,11 +220,11 @@ class Touch(Operation):
     def flat_result(self, response: FlatResponse) -> Any:
         return response.outcome == _TOUCHED
 
-    def fill(self, message: pb.KeyOperation) -> None:
+    def fill(self, message: driver_pb2.KeyOperation) -> None:
         request = message.touch
         request.key, request.ttl_seconds = self.key, self.ttl_ms / 1_000
 
-    def result(self, message: pb.KeyResult) -> Any:
+    def result(self, message: driver_pb2.KeyResult) -> Any:
         return message.touch.outcome == _TOUCHED
 
 
@@ -243,7 +246,7 @@ class Increment(Operation):
         total, _, _ = response.numbers
         return total if response.version else None
 
-    def fill(self, message: pb.KeyOperation) -> None:
+    def fill(self, message: driver_pb2.KeyOperation) -> None:
         request = message.increment
         delta, initial, if_present = self.numbers
         request.key, request.delta = self.key, delta
@@ -252,7 +255,7 @@ class Increment(Operation):
         if if_present:
             request.if_present = True
 
-    def result(self, message: pb.KeyResult) -> Any:
+    def result(self, message: driver_pb2.KeyResult) -> Any:
         response = message.increment
         return None if response.not_found else response.value
 
@@ -276,12 +279,12 @@ class RateLimit(Operation):
         retry_after, reset_after = retry_after_ms / 1_000, reset_after_ms / 1_000
         return new_tuple(RateLimitResult, (response.outcome == 1, remaining, retry_after, reset_after))
 
-    def fill(self, message: pb.KeyOperation) -> None:
+    def fill(self, message: driver_pb2.KeyOperation) -> None:
         request = message.rate_limit
         request.key, request.period_seconds = self.key, self.ttl_ms / 1_000
         request.limit, request.burst, request.cost = self.numbers
 
-    def result(self, message: pb.KeyResult) -> Any:
+    def result(self, message: driver_pb2.KeyResult) -> Any:
         response = message.rate_limit
         return RateLimitResult(
             response.allowed, response.remaining, response.retry_after_seconds, response.reset_after_seconds
@@ -304,7 +307,7 @@ class RequestOperation(Operation):
     def result_of(self, response: Any) -> Any:
         return response
 
-    def result(self, message: pb.KeyResult) -> Any:
+    def result(self, message: driver_pb2.KeyResult) -> Any:
         return self.result_of(self._field_in(message))
 
     def _field_in(self, message: Any) -> Any:
@@ -317,7 +320,7 @@ class HashOperation(RequestOperation):
     def request(self) -> Any:
         return flat.hash_request(self)
 
-    def fill(self, message: pb.KeyOperation) -> None:
+    def fill(self, message: driver_pb2.KeyOperation) -> None:
         flat.fill_hash_request(self._field_in(message), self)
 
 
@@ -410,14 +413,14 @@ class RpcOperation(RequestOperation):
     def flat_result(self, response: FlatResponse) -> Any:
         return self.result_of(self.rpc.parse_response(response.value))
 
-    def fill(self, message: pb.KeyOperation) -> None:
+    def fill(self, message: driver_pb2.KeyOperation) -> None:
         self._field_in(message).CopyFrom(self.request)
 
 
 class SetRpc(RpcOperation):
     """A write with any options, whose value has `size` bytes. Its result is a SetResult."""
 
-    def __init__(self, request: pb.SetRequest, size: int) -> None:
+    def __init__(self, request: driver_pb2.SetRequest, size: int) -> None:
         super().__init__(request.key, request, size)
 
     def result_of(self, response: Any) -> Any:
@@ -429,11 +432,20 @@ class DeleteIfVersion(RpcOperation):
 
     def __init__(self, key: object, version: Any) -> None:
         name = checked_key(key)
-        request = pb.DeleteRequest(key=name, if_version=checked_uint64("if_version", version))
+        request = driver_pb2.DeleteRequest(key=name, if_version=checked_uint64("if_version", version))
         super().__init__(name, request)
 
     def result_of(self, response: Any) -> Any:
         return response.outcome == DELETED
+
+
+_STUBS: Final = {
+    "CacheService": "cache",
+    "CollectionService": "collections",
+    "DriverService": "driver",
+    "CollectionDriverService": "collection_driver",
+}
+"""The attribute of NodeStubs for each service."""
 
 
 class UnaryOperation:
@@ -453,16 +465,15 @@ class UnaryOperation:
 
     def send(self, node: NodeStubs, timeout: float) -> Awaitable[Any]:
         self.node, self.timeout = node.address, max(self.timeout, timeout)
-        attempt = getattr(getattr(self._request, "terms", self._request), "attempt", None)
+        attempt = getattr(getattr(self._request, "options", self._request), "attempt", None)
         if attempt is not None and attempt.request_id:
             self.is_retry = True
             # The node starts the timeout when the call arrives, so allow for the way there.
-            attempt.retry_window_ms = window_ms(
+            attempt.retry_window_seconds = window_seconds(
                 monotonic() - self._first_sent_at + timeout + min(timeout, 1.0)
             )
         elif attempt is not None:
             attempt.request_id = self.request_id = new_request_id()
-        service = node.collections if self._rpc.kind == flat.COLLECTION_RPC else node.cache
-        rpc = getattr(service, self._rpc.method)
+        rpc = getattr(getattr(node, _STUBS[self._rpc.service]), self._rpc.method)
         response: Awaitable[Any] = rpc(self._request, timeout=timeout)
         return response

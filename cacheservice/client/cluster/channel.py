@@ -8,16 +8,22 @@ from functools import cached_property
 from typing import TYPE_CHECKING
 
 from cacheservice.client.cluster.deadlines import DeadlineChannel
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.rpc.channel import BlockingChannel, Channel, ClientCall, ConnectFailed, node_connector, stub
 from cacheservice.util.certificates import Certificates
-from cacheservice.v1 import admin_pb2, cache_pb2, cluster_pb2, collections_pb2, topics_pb2
+from cacheservice.v1 import admin_pb2, cache_pb2, cluster_pb2, collections_pb2, explain_pb2, topics_pb2
 from cacheservice.wire.status import EXCHANGE, from_call
 
 if TYPE_CHECKING:
+    from cacheservice.driver.v1.driver_pb2_grpc import (
+        CollectionDriverServiceAsyncStub,
+        DriverServiceAsyncStub,
+    )
     from cacheservice.v1.admin_pb2_grpc import AdminServiceAsyncStub
     from cacheservice.v1.cache_pb2_grpc import CacheServiceAsyncStub
     from cacheservice.v1.cluster_pb2_grpc import ClusterServiceAsyncStub
     from cacheservice.v1.collections_pb2_grpc import CollectionServiceAsyncStub
+    from cacheservice.v1.explain_pb2_grpc import ExplainServiceAsyncStub
     from cacheservice.v1.topics_pb2_grpc import TopicServiceAsyncStub
 
 MAX_MESSAGE_BYTES = 1024 * 1024 * 1024
@@ -55,6 +61,18 @@ class NodeStubs:
     @cached_property
     def collections(self) -> CollectionServiceAsyncStub:
         return stub(self._channel, collections_pb2.DESCRIPTOR, "CollectionService")  # type: ignore[no-any-return]
+
+    @cached_property
+    def driver(self) -> DriverServiceAsyncStub:
+        return stub(self._channel, driver_pb2.DESCRIPTOR, "DriverService")  # type: ignore[no-any-return]
+
+    @cached_property
+    def collection_driver(self) -> CollectionDriverServiceAsyncStub:
+        return stub(self._channel, driver_pb2.DESCRIPTOR, "CollectionDriverService")  # type: ignore[no-any-return]
+
+    @cached_property
+    def explain(self) -> ExplainServiceAsyncStub:
+        return stub(self._channel, explain_pb2.DESCRIPTOR, "ExplainService")  # type: ignore[no-any-return]
 
     @cached_property
     def cluster(self) -> ClusterServiceAsyncStub:

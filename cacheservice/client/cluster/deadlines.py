@@ -27,7 +27,7 @@ Metadata = tuple[tuple[str, str], ...]
 DRY_RUN: Metadata = ((DEADLINE_HEADER, "unknown"),)
 """No node executes a write with this metadata."""
 
-_SERVICES = ("CacheService", "CollectionService", "TopicService")
+_SERVICES = ("CacheService", "CollectionService", "DriverService", "TopicService")
 _HARMLESS_IF_LATE = ("Get", "BatchGet", "Scan", "Export", "RenewLeases", "ReleaseLease")
 
 
@@ -61,10 +61,10 @@ class DeadlineChannel:
             return await call(request)
         now = self._channel.time
         deadline = now() + timeout
-        attempt = getattr(getattr(request, "terms", request), "attempt", None)
+        attempt = getattr(getattr(request, "options", request), "attempt", None)
         while (left := deadline - now()) > 0:
             if attempt is not None and attempt.request_id:
-                attempt.timeout_ms = max(1, int(left * 1_000))
+                attempt.timeout_seconds = max(1, int(left * 1_000)) / 1_000
             try:
                 return await call(request, timeout=left, headers=self._header(deadline, left))
             except CallFailed as failure:

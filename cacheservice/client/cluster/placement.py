@@ -36,7 +36,13 @@ def ring_of(topology: Topology) -> Ring:
     """The ring of the members that own keys."""
     members = frozenset(
         RingMember(
-            m.node_id, m.zone, m.weight, m.host, m.virtual_nodes, m.replication_factor, tuple(m.colocated)
+            m.node_id,
+            m.zone,
+            m.weight,
+            m.failure_domain,
+            m.virtual_nodes,
+            m.replication_factor,
+            tuple(m.colocated),
         )
         for m in topology.members
         if is_in_ring(m)

@@ -13,11 +13,7 @@ from cacheservice.client.cluster.placement import Placement, preparation_of
 from cacheservice.rpc.channel import CallFailed
 from cacheservice.telemetry.otel import untraced_context
 from cacheservice.util.futures import UPKEEP
-from cacheservice.v1.cluster_pb2 import (
-    DescribeRequest,
-    Topology,
-    WatchTopologyRequest,
-)
+from cacheservice.v1.cluster_pb2 import DescribeRequest, Topology, WatchTopologyRequest
 
 _FIRST_PAUSE_SECONDS = 0.1
 _LONGEST_PAUSE_SECONDS = 5.0

@@ -23,12 +23,12 @@ from cacheservice.client.values.arguments import (
 from cacheservice.client.values.codecs import Value
 from cacheservice.client.values.keys import checked_key
 from cacheservice.client.values.values import Values
+from cacheservice.driver.v1 import driver_pb2
+from cacheservice.driver.v1.driver_pb2 import KeyOperation
 from cacheservice.errors import InvalidArgument, UndecodableValue, format_key
 from cacheservice.limits import MAX_BATCH
 from cacheservice.util.interruptions import raise_if_interrupted
-from cacheservice.v1 import cache_pb2
 from cacheservice.v1 import collections_pb2 as pb
-from cacheservice.v1.cache_pb2 import KeyOperation
 from cacheservice.wire.flat import RPC_BY_REQUEST
 
 EXISTS: Final = b""
@@ -42,14 +42,14 @@ def name_of(request: Any) -> str:
     return RPC_BY_REQUEST[type(request)].field
 
 
-def operation_of(request: Any) -> cache_pb2.KeyOperation:
+def operation_of(request: Any) -> driver_pb2.KeyOperation:
     """Wraps a request of CollectionService in a KeyOperation, which keeps its type when serialised."""
-    operation = cache_pb2.KeyOperation()
+    operation = driver_pb2.KeyOperation()
     getattr(operation.collection, name_of(request)).CopyFrom(request)
     return operation
 
 
-def request_in(operation: cache_pb2.KeyOperation) -> Any:
+def request_in(operation: driver_pb2.KeyOperation) -> Any:
     """Returns the request of CollectionService that a KeyOperation wraps."""
     return getattr(operation.collection, str(operation.collection.WhichOneof("operation")))
 
@@ -246,7 +246,7 @@ class Collection(Generic[Value]):
 
     def _write(self, request: Any, options: WriteOptions) -> Awaitable[Any]:
         if options:
-            apply_write_options(request.terms, **options)
+            apply_write_options(request.options, **options)
         return self._client.perform(RpcOperation(self.key, request))
 
     async def _read_or_load(
@@ -297,7 +297,7 @@ def _load_options(
 
 
 def apply_write_options(
-    terms: pb.CollectionTerms,
+    sent: pb.CollectionOptions,
     ttl: Duration = None,
     renew: bool = False,
     tags: Iterable[str] = (),
@@ -306,17 +306,17 @@ def apply_write_options(
     idempotency_key: bytes | str | None = None,
 ) -> None:
     if ttl_ms := checked_ttl("ttl", ttl):
-        terms.ttl_seconds = ttl_ms / 1_000
+        sent.ttl_seconds = ttl_ms / 1_000
     if renew:
-        terms.renews = True
+        sent.renews = True
     if tags:
-        terms.tags.extend(checked_texts("tags", tags, "tag"))
+        sent.tags.extend(checked_texts("tags", tags, "tag"))
     if if_present:
-        terms.if_present = True
+        sent.if_present = True
     if if_version is not None:
-        terms.if_version = checked_uint64("if_version", if_version)
+        sent.if_version = checked_uint64("if_version", if_version)
     if idempotency_key is not None:
-        terms.request_id = _checked_idempotency_key(idempotency_key)
+        sent.idempotency_key = _checked_idempotency_key(idempotency_key)
 
 
 def _checked_idempotency_key(idempotency_key: object) -> bytes:

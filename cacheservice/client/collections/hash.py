@@ -28,6 +28,7 @@ from cacheservice.client.values.arguments import (
     checked_ttl,
 )
 from cacheservice.client.values.codecs import Value
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.v1 import collections_pb2 as pb
 
 _ANY_NAME: Final = "size"
@@ -53,7 +54,7 @@ class Hash(Collection[Value]):
         """
         after = ""
         while True:
-            page = await self._read(pb.HashGetRequest(key=self.key, after=after, limit=PAGE_SIZE))
+            page = await self._read(driver_pb2.HashGetRequest(key=self.key, after=after, limit=PAGE_SIZE))
             for field in page.fields[:]:
                 yield field.name, self._client.values.decode(self.key, field.value)
             if not (after := page.next):
@@ -108,7 +109,9 @@ class Hash(Collection[Value]):
 
         One caller loads the hash, while all others, in any process, wait for it. The limit is 10,000 fields.
         """
-        found = await self._read_or_load(pb.HashGetRequest(key=self.key), loader, self._set_request, options)
+        found = await self._read_or_load(
+            driver_pb2.HashGetRequest(key=self.key), loader, self._set_request, options
+        )
         return dict(found.contents) if isinstance(found, Unencodable) else self._all_fields(found)
 
     async def incr(
@@ -141,7 +144,7 @@ class Hash(Collection[Value]):
         return self._set(fields, argument, 0, False).request
 
     def _get(self, names: Iterable[str]) -> Awaitable[Any]:
-        return self._read(pb.HashGetRequest(key=self.key, names=names))
+        return self._read(driver_pb2.HashGetRequest(key=self.key, names=names))
 
     def _all_fields(self, found: Any) -> dict[str, Value]:
         decode = self._client.values.decode

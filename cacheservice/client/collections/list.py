@@ -33,6 +33,7 @@ from cacheservice.client.values.arguments import (
     checked_uint32,
 )
 from cacheservice.client.values.codecs import Value
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import (
     CacheServiceError,
     InvalidArgument,
@@ -65,7 +66,7 @@ class ValueList(Collection[Value]):
         """
         first = 0
         while True:
-            request = pb.ListRangeRequest(key=self.key, first=first, count=PAGE_SIZE)
+            request = driver_pb2.ListRangeRequest(key=self.key, first=first, count=PAGE_SIZE)
             page = await self._read(request)
             for element in self._elements(request, page):
                 yield element
@@ -110,11 +111,11 @@ class ValueList(Collection[Value]):
         and they no longer block the list; the other elements are pushed back. Raises OutcomeUnknown if
         no node could tell the result in time, or an earlier call had the same `idempotency_key`.
         """
-        request = pb.ListPopRequest(
+        request = driver_pb2.ListPopRequest(
             key=self.key, count=checked_count(count), at_front=bool(at_front), max_bytes=MAX_MESSAGE_BYTES
         )
         if options:
-            apply_write_options(request.terms, **options)
+            apply_write_options(request.options, **options)
         seconds = inf if timeout is None else checked_seconds("timeout", timeout)
         if not seconds >= 0:
             raise InvalidArgument.of("timeout", "0 or more seconds, or None", f"{seconds:g}")
@@ -122,7 +123,7 @@ class ValueList(Collection[Value]):
             return await self._pop(request)
         began = monotonic()
         until = began + seconds
-        is_due = bool(request.terms.request_id)  # A duplicate need not wait for its error.
+        is_due = bool(request.options.idempotency_key)  # A duplicate need not wait for its error.
         while is_due or await self._client.wait_for_turn(self.key, began, until):
             popped = await self._pop(request)
             if popped or not popped.done or (monotonic() >= until and not is_due):
@@ -130,7 +131,7 @@ class ValueList(Collection[Value]):
             is_due = False
         return Popped(True, 0, 0, 0, [])
 
-    async def _pop(self, request: pb.ListPopRequest) -> Popped[Value]:
+    async def _pop(self, request: driver_pb2.ListPopRequest) -> Popped[Value]:
         pop = Pop(request)
         try:
             response = await self._client.pop(pop)
@@ -181,15 +182,15 @@ class ValueList(Collection[Value]):
         encode = self._client.values.encode
         return pb.ListPushRequest(key=self.key, elements=[encode(self.key, element) for element in elements])
 
-    def _positions(self, first: int, count: int | None) -> pb.ListRangeRequest:
-        return pb.ListRangeRequest(
+    def _positions(self, first: int, count: int | None) -> driver_pb2.ListRangeRequest:
+        return driver_pb2.ListRangeRequest(
             key=self.key,
             first=checked_int32("first", first),
             count=0 if count is None else checked_count(count),
             unlimited=True,
         )
 
-    def _elements(self, request: pb.ListRangeRequest, found: Any) -> list[Value]:
+    def _elements(self, request: driver_pb2.ListRangeRequest, found: Any) -> list[Value]:
         """Decodes the requested range from a read response, or from the write request of a loaded list."""
         elements = found.elements[:]
         if isinstance(found, pb.ListPushRequest):
@@ -285,9 +286,9 @@ class Pops:
             _log.error("elements of %s may be lost: a pop could not be undone: %s", format_key(key), error)
 
 
-def _reversal(pop: Pop, popped: pb.ListPopResponse) -> pb.ListPushRequest:
+def _reversal(pop: Pop, popped: driver_pb2.ListPopResponse) -> pb.ListPushRequest:
     """Returns the push that restores the elements, and the time to live and tags of an emptied list."""
     elements = [data for position, data in enumerate(popped.elements) if position not in pop.excluded]
     push = pb.ListPushRequest(key=pop.request.key, elements=elements[::-1], at_front=pop.request.at_front)
-    apply_write_options(push.terms, ttl=popped.ttl_seconds or None, tags=popped.tags)
+    apply_write_options(push.options, ttl=popped.ttl_seconds or None, tags=popped.tags)
     return push

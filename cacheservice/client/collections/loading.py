@@ -9,9 +9,9 @@ from cacheservice.client.batching.batch import LeasedRead, Operation
 from cacheservice.client.collections.collection import EXISTS, request_in
 from cacheservice.client.loading.backend import Fill, FillOutcome, ValueBackend
 from cacheservice.client.loading.single_flight import SingleFlight
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import AnswerTooLarge, CacheServiceError, CollectionTooLarge, WrongKind
 from cacheservice.limits import MAX_BATCH
-from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import collections_pb2
 
 _EXISTING = LeasedRead(EXISTS, is_servable=True)
@@ -34,25 +34,25 @@ class CollectionBackend(ValueBackend):
         except WrongKind:
             return {key: _EXISTING}
 
-    def _polled(self, response: pb.GetResponse | CacheServiceError) -> LeasedRead | CacheServiceError:
+    def _polled(self, response: driver_pb2.GetResponse | CacheServiceError) -> LeasedRead | CacheServiceError:
         if isinstance(response, CacheServiceError):
             return _EXISTING if isinstance(response, WrongKind) else response
-        if response.awaited_load == pb.AWAITED_LOAD_COLLECTION:
+        if response.awaited_load == driver_pb2.AWAITED_LOAD_COLLECTION:
             return LeasedRead(response.value, is_servable=True)
         return _existence(LeasedRead.of(response))
 
     def _request(self, fill: Fill) -> Any:
         if fill.data is None:
             return super()._request(fill)  # An empty collection is cached as absent.
-        request = request_in(pb.KeyOperation.FromString(fill.data))
-        terms = request.terms
-        terms.ttl_seconds = fill.options.ttl_ms / 1_000
-        terms.tags.extend(fill.options.tags)
-        terms.lease_token = fill.token
+        request = request_in(driver_pb2.KeyOperation.FromString(fill.data))
+        options = request.options
+        options.ttl_seconds = fill.options.ttl_ms / 1_000
+        options.tags.extend(fill.options.tags)
+        options.lease_token = fill.token
         return request
 
     def _outcome(self, response: Any) -> FillOutcome:
-        if isinstance(response, pb.SetResponse):
+        if isinstance(response, driver_pb2.SetResponse):
             return super()._outcome(response)
         is_void = response.state.outcome == collections_pb2.COLLECTION_OUTCOME_LEASE_VOID
         return FillOutcome.OUTDATED if is_void else FillOutcome.STORED

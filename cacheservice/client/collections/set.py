@@ -24,6 +24,7 @@ from cacheservice.client.host import CollectionHost
 from cacheservice.client.values.arguments import check_iterable
 from cacheservice.client.values.codecs import Value
 from cacheservice.client.values.keys import checked_key
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import CollectionTooLarge
 from cacheservice.v1 import collections_pb2 as pb
 
@@ -69,7 +70,7 @@ class UnsortedSet(Collection[Value], Generic[Member, Value]):
 
     async def contains(self, member: Member) -> bool:
         """Whether the member is in the set."""
-        request = pb.SetContainsRequest(key=self.key, members=(self._members.text(member),))
+        request = driver_pb2.SetContainsRequest(key=self.key, members=(self._members.text(member),))
         return bool((await self._read(request)).found[0])
 
     async def contains_many(self, members: Iterable[Member]) -> set[Member]:
@@ -78,7 +79,7 @@ class UnsortedSet(Collection[Value], Generic[Member, Value]):
         wanted = list(members)
         if not wanted:
             return set()
-        request = pb.SetContainsRequest(key=self.key, members=self._members.texts(wanted))
+        request = driver_pb2.SetContainsRequest(key=self.key, members=self._members.texts(wanted))
         found = (await self._read(request)).found[:]
         return {member for member, is_found in zip(wanted, found, strict=True) if is_found}
 
@@ -98,7 +99,7 @@ class UnsortedSet(Collection[Value], Generic[Member, Value]):
 
         One caller loads the set, while all others, in any process, wait for it. The limit is 10,000 members.
         """
-        request = pb.SetMembersRequest(key=self.key)
+        request = driver_pb2.SetMembersRequest(key=self.key)
         found = await self._read_or_load(request, loader, self._add_request, options)
         if isinstance(found, Unencodable):
             return set(found.contents)
@@ -135,14 +136,14 @@ class UnsortedSet(Collection[Value], Generic[Member, Value]):
         """Joins all pages, so that the set is loaded if it or its nodes disappear between two of them."""
         whole = page = await super()._find(request)
         while page is not None and page.has_more:
-            page = await super()._find(pb.SetMembersRequest(key=self.key, after=page.members[-1]))
+            page = await super()._find(driver_pb2.SetMembersRequest(key=self.key, after=page.members[-1]))
             if page is None or not page.size:
                 return page
             whole.members.extend(page.members)
         return whole
 
     def _page(self, **options: Any) -> Awaitable[Any]:
-        return self._read(pb.SetMembersRequest(key=self.key, **options))
+        return self._read(driver_pb2.SetMembersRequest(key=self.key, **options))
 
     async def _texts_from(self, page: Any) -> list[str]:
         """Returns the members of this page and all later ones; none if the set disappears meanwhile."""

@@ -31,6 +31,7 @@ from cacheservice.client.values.arguments import (
 )
 from cacheservice.client.values.codecs import Value
 from cacheservice.client.values.keys import valid_keys
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import CollectionTooLarge
 from cacheservice.v1 import collections_pb2 as pb
 
@@ -79,7 +80,9 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
         """
         after = ""
         while True:
-            page = await self._read(pb.SortedSetRangeRequest(key=self.key, after=after, limit=PAGE_SIZE))
+            page = await self._read(
+                driver_pb2.SortedSetRangeRequest(key=self.key, after=after, limit=PAGE_SIZE)
+            )
             for pair in self._pairs(page):
                 yield pair
             if not page.has_more:
@@ -181,7 +184,7 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
         It leaves out the first `offset`, and returns all others or up to `count`, within the limits of
         `range`. `math.nextafter(low, math.inf)` is the least score above `low`.
         """
-        request = pb.SortedSetRangeRequest(
+        request = driver_pb2.SortedSetRangeRequest(
             key=self.key,
             scores=_between(low, high),
             highest_first=bool(highest_first),
@@ -262,7 +265,7 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
 
     async def count(self, low: float = -math.inf, high: float = math.inf) -> int:
         """Returns how many members have scores from `low` to `high`, both included."""
-        request = pb.SortedSetRangeRequest(key=self.key, scores=_between(low, high), limit=1)
+        request = driver_pb2.SortedSetRangeRequest(key=self.key, scores=_between(low, high), limit=1)
         return int((await self._read(request)).matching)
 
     async def size(self) -> int:
@@ -284,7 +287,7 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
                 return replace(last, done=last.done or removed > 0, removed=removed)
 
     async def _near_cached_entries(
-        self, request: pb.SortedSetRangeRequest, prefix: str
+        self, request: driver_pb2.SortedSetRangeRequest, prefix: str
     ) -> list[tuple[Member, Value | None]]:
         texts = (await self._read(request)).members
         keys = [prefix + text for text in texts]
@@ -301,11 +304,13 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
         return request
 
     def _scores(self, members: Iterable[Member]) -> Awaitable[Any]:
-        request = pb.SortedSetScoresRequest(key=self.key, members=self._members.texts(members))
+        request = driver_pb2.SortedSetScoresRequest(key=self.key, members=self._members.texts(members))
         return self._read(request)
 
-    def _ranks(self, first: int, count: int | None, highest_first: bool) -> pb.SortedSetRangeRequest:
-        request = pb.SortedSetRangeRequest(key=self.key, highest_first=bool(highest_first), unlimited=True)
+    def _ranks(self, first: int, count: int | None, highest_first: bool) -> driver_pb2.SortedSetRangeRequest:
+        request = driver_pb2.SortedSetRangeRequest(
+            key=self.key, highest_first=bool(highest_first), unlimited=True
+        )
         if count is not None:
             request.limit = checked_count(count)
         if first or type(first) is not int:

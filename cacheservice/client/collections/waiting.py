@@ -6,13 +6,12 @@ The wait removes nothing, so it can be cancelled, and repeated on another node. 
 from __future__ import annotations
 
 from collections.abc import Awaitable
-from math import ceil
 from time import monotonic
 from typing import Any
 
 from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.client.loading.backend import CallPrimary
-from cacheservice.v1 import collections_pb2 as pb
+from cacheservice.driver.v1 import driver_pb2
 
 MAX_CALL_SECONDS = 60.0
 """Longest wait in one call, so that a connection that has died in silence is noticed."""
@@ -26,9 +25,10 @@ async def wait_for_turn(call_primary: CallPrimary, key: str, began: float, until
 
     def wait(node: NodeStubs, timeout: float) -> Awaitable[Any]:
         waited_ms = min(int((monotonic() - began) * 1_000), 2**32 - 1)
-        wait_ms = ceil(seconds_left() * 1_000)
-        request = pb.ListPopRequest(key=key, wait_ms=wait_ms, wait_only=True, waited_ms=waited_ms)
-        return node.collections.ListPop(request, timeout=timeout)
+        request = driver_pb2.ListPopRequest(
+            key=key, wait_seconds=seconds_left(), wait_only=True, waited_ms=waited_ms
+        )
+        return node.collection_driver.ListPop(request, timeout=timeout)
 
     # The first attempt gets half of the time.
     while not (await call_primary(wait, key, 2 * seconds_left())).is_due:

@@ -18,6 +18,7 @@ from cacheservice.client.batching.operations import RpcOperation
 from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.client.loading.load import CachingOptions, Completion
 from cacheservice.client.values.values import Values
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import CacheServiceError, Overloaded
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.cluster_pb2 import Topology
@@ -106,16 +107,16 @@ class ValueBackend:
         """Reads keys again that the caller is waiting for, each with its ticket. Returns a result for each.
 
         `seconds` is how long the node may hold the response until the load ends; above 0, only for one key.
-        The other arguments are those of cache.proto.
+        The other arguments are those of driver.proto.
         """
-        lease = pb.LeaseOptions(
+        lease = driver_pb2.LeaseOptions(
             short_first=True,
             query_id=new_query_id(len(tickets)),
             unbraked=unbraked,
             joins_query=joins_query,
         )
         requests = [
-            pb.GetRequest(key=key, lease=lease, ticket=ticket, in_loader=in_loader)
+            driver_pb2.GetRequest(key=key, lease=lease, ticket=ticket, in_loader=in_loader)
             for key, ticket in tickets.items()
         ]
         if wait_ms := round(seconds * 1_000):
@@ -124,7 +125,7 @@ class ValueBackend:
             try:
                 # The first node that is tried gets only half of the timeout, so add twice the wait.
                 response = await self.host.call_primary(
-                    lambda node, timeout: node.cache.Get(request, timeout=timeout), request.key, 2 * seconds
+                    lambda node, timeout: node.driver.Get(request, timeout=timeout), request.key, 2 * seconds
                 )
             except Overloaded:
                 request.lease.wait_ms = 0  # In a batch, it is repeated until the timeout.
@@ -135,7 +136,7 @@ class ValueBackend:
         found = await self.host.execute_many([RpcOperation(each.key, each) for each in requests])
         return list(map(self._polled, found))
 
-    def _polled(self, response: pb.GetResponse | CacheServiceError) -> LeasedRead | CacheServiceError:
+    def _polled(self, response: driver_pb2.GetResponse | CacheServiceError) -> LeasedRead | CacheServiceError:
         return response if isinstance(response, CacheServiceError) else LeasedRead.of(response)
 
     async def store(
@@ -148,7 +149,7 @@ class ValueBackend:
 
     def _request(self, fill: Fill) -> Any:
         options = fill.options
-        request = pb.SetRequest(key=fill.key, lease_token=fill.token)
+        request = driver_pb2.SetRequest(key=fill.key, lease_token=fill.token)
         if options.tags:
             request.tags.extend(options.tags)
         if fill.data is None:
@@ -165,7 +166,7 @@ class ValueBackend:
     def _outcome(self, response: Any) -> FillOutcome:
         if response.outcome == pb.SET_OUTCOME_STORED:
             return FillOutcome.STORED
-        is_valid = response.reason == pb.NOT_STORED_REASON_NO_TTL
+        is_valid = response.reason == driver_pb2.NOT_STORED_REASON_NO_TTL
         return FillOutcome.NOT_STORED if is_valid else FillOutcome.OUTDATED
 
     def is_too_large(self, fill: Fill, error: CacheServiceError) -> bool:  # noqa: ARG002
@@ -173,39 +174,41 @@ class ValueBackend:
         return is_too_large(error)
 
     def release(
-        self, requests: Sequence[pb.ReleaseLeaseRequest], extra_seconds: float
-    ) -> Awaitable[list[pb.ReleaseLeaseResponse | CacheServiceError]]:
+        self, requests: Sequence[driver_pb2.ReleaseLeaseRequest], extra_seconds: float
+    ) -> Awaitable[list[driver_pb2.ReleaseLeaseResponse | CacheServiceError]]:
         """Releases leases of distinct keys."""
         operations = [RpcOperation(each.key, each) for each in requests]
         return self.host.execute_many(operations, extra_seconds)
 
-    async def renew(self, leases: Sequence[pb.HeldLease]) -> None:
+    async def renew(self, leases: Sequence[driver_pb2.HeldLease]) -> None:
         """Renews up to MAX_BATCH leases. If that fails, the next renewal may still come in time."""
-        request = pb.RenewLeasesRequest(leases=leases)
+        request = driver_pb2.RenewLeasesRequest(leases=leases)
         try:
             await self.host.call_primary(
-                lambda node, timeout: node.cache.RenewLeases(request, timeout=timeout), leases[0].key, 0
+                lambda node, timeout: node.driver.RenewLeases(request, timeout=timeout), leases[0].key, 0
             )
         except CacheServiceError as error:
             _log.debug("could not renew %d leases: %s", len(leases), error)
 
-    async def remove(self, key: str, cause: pb.DeleteCause.ValueType, if_version: int | None = None) -> None:
+    async def remove(
+        self, key: str, cause: driver_pb2.DeleteCause.ValueType, if_version: int | None = None
+    ) -> None:
         """Deletes an entry on the client's own initiative, for the given `cause`. Raises the node's error."""
-        request = pb.DeleteRequest(key=key, if_version=if_version, cause=cause)
+        request = driver_pb2.DeleteRequest(key=key, if_version=if_version, cause=cause)
         [result] = await self.host.execute_many([RpcOperation(key, request)])
         if isinstance(result, CacheServiceError):
             raise result
 
     async def remove_undecodable(self, keys: list[str], values: Values[Any]) -> None:
         """Deletes the keys whose entries `values` cannot decode. Errors of nodes are ignored."""
-        reads = [RpcOperation(key, pb.GetRequest(key=key)) for key in keys]
+        reads = [RpcOperation(key, driver_pb2.GetRequest(key=key)) for key in keys]
         deletions = []
         for key, found in zip(keys, await self.host.execute_many(reads), strict=True):
             if isinstance(found, CacheServiceError) or found.outcome == pb.GET_OUTCOME_MISS:
                 continue
             if not (values.allows_absence if found.outcome in NO_VALUE else values.can_decode(found.value)):
-                request = pb.DeleteRequest(
-                    key=key, if_version=found.version, cause=pb.DELETE_CAUSE_UNDECODABLE
+                request = driver_pb2.DeleteRequest(
+                    key=key, if_version=found.version, cause=driver_pb2.DELETE_CAUSE_UNDECODABLE
                 )
                 deletions.append(RpcOperation(key, request))
         await self.host.execute_many(deletions)

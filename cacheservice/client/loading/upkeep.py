@@ -15,12 +15,12 @@ from typing import Any
 
 from cacheservice.client.loading.backend import LoadHost, ValueBackend
 from cacheservice.client.loading.load import FIRST_RENEWAL_SECONDS, Flight, consume_exception
+from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.errors import Overloaded
 from cacheservice.limits import MAX_BATCH
 from cacheservice.rpc.channel import real_time
 from cacheservice.telemetry.otel import untraced_context
 from cacheservice.util.futures import UPKEEP
-from cacheservice.v1 import cache_pb2 as pb
 
 IDLE_SECONDS = 3.0
 """Time without new work after which the periodic checks stop, so that a SyncClient's thread can end."""

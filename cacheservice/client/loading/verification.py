@@ -8,8 +8,8 @@ from typing import Any
 from xxhash import xxh3_64_intdigest
 
 from cacheservice.client.values.values import Values
+from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.util.interruptions import raise_if_interrupted
-from cacheservice.v1 import cache_pb2 as pb
 
 MAX_COMPARED_OBJECTS = 50_000
 """Maximum number of objects that one comparison visits, since it blocks the event loop. Larger values

@@ -17,8 +17,8 @@ from cacheservice.client.near_cache.store import (
     cached_prefixes,
 )
 from cacheservice.client.near_cache.watch import NearWatch
+from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.errors import CacheServiceError
-from cacheservice.v1 import collections_pb2 as pb
 
 
 class NearReads:

@@ -85,6 +85,8 @@ from cacheservice.client.values.codecs import Value
 from cacheservice.client.values.keys import checked_key, checked_keys, distinct, valid_keys
 from cacheservice.client.values.results import Invalidated, Lookup, Outcome, RateLimitResult, SetResult
 from cacheservice.client.values.values import Values
+from cacheservice.driver.v1 import driver_pb2
+from cacheservice.driver.v1.driver_pb2 import GetRequest, KeyOperation
 from cacheservice.errors import (
     CacheServiceError,
     CollectionTooLarge,
@@ -96,7 +98,7 @@ from cacheservice.errors import (
 from cacheservice.util.interruptions import raise_if_interrupted
 from cacheservice.v1 import collections_pb2 as pb
 from cacheservice.v1 import topics_pb2
-from cacheservice.v1.cache_pb2 import READ_PREFERENCE_NEAREST, GetRequest, KeyOperation
+from cacheservice.v1.cache_pb2 import READ_PREFERENCE_NEAREST
 
 
 class SyncCommands(ABC, Generic[Value]):
@@ -419,7 +421,7 @@ class SyncCollection(Generic[Value]):
 
     def _write(self, request: Any, options: WriteOptions) -> Any:
         if options:
-            apply_write_options(request.terms, **options)
+            apply_write_options(request.options, **options)
         return self._client.perform(RpcOperation(self.key, request))
 
     def _read_or_load(
@@ -481,7 +483,7 @@ class SyncSortedSet(SyncCollection[Value], Generic[Member, Value]):
         """
         after = ""
         while True:
-            page = self._read(pb.SortedSetRangeRequest(key=self.key, after=after, limit=PAGE_SIZE))
+            page = self._read(driver_pb2.SortedSetRangeRequest(key=self.key, after=after, limit=PAGE_SIZE))
             for pair in self._pairs(page):
                 yield pair
             if not page.has_more:
@@ -583,7 +585,7 @@ class SyncSortedSet(SyncCollection[Value], Generic[Member, Value]):
         It leaves out the first `offset`, and returns all others or up to `count`, within the limits of
         `range`. `math.nextafter(low, math.inf)` is the least score above `low`.
         """
-        request = pb.SortedSetRangeRequest(
+        request = driver_pb2.SortedSetRangeRequest(
             key=self.key,
             scores=_between(low, high),
             highest_first=bool(highest_first),
@@ -663,7 +665,7 @@ class SyncSortedSet(SyncCollection[Value], Generic[Member, Value]):
 
     def count(self, low: float = -math.inf, high: float = math.inf) -> int:
         """Returns how many members have scores from `low` to `high`, both included."""
-        request = pb.SortedSetRangeRequest(key=self.key, scores=_between(low, high), limit=1)
+        request = driver_pb2.SortedSetRangeRequest(key=self.key, scores=_between(low, high), limit=1)
         return int(self._read(request).matching)
 
     def size(self) -> int:
@@ -685,7 +687,7 @@ class SyncSortedSet(SyncCollection[Value], Generic[Member, Value]):
                 return replace(last, done=last.done or removed > 0, removed=removed)
 
     def _near_cached_entries(
-        self, request: pb.SortedSetRangeRequest, prefix: str
+        self, request: driver_pb2.SortedSetRangeRequest, prefix: str
     ) -> list[tuple[Member, Value | None]]:
         texts = self._read(request).members
         keys = [prefix + text for text in texts]
@@ -702,11 +704,13 @@ class SyncSortedSet(SyncCollection[Value], Generic[Member, Value]):
         return request
 
     def _scores(self, members: Iterable[Member]) -> Any:
-        request = pb.SortedSetScoresRequest(key=self.key, members=self._members.texts(members))
+        request = driver_pb2.SortedSetScoresRequest(key=self.key, members=self._members.texts(members))
         return self._read(request)
 
-    def _ranks(self, first: int, count: int | None, highest_first: bool) -> pb.SortedSetRangeRequest:
-        request = pb.SortedSetRangeRequest(key=self.key, highest_first=bool(highest_first), unlimited=True)
+    def _ranks(self, first: int, count: int | None, highest_first: bool) -> driver_pb2.SortedSetRangeRequest:
+        request = driver_pb2.SortedSetRangeRequest(
+            key=self.key, highest_first=bool(highest_first), unlimited=True
+        )
         if count is not None:
             request.limit = checked_count(count)
         if first or type(first) is not int:
@@ -736,7 +740,7 @@ class SyncHash(SyncCollection[Value]):
         """
         after = ""
         while True:
-            page = self._read(pb.HashGetRequest(key=self.key, after=after, limit=PAGE_SIZE))
+            page = self._read(driver_pb2.HashGetRequest(key=self.key, after=after, limit=PAGE_SIZE))
             for field in page.fields[:]:
                 yield (field.name, self._client.values.decode(self.key, field.value))
             if not (after := page.next):
@@ -789,7 +793,9 @@ class SyncHash(SyncCollection[Value]):
 
         One caller loads the hash, while all others, in any process, wait for it. The limit is 10,000 fields.
         """
-        found = self._read_or_load(pb.HashGetRequest(key=self.key), loader, self._set_request, options)
+        found = self._read_or_load(
+            driver_pb2.HashGetRequest(key=self.key), loader, self._set_request, options
+        )
         return dict(found.contents) if isinstance(found, Unencodable) else self._all_fields(found)
 
     def incr(
@@ -822,7 +828,7 @@ class SyncHash(SyncCollection[Value]):
         return self._set(fields, argument, 0, False).request
 
     def _get(self, names: Iterable[str]) -> Any:
-        return self._read(pb.HashGetRequest(key=self.key, names=names))
+        return self._read(driver_pb2.HashGetRequest(key=self.key, names=names))
 
     def _all_fields(self, found: Any) -> dict[str, Value]:
         decode = self._client.values.decode
@@ -851,7 +857,7 @@ class SyncValueList(SyncCollection[Value]):
         """
         first = 0
         while True:
-            request = pb.ListRangeRequest(key=self.key, first=first, count=PAGE_SIZE)
+            request = driver_pb2.ListRangeRequest(key=self.key, first=first, count=PAGE_SIZE)
             page = self._read(request)
             for element in self._elements(request, page):
                 yield element
@@ -892,11 +898,11 @@ class SyncValueList(SyncCollection[Value]):
         and they no longer block the list; the other elements are pushed back. Raises OutcomeUnknown if
         no node could tell the result in time, or an earlier call had the same `idempotency_key`.
         """
-        request = pb.ListPopRequest(
+        request = driver_pb2.ListPopRequest(
             key=self.key, count=checked_count(count), at_front=bool(at_front), max_bytes=MAX_MESSAGE_BYTES
         )
         if options:
-            apply_write_options(request.terms, **options)
+            apply_write_options(request.options, **options)
         seconds = inf if timeout is None else checked_seconds("timeout", timeout)
         if not seconds >= 0:
             raise InvalidArgument.of("timeout", "0 or more seconds, or None", f"{seconds:g}")
@@ -904,7 +910,7 @@ class SyncValueList(SyncCollection[Value]):
             return self._pop(request)
         began = monotonic()
         until = began + seconds
-        is_due = bool(request.terms.request_id)
+        is_due = bool(request.options.idempotency_key)
         while is_due or self._client.wait_for_turn(self.key, began, until):
             popped = self._pop(request)
             if popped or not popped.done or (monotonic() >= until and (not is_due)):
@@ -912,7 +918,7 @@ class SyncValueList(SyncCollection[Value]):
             is_due = False
         return Popped(True, 0, 0, 0, [])
 
-    def _pop(self, request: pb.ListPopRequest) -> Popped[Value]:
+    def _pop(self, request: driver_pb2.ListPopRequest) -> Popped[Value]:
         pop = Pop(request)
         try:
             response = self._client.pop(pop)
@@ -963,15 +969,15 @@ class SyncValueList(SyncCollection[Value]):
         encode = self._client.values.encode
         return pb.ListPushRequest(key=self.key, elements=[encode(self.key, element) for element in elements])
 
-    def _positions(self, first: int, count: int | None) -> pb.ListRangeRequest:
-        return pb.ListRangeRequest(
+    def _positions(self, first: int, count: int | None) -> driver_pb2.ListRangeRequest:
+        return driver_pb2.ListRangeRequest(
             key=self.key,
             first=checked_int32("first", first),
             count=0 if count is None else checked_count(count),
             unlimited=True,
         )
 
-    def _elements(self, request: pb.ListRangeRequest, found: Any) -> list[Value]:
+    def _elements(self, request: driver_pb2.ListRangeRequest, found: Any) -> list[Value]:
         """Decodes the requested range from a read response, or from the write request of a loaded list."""
         elements = found.elements[:]
         if isinstance(found, pb.ListPushRequest):
@@ -1042,7 +1048,7 @@ class SyncUnsortedSet(SyncCollection[Value], Generic[Member, Value]):
 
     def contains(self, member: Member) -> bool:
         """Whether the member is in the set."""
-        request = pb.SetContainsRequest(key=self.key, members=(self._members.text(member),))
+        request = driver_pb2.SetContainsRequest(key=self.key, members=(self._members.text(member),))
         return bool(self._read(request).found[0])
 
     def contains_many(self, members: Iterable[Member]) -> set[Member]:
@@ -1051,7 +1057,7 @@ class SyncUnsortedSet(SyncCollection[Value], Generic[Member, Value]):
         wanted = list(members)
         if not wanted:
             return set()
-        request = pb.SetContainsRequest(key=self.key, members=self._members.texts(wanted))
+        request = driver_pb2.SetContainsRequest(key=self.key, members=self._members.texts(wanted))
         found = self._read(request).found[:]
         return {member for member, is_found in zip(wanted, found, strict=True) if is_found}
 
@@ -1069,7 +1075,7 @@ class SyncUnsortedSet(SyncCollection[Value], Generic[Member, Value]):
 
         One caller loads the set, while all others, in any process, wait for it. The limit is 10,000 members.
         """
-        request = pb.SetMembersRequest(key=self.key)
+        request = driver_pb2.SetMembersRequest(key=self.key)
         found = self._read_or_load(request, loader, self._add_request, options)
         if isinstance(found, Unencodable):
             return set(found.contents)
@@ -1106,14 +1112,14 @@ class SyncUnsortedSet(SyncCollection[Value], Generic[Member, Value]):
         """Joins all pages, so that the set is loaded if it or its nodes disappear between two of them."""
         whole = page = super()._find(request)
         while page is not None and page.has_more:
-            page = super()._find(pb.SetMembersRequest(key=self.key, after=page.members[-1]))
+            page = super()._find(driver_pb2.SetMembersRequest(key=self.key, after=page.members[-1]))
             if page is None or not page.size:
                 return page
             whole.members.extend(page.members)
         return whole
 
     def _page(self, **options: Any) -> Any:
-        return self._read(pb.SetMembersRequest(key=self.key, **options))
+        return self._read(driver_pb2.SetMembersRequest(key=self.key, **options))
 
     def _texts_from(self, page: Any) -> list[str]:
         """Returns the members of this page and all later ones; none if the set disappears meanwhile."""

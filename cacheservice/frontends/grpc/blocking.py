@@ -1,4 +1,4 @@
-"""ListPop with `wait_ms`."""
+"""ListPop with `wait_seconds`."""
 
 from __future__ import annotations
 
@@ -8,11 +8,13 @@ from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
 
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import CacheServiceError, InvalidArgument, format_key
 from cacheservice.frontends.grpc.unary import caller_of
 from cacheservice.limits import MAX_POP_BYTES
 from cacheservice.rpc.server import Context, time_left_ms
 from cacheservice.server.codecs import collections as codec
+from cacheservice.server.codecs.decode import milliseconds
 from cacheservice.server.gateway import Caller, Gateway, Operation, Waiter, resolve
 from cacheservice.v1 import collections_pb2 as pb
 
@@ -25,14 +27,16 @@ _tasks: set[asyncio.Task[Any]] = set()
 """The pops and their reversals in flight, which outlive a cancelled call."""
 
 
-async def blocking_pop(gateway: Gateway, request: pb.ListPopRequest, context: Context) -> pb.ListPopResponse:
-    caller, plain = caller_of(gateway, context), pb.ListPopRequest()
+async def blocking_pop(
+    gateway: Gateway, request: driver_pb2.ListPopRequest, context: Context
+) -> driver_pb2.ListPopResponse:
+    caller, plain = caller_of(gateway, context), driver_pb2.ListPopRequest()
     plain.CopyFrom(request)
-    plain.wait_ms, plain.wait_only = 0, False
+    plain.wait_seconds, plain.wait_only = 0, False
     codec.decode(plain)  # Invalid arguments need not wait.
-    if not request.wait_only and (request.terms.request_id or request.terms.attempt.request_id):
-        raise InvalidArgument.of("terms", "without a request id if wait_ms is set without wait_only", "one")
-    response = pb.ListPopResponse(state=pb.CollectionState(outcome=pb.COLLECTION_OUTCOME_DONE))
+    if not request.wait_only and (request.options.idempotency_key or request.options.attempt.request_id):
+        raise InvalidArgument.of("options", "without an idempotency_key or attempt if the pop waits", "one")
+    response = driver_pb2.ListPopResponse(state=pb.CollectionState(outcome=pb.COLLECTION_OUTCOME_DONE))
     with _waiting(gateway, caller, request, time_left_ms(context)) as waiter:
         while await waiter.next_key() is not None:
             if request.wait_only:
@@ -47,14 +51,15 @@ async def blocking_pop(gateway: Gateway, request: pb.ListPopRequest, context: Co
                 raise
             if response.elements or response.state.outcome != pb.COLLECTION_OUTCOME_DONE:
                 break
-    response.ring_epoch = gateway.ring_epoch()
     return response
 
 
 def _waiting(
-    gateway: Gateway, caller: Caller, request: pb.ListPopRequest, left_ms: int | None
+    gateway: Gateway, caller: Caller, request: driver_pb2.ListPopRequest, left_ms: int | None
 ) -> AbstractContextManager[Waiter]:
-    wait_ms = request.wait_ms if left_ms is None else min(request.wait_ms, max(0, left_ms - MARGIN_MS))
+    wait_ms = milliseconds("wait_seconds", request.wait_seconds)
+    if left_ms is not None:
+        wait_ms = min(wait_ms, max(0, left_ms - MARGIN_MS))
     return gateway.waiting(caller, [request.key], "list", wait_ms, request.waited_ms, request.wait_only)
 
 
@@ -72,13 +77,15 @@ def _start(gateway: Gateway, caller: Caller, write: Operation, left_ms: int | No
     return task
 
 
-def _put_back(gateway: Gateway, caller: Caller, request: pb.ListPopRequest, pop: asyncio.Task[Any]) -> None:
+def _put_back(
+    gateway: Gateway, caller: Caller, request: driver_pb2.ListPopRequest, pop: asyncio.Task[Any]
+) -> None:
     """Reverses a pop whose caller has gone, with the time to live and tags of an emptied list."""
     if pop.cancelled() or pop.exception() is not None or not (popped := pop.result()).elements:
         return
-    terms = pb.CollectionTerms(ttl_seconds=popped.ttl_seconds, tags=popped.tags)
+    options = pb.CollectionOptions(ttl_seconds=popped.ttl_seconds, tags=popped.tags)
     push = pb.ListPushRequest(
-        key=request.key, elements=popped.elements[::-1], at_front=request.at_front, terms=terms
+        key=request.key, elements=popped.elements[::-1], at_front=request.at_front, options=options
     )
     _start(gateway, caller, codec.decode(push), None).add_done_callback(partial(_log_loss, request.key))
 

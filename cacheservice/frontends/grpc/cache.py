@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, TypeAlias
 
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import CacheServiceError
 from cacheservice.frontends.grpc.exchange import Exchange
 from cacheservice.frontends.grpc.unary import KeyServicer, caller_of
@@ -24,6 +25,7 @@ from cacheservice.server.gateway import (
     resolve,
 )
 from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.v1 import explain_pb2
 from cacheservice.wire.status import to_status
 
 ROWS_PER_STEP = 128
@@ -40,11 +42,11 @@ MAX_PAUSED = 4
 They would otherwise pile up with their results, unseen by the memory budget and by load shedding.
 """
 
-BatchResponse: TypeAlias = pb.BatchGetResponse | pb.BatchSetResponse | pb.BatchDeleteResponse
+BatchResponse: TypeAlias = driver_pb2.BatchGetResponse | driver_pb2.BatchSetResponse | pb.BatchDeleteResponse
 
 
 class CacheServicer(KeyServicer):
-    """Serves the rpcs of cacheservice.v1.CacheService; cache.proto documents them."""
+    """Serves CacheService, DriverService and ExplainService; their proto files document them."""
 
     def __init__(
         self, gateway: Gateway, exchange: Exchange, bounds: decode.Bounds, max_message_bytes: int
@@ -54,7 +56,7 @@ class CacheServicer(KeyServicer):
         self._max_message_bytes = max_message_bytes
         self._paused = 0
 
-    async def BatchGet(self, request: pb.BatchGetRequest, context: Context) -> Any:
+    async def BatchGet(self, request: driver_pb2.BatchGetRequest, context: Context) -> Any:
         nearest = decode.is_nearest(request.read_preference)
         lease, wait_ms = decode.wanted_lease(request), decode.lease_wait_ms(request)
         if lease and not request.lease.query_id:
@@ -67,20 +69,20 @@ class CacheServicer(KeyServicer):
             wait_ms,
             is_one_query=lease > 0,
         )
-        return await self._encode_batch(pb.BatchGetResponse(), results, encode.fill_get)
+        return await self._encode_batch(driver_pb2.BatchGetResponse(), results, encode.fill_get)
 
-    async def BatchSet(self, request: pb.BatchSetRequest, context: Context) -> Any:
+    async def BatchSet(self, request: driver_pb2.BatchSetRequest, context: Context) -> Any:
         if not request.requests:
-            return pb.BatchSetResponse(ring_epoch=self._gateway.ring_epoch())
+            return driver_pb2.BatchSetResponse()
         decode.message_size(request, self._max_message_bytes)
         results = await self._execute_batch(
             "requests", request.requests, lambda item: decode.set_(item, self._bounds), context
         )
-        return await self._encode_batch(pb.BatchSetResponse(), results, encode.fill_set)
+        return await self._encode_batch(driver_pb2.BatchSetResponse(), results, encode.fill_set)
 
     async def BatchDelete(self, request: pb.BatchDeleteRequest, context: Context) -> Any:
         if not request.keys:
-            return pb.BatchDeleteResponse(ring_epoch=self._gateway.ring_epoch())
+            return pb.BatchDeleteResponse()
         results = await self._execute_batch(
             "keys", request.keys, lambda key: Delete(decode.key_(key)), context
         )
@@ -89,14 +91,15 @@ class CacheServicer(KeyServicer):
     def Exchange(self, context: PipelineContext) -> Pipeline:
         return self._exchange.open(context)
 
-    async def RenewLeases(self, request: pb.RenewLeasesRequest, context: Context) -> pb.RenewLeasesResponse:
+    async def RenewLeases(
+        self, request: driver_pb2.RenewLeasesRequest, context: Context
+    ) -> driver_pb2.RenewLeasesResponse:
         results = await self._execute_batch("leases", request.leases, decode.renew, context)
-        return pb.RenewLeasesResponse(
+        return driver_pb2.RenewLeasesResponse(
             renewed=[isinstance(result, RenewResult) and result.renewed for result in results],
-            ring_epoch=self._gateway.ring_epoch(),
         )
 
-    async def Watch(self, request: pb.WatchRequest, context: Context) -> None:
+    async def Watch(self, request: driver_pb2.WatchRequest, context: Context) -> None:
         await self._gateway.watch(caller_of(self._gateway, context), request, context.write)
 
     async def InvalidateTag(
@@ -105,9 +108,7 @@ class CacheServicer(KeyServicer):
         done = await self._invalidate(
             RangeKind.TAG, decode.invalidated_tags(request), request.over_seconds, context
         )
-        return pb.InvalidateTagResponse(
-            removed=done.removed, unreachable=done.unreachable, ring_epoch=self._gateway.ring_epoch()
-        )
+        return pb.InvalidateTagResponse(removed=done.removed, unreachable=done.unreachable)
 
     async def InvalidatePrefix(
         self, request: pb.InvalidatePrefixRequest, context: Context
@@ -115,9 +116,7 @@ class CacheServicer(KeyServicer):
         done = await self._invalidate(
             RangeKind.PREFIX, [decode.prefix(request.prefix)], request.over_seconds, context
         )
-        return pb.InvalidatePrefixResponse(
-            removed=done.removed, unreachable=done.unreachable, ring_epoch=self._gateway.ring_epoch()
-        )
+        return pb.InvalidatePrefixResponse(removed=done.removed, unreachable=done.unreachable)
 
     async def _invalidate(
         self, kind: RangeKind, patterns: list[str], over_seconds: float, context: Context
@@ -127,15 +126,17 @@ class CacheServicer(KeyServicer):
         self._gateway.check_invalidation(caller, patterns)
         return await resolve(self._gateway.invalidate(caller, kind, patterns, time_left_ms(context), over_ms))
 
-    async def Scan(self, request: pb.ScanRequest, context: Context) -> pb.ScanResponse:
+    async def Scan(self, request: pb.ScanRequest, context: Context) -> driver_pb2.ScanResponse:
         caller = caller_of(self._gateway, context)
         return await resolve(self._gateway.scan(caller, request, time_left_ms(context)))
 
-    async def Export(self, request: pb.ExportRequest, context: Context) -> list[bytes]:
+    async def Export(self, request: driver_pb2.ExportRequest, context: Context) -> list[bytes]:
         caller = caller_of(self._gateway, context)
         return (await resolve(self._gateway.export(caller, request, time_left_ms(context)))).parts()
 
-    async def Explain(self, request: pb.ExplainRequest, context: Context) -> pb.ExplainResponse:
+    async def Explain(
+        self, request: explain_pb2.ExplainRequest, context: Context
+    ) -> explain_pb2.ExplainResponse:
         caller = caller_of(self._gateway, context)
         return await resolve(self._gateway.explain(caller, request, time_left_ms(context)))
 
@@ -146,7 +147,6 @@ class CacheServicer(KeyServicer):
 
         Passing finished results to the response's constructor would copy each of them twice.
         """
-        response.ring_epoch = self._gateway.ring_epoch()
         parts: encode.SerializedParts = []
         size = 0
         for result in results:

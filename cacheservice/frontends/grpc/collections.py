@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
+from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.frontends.grpc.blocking import blocking_pop
 from cacheservice.frontends.grpc.unary import CollectionCalls
 from cacheservice.limits import MAX_POP_BYTES
 from cacheservice.rpc.server import Context
-from cacheservice.v1 import collections_pb2 as pb
 
 
 class CollectionServicer(CollectionCalls):
@@ -21,7 +21,7 @@ class CollectionServicer(CollectionCalls):
     SetAdd = SetRemove = SetContains = SetMembers = SetCombine = _execute
 
     def ListPop(self, request: pb.ListPopRequest, context: Context) -> Any:
-        if request.wait_ms:
+        if request.wait_seconds:
             return blocking_pop(self._gateway, request, context)
         # The response will be the only copy of the elements. A single larger one may overdraw the budget.
         context.reserve_response(MAX_POP_BYTES)

@@ -22,7 +22,7 @@ class TopicServicer:
         topic, value = codec.message(request)
         caller = caller_of(self._gateway, context)
         subscribers = await resolve(self._gateway.publish(caller, topic, value, time_left_ms(context)))
-        return pb.PublishResponse(subscribers=subscribers, ring_epoch=self._gateway.ring_epoch())
+        return pb.PublishResponse(subscribers=subscribers)
 
     async def Subscribe(self, request: pb.SubscribeRequest, context: Context) -> None:
         await self._gateway.subscribe(caller_of(self._gateway, context), request, context.write)

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from functools import lru_cache, partial
 
+from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.rpc.server import PipelineContext
 from cacheservice.server.codecs.watch import prefixes
 from cacheservice.server.gateway import Caller, Gateway, Reader
-from cacheservice.v1 import cache_pb2 as pb
 
 MAX_QUEUED_BYTES = 16 << 10
 """Size of the reports that may queue behind other messages. Further changes wait in the tracker."""

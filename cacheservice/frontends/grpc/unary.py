@@ -10,6 +10,7 @@ from typing import Any, Final, TypeAlias
 
 from mypy_extensions import mypyc_attr
 
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import CacheServiceError
 from cacheservice.rpc.server import Context, Identity, PendingResponse, time_left_ms
 from cacheservice.server.codecs import collections, decode, encode
@@ -27,8 +28,8 @@ from cacheservice.server.gateway import (
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire.flat import read_only_key
 
-Encode: TypeAlias = Callable[[Any, int], Any]
-"""Builds a response from an operation's result and the ring epoch."""
+Encode: TypeAlias = Callable[[Any], Any]
+"""Builds a response from an operation's result."""
 _ENCODE_GET: Final[Encode] = encode.get_in_parts
 _ENCODE_GET_OR_LEASE: Final[Encode] = encode.get_or_lease
 
@@ -46,33 +47,32 @@ def execute_one(
 ) -> Any:
     """Executes one operation; returns its response or a `PendingResponse`, or raises its error."""
     results = gateway.execute(caller_of(gateway, context), [operation], time_left_ms(context), wait_ms)
-    return _now_or_later(gateway, results, to_response)
+    return _now_or_later(results, to_response)
 
 
-def _now_or_later(gateway: Gateway, results: MaybeDeferred[list[Result]], to_response: Encode) -> Any:
+def _now_or_later(results: MaybeDeferred[list[Result]], to_response: Encode) -> Any:
     if isinstance(results, Deferred):
-        return PendingResponse(results.future, _Later(gateway, results, to_response).response)
-    return _response(gateway, results, to_response)
+        return PendingResponse(results.future, _Later(results, to_response).response)
+    return _response(results, to_response)
 
 
 class _Later:
     """The arguments of `_response`. In compiled code, this costs less than a `partial`."""
 
-    def __init__(self, gateway: Gateway, results: Deferred[list[Result]], to_response: Encode) -> None:
-        self._gateway = gateway
+    def __init__(self, results: Deferred[list[Result]], to_response: Encode) -> None:
         self._results = results
         self._to_response = to_response
 
     def response(self) -> Any:
-        return _response(self._gateway, self._results.result(), self._to_response)
+        return _response(self._results.result(), self._to_response)
 
 
-def _response(gateway: Gateway, results: list[Result], to_response: Encode) -> Any:
+def _response(results: list[Result], to_response: Encode) -> Any:
     [result] = results
     # Compiled code tests for a compiled class many times faster.
     if not isinstance(result, GetResult) and isinstance(result, CacheServiceError):
         raise result
-    return to_response(result, gateway.ring_epoch())
+    return to_response(result)
 
 
 def _plain_get(message: bytes) -> Get | None:
@@ -87,7 +87,7 @@ def _plain_get_or_lease(message: bytes) -> Get | None:
 
 @mypyc_attr(allow_interpreted_subclasses=True)
 class KeyServicer:
-    """Serves the rpcs of CacheService that have one key."""
+    """Serves the rpcs of CacheService and DriverService that have one key."""
 
     def __init__(self, gateway: Gateway, bounds: decode.Bounds) -> None:
         self._gateway = gateway
@@ -109,12 +109,12 @@ class KeyServicer:
             request = decode.get_or_lease(request)
         gateway = self._gateway
         results = gateway.get_or_lease(caller_of(gateway, context), request, time_left_ms(context))
-        return _now_or_later(gateway, results, _ENCODE_GET_OR_LEASE)
+        return _now_or_later(results, _ENCODE_GET_OR_LEASE)
 
-    def Set(self, request: pb.SetRequest, context: Context) -> Any:
+    def Set(self, request: driver_pb2.SetRequest, context: Context) -> Any:
         return execute_one(self._gateway, context, decode.set_(request, self._bounds), encode.set_)
 
-    def Delete(self, request: pb.DeleteRequest, context: Context) -> Any:
+    def Delete(self, request: driver_pb2.DeleteRequest, context: Context) -> Any:
         return execute_one(self._gateway, context, decode.delete(request), encode.delete)
 
     def Touch(self, request: pb.TouchRequest, context: Context) -> Any:
@@ -126,8 +126,11 @@ class KeyServicer:
     def RateLimit(self, request: pb.RateLimitRequest, context: Context) -> Any:
         return execute_one(self._gateway, context, decode.rate_limit(request), encode.rate_limit)
 
-    def ReleaseLease(self, request: pb.ReleaseLeaseRequest, context: Context) -> Any:
+    def ReleaseLease(self, request: driver_pb2.ReleaseLeaseRequest, context: Context) -> Any:
         return execute_one(self._gateway, context, decode.release(request), encode.release)
+
+    def Revoke(self, request: driver_pb2.RevokeRequest, context: Context) -> Any:
+        return execute_one(self._gateway, context, decode.revoke(request), encode.rpc_response)
 
 
 @mypyc_attr(allow_interpreted_subclasses=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import AsyncIterator
 
+from cacheservice.driver.v1.driver_pb2 import ScanResponse
 from cacheservice.frontends.resp.connection import Connection
 from cacheservice.frontends.resp.registry import command
 from cacheservice.limits import MAX_KEY_BYTES
@@ -16,7 +17,7 @@ from cacheservice.resp.protocol import ARGUMENT_OVERHEAD, OK, Encoded, Error, Re
 from cacheservice.resp.table import SYNTAX, integer, shown
 from cacheservice.server.codecs.decode import DEFAULT_PAGE_SIZE, MAX_PAGE_SIZE
 from cacheservice.server.gateway import RangeKind, resolve
-from cacheservice.v1.cache_pb2 import ScanRequest, ScanResponse
+from cacheservice.v1.cache_pb2 import ScanRequest
 
 _ANY = Glob(b"*")
 _NAMES_PER_STEP = 64
@@ -59,10 +60,10 @@ async def keys(conn: Connection, args: list[bytes]) -> Reply:
 
 @command("dbsize", 1, "Scans all keys of the database.")
 async def dbsize(conn: Connection, _args: list[bytes]) -> Reply:
-    count, epoch = 0, 0
+    count, fingerprint = 0, 0
     async for page in _pages(conn, _ANY, read_only=True):
-        if page.ring_epoch != epoch:
-            count, epoch = 0, page.ring_epoch
+        if page.fingerprint != fingerprint:
+            count, fingerprint = 0, page.fingerprint
         count += len(await _names(conn, page, _ANY))
     return count
 

@@ -1,4 +1,4 @@
-"""Writes entries into column buffers, in the layout of Apache Arrow. cache.proto describes the columns."""
+"""Writes entries into column buffers, in the layout of Apache Arrow. driver.proto describes the columns."""
 
 from __future__ import annotations
 

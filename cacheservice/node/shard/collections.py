@@ -66,7 +66,7 @@ def write(shard: Shard, operation: WriteCollection, now: int) -> tuple[Collectio
     key = operation.key
     if operation.renews and not operation.ttl_ms and not expiry.expiry_times(shard, key, 0, 0, now)[0]:
         bound = "above 0 to renew a time to live, unless the namespace has a default"
-        raise InvalidArgument.of("terms.ttl_seconds", bound, "0")
+        raise InvalidArgument.of("options.ttl_seconds", bound, "0")
     packed = shard.store.peek(key, now)
     stored = _open(shard, packed, now)
     skipped = _rejection(shard, operation, stored)

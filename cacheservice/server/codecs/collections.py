@@ -12,6 +12,10 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
+from google.protobuf.message_factory import GetMessageClass
+
+from cacheservice.driver.v1 import driver_pb2
+from cacheservice.driver.v1.driver_pb2 import KeyOperation
 from cacheservice.errors import CacheServiceError, InvalidArgument
 from cacheservice.limits import BULK_BYTES, DEFAULT_POP_BYTES, MAX_BATCH, MAX_MEMBER_BYTES, MAX_POP_BYTES
 from cacheservice.node.collections.edit import Edit
@@ -33,7 +37,6 @@ from cacheservice.server.codecs.decode import batch_size, key_, milliseconds, ta
 from cacheservice.server.codecs.pages import ROW_BYTES, size_of
 from cacheservice.store import tags_of
 from cacheservice.v1 import collections_pb2 as pb
-from cacheservice.v1.cache_pb2 import KeyOperation
 from cacheservice.wire.format import MessageWriter
 from cacheservice.wire.status import to_status
 
@@ -47,14 +50,14 @@ class MemberValues:
     def __init__(self, prefix: str) -> None:
         self.prefix = prefix
 
-    def keys(self, response: pb.SortedSetRangeResponse) -> list[str]:
+    def keys(self, response: driver_pb2.SortedSetRangeResponse) -> list[str]:
         prefix = self.prefix
         members: list[str] = response.members[:]  # Faster than to iterate over the field.
         return [prefix + member for member in members]
 
     def mark_missing(
         self,
-        response: pb.SortedSetRangeResponse,
+        response: driver_pb2.SortedSetRangeResponse,
         outcomes: Sequence[int],
         errors: Mapping[int, CacheServiceError],
     ) -> None:
@@ -70,7 +73,7 @@ _NO_LIMIT: Final = 2**32
 _Write: TypeAlias = Callable[[StoredCollection], tuple[Edit | None, Any]]
 
 
-def operation(request: pb.CollectionOperation) -> ReadCollection | WriteCollection:
+def operation(request: driver_pb2.CollectionOperation) -> ReadCollection | WriteCollection:
     """Decodes one collection operation of a batch."""
     kind = request.WhichOneof("operation")
     if kind is None:
@@ -90,7 +93,7 @@ def decode(request: Any) -> ReadCollection | WriteCollection:
     return decoded
 
 
-def fill_operation(operation: pb.CollectionOperation, request: Any) -> None:
+def fill_operation(operation: driver_pb2.CollectionOperation, request: Any) -> None:
     """Copies any CollectionService request into the matching field of an empty batch operation."""
     getattr(operation, _FIELDS[type(request)]).CopyFrom(request)
 
@@ -98,7 +101,7 @@ def fill_operation(operation: pb.CollectionOperation, request: Any) -> None:
 def write_operation(out: MessageWriter, field: int, write: WriteCollection) -> None:
     """Serialises what `fill_operation` builds, as the field with this number."""
     request = write.request
-    kind: int = pb.CollectionOperation.DESCRIPTOR.fields_by_name[_FIELDS[type(request)]].number
+    kind: int = driver_pb2.CollectionOperation.DESCRIPTOR.fields_by_name[_FIELDS[type(request)]].number
     out.begin(field)
     if write.bulk_bytes:
         out.begin(kind)
@@ -109,14 +112,14 @@ def write_operation(out: MessageWriter, field: int, write: WriteCollection) -> N
     out.end()
 
 
-def fill_result(message: pb.CollectionResult, result: CollectionRead | CollectionWritten) -> None:
+def fill_result(message: driver_pb2.CollectionResult, result: CollectionRead | CollectionWritten) -> None:
     """Encodes the result of a collection operation into an empty batch result."""
     copy = getattr(message, _FIELDS[type(result.response)])
     copy.CopyFrom(result.response)
     _complete(copy, result)
 
 
-def result_from_proto(result: pb.CollectionResult) -> CollectionRead | CollectionWritten:
+def result_from_proto(result: driver_pb2.CollectionResult) -> CollectionRead | CollectionWritten:
     kind = result.WhichOneof("result")
     if kind is None:
         raise InvalidArgument.of("result", "present", "none")
@@ -129,11 +132,9 @@ def result_from_proto(result: pb.CollectionResult) -> CollectionRead | Collectio
     )
 
 
-def response(result: CollectionRead | CollectionWritten, ring_epoch: int = 0) -> Any:
+def response(result: CollectionRead | CollectionWritten) -> Any:
     """Builds the response to a collection operation. Call it only once per result, which it modifies."""
     _complete(result.response, result)
-    if ring_epoch:
-        result.response.ring_epoch = ring_epoch
     return result.response
 
 
@@ -225,7 +226,7 @@ class _Selection:
         return (size - ranks.stop, size - ranks.start) if self._descending else (ranks.start, ranks.stop)
 
 
-def _sorted_set_range(request: pb.SortedSetRangeRequest) -> ReadCollection:
+def _sorted_set_range(request: driver_pb2.SortedSetRangeRequest) -> ReadCollection:
     operation = ReadCollection(key_(request.key), _Range(request).read, request, for_copy=request.for_copy)
     if request.HasField("values_under"):
         operation.join = MemberValues(request.values_under)
@@ -233,7 +234,7 @@ def _sorted_set_range(request: pb.SortedSetRangeRequest) -> ReadCollection:
 
 
 class _Range:
-    def __init__(self, request: pb.SortedSetRangeRequest) -> None:
+    def __init__(self, request: driver_pb2.SortedSetRangeRequest) -> None:
         which: str | None = request.WhichOneof("which")
         self._descending: bool = request.highest_first
         self._scored = not request.without_scores
@@ -250,7 +251,7 @@ class _Range:
     def read(self, opened: Sequence[StoredCollection]) -> tuple[Any, int]:
         stored = opened[0]
         found = stored.as_sorted_set()
-        response: Any = pb.SortedSetRangeResponse()
+        response: Any = driver_pb2.SortedSetRangeResponse()
         if self._after is None:
             start, stop = self._selection.ranks_in(found)
             response.matching = stop - start
@@ -275,13 +276,13 @@ class _Range:
         return response, size
 
 
-def _sorted_set_scores(request: pb.SortedSetScoresRequest) -> ReadCollection:
+def _sorted_set_scores(request: driver_pb2.SortedSetScoresRequest) -> ReadCollection:
     members = _names("members", request.members)
 
     def read(opened: Sequence[StoredCollection]) -> tuple[Any, int]:
         stored = opened[0]
         found = stored.as_sorted_set()
-        response = pb.SortedSetScoresResponse()
+        response = driver_pb2.SortedSetScoresResponse()
         response.size, response.version = found.size, stored.version
         scores = response.scores
         for rank in found.ranks_of(members):
@@ -316,7 +317,7 @@ def hash_value(stored: StoredCollection, name: bytes) -> bytes | None:
     return found[name][0] if found else None
 
 
-def _hash_get(request: pb.HashGetRequest) -> ReadCollection:
+def _hash_get(request: driver_pb2.HashGetRequest) -> ReadCollection:
     wanted, after = _names("names", request.names), request.after.encode()
     limit = _limit("limit", request.limit) if request.limit or after else 0
     if wanted and limit:
@@ -325,7 +326,7 @@ def _hash_get(request: pb.HashGetRequest) -> ReadCollection:
     def read(opened: Sequence[StoredCollection]) -> tuple[Any, int]:
         stored = opened[0]
         found, now = stored.as_hash(), stored.now
-        response: Any = pb.HashGetResponse()
+        response: Any = driver_pb2.HashGetResponse()
         response.size, response.version = found.size, stored.version
         items: list[tuple[bytes, ExpiringValue]]
         if limit:
@@ -387,16 +388,17 @@ def _list_push(request: pb.ListPushRequest) -> WriteCollection:
     return _write(request, write, sum(map(len, elements)), idempotent=False)
 
 
-def _list_pop(request: pb.ListPopRequest) -> WriteCollection:
-    if request.wait_ms or request.wait_only:
-        raise InvalidArgument.of("wait_ms", "0 in a batch, and above 0 with wait_only", str(request.wait_ms))
+def _list_pop(request: driver_pb2.ListPopRequest) -> WriteCollection:
+    if request.wait_seconds or request.wait_only:
+        bound = "0 in a batch, and above 0 with wait_only"
+        raise InvalidArgument.of("wait_seconds", bound, f"{request.wait_seconds:g}")
     count, at_front = _limit("count", request.count or 1), request.at_front
     max_bytes: int = request.max_bytes or DEFAULT_POP_BYTES
 
     def write(stored: StoredCollection) -> tuple[Edit | None, Any]:
         found = stored.as_list()
         if not found.size:
-            return None, pb.ListPopResponse()
+            return None, driver_pb2.ListPopResponse()
         room = pages.room(stored, MAX_POP_BYTES)
         readable = found.count_within(0 if at_front else found.size, room, backwards=not at_front)
         wanted = min(count, readable)
@@ -410,7 +412,9 @@ def _list_pop(request: pb.ListPopRequest) -> WriteCollection:
         if fitting < len(elements):
             edit, elements = found.pop_front(fitting) if at_front else found.pop_back(fitting)
         has_more = fitting < min(count, found.size)
-        response = pb.ListPopResponse(elements=elements, has_more=has_more, ttl_seconds=stored.ttl_ms / 1_000)
+        response = driver_pb2.ListPopResponse(
+            elements=elements, has_more=has_more, ttl_seconds=stored.ttl_ms / 1_000
+        )
         if list_tags := tags_of(stored.packed):
             response.tags.extend(list_tags)
         return edit, response
@@ -420,7 +424,7 @@ def _list_pop(request: pb.ListPopRequest) -> WriteCollection:
     return pop
 
 
-def _list_range(request: pb.ListRangeRequest) -> ReadCollection:
+def _list_range(request: driver_pb2.ListRangeRequest) -> ReadCollection:
     first, is_whole = request.first, request.unlimited
     count = _limit("count", request.count, is_whole)
 
@@ -434,7 +438,7 @@ def _list_range(request: pb.ListRangeRequest) -> ReadCollection:
         else:
             elements = pages.of_list(stored, found, start, count)
         size = pages.checked_size(stored, size_of(elements))
-        response = pb.ListRangeResponse(elements=elements, size=found.size, version=stored.version)
+        response = driver_pb2.ListRangeResponse(elements=elements, size=found.size, version=stored.version)
         response.has_more = start + len(elements) < found.size
         return response, size
 
@@ -463,13 +467,13 @@ def _set_remove(request: pb.SetRemoveRequest) -> WriteCollection:
     return _write(request, write, sum(map(len, members)), idempotent=True)
 
 
-def _set_contains(request: pb.SetContainsRequest) -> ReadCollection:
+def _set_contains(request: driver_pb2.SetContainsRequest) -> ReadCollection:
     members = _names("members", request.members)
 
     def read(opened: Sequence[StoredCollection]) -> tuple[Any, int]:
         stored = opened[0]
         found = stored.as_set()
-        response = pb.SetContainsResponse(
+        response = driver_pb2.SetContainsResponse(
             found=found.contains(members), size=found.size, version=stored.version
         )
         return response, len(members)
@@ -477,7 +481,7 @@ def _set_contains(request: pb.SetContainsRequest) -> ReadCollection:
     return _read(request, read)
 
 
-def _set_members(request: pb.SetMembersRequest) -> ReadCollection:
+def _set_members(request: driver_pb2.SetMembersRequest) -> ReadCollection:
     limit, after, at_random = _limit("limit", request.limit), request.after.encode(), request.at_random
     if after and at_random:
         raise InvalidArgument.of("after", "empty when at_random is true", repr(request.after[:64]))
@@ -492,7 +496,7 @@ def _set_members(request: pb.SetMembersRequest) -> ReadCollection:
             has_more = bool(members) and members[-1] != found.member_at(found.size - 1)
         size = pages.checked_size(stored, size_of(members))
         texts: Any = members
-        response = pb.SetMembersResponse(
+        response = driver_pb2.SetMembersResponse(
             members=texts, size=found.size, version=stored.version, has_more=has_more
         )
         return response, size
@@ -534,18 +538,18 @@ def _write(
     non-idempotent. `size` is that of its elements, in bytes.
     """
     kind, bulk_bytes = _RESPONSES[type(request)], size if size >= BULK_BYTES else 0
-    if not request.HasField("terms"):
+    if not request.HasField("options"):
         return WriteCollection(
             key_(request.key), write, show, request, kind, idempotent, bulk_bytes=bulk_bytes
         )
-    terms: pb.CollectionTerms = request.terms
-    request_id: bytes = terms.request_id
+    options: pb.CollectionOptions = request.options
+    request_id: bytes = options.idempotency_key
     if len(request_id) > MAX_REQUEST_ID_BYTES:
         raise InvalidArgument.of(
-            "terms.request_id", f"at most {MAX_REQUEST_ID_BYTES} bytes", f"{len(request_id)}"
+            "options.idempotency_key", f"at most {MAX_REQUEST_ID_BYTES} bytes", f"{len(request_id)}"
         )
-    if_version = terms.if_version if terms.HasField("if_version") else None
-    token = token_(terms.lease_token)
+    if_version = options.if_version if options.HasField("if_version") else None
+    token = token_(options.lease_token)
     decoded = WriteCollection(
         key_(request.key),
         write,
@@ -553,16 +557,16 @@ def _write(
         request,
         kind,
         bool(request_id) or (idempotent and if_version is None and not token),
-        milliseconds("terms.ttl_seconds", terms.ttl_seconds),
-        terms.renews,
-        tags(terms.tags) if terms.tags else (),
+        milliseconds("options.ttl_seconds", options.ttl_seconds),
+        options.renews,
+        tags(options.tags) if options.tags else (),
         if_version,
         request_id,
         token,
-        terms.if_present,
+        options.if_present,
         bulk_bytes,
     )
-    return with_attempt(decoded, terms)
+    return with_attempt(decoded, options)
 
 
 def _name(field: str, name: str) -> bytes:
@@ -624,31 +628,30 @@ def _limit(field: str, limit: int, unlimited: bool = False) -> int:
     return limit or (_NO_LIMIT if unlimited else MAX_BATCH)
 
 
-_KINDS: Final = {
-    field.name: field.name.title().replace("_", "") for field in pb.CollectionOperation.DESCRIPTOR.fields
-}
-_RESPONSES: Final = {
-    getattr(pb, f"{kind}Request"): getattr(pb, f"{kind}Response") for kind in _KINDS.values()
-}
-_FIELDS: Final = {
-    getattr(pb, kind + end): name for name, kind in _KINDS.items() for end in ("Request", "Response")
-}
+def _types(holder: Any) -> dict[str, Any]:
+    return {field.name: GetMessageClass(field.message_type) for field in holder.DESCRIPTOR.fields}
+
+
+_REQUESTS: Final = _types(driver_pb2.CollectionOperation)
+_RESULTS: Final = _types(driver_pb2.CollectionResult)
+_RESPONSES: Final = {kind: _RESULTS[name] for name, kind in _REQUESTS.items()}
+_FIELDS: Final = {kind: name for name, kind in [*_REQUESTS.items(), *_RESULTS.items()]}
 _DECODERS: Final[dict[type[Any], Callable[[Any], ReadCollection | WriteCollection]]] = {
     pb.SortedSetAddRequest: _sorted_set_add,
     pb.SortedSetIncrementRequest: _sorted_set_increment,
     pb.SortedSetRemoveRequest: _sorted_set_remove,
-    pb.SortedSetRangeRequest: _sorted_set_range,
-    pb.SortedSetScoresRequest: _sorted_set_scores,
+    driver_pb2.SortedSetRangeRequest: _sorted_set_range,
+    driver_pb2.SortedSetScoresRequest: _sorted_set_scores,
     pb.HashSetRequest: _hash_set,
-    pb.HashGetRequest: _hash_get,
+    driver_pb2.HashGetRequest: _hash_get,
     pb.HashRemoveRequest: _hash_remove,
     pb.HashIncrementRequest: _hash_increment,
     pb.ListPushRequest: _list_push,
-    pb.ListPopRequest: _list_pop,
-    pb.ListRangeRequest: _list_range,
+    driver_pb2.ListPopRequest: _list_pop,
+    driver_pb2.ListRangeRequest: _list_range,
     pb.SetAddRequest: _set_add,
     pb.SetRemoveRequest: _set_remove,
-    pb.SetContainsRequest: _set_contains,
-    pb.SetMembersRequest: _set_members,
+    driver_pb2.SetContainsRequest: _set_contains,
+    driver_pb2.SetMembersRequest: _set_members,
     pb.SetCombineRequest: _set_combine,
 }

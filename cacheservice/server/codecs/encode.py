@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final, TypeAlias, assert_never
 
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.node.collections.encoding import count_in, is_large, kind_at
 from cacheservice.node.collections.stored import own_expiry, start_of
 from cacheservice.node.export.entries import EntryPage, entry_of
@@ -34,6 +35,8 @@ from cacheservice.node.operations import (
     ReleaseResult,
     Renew,
     RenewResult,
+    Revoke,
+    RevokeResult,
     Set,
     SetResult,
     Success,
@@ -44,16 +47,16 @@ from cacheservice.node.operations import (
     Value,
     WriteCollection,
 )
+from cacheservice.peer.v1 import peer_pb2
 from cacheservice.server.codecs import collections
 from cacheservice.store import Entry
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.v1 import peer_pb2
 from cacheservice.wire.flat import FlatRequest, hash_request, write_get_or_lease_head, write_get_response
 from cacheservice.wire.format import MessageWriter, tag, varint
 
-_VALUE = tag(pb.GetResponse.VALUE_FIELD_NUMBER)
-_RESPONSE = tag(pb.GetResult.RESPONSE_FIELD_NUMBER)
-_RESULTS = tag(pb.BatchGetResponse.RESULTS_FIELD_NUMBER)
+_VALUE = tag(driver_pb2.GetResponse.VALUE_FIELD_NUMBER)
+_RESPONSE = tag(driver_pb2.GetResult.RESPONSE_FIELD_NUMBER)
+_RESULTS = tag(driver_pb2.BatchGetResponse.RESULTS_FIELD_NUMBER)
 _SCAN_STEP_BYTES: Final = 128 * 1024
 _SCAN_ENTRY_BYTES: Final = 2 * 1024
 """Fixed cost of encoding an entry, expressed in bytes of _SCAN_STEP_BYTES."""
@@ -63,21 +66,20 @@ SerializedParts: TypeAlias = list[bytes | memoryview]
 """A serialised response in parts; large values are memoryviews, which avoids copying them."""
 
 
-def get(result: GetResult, ring_epoch: int = 0) -> pb.GetResponse:
-    response = pb.GetResponse()
-    response.ring_epoch = ring_epoch
+def get(result: GetResult) -> driver_pb2.GetResponse:
+    response = driver_pb2.GetResponse()
     fill_get(response, result)
     return response
 
 
-def get_in_parts(result: GetResult, ring_epoch: int = 0) -> pb.GetResponse | bytes | SerializedParts:
+def get_in_parts(result: GetResult) -> driver_pb2.GetResponse | bytes | SerializedParts:
     """Encodes a GetResponse: a usual one as bytes, and a memoryview in parts, to avoid copying it."""
     value = result.value
     if not isinstance(value, bytes):
-        return [_serialize_without_value(result, ring_epoch), value]
+        return [_serialize_without_value(result), value]
     has_load = not (result.lease is None and result.load_failure is None and result.awaited_load is None)
     if has_load or result.ticket or result.refresh_ms or result.from_replica or result.held_bytes:
-        return get(result, ring_epoch)
+        return get(result)
     return write_get_response(
         result.outcome,
         value,
@@ -86,11 +88,10 @@ def get_in_parts(result: GetResult, ring_epoch: int = 0) -> pb.GetResponse | byt
         result.age_ms,
         result.served_by,
         result.hops,
-        ring_epoch,
     )
 
 
-def get_or_lease(result: GetResult, _ring_epoch: int = 0) -> bytes | SerializedParts:
+def get_or_lease(result: GetResult) -> bytes | SerializedParts:
     """Serialises a GetOrLeaseResponse; in parts if the value is a memoryview, to avoid copying it."""
     value, lease = result.value, result.lease
     token, is_recent = (b"", False) if lease is None else (lease.token, lease.recently_changed)
@@ -118,14 +119,14 @@ def forwarded_get_in_parts(result: GetResult) -> SerializedParts:
     return [head, result.value]
 
 
-def _serialize_without_value(result: GetResult, ring_epoch: int = 0) -> bytes:
+def _serialize_without_value(result: GetResult) -> bytes:
     """Returns a serialised GetResponse with everything but the value's bytes, which come last."""
-    others = pb.GetResponse(ring_epoch=ring_epoch)
+    others = driver_pb2.GetResponse()
     fill_get(others, result, with_value=False)
     return others.SerializeToString() + _VALUE + varint(len(result.value))
 
 
-def fill_get(response: pb.GetResponse, result: GetResult, with_value: bool = True) -> None:
+def fill_get(response: driver_pb2.GetResponse, result: GetResult, with_value: bool = True) -> None:
     """Fills an empty GetResponse in place, because adding a finished message to a batch would copy it."""
     response.outcome = int(result.outcome)  # type: ignore[assignment]
     if with_value:
@@ -158,8 +159,8 @@ def fill_get(response: pb.GetResponse, result: GetResult, with_value: bool = Tru
         response.load_failure.CopyFrom(load_failure(result.load_failure))
 
 
-def load_failure(failure: LoadFailure) -> pb.LoadFailure:
-    return pb.LoadFailure(
+def load_failure(failure: LoadFailure) -> driver_pb2.LoadFailure:
+    return driver_pb2.LoadFailure(
         error=failure.error,
         retry_after_ms=failure.retry_after_ms,
         may_wait=failure.may_wait,
@@ -167,23 +168,22 @@ def load_failure(failure: LoadFailure) -> pb.LoadFailure:
     )
 
 
-def release(result: ReleaseResult, ring_epoch: int = 0) -> pb.ReleaseLeaseResponse:
-    return pb.ReleaseLeaseResponse(
+def release(result: ReleaseResult) -> driver_pb2.ReleaseLeaseResponse:
+    return driver_pb2.ReleaseLeaseResponse(
         outcome=pb.RELEASE_LEASE_OUTCOME_RELEASED if result.released else pb.RELEASE_LEASE_OUTCOME_UNKNOWN,
         fallback=get(result.fallback) if result.fallback else None,
         stale_version=result.stale_version,
         stale_age_seconds=result.stale_age_ms / 1_000,
-        ring_epoch=ring_epoch,
     )
 
 
-def set_(result: SetResult, ring_epoch: int = 0) -> pb.SetResponse:
-    response = pb.SetResponse(ring_epoch=ring_epoch)
+def set_(result: SetResult) -> driver_pb2.SetResponse:
+    response = driver_pb2.SetResponse()
     fill_set(response, result)
     return response
 
 
-def fill_set(response: pb.SetResponse, result: SetResult) -> None:
+def fill_set(response: driver_pb2.SetResponse, result: SetResult) -> None:
     """Fills an empty SetResponse in place."""
     response.outcome = pb.SET_OUTCOME_STORED if result.stored else pb.SET_OUTCOME_NOT_STORED
     response.version = result.version
@@ -192,8 +192,8 @@ def fill_set(response: pb.SetResponse, result: SetResult) -> None:
         response.reason = result.reason  # type: ignore[assignment]
 
 
-def delete(result: DeleteResult, ring_epoch: int = 0) -> pb.DeleteResponse:
-    response = pb.DeleteResponse(ring_epoch=ring_epoch)
+def delete(result: DeleteResult) -> pb.DeleteResponse:
+    response = pb.DeleteResponse()
     fill_delete(response, result)
     return response
 
@@ -204,8 +204,8 @@ def fill_delete(response: pb.DeleteResponse, result: DeleteResult) -> None:
     response.version = result.version
 
 
-def touch(result: TouchResult, ring_epoch: int = 0) -> pb.TouchResponse:
-    response = pb.TouchResponse(ring_epoch=ring_epoch)
+def touch(result: TouchResult) -> pb.TouchResponse:
+    response = pb.TouchResponse()
     _fill_touch(response, result)
     return response
 
@@ -215,8 +215,8 @@ def _fill_touch(response: pb.TouchResponse, result: TouchResult) -> None:
     response.version = result.version
 
 
-def increment(result: IncrementResult, ring_epoch: int = 0) -> pb.IncrementResponse:
-    response = pb.IncrementResponse(ring_epoch=ring_epoch)
+def increment(result: IncrementResult) -> pb.IncrementResponse:
+    response = pb.IncrementResponse()
     _fill_increment(response, result)
     return response
 
@@ -228,8 +228,8 @@ def _fill_increment(response: pb.IncrementResponse, result: IncrementResult) -> 
         response.not_found = True
 
 
-def rate_limit(result: RateLimitResult, ring_epoch: int = 0) -> pb.RateLimitResponse:
-    response = pb.RateLimitResponse(ring_epoch=ring_epoch)
+def rate_limit(result: RateLimitResult) -> pb.RateLimitResponse:
+    response = pb.RateLimitResponse()
     _fill_rate_limit(response, result)
     return response
 
@@ -242,7 +242,7 @@ def _fill_rate_limit(response: pb.RateLimitResponse, result: RateLimitResult) ->
     response.version = result.version
 
 
-def fill_operation_result(message: peer_pb2.OperationResult | pb.KeyResult, result: Success) -> None:
+def fill_operation_result(message: peer_pb2.OperationResult | driver_pb2.KeyResult, result: Success) -> None:
     """Encodes the result of any successful operation into an empty batch result, in place."""
     # Compiled, `isinstance` compares two pointers, while a class pattern of `match` calls the interpreter.
     if isinstance(result, (CollectionRead, CollectionWritten)):
@@ -267,24 +267,26 @@ def fill_operation_result(message: peer_pb2.OperationResult | pb.KeyResult, resu
         message.transaction.response.extend(result.response)
     elif isinstance(result, RenewResult):
         message.renewed = result.renewed
+    elif isinstance(result, RevokeResult):
+        message.revoke.SetInParent()
     else:
         assert_never(result)
 
 
 def rpc_response(result: Success) -> Any:
-    """Returns the response of the operation's unary rpc, without the ring epoch."""
+    """Returns the response of the operation's unary rpc."""
     if isinstance(result, (CollectionRead, CollectionWritten)):
         return collections.response(result)
     if isinstance(result, SetResult):
         return set_(result)
     if isinstance(result, GetResult):
         return get(result)
-    message = pb.KeyResult()
+    message = driver_pb2.KeyResult()
     fill_operation_result(message, result)
     return getattr(message, message.WhichOneof("result") or "")
 
 
-def add_entries(response: pb.ScanResponse, page: EntryPage) -> bool:
+def add_entries(response: driver_pb2.ScanResponse, page: EntryPage) -> bool:
     """Adds the next few entries of the page to the response. Returns whether any are left."""
     room = _SCAN_STEP_BYTES
     for row in range(len(response.entries), page.rows):
@@ -298,7 +300,7 @@ def add_entries(response: pb.ScanResponse, page: EntryPage) -> bool:
 
 
 def add_entry(
-    response: pb.ScanResponse, key: str, entry: Entry, held_bytes: int, now: int, with_value: bool
+    response: driver_pb2.ScanResponse, key: str, entry: Entry, held_bytes: int, now: int, with_value: bool
 ) -> None:
     """Adds an entry to the response. Skips fields that keep their default, because setting one is slow."""
     value, kind, expires, load_ms = entry.value, "", own_expiry(entry), entry.load_ms
@@ -362,6 +364,8 @@ def fill_operation(message: peer_pb2.Operation, operation: Operation) -> None:
         _fill_rate_limit_request(message.rate_limit, operation)
     elif isinstance(operation, Release):
         _fill_release_request(message.release, operation)
+    elif isinstance(operation, Revoke):
+        message.revoke.key, message.revoke.request_id = operation.key, operation.request_id
     elif isinstance(operation, Renew):
         message.renew.key, message.renew.lease_token = operation.key, operation.lease_token
     else:
@@ -388,7 +392,7 @@ def write_operation(out: MessageWriter, operation: Operation) -> None:
         out.merge(message)
 
 
-def _fill_get_request(request: pb.GetRequest, operation: Get) -> None:
+def _fill_get_request(request: driver_pb2.GetRequest, operation: Get) -> None:
     request.key = operation.key
     if operation.known_version:
         request.known_version = operation.known_version
@@ -421,7 +425,7 @@ def _fill_get_request(request: pb.GetRequest, operation: Get) -> None:
             request.lease.query_id = query_id
 
 
-def _fill_set_request(request: pb.SetRequest, operation: Set) -> None:
+def _fill_set_request(request: driver_pb2.SetRequest, operation: Set) -> None:
     request.key, request.value = operation.key, as_bytes(operation.value)
     if operation.ttl_ms:
         request.ttl_seconds = operation.ttl_ms / 1_000
@@ -447,7 +451,7 @@ def _fill_set_request(request: pb.SetRequest, operation: Set) -> None:
         request.upload.commit, request.upload.contents_bytes = upload.commits, upload.contents_bytes
 
 
-def _fill_delete_request(request: pb.DeleteRequest, operation: Delete) -> None:
+def _fill_delete_request(request: driver_pb2.DeleteRequest, operation: Delete) -> None:
     request.key = operation.key
     if operation.if_version:
         request.if_version = operation.if_version
@@ -465,7 +469,7 @@ def _fill_rate_limit_request(request: pb.RateLimitRequest, operation: RateLimit)
     request.limit, request.burst, request.cost = operation.limit, operation.burst, operation.cost
 
 
-def _fill_release_request(request: pb.ReleaseLeaseRequest, operation: Release) -> None:
+def _fill_release_request(request: driver_pb2.ReleaseLeaseRequest, operation: Release) -> None:
     request.key, request.lease_token, request.error = operation.key, operation.lease_token, operation.error
     request.too_large, request.not_cacheable = operation.too_large, operation.not_cacheable
     request.tags.extend(operation.tags)

@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
+from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.errors import CacheServiceError, InvalidArgument
 from cacheservice.limits import POP_HEADROOM_BYTES
 from cacheservice.node.deferred import Deferred
 from cacheservice.node.operations import GetResult, Operation, ReleaseResult, Result
 from cacheservice.node.shard.response_size import ROW_BYTES, pop_limit, without_reads
+from cacheservice.peer.v1.peer_pb2 import PeerServiceExchangeResponse
 from cacheservice.rpc.deadlines import clock_ms
 from cacheservice.rpc.server import PendingResponse, internal_error, no_room
 from cacheservice.server.codecs import columns
 from cacheservice.server.codecs.decode import Decoded
-from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.v1.peer_pb2 import PeerServiceExchangeResponse
 from cacheservice.wire.format import varint
 
 _ID_TAG: Final = b"\x08"

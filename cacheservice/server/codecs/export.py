@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
 
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import InvalidArgument
 from cacheservice.limits import MAX_EXPORT_PARTITIONS
 from cacheservice.node.export.columns import COLUMNS, KINDS, ColumnWriter, PageWriter
@@ -21,9 +22,9 @@ from cacheservice.node.export.exporter import ID_BYTES, MAX_RANGES, Cursor
 from cacheservice.node.export.index import POINT_BYTES, bound_at
 from cacheservice.node.export.pieces import Piece, Within
 from cacheservice.node.export.sections import MAX_SECTIONS
+from cacheservice.peer.v1.peer_pb2 import ExportCursor
 from cacheservice.server.codecs import decode
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.v1.peer_pb2 import ExportCursor
 from cacheservice.wire.format import tag, varint
 
 _MAX_TOKEN_BYTES = 256 * 1024
@@ -33,17 +34,17 @@ _END = bound_at(MAX_SECTIONS << 64)
 class Page(NamedTuple):
     """An ExportResponse whose columns may be serialised already, so that protobuf does not copy them."""
 
-    head: pb.ExportResponse
+    head: driver_pb2.ExportResponse
     columns: Sequence[bytes] = ()
 
     def parts(self) -> list[bytes]:
         return [self.head.SerializeToString(), *self.columns]
 
-    def message(self) -> pb.ExportResponse:
-        return pb.ExportResponse.FromString(b"".join(self.parts()))
+    def message(self) -> driver_pb2.ExportResponse:
+        return driver_pb2.ExportResponse.FromString(b"".join(self.parts()))
 
 
-def check(request: pb.ExportRequest) -> None:
+def check(request: driver_pb2.ExportRequest) -> None:
     """Checks all fields but the page token."""
     if request.prefix:
         decode.key_(request.prefix, "prefix")
@@ -62,7 +63,7 @@ def _check_names(field: str, names: Sequence[str], known: Sequence[str]) -> None
             raise InvalidArgument.of(field, f"distinct names out of {', '.join(known)}", repr(name[:64]))
 
 
-def cursor_of(request: pb.ExportRequest) -> Cursor:
+def cursor_of(request: driver_pb2.ExportRequest) -> Cursor:
     cursor = _parse(request.page_token, request.prefix, request.page_token[:32])
     cursor.allows_partial = request.allow_partial
     return cursor
@@ -129,7 +130,7 @@ def token_of(cursor: Cursor) -> bytes:
     ).SerializeToString()
 
 
-def end_scan_page(response: pb.ScanResponse, entries: EntryPage, cursor: Cursor) -> None:
+def end_scan_page(response: driver_pb2.ScanResponse, entries: EntryPage, cursor: Cursor) -> None:
     """Completes a response that has all the entries of the page."""
     response.next_page_token = scan_token_of(cursor) if cursor.has_more or cursor.term else ""
     response.unreachable.extend(cursor.missing)
@@ -144,12 +145,14 @@ def end_scan_page(response: pb.ScanResponse, entries: EntryPage, cursor: Cursor)
                 entry.ClearField("value")
 
 
-def _piece(piece: Piece) -> pb.Piece:
-    return pb.Piece(first_element=piece.start, last=piece.is_last, contents_bytes=piece.contents_bytes)
+def _piece(piece: Piece) -> driver_pb2.Piece:
+    return driver_pb2.Piece(
+        first_element=piece.start, last=piece.is_last, contents_bytes=piece.contents_bytes
+    )
 
 
 def page(writer: PageWriter, cursor: Cursor, next_node_id: str) -> Page:
-    response = pb.ExportResponse(rows=writer.rows, incomplete=bool(cursor.missing))
+    response = driver_pb2.ExportResponse(rows=writer.rows, incomplete=bool(cursor.missing))
     if writer.piece is not None:
         response.piece.CopyFrom(_piece(writer.piece))
     if cursor.has_more:
@@ -158,11 +161,11 @@ def page(writer: PageWriter, cursor: Cursor, next_node_id: str) -> Page:
 
 
 def _column(column: ColumnWriter) -> list[bytes]:
-    head = pb.ExportColumn(
+    head = driver_pb2.ExportColumn(
         name=column.name, offsets=column.offsets.getvalue(), list_offsets=column.list_offsets.getvalue()
     )
-    data = _field(pb.ExportColumn.DATA_FIELD_NUMBER, column.pieces())
-    return _field(pb.ExportResponse.COLUMNS_FIELD_NUMBER, [head.SerializeToString(), *data])
+    data = _field(driver_pb2.ExportColumn.DATA_FIELD_NUMBER, column.pieces())
+    return _field(driver_pb2.ExportResponse.COLUMNS_FIELD_NUMBER, [head.SerializeToString(), *data])
 
 
 def _field(number: int, parts: list[bytes]) -> list[bytes]:

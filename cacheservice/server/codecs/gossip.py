@@ -10,8 +10,9 @@ from cacheservice.errors import InvalidArgument
 from cacheservice.limits import MAX_COLOCATED
 from cacheservice.membership import Member, Phase, State
 from cacheservice.membership import messages as gossip
+from cacheservice.peer.v1 import peer_pb2
 from cacheservice.util.address import split_address
-from cacheservice.v1 import cluster_pb2, peer_pb2
+from cacheservice.v1 import cluster_pb2
 
 _MAX_NAME = 300
 _MAX_COUNTER = 2**62
@@ -38,20 +39,19 @@ _PHASES = {
 }
 
 
-def member_to_proto(member: Member, reason: str = "") -> cluster_pb2.Member:
-    return cluster_pb2.Member(
+def member_to_proto(member: Member) -> peer_pb2.Member:
+    return peer_pb2.Member(
         node_id=member.node_id,
         address=member.address,
         state=cluster_pb2.MemberState.Value(f"MEMBER_STATE_{member.label.upper()}"),
         zone=member.zone,
-        host=member.failure_domain,
+        failure_domain=member.failure_domain,
         weight=member.weight,
         version=member.version,
         epoch=member.epoch,
         incarnation=member.incarnation,
         absences=member.absences,
         phase=member.phase.value,  # type: ignore[arg-type]
-        reason=reason,
         virtual_nodes=member.virtual_nodes,
         replication_factor=member.replication_factor,
         protocol=member.protocol,
@@ -61,7 +61,16 @@ def member_to_proto(member: Member, reason: str = "") -> cluster_pb2.Member:
     )
 
 
-def member_from_proto(member: cluster_pb2.Member) -> Member:
+@lru_cache(maxsize=1_024)
+def described_member(member: Member, reason: str = "") -> cluster_pb2.Member:
+    """Encodes a member for a topology, without the fields that only gossip needs."""
+    described = cluster_pb2.Member.FromString(member_to_proto(member).SerializeToString())
+    described.DiscardUnknownFields()
+    described.reason = reason
+    return described
+
+
+def member_from_proto(member: peer_pb2.Member) -> Member:
     """Decodes a member. Raises InvalidArgument if a field is missing or exceeds its limit."""
     if not _is_valid(member):
         raise InvalidArgument.of(
@@ -78,7 +87,7 @@ def member_from_proto(member: cluster_pb2.Member) -> Member:
         member.epoch,
         member.incarnation,
         member.absences,
-        member.host,
+        member.failure_domain,
         min(member.virtual_nodes, _MAX_VIRTUAL_NODES),
         min(member.replication_factor, _MAX_REPLICATION_FACTOR),
         member.protocol,
@@ -94,11 +103,11 @@ _encoded = lru_cache(maxsize=1_024)(member_to_proto)
 
 @lru_cache(maxsize=1_024)
 def _parsed(data: bytes) -> Member | None:
-    member = cluster_pb2.Member.FromString(data)
+    member = peer_pb2.Member.FromString(data)
     return member_from_proto(member) if _is_valid(member) else None
 
 
-def _decoded(member: cluster_pb2.Member) -> Member | None:
+def _decoded(member: peer_pb2.Member) -> Member | None:
     """Returns None for an invalid member."""
     data = member.SerializeToString()
     return _parsed(data) if len(data) <= _MAX_CACHED_BYTES else _parsed.__wrapped__(data)
@@ -174,14 +183,14 @@ def _is_address(address: str) -> bool:
     return len(address) <= _MAX_NAME
 
 
-def _is_valid(member: cluster_pb2.Member) -> bool:
+def _is_valid(member: peer_pb2.Member) -> bool:
     return (
         member.state in _STATES
         and member.phase in _PHASES
         and 0 < len(member.node_id) <= _MAX_NAME
         and _is_address(member.address)
         and len(member.zone) <= _MAX_NAME
-        and len(member.host) <= _MAX_NAME
+        and len(member.failure_domain) <= _MAX_NAME
         and len(member.version) <= _MAX_NAME
         and len(member.colocated) <= MAX_COLOCATED
         and all(0 < len(name) <= _MAX_NAME for name in member.colocated)

@@ -13,8 +13,8 @@ from librt.strings import BytesWriter, read_i64_be, write_i64_be
 from cacheservice.errors import InvalidArgument
 from cacheservice.limits import MAX_FLUSH_SECONDS
 from cacheservice.node.outbox_records import OutboxRecord
+from cacheservice.peer.v1 import peer_pb2
 from cacheservice.server.codecs.columns import listed
-from cacheservice.v1 import peer_pb2
 
 MAX_REGIONS: Final = 64
 MAX_NAME_LENGTH: Final = 255

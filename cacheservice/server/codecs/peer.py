@@ -8,6 +8,7 @@ from typing import Any, Final
 from google.protobuf.message import DecodeError
 from google.protobuf.unknown_fields import UnknownFieldSet
 
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import CacheServiceError, InvalidArgument
 from cacheservice.keys import DATABASE_0_TAG
 from cacheservice.node.cluster.transport import Origin
@@ -20,12 +21,12 @@ from cacheservice.node.operations import (
 )
 from cacheservice.node.shard.columns import without_rows
 from cacheservice.node.shard.tombstones import DATABASE_0_KINDS, RangeKind, RangeTombstone
+from cacheservice.peer.v1 import peer_pb2
 from cacheservice.resp.protocol import Error
 from cacheservice.resp.scripting import DISABLED, SCRIPT_COMMANDS
 from cacheservice.resp.transaction import build
 from cacheservice.server.codecs import collections, columns, decode, encode
 from cacheservice.server.codecs.decode import Bounds
-from cacheservice.v1 import cache_pb2, peer_pb2
 from cacheservice.wire.format import MessageWriter, ViewedMessage
 from cacheservice.wire.status import from_status, to_status
 
@@ -162,7 +163,7 @@ def range_tombstone_from_proto(tombstone: peer_pb2.RangeTombstone) -> RangeTombs
     return RangeTombstone(kind, tombstone.tag or tombstone.prefix, tombstone.version)
 
 
-def operation_from_proto(request: peer_pb2.Operation | cache_pb2.KeyOperation, bounds: Bounds) -> Operation:
+def operation_from_proto(request: peer_pb2.Operation | driver_pb2.KeyOperation, bounds: Bounds) -> Operation:
     """Decodes one of a batch of operations, from a client or another node."""
     kind: str = request.WhichOneof("operation") or ""
     if kind == "collection":

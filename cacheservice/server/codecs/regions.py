@@ -9,9 +9,9 @@ from cacheservice.limits import MAX_BATCH
 from cacheservice.node.operations import Change
 from cacheservice.node.outbox_records import PREFIX, TAG, WARMING
 from cacheservice.node.regions.messages import Action, Cursor, Fingerprint, Request, Response
+from cacheservice.peer.v1 import peer_pb2
 from cacheservice.server.codecs import decode, outbox_records, replication
 from cacheservice.server.codecs.columns import are_plain, listed
-from cacheservice.v1 import peer_pb2
 
 
 def request_to_proto(request: Request, now: int) -> peer_pb2.RegionRequest:

@@ -30,6 +30,8 @@ from cacheservice.node.operations import ABSENCE, CHECK, WRITE, Change, GroupMar
 from cacheservice.node.outbox_records import REMOVAL
 from cacheservice.node.shard.entry_block import EntryBlock
 from cacheservice.node.shard.rows import read_head, size_at, write_head
+from cacheservice.peer.v1 import peer_pb2
+from cacheservice.peer.v1 import peer_pb2 as pb
 from cacheservice.server.codecs import decode, outbox_records
 from cacheservice.server.codecs.columns import dictionaries_in, listed
 from cacheservice.server.codecs.peer_rows import write_sized
@@ -44,8 +46,6 @@ from cacheservice.store import (
 )
 from cacheservice.store.compressed import DICTIONARY_BYTES, MAX_DICTIONARIES, dictionary_number
 from cacheservice.store.entry import FLAGS, LAYOUT, received, version_at
-from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.v1 import peer_pb2
 from cacheservice.wire.flat import PEER_COPY, FlatPeerRequest, read_peer_request
 from cacheservice.wire.format import (
     MAX_MESSAGE_FIELDS,

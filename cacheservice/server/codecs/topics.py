@@ -8,8 +8,8 @@ from typing import Final
 from cacheservice.errors import InvalidArgument
 from cacheservice.node.pubsub.backlog import NO_POSITION, Delivery, MessagePosition, Source, TopicPattern
 from cacheservice.node.pubsub.transport import Interest, Step
+from cacheservice.peer.v1 import peer_pb2
 from cacheservice.server.codecs.decode import key_
-from cacheservice.v1 import peer_pb2
 from cacheservice.v1 import topics_pb2 as pb
 from cacheservice.wire.format import ViewedMessage
 
@@ -28,8 +28,8 @@ def subscription(request: pb.SubscribeRequest) -> tuple[str, list[MessagePositio
     return key_(request.topic, "topic"), list(map(position, request.seen))
 
 
-def to_response(delivery: Delivery, ring_epoch: int) -> pb.SubscribeResponse:
-    response = pb.SubscribeResponse(position=_position(delivery.position), ring_epoch=ring_epoch)
+def to_response(delivery: Delivery) -> pb.SubscribeResponse:
+    response = pb.SubscribeResponse(position=_position(delivery.position))
     if delivery.value is not None:
         response.value = delivery.value
     elif delivery.lost is not None:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import assert_never
 
+from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.errors import InvalidArgument
 from cacheservice.node.shard.events import ChangeEvent, Lost, Notification
 from cacheservice.node.shard.tombstones import RangeKind
 from cacheservice.server.codecs.decode import key_
-from cacheservice.v1 import cache_pb2 as pb
 
 MAX_PREFIXES = 100
 

@@ -82,7 +82,6 @@ class AdminServicer:
             return pb.StatsResponse(
                 node_id=self._settings.node_id,
                 databases=await self._databases(),
-                ring_epoch=self._node.ring_epoch(),
             )
         parts = self._node.shard.store.parts
         stores = list(parts.values())
@@ -142,7 +141,6 @@ class AdminServicer:
             origins=stats_codec.origin_loads(self._node.shard.leases.origins, self._clock.now_ms() / 1_000),
             flushes=len(flushing_ms),
             flush_remaining_seconds=max(flushing_ms, default=0) / 1_000,
-            ring_epoch=self._node.ring_epoch(),
         )
 
     async def Drain(self, request: pb.DrainRequest, context: Context) -> pb.DrainResponse:
@@ -150,7 +148,6 @@ class AdminServicer:
         return pb.DrainResponse(
             handed_off=drained.handed_off,
             left_behind=drained.left_behind,
-            ring_epoch=self._node.ring_epoch(),
         )
 
     async def Flush(self, request: pb.FlushRequest, context: Context) -> pb.FlushResponse:
@@ -159,9 +156,7 @@ class AdminServicer:
         caller = self._gateway.authenticate(context.peer_names, context.headers.get("authorization", ""), "")
         over_ms, timeout_ms = decode.over_ms(request.over_seconds), time_left_ms(context)
         done = await resolve(self._gateway.invalidate(caller, RangeKind.PREFIX, [""], timeout_ms, over_ms))
-        return pb.FlushResponse(
-            removed=done.removed, unreachable=done.unreachable, ring_epoch=self._node.ring_epoch()
-        )
+        return pb.FlushResponse(removed=done.removed, unreachable=done.unreachable)
 
     async def HotKeys(self, request: pb.HotKeysRequest, context: Context) -> pb.HotKeysResponse:
         limit = decode.keys_limit(request)
@@ -169,20 +164,18 @@ class AdminServicer:
             most_read = self._node.shard.hourly_reads().most_read(hour)
             return pb.HotKeysResponse(
                 keys=[pb.HotKey(key=key, reads=reads) for key, reads in most_read[: request.limit or None]],
-                ring_epoch=self._node.ring_epoch(),
             )
         return pb.HotKeysResponse(
             keys=[
                 pb.HotKey(key=key, operations_per_second=rate)
                 for key, rate in self._node.shard.hot_keys(limit)
             ],
-            ring_epoch=self._node.ring_epoch(),
         )
 
     async def BigKeys(self, request: pb.BigKeysRequest, context: Context) -> pb.BigKeysResponse:
         sweeps = self._node.sweeps
         largest = await sweeps.largest(decode.keys_limit(request))
-        response = pb.BigKeysResponse(ring_epoch=self._node.ring_epoch())
+        response = pb.BigKeysResponse()
         for key, size in largest:
             await self._node.shard.scheduler.pause("big keys")
             response.keys.add(key=key, bytes=size, element_count=sweeps.element_count(key))
@@ -194,7 +187,6 @@ class AdminServicer:
             entries=written.entries,
             bytes=written.size,
             path=str(written.path),
-            ring_epoch=self._node.ring_epoch(),
         )
 
     async def Forget(self, request: pb.ForgetRequest, context: Context) -> pb.ForgetResponse:
@@ -218,7 +210,7 @@ class AdminServicer:
                         "`cacheservice forget` was run: no longer waiting for the data of %s",
                         ", ".join(forgotten),
                     )
-                return pb.ForgetResponse(awaited=awaited, ring_epoch=node.ring_epoch())
+                return pb.ForgetResponse(awaited=awaited)
             await node.agreement.changed(HEARTBEAT_MS)
         raise NotReady("the nodes could not agree on a new configuration; try again")
 
@@ -226,9 +218,7 @@ class AdminServicer:
         timeout_ms = time_left_ms(context)
         if timeout_ms is None:
             timeout_ms = self._gateway.default_timeout_ms
-        response = await self._relay(request, timeout_ms / 1_000)
-        response.ring_epoch = self._node.ring_epoch()
-        return response
+        return await self._relay(request, timeout_ms / 1_000)
 
 
 async def _namespaces(usage: Mapping[str, NamespaceSize], node: Node) -> list[pb.NamespaceUsage]:

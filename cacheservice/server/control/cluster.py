@@ -48,15 +48,13 @@ class ClusterServicer:
             clients.on_change = self.changed
 
     async def Describe(self, request: pb.DescribeRequest, context: Context) -> pb.DescribeResponse:
-        return pb.DescribeResponse(topology=self._topology(), ring_epoch=self._node.ring_epoch())
+        return pb.DescribeResponse(topology=self._topology())
 
     async def WatchTopology(self, request: pb.WatchTopologyRequest, context: Context) -> None:
         self._admission.check_open()
 
         async def send(topology: pb.Topology) -> None:
-            await context.write(
-                pb.WatchTopologyResponse(topology=topology, ring_epoch=self._node.ring_epoch())
-            )
+            await context.write(pb.WatchTopologyResponse(topology=topology))
 
         await self._notifier.stream(self._topology, send)
         raise NotReady("this node is about to stop")
@@ -68,7 +66,7 @@ class ClusterServicer:
             node_id=self._settings.node_id,
             virtual_nodes=self._node.ring.virtual_nodes,
             replication_factor=self._node.ring.replication_factor,
-            protected_keys=pb.ProtectedKeys(
+            protected_keys=pb.KeySet(
                 **self._keys_with(lambda policy: policy.guarantee is not Guarantee.VOLATILE)
             ),
             origins=self._origins,
@@ -84,7 +82,7 @@ class ClusterServicer:
         members = self._gossip.members
         if members is not self._encoded[0]:
             protos = [
-                gossip_codec.member_to_proto(each, self._gossip.reason(each.node_id)) for each in members
+                gossip_codec.described_member(each, self._gossip.reason(each.node_id)) for each in members
             ]
             self._encoded = members, pb.Topology(members=protos).SerializeToString()
         return self._encoded[1]

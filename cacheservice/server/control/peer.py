@@ -12,6 +12,7 @@ from cacheservice.node.deferred import MaybeDeferred
 from cacheservice.node.node import Node
 from cacheservice.node.shard.stats.traffic import CALLER
 from cacheservice.node.tasks import resolve
+from cacheservice.peer.v1 import peer_pb2
 from cacheservice.rpc.server import (
     Context,
     MaybePending,
@@ -32,7 +33,6 @@ from cacheservice.server.gateway import Gateway
 from cacheservice.server.notifier import Notifier
 from cacheservice.server.peers.gossip import Gossip
 from cacheservice.server.scan import ClusterScan
-from cacheservice.v1 import peer_pb2
 
 _Response = peer_pb2.PeerServiceExchangeResponse
 
@@ -111,18 +111,14 @@ class PeerServicer:
 
     async def Gossip(self, request: peer_pb2.GossipRequest, context: Context) -> peer_pb2.GossipResponse:
         self._access.check_sender(context, request.sender.node_id)
-        response = self._gossip.receive(request)
-        response.ring_epoch = self._node.ring_epoch()
-        return response
+        return self._gossip.receive(request)
 
     async def Lifeline(self, request: peer_pb2.LifelineRequest, context: Context) -> None:
         observer, agreement = request.header.from_node, self._node.agreement
         self._exchange.check(request.header, partial(self._access.check_sender, context))
 
         async def send(has_gone_on: bool) -> None:
-            response = peer_pb2.LifelineResponse(
-                disk=agreement.disk, has_gone_on=has_gone_on, ring_epoch=self._node.ring_epoch()
-            )
+            response = peer_pb2.LifelineResponse(disk=agreement.disk, has_gone_on=has_gone_on)
             await context.write(response)
 
         current = partial(agreement.has_gone_on_without, observer, request.process)

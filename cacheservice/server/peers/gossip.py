@@ -16,6 +16,7 @@ from cacheservice.errors import (
     PermissionDenied,
     ProtocolMismatch,
     Unauthenticated,
+    Unimplemented,
     format_key,
 )
 from cacheservice.membership import OLDEST_PROTOCOL, PROTOCOL, Member, Membership, Phase, State, is_compatible
@@ -36,13 +37,13 @@ from cacheservice.membership.messages import (
     Serve,
     Timer,
 )
+from cacheservice.peer.v1 import peer_pb2
 from cacheservice.rpc.channel import CallFailed, Channel, ConnectFailed, stub
 from cacheservice.server.codecs import gossip as gossip_codec
 from cacheservice.server.peers.channels import PeerChannels
 from cacheservice.server.peers.pod_names import PodNames
 from cacheservice.server.peers.seeds import Seeds
 from cacheservice.server.process.background import supervise
-from cacheservice.v1 import peer_pb2
 from cacheservice.wire.status import from_call, lacks_tls
 
 REMEMBERED_MS = 60_000
@@ -59,6 +60,7 @@ _ADVICE: dict[type[CacheServiceError], str] = {
     PermissionDenied: _ACCESS_ADVICE,
     Unauthenticated: _ACCESS_ADVICE,
     ProtocolMismatch: "upgrade by way of a version between the two, or move to a new cluster",
+    Unimplemented: "it has another version of the protocol between nodes: move to a new cluster",
 }
 
 

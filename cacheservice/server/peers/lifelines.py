@@ -14,12 +14,12 @@ from contextvars import Context
 from cacheservice.membership import Member
 from cacheservice.node.cluster.agreement import Agreement
 from cacheservice.node.cluster.configuration import Lifeline
+from cacheservice.peer.v1.peer_pb2 import LifelineRequest, LifelineResponse
 from cacheservice.rpc.channel import CONNECT_SECONDS, CallFailed, ClientCall, Connector
 from cacheservice.server.peers.channels import REDIAL_SECONDS, PeerChannels
 from cacheservice.server.peers.requests import PeerHeaders
-from cacheservice.v1.peer_pb2 import LifelineRequest, LifelineResponse
 
-_PATH = "/cacheservice.v1.PeerService/Lifeline"
+_PATH = "/cacheservice.peer.v1.PeerService/Lifeline"
 
 
 class Lifelines:

@@ -27,10 +27,10 @@ from cacheservice.limits import BYTES_PER_TURN, MAX_COMBINED, MAX_COMBINED_BYTES
 from cacheservice.membership import OLDEST_PROTOCOL, PROTOCOL
 from cacheservice.node.cluster.replies import PendingReply
 from cacheservice.node.cluster.transport import PeerUnreachable
+from cacheservice.peer.v1 import peer_pb2
 from cacheservice.rpc.deadlines import ServerClock
 from cacheservice.rpc.traces import TRACES
 from cacheservice.server.codecs.replication import ReplicaCompressor
-from cacheservice.v1 import cache_pb2, peer_pb2
 from cacheservice.wire.flat import (
     MAX_ROWS_BYTES,
     PEER_RESPONSE_TAG,
@@ -449,7 +449,7 @@ class RequestBatcher:
     def _message(self, first: PeerRequest, rows: list[Any]) -> peer_pb2.PeerServiceExchangeRequest:
         if self._compressor is None or not first.has_changes:
             return first.to_request(rows)
-        compressed = cache_pb2.CompressedValues()
+        compressed = peer_pb2.CompressedValues()
         message = first.to_request(self._compressor.compress(rows, compressed))
         if compressed.positions:
             message.compressed.CopyFrom(compressed)

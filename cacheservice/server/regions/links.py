@@ -19,13 +19,13 @@ from cacheservice.errors import CacheServiceError
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.regions.messages import TIMEOUT_MS, Request, Response
 from cacheservice.node.regions.regions import Regions
+from cacheservice.peer.v1 import peer_pb2
+from cacheservice.peer.v1 import regions_pb2 as pb
 from cacheservice.rpc.channel import MAX_AGE_SECONDS, CallFailed, Channel, MemoryBudget, node_connector, stub
 from cacheservice.server.codecs import regions as codec
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.server.config import PEER_SLACK, RegionSettings, Settings
 from cacheservice.server.regions.payloads import Payloads
-from cacheservice.v1 import peer_pb2
-from cacheservice.v1 import regions_pb2 as pb
 from cacheservice.wire.status import from_call
 
 _log = logging.getLogger(__name__)

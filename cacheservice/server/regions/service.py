@@ -8,6 +8,8 @@ from cacheservice.errors import FailedPrecondition, InvalidArgument, format_key
 from cacheservice.node.node import Node
 from cacheservice.node.regions.messages import TIMEOUT_MS, MemberTransport
 from cacheservice.node.regions.regions import Regions, handle_member
+from cacheservice.peer.v1 import peer_pb2
+from cacheservice.peer.v1 import regions_pb2 as pb
 from cacheservice.rpc.server import Context, time_left_ms
 from cacheservice.server.admission import Admission
 from cacheservice.server.auth.access import Access
@@ -16,8 +18,6 @@ from cacheservice.server.codecs.decode import Bounds
 from cacheservice.server.config import Settings
 from cacheservice.server.regions.links import RegionLinks, flush
 from cacheservice.server.regions.settings import regions_config
-from cacheservice.v1 import peer_pb2
-from cacheservice.v1 import regions_pb2 as pb
 
 
 class RegionServicer:
@@ -79,4 +79,4 @@ class RegionServicer:
                 decoded, TIMEOUT_MS if left_ms is None else min(left_ms, TIMEOUT_MS)
             )
         payload = self._payloads.pack(codec.response_to_proto(response, node.now_ms()))
-        return pb.SynchronizeResponse(payload=payload, ring_epoch=node.ring_epoch())
+        return pb.SynchronizeResponse(payload=payload)

@@ -15,12 +15,13 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from google.protobuf.message import DecodeError
 
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.keys import namespace_of
 from cacheservice.node.shard.stats.traffic import MAX_NAME_LENGTH, OTHERS
+from cacheservice.peer.v1 import peer_pb2
 from cacheservice.rpc.server import OnSlow
 from cacheservice.telemetry.latency import QUEUE, REASONS, CallWaits
 from cacheservice.v1 import admin_pb2 as pb
-from cacheservice.v1 import cache_pb2, peer_pb2
 from cacheservice.wire import flat
 from cacheservice.wire.flat import PEER_GET, FlatPeerRequest, FlatRequest
 from cacheservice.wire.status import EXCHANGE, PEER_EXCHANGE
@@ -161,7 +162,7 @@ def _to_proto(call: SlowCall, now: float) -> pb.SlowCall:
     )
 
 
-def describe_batch(caller: str, request: cache_pb2.ExchangeRequest | FlatRequest) -> CallDescription:
+def describe_batch(caller: str, request: driver_pb2.ExchangeRequest | FlatRequest) -> CallDescription:
     """Returns the method, first key and caller of a client's batch, for the slow call log."""
     if isinstance(request, FlatRequest):
         return f"{EXCHANGE[1:]} {_BATCH_OF_KIND.get(request.kind, 'operations')}", request.key, caller
@@ -195,7 +196,7 @@ def describe_peer_request(request: peer_pb2.PeerServiceExchangeRequest | FlatPee
     return f"{PEER_EXCHANGE[1:]} {kind}", key, request.header.caller
 
 
-def _key_of(operations: Sequence[cache_pb2.KeyOperation | peer_pb2.Operation]) -> str:
+def _key_of(operations: Sequence[driver_pb2.KeyOperation | peer_pb2.Operation]) -> str:
     """Returns the first key of a batch of operations; "" if there is none."""
     fields = operations[0].ListFields() if operations else ()
     return first_key(fields[0][1]) if fields else ""

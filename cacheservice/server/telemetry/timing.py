@@ -25,7 +25,12 @@ BOUNDARIES: Final[tuple[float, ...]] = (
 DELAY_SECONDS: Final = 0.1
 """Interval at which the delay of the event loop is measured."""
 
-_KEY_SERVICES: Final = ("cacheservice.v1.CacheService/", "cacheservice.v1.CollectionService/")
+_KEY_SERVICES: Final = (
+    "cacheservice.v1.CacheService/",
+    "cacheservice.v1.CollectionService/",
+    "cacheservice.v1.ExplainService/",
+    "cacheservice.driver.v1.",
+)
 
 UnaryMethod = Callable[[Any, Any], Any]
 """A unary handler: (request, context) -> a response, a PendingResponse or an awaitable."""
@@ -113,7 +118,7 @@ class _SlowLogged:
 
     def record(self, request: Any, context: Any, waits: CallWaits, queued: float) -> None:
         seconds: float = context.seconds_since_arrival()
-        if seconds >= LATE_SECONDS and not (self._may_block and request.wait_ms):
+        if seconds >= LATE_SECONDS and not (self._may_block and request.wait_seconds):
             self._slow_calls.add(self._describe, request, waits, queued, seconds)
 
     def _describe(self, request: Any) -> CallDescription:

@@ -7,10 +7,10 @@ import logging
 from collections import OrderedDict
 from collections.abc import Callable
 
+from cacheservice.driver.v1.driver_pb2 import WatchRequest, WatchResponse
 from cacheservice.errors import CacheServiceError
 from cacheservice.keys import namespace_of
 from cacheservice.server.watch import Watches
-from cacheservice.v1.cache_pb2 import WatchRequest, WatchResponse
 
 _log = logging.getLogger(__name__)
 

@@ -9,6 +9,7 @@ from contextvars import Context
 from functools import partial
 from itertools import islice
 
+from cacheservice.driver.v1.driver_pb2 import WatchRequest
 from cacheservice.node.budgets import UNRESTRICTED, BudgetedTable, text_bytes
 from cacheservice.node.node import Node
 from cacheservice.node.shard.events import MAX_SWEPT, PREFIX_BYTES, REFERENCE_BYTES, may_cover
@@ -17,7 +18,6 @@ from cacheservice.server.codecs.watch import MAX_PREFIXES
 from cacheservice.server.tracking.feed import ClusterFeed
 from cacheservice.server.watch import Watches
 from cacheservice.store.prefixes import Prefixes
-from cacheservice.v1.cache_pb2 import WatchRequest
 
 MAX_TABLE_BYTES = 64 << 20
 ROW_BYTES = 350

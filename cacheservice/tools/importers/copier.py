@@ -25,6 +25,7 @@ from typing import NamedTuple
 from cacheservice.client import Client
 from cacheservice.client.cluster.placement import is_among
 from cacheservice.client.pacer import Pacer, batch_size
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import CacheServiceError, InvalidArgument, NotReady, ResourceExhausted, WrongKind
 from cacheservice.keys import namespace_of
 from cacheservice.tools.importers.retries import RETRIED, call_with_retries
@@ -79,7 +80,7 @@ class _Page:
     """The page's keys, as an ordered set in scan order."""
     copies: dict[str, _CopiedEntry] = field(default_factory=dict)
 
-    def needs_copy(self, entry: pb.EntryInfo) -> bool:
+    def needs_copy(self, entry: driver_pb2.EntryInfo) -> bool:
         """Whether this version of an entry of the page is still to be copied."""
         copy = self.copies.get(entry.key)
         return copy is None or entry.version != copy.source_version
@@ -208,8 +209,8 @@ class Copier:
         states = await self._read_target(keys)
         read_at = time.monotonic()
         found = await self._find(keys, page, with_values=True)
-        writes: list[tuple[_CopiedEntry, int, pb.SetRequest]] = []
-        large: list[tuple[pb.EntryInfo, _TargetState]] = []
+        writes: list[tuple[_CopiedEntry, int, driver_pb2.SetRequest]] = []
+        large: list[tuple[driver_pb2.EntryInfo, _TargetState]] = []
         for entry in found:
             state = states[entry.key]
             copy = page.copies.setdefault(entry.key, _CopiedEntry())
@@ -256,7 +257,7 @@ class Copier:
             elif done := await upload(self._target, request, self._pieces(first), entry.piece.contents_bytes):
                 _record_outcome(copy, entry.version, done)
 
-    async def _pieces(self, page: pb.ScanResponse) -> AsyncIterator[bytes]:
+    async def _pieces(self, page: driver_pb2.ScanResponse) -> AsyncIterator[bytes]:
         """Yields the piece of this page and those that follow. Raises NotReady if their version is lost."""
         yield page.entries[0].value
         while page.next_page_token:
@@ -265,18 +266,18 @@ class Copier:
                 raise NotReady("the source has lost the version of a collection that was being copied")
             yield page.entries[0].value
 
-    async def _piece(self, token: str) -> pb.ScanResponse:
+    async def _piece(self, token: str) -> driver_pb2.ScanResponse:
         request = pb.ScanRequest(prefix=self._prefix, page_token=token, include_values=True, read_only=True)
         return await self._scan(request)
 
     async def _find(
         self, keys: Collection[str], page: _Page, *, with_values: bool = False
-    ) -> list[pb.EntryInfo]:
+    ) -> list[driver_pb2.EntryInfo]:
         """Rescans the source from the page's position, and returns the entries of `keys` that still exist.
 
         New entries may have pushed some of them to later pages.
         """
-        found: list[pb.EntryInfo] = []
+        found: list[driver_pb2.EntryInfo] = []
         missing, position = set(keys), page.position
         while missing:
             listed = await self._list(position, len(page.keys) * 9 // 8 + 1, with_values=with_values)
@@ -286,7 +287,7 @@ class Copier:
             if not (missing and position) or listed.unreachable:
                 break
             # Drop deleted keys, or the search for them would scan the whole cluster.
-            results = await _read(self._source, pb.BatchGetRequest(keys=list(missing)))
+            results = await _read(self._source, driver_pb2.BatchGetRequest(keys=list(missing)))
             missing = {
                 key for key, result in results.items() if result.HasField("error") or result.response.version
             }
@@ -294,7 +295,7 @@ class Copier:
 
     async def _read_target(self, keys: Sequence[str]) -> dict[str, _TargetState | CacheServiceError]:
         """Returns each key's state in the target, and takes the leases of missing and stale entries."""
-        request = pb.BatchGetRequest(keys=keys, lease=pb.LeaseOptions(spares_origin=True))
+        request = driver_pb2.BatchGetRequest(keys=keys, lease=driver_pb2.LeaseOptions(spares_origin=True))
         results = await _read(self._target, request)
         now = time.monotonic()
         states: dict[str, _TargetState | CacheServiceError] = {}
@@ -312,14 +313,14 @@ class Copier:
                 states[key] = _TargetState(found.lease_token, is_free, found.version, now - found.age_seconds)
         return states
 
-    async def _write(self, writes: Sequence[tuple[_CopiedEntry, int, pb.SetRequest]]) -> None:
+    async def _write(self, writes: Sequence[tuple[_CopiedEntry, int, driver_pb2.SetRequest]]) -> None:
         if not writes:
             return
-        batch = pb.BatchSetRequest(requests=[request for _, _, request in writes])
+        batch = driver_pb2.BatchSetRequest(requests=[request for _, _, request in writes])
         try:
             response = await call_with_retries(
                 lambda: self._target.nodes.call(
-                    lambda node, timeout: node.cache.BatchSet(batch, timeout=timeout), idempotent=True
+                    lambda node, timeout: node.driver.BatchSet(batch, timeout=timeout), idempotent=True
                 )
             )
         except ResourceExhausted as error:
@@ -337,7 +338,7 @@ class Copier:
             else:
                 _record_outcome(copy, version, result.response)
 
-    async def _list(self, position: str, size: int, *, with_values: bool = False) -> pb.ScanResponse:
+    async def _list(self, position: str, size: int, *, with_values: bool = False) -> driver_pb2.ScanResponse:
         request = pb.ScanRequest(
             prefix=self._prefix,
             page_size=size,
@@ -352,7 +353,7 @@ class Copier:
                 raise _PositionLost from error
             raise
 
-    async def _scan(self, request: pb.ScanRequest) -> pb.ScanResponse:
+    async def _scan(self, request: pb.ScanRequest) -> driver_pb2.ScanResponse:
         page = await call_with_retries(lambda: self._source.scan_page(request))
         self.unreachable = tuple(sorted({*self.unreachable, *page.unreachable}))
         return page
@@ -373,19 +374,19 @@ class Copier:
         self.is_complete = not page.next_token
 
 
-async def _read(cluster: Client, request: pb.BatchGetRequest) -> dict[str, pb.GetResult]:
+async def _read(cluster: Client, request: driver_pb2.BatchGetRequest) -> dict[str, driver_pb2.GetResult]:
     response = await call_with_retries(
         lambda: cluster.nodes.call(
-            lambda node, timeout: node.cache.BatchGet(request, timeout=timeout), idempotent=True
+            lambda node, timeout: node.driver.BatchGet(request, timeout=timeout), idempotent=True
         )
     )
     return dict(zip(request.keys, response.results, strict=True))
 
 
-def _record_outcome(copy: _CopiedEntry, version: int, written: pb.SetResponse) -> None:
+def _record_outcome(copy: _CopiedEntry, version: int, written: driver_pb2.SetResponse) -> None:
     if written.outcome == pb.SET_OUTCOME_STORED:
         copy.outcome, copy.source_version, copy.target_version = _COPIED, version, written.version
-    elif written.reason == pb.NOT_STORED_REASON_LEASE_UNKNOWN:
+    elif written.reason == driver_pb2.NOT_STORED_REASON_LEASE_UNKNOWN:
         copy.outcome, copy.source_version = "LEASE_UNKNOWN", 0
     else:
         copy.outcome, copy.source_version = _KEPT, version
@@ -397,8 +398,8 @@ def _record_error(copy: _CopiedEntry, version: int, error: CacheServiceError) ->
 
 
 def _request(
-    entry: pb.EntryInfo, state: _TargetState, copy: _CopiedEntry, read_at: float
-) -> pb.SetRequest | None:
+    entry: driver_pb2.EntryInfo, state: _TargetState, copy: _CopiedEntry, read_at: float
+) -> driver_pb2.SetRequest | None:
     """Builds the conditional write that copies an entry; None if the target's entry is newer.
 
     `read_at` is the monotonic time just before the entry was read from the source.

@@ -1,4 +1,4 @@
-"""Stores a collection of any size in pieces; see `Upload` in cache.proto."""
+"""Stores a collection of any size in pieces; see `Upload` in driver.proto."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ import time
 from collections.abc import AsyncIterable, AsyncIterator, Iterable
 
 from cacheservice.client import Client
+from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.errors import NotReady, format_key
 from cacheservice.limits import UPLOAD_ID_BYTES
 from cacheservice.tools.importers.retries import call_with_retries
-from cacheservice.v1 import cache_pb2 as pb
 
 COMMIT_SECONDS = 120.0
 """Timeout of the last step. In a journaled or strict namespace, it waits until the replicas have a copy."""
@@ -53,7 +53,7 @@ async def _send(client: Client, step: pb.SetRequest, seconds: float | None) -> p
     async def attempt() -> pb.SetResponse:
         owners = client.placement.owners(step.key) if client.placement else ()
         return await client.nodes.call(
-            lambda node, timeout: node.cache.Set(step, timeout=timeout),
+            lambda node, timeout: node.driver.Set(step, timeout=timeout),
             idempotent=True,
             timeout=seconds,
             first=owners[0] if owners else None,

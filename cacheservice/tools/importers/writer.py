@@ -15,6 +15,7 @@ from cacheservice.client import Client
 from cacheservice.client.cluster.nodes import Nodes
 from cacheservice.client.commands import parts
 from cacheservice.clock import Clock
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import (
     AnswerTooLarge,
     CacheServiceError,
@@ -73,7 +74,7 @@ class EntryWriter:
     async def _write_claimed(self, tokens: dict[str, bytes], read: ReadSource, tally: KeyTally) -> Postponed:
         unused = dict(tokens)
         try:
-            requests: list[pb.SetRequest] = []
+            requests: list[driver_pb2.SetRequest] = []
             values = await read(list(tokens)) if tokens else {}
             now = self._clock.now_ms()
             for key, token in tokens.items():
@@ -94,10 +95,10 @@ class EntryWriter:
 
     async def _claim(self, keys: list[str], tally: KeyTally) -> tuple[dict[str, bytes], Postponed]:
         """Takes the leases of keys without a value. Returns their tokens, and the keys to retry."""
-        request = pb.BatchGetRequest(keys=keys, lease=pb.LeaseOptions(spares_origin=True))
+        request = driver_pb2.BatchGetRequest(keys=keys, lease=driver_pb2.LeaseOptions(spares_origin=True))
         try:
             response = await self._nodes.call(
-                lambda node, timeout: node.cache.BatchGet(request, timeout=timeout), idempotent=True
+                lambda node, timeout: node.driver.BatchGet(request, timeout=timeout), idempotent=True
             )
         except TRANSIENT as error:
             return {}, dict.fromkeys(keys, error)
@@ -126,12 +127,12 @@ class EntryWriter:
         await release_leases(self._nodes, unwanted)
         return tokens, postponed
 
-    def _request(self, key: str, found: SourceValue, token: bytes, now: int) -> pb.SetRequest:
+    def _request(self, key: str, found: SourceValue, token: bytes, now: int) -> driver_pb2.SetRequest:
         ttl = _ttl_seconds(found, now)
         if token:
-            request = pb.SetRequest(key=key, value=found.value, ttl_seconds=ttl, lease_token=token)
+            request = driver_pb2.SetRequest(key=key, value=found.value, ttl_seconds=ttl, lease_token=token)
         else:
-            request = pb.SetRequest(
+            request = driver_pb2.SetRequest(
                 key=key, value=found.value, ttl_seconds=ttl, if_absent=not self._overwrite
             )
         if found.is_collection:
@@ -139,7 +140,7 @@ class EntryWriter:
         return request
 
     async def _store(
-        self, requests: Sequence[pb.SetRequest], values: Mapping[str, SourceValue], tally: KeyTally
+        self, requests: Sequence[driver_pb2.SetRequest], values: Mapping[str, SourceValue], tally: KeyTally
     ) -> Postponed:
         """Sends the writes, and counts the outcomes in `tally`. Returns the keys to retry."""
         small = [request for request in requests if values[request.key].pieces is None]
@@ -149,7 +150,9 @@ class EntryWriter:
                 postponed |= await self._store_large(request, values[request.key], tally)
         return postponed
 
-    async def _store_large(self, request: pb.SetRequest, found: SourceValue, tally: KeyTally) -> Postponed:
+    async def _store_large(
+        self, request: driver_pb2.SetRequest, found: SourceValue, tally: KeyTally
+    ) -> Postponed:
         assert found.pieces is not None
         key, now, postponed = request.key, self._clock.now_ms(), Postponed()
         request.ttl_seconds = _ttl_seconds(found, now)
@@ -167,13 +170,13 @@ class EntryWriter:
             await release_leases(self._nodes, {key: request.lease_token})
         return postponed
 
-    async def _store_batch(self, requests: Sequence[pb.SetRequest], tally: KeyTally) -> Postponed:
+    async def _store_batch(self, requests: Sequence[driver_pb2.SetRequest], tally: KeyTally) -> Postponed:
         if not requests:
             return {}
-        batch = pb.BatchSetRequest(requests=requests)
+        batch = driver_pb2.BatchSetRequest(requests=requests)
         try:
             response = await self._nodes.call(
-                lambda node, timeout: node.cache.BatchSet(batch, timeout=timeout), idempotent=True
+                lambda node, timeout: node.driver.BatchSet(batch, timeout=timeout), idempotent=True
             )
         except TRANSIENT as error:
             return {request.key: error for request in requests}
@@ -212,10 +215,12 @@ def _ttl_seconds(found: SourceValue, now: int) -> float:
     return min(MAX_TTL_SECONDS, (found.expires_ms - now) / 1_000) if found.expires_ms else 0
 
 
-def _record_outcome(key: str, response: pb.SetResponse, tally: KeyTally, postponed: Postponed) -> None:
+def _record_outcome(
+    key: str, response: driver_pb2.SetResponse, tally: KeyTally, postponed: Postponed
+) -> None:
     if response.outcome == pb.SET_OUTCOME_STORED:
         tally.imported += 1
-    elif response.reason == pb.NOT_STORED_REASON_LEASE_UNKNOWN:
+    elif response.reason == driver_pb2.NOT_STORED_REASON_LEASE_UNKNOWN:
         postponed[key] = None
     else:
         tally.kept += 1
@@ -228,13 +233,15 @@ def renewing(nodes: Nodes, tokens: Mapping[str, bytes]) -> Iterator[None]:
     async def renew() -> None:
         while any(tokens.values()):
             await asyncio.sleep(RENEW_SECONDS)
-            held = [pb.HeldLease(key=key, lease_token=token) for key, token in tokens.items() if token]
+            held = [
+                driver_pb2.HeldLease(key=key, lease_token=token) for key, token in tokens.items() if token
+            ]
             with suppress(CacheServiceError):
-                await send(pb.RenewLeasesRequest(leases=held))
+                await send(driver_pb2.RenewLeasesRequest(leases=held))
 
-    async def send(request: pb.RenewLeasesRequest) -> None:
+    async def send(request: driver_pb2.RenewLeasesRequest) -> None:
         await nodes.call(
-            lambda node, timeout: node.cache.RenewLeases(request, timeout=timeout), idempotent=True
+            lambda node, timeout: node.driver.RenewLeases(request, timeout=timeout), idempotent=True
         )
 
     task = asyncio.create_task(renew())
@@ -248,9 +255,9 @@ async def release_leases(nodes: Nodes, tokens: Mapping[str, bytes]) -> None:
     """Releases unused leases, so that no reader waits for them. On errors, they are left to expire."""
 
     async def release(key: str, token: bytes) -> None:
-        request = pb.ReleaseLeaseRequest(key=key, lease_token=token)
+        request = driver_pb2.ReleaseLeaseRequest(key=key, lease_token=token)
         await nodes.call(
-            lambda node, timeout: node.cache.ReleaseLease(request, timeout=timeout), idempotent=True
+            lambda node, timeout: node.driver.ReleaseLease(request, timeout=timeout), idempotent=True
         )
 
     held = [(key, token) for key, token in tokens.items() if token]

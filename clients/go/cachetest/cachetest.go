@@ -26,6 +26,7 @@ import (
 	"google.golang.org/grpc/test/bufconn"
 
 	"cacheservice"
+	driver "cacheservice/driver/v1"
 	pb "cacheservice/v1"
 )
 
@@ -50,7 +51,8 @@ type Server struct {
 func NewServer(t testing.TB) *Server {
 	s := &Server{bufconn.Listen(1 << 20), &service{store: newStore()}}
 	server := grpc.NewServer(grpc.MaxRecvMsgSize(4 * maxValueBytes))
-	pb.RegisterCacheServiceServer(server, s.service)
+	driver.RegisterDriverServiceServer(server, s.service)
+	pb.RegisterCacheServiceServer(server, &public{fake: s.service})
 	pb.RegisterClusterServiceServer(server, s.service)
 	go server.Serve(s.listener)
 	t.Cleanup(server.Stop)
@@ -74,7 +76,7 @@ func (s *Server) SetDown(down bool) { s.service.down.Store(down) }
 var errDown = status.Error(codes.Unavailable, "the fake is down")
 
 type service struct {
-	pb.UnimplementedCacheServiceServer
+	driver.UnimplementedDriverServiceServer
 	pb.UnimplementedClusterServiceServer
 	store *store
 	down  atomic.Bool
@@ -87,32 +89,38 @@ func (s *service) Describe(context.Context, *pb.DescribeRequest) (*pb.DescribeRe
 	return &pb.DescribeResponse{}, nil
 }
 
-func (s *service) Get(ctx context.Context, request *pb.GetRequest) (*pb.GetResponse, error) {
+func (s *service) Get(ctx context.Context, request *driver.GetRequest) (*driver.GetResponse, error) {
 	if s.down.Load() {
 		return nil, errDown
 	}
 	return s.store.wait(ctx, request), nil
 }
 
-func (s *service) InvalidateTag(_ context.Context, r *pb.InvalidateTagRequest) (*pb.InvalidateTagResponse, error) {
-	if s.down.Load() {
+// public serves the rpcs that the client calls in CacheService.
+type public struct {
+	pb.UnimplementedCacheServiceServer
+	fake *service
+}
+
+func (p *public) InvalidateTag(_ context.Context, r *pb.InvalidateTagRequest) (*pb.InvalidateTagResponse, error) {
+	if p.fake.down.Load() {
 		return nil, errDown
 	}
-	removed := s.store.invalidate(r.OverSeconds, func(_ string, tags []string) bool {
+	removed := p.fake.store.invalidate(r.OverSeconds, func(_ string, tags []string) bool {
 		return slices.ContainsFunc(tags, func(tag string) bool { return tag == r.Tag || slices.Contains(r.Tags, tag) })
 	})
 	return &pb.InvalidateTagResponse{Removed: removed}, nil
 }
 
-func (s *service) InvalidatePrefix(_ context.Context, r *pb.InvalidatePrefixRequest) (*pb.InvalidatePrefixResponse, error) {
-	if s.down.Load() {
+func (p *public) InvalidatePrefix(_ context.Context, r *pb.InvalidatePrefixRequest) (*pb.InvalidatePrefixResponse, error) {
+	if p.fake.down.Load() {
 		return nil, errDown
 	}
-	removed := s.store.invalidate(r.OverSeconds, func(key string, _ []string) bool { return strings.HasPrefix(key, r.Prefix) })
+	removed := p.fake.store.invalidate(r.OverSeconds, func(key string, _ []string) bool { return strings.HasPrefix(key, r.Prefix) })
 	return &pb.InvalidatePrefixResponse{Removed: removed}, nil
 }
 
-func (s *service) Exchange(stream pb.CacheService_ExchangeServer) error {
+func (s *service) Exchange(stream driver.DriverService_ExchangeServer) error {
 	if err := stream.SendHeader(metadata.Pairs("cacheservice-clock-ms", strconv.FormatInt(time.Now().UnixMilli(), 10))); err != nil {
 		return err
 	}
@@ -132,14 +140,14 @@ func (s *service) Exchange(stream pb.CacheService_ExchangeServer) error {
 	}
 }
 
-func (s *service) exchange(request *pb.ExchangeRequest) *pb.ExchangeResponse {
+func (s *service) exchange(request *driver.ExchangeRequest) *driver.ExchangeResponse {
 	s.store.Lock()
 	defer s.store.Unlock()
-	response := &pb.ExchangeResponse{BatchId: request.BatchId, ClockMs: uint64(time.Now().UnixMilli())}
-	execute := func(row int, operation *pb.KeyOperation) *pb.KeyResult {
+	response := &driver.ExchangeResponse{BatchId: request.BatchId, ClockMs: uint64(time.Now().UnixMilli())}
+	execute := func(row int, operation *driver.KeyOperation) *driver.KeyResult {
 		result, err := s.store.execute(operation, request.Attempt.GetRequestId()+uint64(row))
 		if err != nil {
-			response.Errors = append(response.Errors, &pb.ExchangeError{Index: uint32(row), Status: status.Convert(err).Proto()})
+			response.Errors = append(response.Errors, &driver.ExchangeError{Index: uint32(row), Status: status.Convert(err).Proto()})
 		}
 		return result
 	}
@@ -148,32 +156,32 @@ func (s *service) exchange(request *pb.ExchangeRequest) *pb.ExchangeResponse {
 		return response
 	}
 	switch batch := request.Batch.(type) {
-	case *pb.ExchangeRequest_Get:
-		columns := &pb.GetResultColumns{}
+	case *driver.ExchangeRequest_Get:
+		columns := &driver.GetResultColumns{}
 		for row, key := range batch.Get.Keys {
-			found := s.store.get(&pb.GetRequest{Key: key, Lease: batch.Get.Lease, InLoader: batch.Get.InLoader})
+			found := s.store.get(&driver.GetRequest{Key: key, Lease: batch.Get.Lease, InLoader: batch.Get.InLoader})
 			columns.Outcomes, columns.Values = append(columns.Outcomes, found.Outcome), append(columns.Values, found.Value)
 			if found.LeaseToken != nil {
-				columns.Leases = append(columns.Leases, &pb.LeaseAt{Index: uint32(row), Token: found.LeaseToken, LeaseMs: found.LeaseMs})
+				columns.Leases = append(columns.Leases, &driver.LeaseAt{Index: uint32(row), Token: found.LeaseToken, LeaseMs: found.LeaseMs})
 			} else if found.Ticket != 0 {
-				columns.Tickets = append(columns.Tickets, &pb.TicketAt{Index: uint32(row), Ticket: found.Ticket})
+				columns.Tickets = append(columns.Tickets, &driver.TicketAt{Index: uint32(row), Ticket: found.Ticket})
 			}
 		}
-		response.Batch = &pb.ExchangeResponse_Get{Get: columns}
-	case *pb.ExchangeRequest_Set:
-		columns := &pb.SetResultColumns{}
+		response.Batch = &driver.ExchangeResponse_Get{Get: columns}
+	case *driver.ExchangeRequest_Set:
+		columns := &driver.SetResultColumns{}
 		for row, key := range batch.Set.Keys {
-			set := &pb.SetRequest{Key: key, Value: batch.Set.Values[row], TtlSeconds: float64(batch.Set.TtlMs[row]) / 1_000}
-			result := execute(row, &pb.KeyOperation{Operation: &pb.KeyOperation_Set{Set: set}})
+			set := &driver.SetRequest{Key: key, Value: batch.Set.Values[row], TtlSeconds: float64(batch.Set.TtlMs[row]) / 1_000}
+			result := execute(row, &driver.KeyOperation{Operation: &driver.KeyOperation_Set{Set: set}})
 			columns.Versions = append(columns.Versions, result.GetSet().GetVersion())
 		}
-		response.Batch = &pb.ExchangeResponse_Set{Set: columns}
-	case *pb.ExchangeRequest_Operations:
-		results := &pb.KeyResults{}
+		response.Batch = &driver.ExchangeResponse_Set{Set: columns}
+	case *driver.ExchangeRequest_Operations:
+		results := &driver.KeyResults{}
 		for row, operation := range batch.Operations.Operations {
 			results.Results = append(results.Results, execute(row, operation))
 		}
-		response.Batch = &pb.ExchangeResponse_Operations{Operations: results}
+		response.Batch = &driver.ExchangeResponse_Operations{Operations: results}
 	default:
 		response.Refused = status.Newf(codes.Unimplemented, "the fake does not know %T", batch).Proto()
 	}

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	driver "cacheservice/driver/v1"
 	pb "cacheservice/v1"
 )
 
@@ -32,12 +33,12 @@ type store struct {
 	sync.Mutex
 	entries   map[string]*entry
 	loads     map[string]*loads
-	completed map[uint64]*pb.KeyResult // By request id.
+	completed map[uint64]*driver.KeyResult // By request id.
 	version   uint64
 }
 
 type entry struct {
-	*pb.SetRequest
+	*driver.SetRequest
 	version uint64
 	written time.Time
 	fullAt  time.Time // Of a token bucket.
@@ -49,7 +50,7 @@ type loads struct {
 	leases       []*lease
 	latest       uint64 // The number of the latest lease.
 	decided      uint64 // Callers with a lower ticket get the decision.
-	decision     *pb.GetResponse
+	decision     *driver.GetResponse
 	slowFailures int
 	changed      chan struct{}
 }
@@ -65,10 +66,10 @@ type lease struct {
 type matcher func(key string, tags []string) bool
 
 func newStore() *store {
-	return &store{entries: map[string]*entry{}, loads: map[string]*loads{}, completed: map[uint64]*pb.KeyResult{}, version: 1}
+	return &store{entries: map[string]*entry{}, loads: map[string]*loads{}, completed: map[uint64]*driver.KeyResult{}, version: 1}
 }
 
-func (s *store) execute(operation *pb.KeyOperation, requestID uint64) (result *pb.KeyResult, err error) {
+func (s *store) execute(operation *driver.KeyOperation, requestID uint64) (result *driver.KeyResult, err error) {
 	requestID = cmp.Or(cmp.Or(
 		operation.GetSet().GetAttempt(), operation.GetDelete().GetAttempt(), operation.GetTouch().GetAttempt(),
 		operation.GetIncrement().GetAttempt(), operation.GetRateLimit().GetAttempt(),
@@ -76,44 +77,44 @@ func (s *store) execute(operation *pb.KeyOperation, requestID uint64) (result *p
 	if result := s.completed[requestID]; result != nil {
 		return result, nil
 	}
-	result = &pb.KeyResult{}
+	result = &driver.KeyResult{}
 	if min(operation.GetTouch().GetTtlSeconds(), operation.GetIncrement().GetTtlSeconds()) < 0 {
 		return result, invalid("ttl_seconds must be at least 0")
 	}
 	switch o := operation.Operation.(type) {
-	case *pb.KeyOperation_Get:
-		return &pb.KeyResult{Result: &pb.KeyResult_Get{Get: s.get(o.Get)}}, nil
-	case *pb.KeyOperation_Set:
+	case *driver.KeyOperation_Get:
+		return &driver.KeyResult{Result: &driver.KeyResult_Get{Get: s.get(o.Get)}}, nil
+	case *driver.KeyOperation_Set:
 		result.Result, err = s.set(o.Set)
-	case *pb.KeyOperation_Delete:
+	case *driver.KeyOperation_Delete:
 		result.Result, err = s.delete(o.Delete)
-	case *pb.KeyOperation_Touch:
+	case *driver.KeyOperation_Touch:
 		result.Result = s.touch(o.Touch)
-	case *pb.KeyOperation_Increment:
+	case *driver.KeyOperation_Increment:
 		result.Result, err = s.increment(o.Increment)
-	case *pb.KeyOperation_RateLimit:
+	case *driver.KeyOperation_RateLimit:
 		result.Result, err = s.rateLimit(o.RateLimit)
-	case *pb.KeyOperation_Release:
+	case *driver.KeyOperation_Release:
 		result.Result = s.release(o.Release)
-	case *pb.KeyOperation_Renew:
+	case *driver.KeyOperation_Renew:
 		held := s.loadsOf(o.Renew.Key).held(o.Renew.LeaseToken)
-		if result.Result = (&pb.KeyResult_Renewed{Renewed: held != nil && !held.isVoid}); held != nil {
+		if result.Result = (&driver.KeyResult_Renewed{Renewed: held != nil && !held.isVoid}); held != nil {
 			held.expires = time.Now().Add(leaseTTL)
 		}
 	default:
 		err = status.Error(codes.Unimplemented, "the fake has no collections")
 	}
 	if err != nil {
-		return &pb.KeyResult{}, err
+		return &driver.KeyResult{}, err
 	}
 	s.completed[requestID] = result
 	return result, nil
 }
 
 // read describes the entry, which may be nil.
-func (e *entry) read(loadFailed bool) *pb.GetResponse {
+func (e *entry) read(loadFailed bool) *driver.GetResponse {
 	if e != nil && (e.flushAt.IsZero() || time.Now().Before(e.flushAt)) {
-		found := &pb.GetResponse{Outcome: pb.GetOutcome_GET_OUTCOME_HIT, Value: e.Value, Version: e.version}
+		found := &driver.GetResponse{Outcome: pb.GetOutcome_GET_OUTCOME_HIT, Value: e.Value, Version: e.version}
 		switch left := e.TtlSeconds - time.Since(e.written).Seconds(); {
 		case e.TtlSeconds == 0 || left > 0:
 			if found.TtlSeconds = max(0, left); e.Absent {
@@ -125,7 +126,7 @@ func (e *entry) read(loadFailed bool) *pb.GetResponse {
 			return found
 		}
 	}
-	return &pb.GetResponse{Outcome: pb.GetOutcome_GET_OUTCOME_MISS}
+	return &driver.GetResponse{Outcome: pb.GetOutcome_GET_OUTCOME_MISS}
 }
 
 // live returns the key's entry if it has a value that is served, or nil.
@@ -136,7 +137,7 @@ func (s *store) live(key string) *entry {
 	return nil
 }
 
-func (s *store) get(r *pb.GetRequest) *pb.GetResponse {
+func (s *store) get(r *driver.GetRequest) *driver.GetResponse {
 	if e := s.entries[r.Key]; r.InLoader && e != nil && !e.flushAt.IsZero() {
 		delete(s.entries, r.Key)
 	}
@@ -155,7 +156,7 @@ func (s *store) get(r *pb.GetRequest) *pb.GetResponse {
 	return found
 }
 
-func (s *store) wait(ctx context.Context, request *pb.GetRequest) *pb.GetResponse {
+func (s *store) wait(ctx context.Context, request *driver.GetRequest) *driver.GetResponse {
 	for timeout := time.After(time.Duration(request.Lease.GetWaitMs()) * time.Millisecond); ; {
 		s.Lock()
 		found, changed := s.get(request), s.loadsOf(request.Key).changed
@@ -181,7 +182,7 @@ func (s *store) loadsOf(key string) *loads {
 }
 
 // grant adds a lease to the response, unless its caller has to wait.
-func (l *loads) grant(found *pb.GetResponse) {
+func (l *loads) grant(found *driver.GetResponse) {
 	now := time.Now()
 	running := slices.DeleteFunc(slices.Clone(l.leases), func(each *lease) bool { return now.After(each.expires) })
 	if n := len(running); n == 0 || n == 1 && running[0].isVoid || !now.Before(running[n-1].overdue) {
@@ -203,7 +204,7 @@ func (l *loads) held(token []byte) *lease {
 }
 
 // end ends a lease. Unless the decision is nil, the callers get it that were waiting when the load began.
-func (l *loads) end(held *lease, decision *pb.GetResponse) {
+func (l *loads) end(held *lease, decision *driver.GetResponse) {
 	if decision != nil && held.number >= l.decided {
 		l.decided, l.decision = held.number, decision
 	}
@@ -216,35 +217,35 @@ func (l *loads) wake() {
 	l.changed = make(chan struct{})
 }
 
-func (s *store) release(r *pb.ReleaseLeaseRequest) *pb.KeyResult_Release {
-	response, l := &pb.ReleaseLeaseResponse{}, s.loadsOf(r.Key)
+func (s *store) release(r *driver.ReleaseLeaseRequest) *driver.KeyResult_Release {
+	response, l := &driver.ReleaseLeaseResponse{}, s.loadsOf(r.Key)
 	if found := s.entries[r.Key].read(r.Error != ""); found.Version != 0 {
 		response.Fallback = found
 	}
 	if held := l.held(r.LeaseToken); held != nil {
-		decision := &pb.GetResponse{Outcome: pb.GetOutcome_GET_OUTCOME_MISS}
+		decision := &driver.GetResponse{Outcome: pb.GetOutcome_GET_OUTCOME_MISS}
 		switch {
 		case r.TooLarge || r.NotCacheable != "":
-			l.slowFailures, decision.AwaitedLoad = 0, pb.AwaitedLoad_AWAITED_LOAD_NOT_CACHEABLE
+			l.slowFailures, decision.AwaitedLoad = 0, driver.AwaitedLoad_AWAITED_LOAD_NOT_CACHEABLE
 		case r.Error == "":
 			decision = nil
 		case response.Fallback != nil: // It is for all who are waiting.
 			l.latest++
 			held.number, decision = l.latest, response.Fallback
 		case time.Since(held.began) < slowFailure:
-			l.slowFailures, decision.AwaitedLoad = 0, pb.AwaitedLoad_AWAITED_LOAD_FAILED
+			l.slowFailures, decision.AwaitedLoad = 0, driver.AwaitedLoad_AWAITED_LOAD_FAILED
 		case l.slowFailures == 0:
 			l.slowFailures, decision = 1, nil
 		default:
-			decision.LoadFailure = &pb.LoadFailure{Error: r.Error}
+			decision.LoadFailure = &driver.LoadFailure{Error: r.Error}
 		}
 		l.end(held, decision)
 	}
-	return &pb.KeyResult_Release{Release: response}
+	return &driver.KeyResult_Release{Release: response}
 }
 
 // put stores an entry. If it derives from another, source is that one.
-func (s *store) put(r *pb.SetRequest, source *entry) *entry {
+func (s *store) put(r *driver.SetRequest, source *entry) *entry {
 	l := s.loadsOf(r.Key)
 	l.leases, l.slowFailures = nil, 0
 	l.wake()
@@ -256,19 +257,19 @@ func (s *store) put(r *pb.SetRequest, source *entry) *entry {
 	return s.entries[r.Key]
 }
 
-func (s *store) set(r *pb.SetRequest) (*pb.KeyResult_Set, error) {
-	response := &pb.SetResponse{Outcome: pb.SetOutcome_SET_OUTCOME_NOT_STORED}
+func (s *store) set(r *driver.SetRequest) (*driver.KeyResult_Set, error) {
+	response := &driver.SetResponse{Outcome: pb.SetOutcome_SET_OUTCOME_NOT_STORED}
 	version, held := s.live(r.Key).read(false).Version, s.loadsOf(r.Key).held(r.LeaseToken)
-	_, compares := r.Condition.(*pb.SetRequest_IfVersion)
+	_, compares := r.Condition.(*driver.SetRequest_IfVersion)
 	switch {
 	case len(r.Value) > maxValueBytes:
 		return nil, invalid("value must be at most 8 MiB")
 	case compares && r.GetIfVersion() == 0:
 		return nil, invalid("if_version must not be 0")
 	case r.GetIfAbsent() && version != 0, r.GetIfPresent() && version == 0, compares && r.GetIfVersion() != version:
-		response.Reason = pb.NotStoredReason_NOT_STORED_REASON_CONDITION
+		response.Reason = driver.NotStoredReason_NOT_STORED_REASON_CONDITION
 	case r.LeaseToken != nil && (held == nil || held.isVoid || slices.ContainsFunc(held.invalidations, func(m matcher) bool { return m(r.Key, r.Tags) })):
-		response.Reason = pb.NotStoredReason_NOT_STORED_REASON_LEASE_VOID
+		response.Reason = driver.NotStoredReason_NOT_STORED_REASON_LEASE_VOID
 	default:
 		if r.Absent {
 			r.TtlSeconds = cmp.Or(r.TtlSeconds, absentTTL.Seconds())
@@ -280,14 +281,14 @@ func (s *store) set(r *pb.SetRequest) (*pb.KeyResult_Set, error) {
 		response.Outcome, response.Version = pb.SetOutcome_SET_OUTCOME_STORED, s.put(r, source).version
 	}
 	if held != nil {
-		loaded := (&entry{SetRequest: &pb.SetRequest{Value: r.Value, Absent: r.Absent}}).read(false)
-		loaded.AwaitedLoad, s.loads[r.Key].slowFailures = pb.AwaitedLoad_AWAITED_LOAD_VALUE, 0
+		loaded := (&entry{SetRequest: &driver.SetRequest{Value: r.Value, Absent: r.Absent}}).read(false)
+		loaded.AwaitedLoad, s.loads[r.Key].slowFailures = driver.AwaitedLoad_AWAITED_LOAD_VALUE, 0
 		s.loads[r.Key].end(held, loaded)
 	}
-	return &pb.KeyResult_Set{Set: response}, nil
+	return &driver.KeyResult_Set{Set: response}, nil
 }
 
-func (s *store) delete(r *pb.DeleteRequest) (*pb.KeyResult_Delete, error) {
+func (s *store) delete(r *driver.DeleteRequest) (*driver.KeyResult_Delete, error) {
 	outcome, version := pb.DeleteOutcome_DELETE_OUTCOME_DELETED, s.live(r.Key).read(false).Version
 	switch {
 	case r.IfVersion == nil || version != 0 && *r.IfVersion == version:
@@ -304,20 +305,20 @@ func (s *store) delete(r *pb.DeleteRequest) (*pb.KeyResult_Delete, error) {
 	if version == 0 {
 		outcome = pb.DeleteOutcome_DELETE_OUTCOME_NOT_FOUND
 	}
-	return &pb.KeyResult_Delete{Delete: &pb.DeleteResponse{Outcome: outcome}}, nil
+	return &driver.KeyResult_Delete{Delete: &pb.DeleteResponse{Outcome: outcome}}, nil
 }
 
-func (s *store) touch(r *pb.TouchRequest) *pb.KeyResult_Touch {
+func (s *store) touch(r *pb.TouchRequest) *driver.KeyResult_Touch {
 	response := &pb.TouchResponse{Outcome: pb.TouchOutcome_TOUCH_OUTCOME_NOT_FOUND}
 	if e := s.live(r.Key); e != nil {
 		e.TtlSeconds = r.TtlSeconds
 		response.Outcome, response.Version = pb.TouchOutcome_TOUCH_OUTCOME_TOUCHED, s.put(e.SetRequest, e).version
 	}
-	return &pb.KeyResult_Touch{Touch: response}
+	return &driver.KeyResult_Touch{Touch: response}
 }
 
-func (s *store) increment(r *pb.IncrementRequest) (_ *pb.KeyResult_Increment, err error) {
-	count, next := r.Initial, &pb.SetRequest{Key: r.Key, TtlSeconds: r.TtlSeconds}
+func (s *store) increment(r *pb.IncrementRequest) (_ *driver.KeyResult_Increment, err error) {
+	count, next := r.Initial, &driver.SetRequest{Key: r.Key, TtlSeconds: r.TtlSeconds}
 	if e := s.live(r.Key); e != nil {
 		if count, err = strconv.ParseInt(string(e.Value), 10, 64); err != nil {
 			return nil, failure(codes.FailedPrecondition, "NOT_A_COUNTER", "the value is not a decimal int64")
@@ -329,10 +330,10 @@ func (s *store) increment(r *pb.IncrementRequest) (_ *pb.KeyResult_Increment, er
 		return nil, failure(codes.FailedPrecondition, "COUNTER_OVERFLOW", "the sum is beyond int64")
 	}
 	next.Value = strconv.AppendInt(nil, sum, 10)
-	return &pb.KeyResult_Increment{Increment: &pb.IncrementResponse{Value: sum, Version: s.put(next, s.live(r.Key)).version}}, nil
+	return &driver.KeyResult_Increment{Increment: &pb.IncrementResponse{Value: sum, Version: s.put(next, s.live(r.Key)).version}}, nil
 }
 
-func (s *store) rateLimit(r *pb.RateLimitRequest) (*pb.KeyResult_RateLimit, error) {
+func (s *store) rateLimit(r *pb.RateLimitRequest) (*driver.KeyResult_RateLimit, error) {
 	if r.Limit == 0 || r.PeriodSeconds <= 0 || r.GetCost() > r.GetBurst() {
 		return nil, invalid("limit and period_seconds must be above 0, and cost at most burst")
 	}
@@ -347,10 +348,10 @@ func (s *store) rateLimit(r *pb.RateLimitRequest) (*pb.KeyResult_RateLimit, erro
 	response := &pb.RateLimitResponse{Allowed: used+cost <= size, RetryAfterSeconds: max(0, used+cost-size).Seconds()}
 	if response.Allowed && cost > 0 {
 		used += cost
-		s.put(&pb.SetRequest{Key: r.Key, TtlSeconds: used.Seconds()}, s.live(r.Key)).fullAt = now.Add(used)
+		s.put(&driver.SetRequest{Key: r.Key, TtlSeconds: used.Seconds()}, s.live(r.Key)).fullAt = now.Add(used)
 	}
 	response.Remaining, response.ResetAfterSeconds = uint32((size-used)/perToken), used.Seconds()
-	return &pb.KeyResult_RateLimit{RateLimit: response}, nil
+	return &driver.KeyResult_RateLimit{RateLimit: response}, nil
 }
 
 func (s *store) invalidate(overSeconds float64, matches matcher) (removed uint64) {

@@ -1,44 +1,19 @@
-// The cache as applications see it. Any node serves any key: a node that does not own a key
-// forwards the call to the node that does.
+// The cache as applications see it. Any node serves any key.
 //
-// Conventions that hold for every rpc of this file:
-//   - Keys are UTF-8 text of 1 to 3,072 bytes. The namespace of a key is the text before its first
-//     ":"; the text in the first "{...}" of a key, if any, is its hash tag: keys with one tag share an owner.
-//   - Values are 0 to 8 MiB (setting max_value_bytes).
-//   - Every write can be retried safely if it has an `attempt`; see Attempt in collections.proto. What each rpc says
-//     about idempotence holds for requests without one.
-//   - A miss or a failed condition is an outcome, never an error status.
-//   - A key may hold a collection instead of a value; see collections.proto. Get and Increment then end with
-//     FAILED_PRECONDITION, reason WRONG_KIND; all else works as with values.
-//   - Errors carry google.rpc.ErrorInfo {reason, domain "cacheservice", metadata}. INVALID_ARGUMENT
-//     names the field and its bound, in a batch also the element's index, from 0. RESOURCE_EXHAUSTED (overloaded, or a value that the store
-//     could never hold), UNAVAILABLE (no up-to-date owner, no majority, or too few replicas) and
-//     DEADLINE_EXCEEDED are the others that a correct caller can meet.
-//   - A request longer than the setting max_message_bytes ends with RESOURCE_EXHAUSTED from gRPC itself,
-//     without ErrorInfo; do not retry it. Responses may exceed the 4 MiB that many gRPC clients
-//     take by default: raise their limit where values or batches are large.
-//   - With an access file, rights follow what a response reveals. A caller without the right to read a key may
-//     learn whether it has an entry, and that entry's kind, version and size. An operation whose response or error
-//     can depend on anything else needs `read`; one that changes an entry or can make others wait needs `write`.
-//     So Set, Delete and Touch need `write`; Increment, GetOrLease and all other calls about leases
-//     need both. The same holds in batches. Without the right, the error is PERMISSION_DENIED and nothing is done.
-//   - ring_epoch is the responding node's hash of the ring's members. A caller that saw another one has
-//     another ring, and should ask ClusterService.Describe.
+//   - Keys are UTF-8 text of 1 to 3,072 bytes. The text before the first ":" is a key's namespace, whose settings
+//     apply to it. Keys with the same text in their first "{...}", the hash tag, are on the same nodes.
+//   - Values are 0 to 8 MiB (setting max_value_bytes). Many gRPC libraries accept only 4 MiB unless you raise their
+//     limit. A request above max_message_bytes ends with RESOURCE_EXHAUSTED; do not retry it.
+//   - Times are seconds, to the millisecond, from 0 to 315,360,000 (ten years).
+//   - A miss or a failed condition is an outcome, never an error. Errors carry a google.rpc.ErrorInfo with a reason;
+//     INVALID_ARGUMENT names the field and its bound. After UNAVAILABLE, RESOURCE_EXHAUSTED or DEADLINE_EXCEEDED, a
+//     write may or may not have happened.
+//   - A key may hold a collection (collections.proto). A call that needs its value then ends with
+//     FAILED_PRECONDITION, reason WRONG_KIND.
+//   - With an access file, reads need the right `read`, writes `write`, and invalidations `invalidate`. Counters, rate
+//     limits and leases need `read` and `write`. Otherwise the error is PERMISSION_DENIED, and nothing is done.
 //
-// Promises under faults, for collections too (docs/consistency.md has their conditions):
-//   1. A value that was replaced, deleted or invalidated with an acknowledgement stays gone. A miss is always
-//      allowed. Outside journaled and strict namespaces, a node that is cut off may serve it, and it may return
-//      if every node that knew of the change is lost, or after a partition of over 15 s.
-//   2. An acknowledged increment, condition, collection write or lease has happened once, on the latest state.
-//      Outside journaled and strict namespaces, that does not hold while a minority of the nodes serves.
-//   3. In a namespace with consistency = "strict", all operations on a key are linearizable. Nodes without a
-//      majority respond with UNAVAILABLE, and a full namespace with RESOURCE_EXHAUSTED.
-//   4. With journal = "write", an acknowledged write survives as long as one disk that has it. A key whose holders
-//      are all away is UNAVAILABLE.
-//   5. A request that its caller has given up does not take effect after a later one of that caller, whatever
-//      their keys. For this, a client gives each write a deadline on the node's clock, and sends no new write while
-//      an abandoned one has neither got a response, nor expired, nor been revoked. It also repeats an invalidation
-//      of unknown outcome first; see InvalidateTag.
+// docs/consistency.md says what survives which failure.
 
 // Code generated by protoc-gen-go. DO NOT EDIT.
 // versions:
@@ -64,69 +39,6 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// How a load has ended that began after the caller got its ticket, and left no entry.
-type AwaitedLoad int32
-
-const (
-	// No such load has ended.
-	AwaitedLoad_AWAITED_LOAD_UNSPECIFIED AwaitedLoad = 0
-	// The response is a HIT with the loaded value, or ABSENT. Use it for this call, and keep no copy: the key may have
-	// been invalidated since.
-	AwaitedLoad_AWAITED_LOAD_VALUE AwaitedLoad = 1
-	// A MISS, whose `value` is the serialised KeyOperation that would have stored the loaded collection. A caller that
-	// wants no collection proceeds as for NOT_CACHEABLE.
-	AwaitedLoad_AWAITED_LOAD_COLLECTION AwaitedLoad = 2
-	// A MISS: the value could not be passed on. Load it without a lease, once for the callers in this process.
-	AwaitedLoad_AWAITED_LOAD_NOT_CACHEABLE AwaitedLoad = 3
-	// A MISS: the load failed quickly. Run this caller's own loader. Under max_concurrent_loads it gets a lease for that.
-	AwaitedLoad_AWAITED_LOAD_FAILED AwaitedLoad = 4
-)
-
-// Enum value maps for AwaitedLoad.
-var (
-	AwaitedLoad_name = map[int32]string{
-		0: "AWAITED_LOAD_UNSPECIFIED",
-		1: "AWAITED_LOAD_VALUE",
-		2: "AWAITED_LOAD_COLLECTION",
-		3: "AWAITED_LOAD_NOT_CACHEABLE",
-		4: "AWAITED_LOAD_FAILED",
-	}
-	AwaitedLoad_value = map[string]int32{
-		"AWAITED_LOAD_UNSPECIFIED":   0,
-		"AWAITED_LOAD_VALUE":         1,
-		"AWAITED_LOAD_COLLECTION":    2,
-		"AWAITED_LOAD_NOT_CACHEABLE": 3,
-		"AWAITED_LOAD_FAILED":        4,
-	}
-)
-
-func (x AwaitedLoad) Enum() *AwaitedLoad {
-	p := new(AwaitedLoad)
-	*p = x
-	return p
-}
-
-func (x AwaitedLoad) String() string {
-	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
-}
-
-func (AwaitedLoad) Descriptor() protoreflect.EnumDescriptor {
-	return file_cacheservice_v1_cache_proto_enumTypes[0].Descriptor()
-}
-
-func (AwaitedLoad) Type() protoreflect.EnumType {
-	return &file_cacheservice_v1_cache_proto_enumTypes[0]
-}
-
-func (x AwaitedLoad) Number() protoreflect.EnumNumber {
-	return protoreflect.EnumNumber(x)
-}
-
-// Deprecated: Use AwaitedLoad.Descriptor instead.
-func (AwaitedLoad) EnumDescriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{0}
-}
-
 // Which of a key's owners serves a read.
 type ReadPreference int32
 
@@ -135,10 +47,8 @@ const (
 	ReadPreference_READ_PREFERENCE_UNSPECIFIED ReadPreference = 0
 	// The key's primary; a replica only once it has taken the primary's place.
 	ReadPreference_READ_PREFERENCE_OWNER ReadPreference = 1
-	// The called node if it owns the key, otherwise an owner in its zone. A replica that lacks the entry, or may have
-	// missed writes, asks the primary, so a MISS is as reliable as with OWNER. Very recent changes may not be visible
-	// yet. Keys of strict namespaces are read as with OWNER. With `lease`, a replica serves only a HIT or ABSENT that is
-	// not due for an early refresh, and only if the lease is not exclusive, and the read has no ticket.
+	// The called node if it owns the key, otherwise an owner in its zone. Very recent changes may not be visible yet, but
+	// a MISS is as reliable as with OWNER. Keys of strict namespaces are read as with OWNER.
 	ReadPreference_READ_PREFERENCE_NEAREST ReadPreference = 2
 )
 
@@ -167,11 +77,11 @@ func (x ReadPreference) String() string {
 }
 
 func (ReadPreference) Descriptor() protoreflect.EnumDescriptor {
-	return file_cacheservice_v1_cache_proto_enumTypes[1].Descriptor()
+	return file_cacheservice_v1_cache_proto_enumTypes[0].Descriptor()
 }
 
 func (ReadPreference) Type() protoreflect.EnumType {
-	return &file_cacheservice_v1_cache_proto_enumTypes[1]
+	return &file_cacheservice_v1_cache_proto_enumTypes[0]
 }
 
 func (x ReadPreference) Number() protoreflect.EnumNumber {
@@ -180,7 +90,7 @@ func (x ReadPreference) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ReadPreference.Descriptor instead.
 func (ReadPreference) EnumDescriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{1}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{0}
 }
 
 // The outcome of a read.
@@ -229,11 +139,11 @@ func (x GetOutcome) String() string {
 }
 
 func (GetOutcome) Descriptor() protoreflect.EnumDescriptor {
-	return file_cacheservice_v1_cache_proto_enumTypes[2].Descriptor()
+	return file_cacheservice_v1_cache_proto_enumTypes[1].Descriptor()
 }
 
 func (GetOutcome) Type() protoreflect.EnumType {
-	return &file_cacheservice_v1_cache_proto_enumTypes[2]
+	return &file_cacheservice_v1_cache_proto_enumTypes[1]
 }
 
 func (x GetOutcome) Number() protoreflect.EnumNumber {
@@ -242,7 +152,7 @@ func (x GetOutcome) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use GetOutcome.Descriptor instead.
 func (GetOutcome) EnumDescriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{2}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{1}
 }
 
 // Whether a write took place.
@@ -282,11 +192,11 @@ func (x SetOutcome) String() string {
 }
 
 func (SetOutcome) Descriptor() protoreflect.EnumDescriptor {
-	return file_cacheservice_v1_cache_proto_enumTypes[3].Descriptor()
+	return file_cacheservice_v1_cache_proto_enumTypes[2].Descriptor()
 }
 
 func (SetOutcome) Type() protoreflect.EnumType {
-	return &file_cacheservice_v1_cache_proto_enumTypes[3]
+	return &file_cacheservice_v1_cache_proto_enumTypes[2]
 }
 
 func (x SetOutcome) Number() protoreflect.EnumNumber {
@@ -295,7 +205,7 @@ func (x SetOutcome) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use SetOutcome.Descriptor instead.
 func (SetOutcome) EnumDescriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{3}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{2}
 }
 
 // Why a Set stored nothing.
@@ -313,31 +223,23 @@ const (
 	NotStoredReason_NOT_STORED_REASON_LEASE_UNKNOWN NotStoredReason = 3
 	// An absent entry without a time to live.
 	NotStoredReason_NOT_STORED_REASON_NO_TTL NotStoredReason = 4
-	// The piece of an upload was accepted. Send the next step.
-	NotStoredReason_NOT_STORED_REASON_STAGED NotStoredReason = 40
-	// The key's primary lacks earlier pieces of the upload, as after a failover. Begin again, with another id.
-	NotStoredReason_NOT_STORED_REASON_UPLOAD_UNKNOWN NotStoredReason = 41
 )
 
 // Enum value maps for NotStoredReason.
 var (
 	NotStoredReason_name = map[int32]string{
-		0:  "NOT_STORED_REASON_UNSPECIFIED",
-		1:  "NOT_STORED_REASON_CONDITION",
-		2:  "NOT_STORED_REASON_LEASE_VOID",
-		3:  "NOT_STORED_REASON_LEASE_UNKNOWN",
-		4:  "NOT_STORED_REASON_NO_TTL",
-		40: "NOT_STORED_REASON_STAGED",
-		41: "NOT_STORED_REASON_UPLOAD_UNKNOWN",
+		0: "NOT_STORED_REASON_UNSPECIFIED",
+		1: "NOT_STORED_REASON_CONDITION",
+		2: "NOT_STORED_REASON_LEASE_VOID",
+		3: "NOT_STORED_REASON_LEASE_UNKNOWN",
+		4: "NOT_STORED_REASON_NO_TTL",
 	}
 	NotStoredReason_value = map[string]int32{
-		"NOT_STORED_REASON_UNSPECIFIED":    0,
-		"NOT_STORED_REASON_CONDITION":      1,
-		"NOT_STORED_REASON_LEASE_VOID":     2,
-		"NOT_STORED_REASON_LEASE_UNKNOWN":  3,
-		"NOT_STORED_REASON_NO_TTL":         4,
-		"NOT_STORED_REASON_STAGED":         40,
-		"NOT_STORED_REASON_UPLOAD_UNKNOWN": 41,
+		"NOT_STORED_REASON_UNSPECIFIED":   0,
+		"NOT_STORED_REASON_CONDITION":     1,
+		"NOT_STORED_REASON_LEASE_VOID":    2,
+		"NOT_STORED_REASON_LEASE_UNKNOWN": 3,
+		"NOT_STORED_REASON_NO_TTL":        4,
 	}
 )
 
@@ -352,11 +254,11 @@ func (x NotStoredReason) String() string {
 }
 
 func (NotStoredReason) Descriptor() protoreflect.EnumDescriptor {
-	return file_cacheservice_v1_cache_proto_enumTypes[4].Descriptor()
+	return file_cacheservice_v1_cache_proto_enumTypes[3].Descriptor()
 }
 
 func (NotStoredReason) Type() protoreflect.EnumType {
-	return &file_cacheservice_v1_cache_proto_enumTypes[4]
+	return &file_cacheservice_v1_cache_proto_enumTypes[3]
 }
 
 func (x NotStoredReason) Number() protoreflect.EnumNumber {
@@ -365,122 +267,7 @@ func (x NotStoredReason) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use NotStoredReason.Descriptor instead.
 func (NotStoredReason) EnumDescriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{4}
-}
-
-// The outcome of ReleaseLease.
-type ReleaseLeaseOutcome int32
-
-const (
-	// Never sent.
-	ReleaseLeaseOutcome_RELEASE_LEASE_OUTCOME_UNSPECIFIED ReleaseLeaseOutcome = 0
-	// The lease was the caller's and has ended.
-	ReleaseLeaseOutcome_RELEASE_LEASE_OUTCOME_RELEASED ReleaseLeaseOutcome = 1
-	// The token is void or unknown: nothing changed.
-	ReleaseLeaseOutcome_RELEASE_LEASE_OUTCOME_UNKNOWN ReleaseLeaseOutcome = 2
-)
-
-// Enum value maps for ReleaseLeaseOutcome.
-var (
-	ReleaseLeaseOutcome_name = map[int32]string{
-		0: "RELEASE_LEASE_OUTCOME_UNSPECIFIED",
-		1: "RELEASE_LEASE_OUTCOME_RELEASED",
-		2: "RELEASE_LEASE_OUTCOME_UNKNOWN",
-	}
-	ReleaseLeaseOutcome_value = map[string]int32{
-		"RELEASE_LEASE_OUTCOME_UNSPECIFIED": 0,
-		"RELEASE_LEASE_OUTCOME_RELEASED":    1,
-		"RELEASE_LEASE_OUTCOME_UNKNOWN":     2,
-	}
-)
-
-func (x ReleaseLeaseOutcome) Enum() *ReleaseLeaseOutcome {
-	p := new(ReleaseLeaseOutcome)
-	*p = x
-	return p
-}
-
-func (x ReleaseLeaseOutcome) String() string {
-	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
-}
-
-func (ReleaseLeaseOutcome) Descriptor() protoreflect.EnumDescriptor {
-	return file_cacheservice_v1_cache_proto_enumTypes[5].Descriptor()
-}
-
-func (ReleaseLeaseOutcome) Type() protoreflect.EnumType {
-	return &file_cacheservice_v1_cache_proto_enumTypes[5]
-}
-
-func (x ReleaseLeaseOutcome) Number() protoreflect.EnumNumber {
-	return protoreflect.EnumNumber(x)
-}
-
-// Deprecated: Use ReleaseLeaseOutcome.Descriptor instead.
-func (ReleaseLeaseOutcome) EnumDescriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{5}
-}
-
-// Why a client library deletes an entry, although its application has not asked for that.
-type DeleteCause int32
-
-const (
-	// The application has asked for it.
-	DeleteCause_DELETE_CAUSE_UNSPECIFIED DeleteCause = 0
-	// The key's new value is too large to be stored. In a journaled, strict or noeviction namespace, the old one stays,
-	// and the outcome is CONFLICT.
-	DeleteCause_DELETE_CAUSE_TOO_LARGE DeleteCause = 1
-	// The application has made a write that is not stored for another reason, or not yet.
-	DeleteCause_DELETE_CAUSE_UNSTORED_WRITE DeleteCause = 2
-	// The client cannot decode the value.
-	DeleteCause_DELETE_CAUSE_UNDECODABLE DeleteCause = 3
-	// A verification has found that the origin has another value.
-	DeleteCause_DELETE_CAUSE_FOUND_STALE DeleteCause = 4
-)
-
-// Enum value maps for DeleteCause.
-var (
-	DeleteCause_name = map[int32]string{
-		0: "DELETE_CAUSE_UNSPECIFIED",
-		1: "DELETE_CAUSE_TOO_LARGE",
-		2: "DELETE_CAUSE_UNSTORED_WRITE",
-		3: "DELETE_CAUSE_UNDECODABLE",
-		4: "DELETE_CAUSE_FOUND_STALE",
-	}
-	DeleteCause_value = map[string]int32{
-		"DELETE_CAUSE_UNSPECIFIED":    0,
-		"DELETE_CAUSE_TOO_LARGE":      1,
-		"DELETE_CAUSE_UNSTORED_WRITE": 2,
-		"DELETE_CAUSE_UNDECODABLE":    3,
-		"DELETE_CAUSE_FOUND_STALE":    4,
-	}
-)
-
-func (x DeleteCause) Enum() *DeleteCause {
-	p := new(DeleteCause)
-	*p = x
-	return p
-}
-
-func (x DeleteCause) String() string {
-	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
-}
-
-func (DeleteCause) Descriptor() protoreflect.EnumDescriptor {
-	return file_cacheservice_v1_cache_proto_enumTypes[6].Descriptor()
-}
-
-func (DeleteCause) Type() protoreflect.EnumType {
-	return &file_cacheservice_v1_cache_proto_enumTypes[6]
-}
-
-func (x DeleteCause) Number() protoreflect.EnumNumber {
-	return protoreflect.EnumNumber(x)
-}
-
-// Deprecated: Use DeleteCause.Descriptor instead.
-func (DeleteCause) EnumDescriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{6}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{3}
 }
 
 // The outcome of Delete.
@@ -524,11 +311,11 @@ func (x DeleteOutcome) String() string {
 }
 
 func (DeleteOutcome) Descriptor() protoreflect.EnumDescriptor {
-	return file_cacheservice_v1_cache_proto_enumTypes[7].Descriptor()
+	return file_cacheservice_v1_cache_proto_enumTypes[4].Descriptor()
 }
 
 func (DeleteOutcome) Type() protoreflect.EnumType {
-	return &file_cacheservice_v1_cache_proto_enumTypes[7]
+	return &file_cacheservice_v1_cache_proto_enumTypes[4]
 }
 
 func (x DeleteOutcome) Number() protoreflect.EnumNumber {
@@ -537,7 +324,7 @@ func (x DeleteOutcome) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use DeleteOutcome.Descriptor instead.
 func (DeleteOutcome) EnumDescriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{7}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{4}
 }
 
 // The outcome of Touch.
@@ -577,11 +364,11 @@ func (x TouchOutcome) String() string {
 }
 
 func (TouchOutcome) Descriptor() protoreflect.EnumDescriptor {
-	return file_cacheservice_v1_cache_proto_enumTypes[8].Descriptor()
+	return file_cacheservice_v1_cache_proto_enumTypes[5].Descriptor()
 }
 
 func (TouchOutcome) Type() protoreflect.EnumType {
-	return &file_cacheservice_v1_cache_proto_enumTypes[8]
+	return &file_cacheservice_v1_cache_proto_enumTypes[5]
 }
 
 func (x TouchOutcome) Number() protoreflect.EnumNumber {
@@ -590,326 +377,60 @@ func (x TouchOutcome) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use TouchOutcome.Descriptor instead.
 func (TouchOutcome) EnumDescriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{8}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{5}
 }
 
-// The operation of a FlatRequest. Each comment names the fields that it uses, and after the arrow those of its
-// FlatResponse. Bounds, rights and errors are those of the same operation in a batch.
-type FlatKind int32
+// The outcome of ReleaseLease.
+type ReleaseLeaseOutcome int32
 
 const (
-	// Not valid.
-	FlatKind_FLAT_KIND_UNSPECIFIED FlatKind = 0
-	// Reads the value -> `outcome` is a GetOutcome, and `value`. A read that reports more, such as a
-	// lease, gets GetResultColumns instead.
-	FlatKind_FLAT_KIND_GET FlatKind = 1
-	// As GET, with READ_PREFERENCE_NEAREST.
-	FlatKind_FLAT_KIND_GET_NEAREST FlatKind = 2
-	// As GET, and asks for the lease with `short_first` and `verifies`. If `first` is 1, a MISS with a lease is flat
-	// too: `value` is the token, `version` the ticket, `first` lease_ms, and `second` 1 for recently_changed.
-	// If the request's `second` is 1, it has READ_PREFERENCE_NEAREST.
-	FlatKind_FLAT_KIND_GET_OR_LEASE FlatKind = 3
-	// Writes `value` with `ttl_ms`; `first` is stale_ms -> `outcome` is a SetOutcome, `version`, `first` is replicas.
-	FlatKind_FLAT_KIND_SET FlatKind = 4
-	// As SET, if the key has no entry.
-	FlatKind_FLAT_KIND_SET_IF_ABSENT FlatKind = 5
-	// Removes the entry -> `outcome` is a DeleteOutcome, and `version`.
-	FlatKind_FLAT_KIND_DELETE FlatKind = 6
-	// Sets `ttl_ms` -> `outcome` is a TouchOutcome, and `version`.
-	FlatKind_FLAT_KIND_TOUCH FlatKind = 7
-	// `first` is delta, `second` initial, `third` 1 for if_present, and `ttl_ms` -> `first` is the value; `version`,
-	// which is 0 if no counter was found.
-	FlatKind_FLAT_KIND_INCREMENT FlatKind = 8
-	// `first` is limit, `second` burst, `third` cost, and `ttl_ms` the period -> `outcome` is 1 if allowed; `first`
-	// is remaining, `second` retry_after_ms, `third` reset_after_ms, and `version`.
-	FlatKind_FLAT_KIND_RATE_LIMIT FlatKind = 9
-	// `value` is the serialised request with the field number `first` in KeyOperation, but not `renew` or
-	// `collection`. It has less than 256 KiB, and `key` is its key -> `value` is the serialised response.
-	FlatKind_FLAT_KIND_KEY_RPC FlatKind = 10
-	// As KEY_RPC, with a field number in CollectionOperation. Of several keys, `key` is the first.
-	FlatKind_FLAT_KIND_COLLECTION_RPC FlatKind = 11
-	// Reads the hash field whose name is `value` -> `outcome` is GET_OUTCOME_HIT or GET_OUTCOME_MISS, and `value`.
-	FlatKind_FLAT_KIND_HASH_GET FlatKind = 12
-	// Writes hash fields. `value` is a serialised HashSetRequest of less than 256 KiB that has only `fields`, each
-	// with only `name` and then `value`. `first` is their time to live in milliseconds, and `second` 1 for if_absent.
-	// `ttl_ms` is that of the hash, and `third` 1 for renews -> `outcome` is a CollectionOutcome, `version`, `first`
-	// is replicas, `second` size, and `third` added.
-	FlatKind_FLAT_KIND_HASH_SET FlatKind = 13
+	// Never sent.
+	ReleaseLeaseOutcome_RELEASE_LEASE_OUTCOME_UNSPECIFIED ReleaseLeaseOutcome = 0
+	// The lease was the caller's and has ended.
+	ReleaseLeaseOutcome_RELEASE_LEASE_OUTCOME_RELEASED ReleaseLeaseOutcome = 1
+	// The token is void or unknown: nothing changed.
+	ReleaseLeaseOutcome_RELEASE_LEASE_OUTCOME_UNKNOWN ReleaseLeaseOutcome = 2
 )
 
-// Enum value maps for FlatKind.
+// Enum value maps for ReleaseLeaseOutcome.
 var (
-	FlatKind_name = map[int32]string{
-		0:  "FLAT_KIND_UNSPECIFIED",
-		1:  "FLAT_KIND_GET",
-		2:  "FLAT_KIND_GET_NEAREST",
-		3:  "FLAT_KIND_GET_OR_LEASE",
-		4:  "FLAT_KIND_SET",
-		5:  "FLAT_KIND_SET_IF_ABSENT",
-		6:  "FLAT_KIND_DELETE",
-		7:  "FLAT_KIND_TOUCH",
-		8:  "FLAT_KIND_INCREMENT",
-		9:  "FLAT_KIND_RATE_LIMIT",
-		10: "FLAT_KIND_KEY_RPC",
-		11: "FLAT_KIND_COLLECTION_RPC",
-		12: "FLAT_KIND_HASH_GET",
-		13: "FLAT_KIND_HASH_SET",
+	ReleaseLeaseOutcome_name = map[int32]string{
+		0: "RELEASE_LEASE_OUTCOME_UNSPECIFIED",
+		1: "RELEASE_LEASE_OUTCOME_RELEASED",
+		2: "RELEASE_LEASE_OUTCOME_UNKNOWN",
 	}
-	FlatKind_value = map[string]int32{
-		"FLAT_KIND_UNSPECIFIED":    0,
-		"FLAT_KIND_GET":            1,
-		"FLAT_KIND_GET_NEAREST":    2,
-		"FLAT_KIND_GET_OR_LEASE":   3,
-		"FLAT_KIND_SET":            4,
-		"FLAT_KIND_SET_IF_ABSENT":  5,
-		"FLAT_KIND_DELETE":         6,
-		"FLAT_KIND_TOUCH":          7,
-		"FLAT_KIND_INCREMENT":      8,
-		"FLAT_KIND_RATE_LIMIT":     9,
-		"FLAT_KIND_KEY_RPC":        10,
-		"FLAT_KIND_COLLECTION_RPC": 11,
-		"FLAT_KIND_HASH_GET":       12,
-		"FLAT_KIND_HASH_SET":       13,
+	ReleaseLeaseOutcome_value = map[string]int32{
+		"RELEASE_LEASE_OUTCOME_UNSPECIFIED": 0,
+		"RELEASE_LEASE_OUTCOME_RELEASED":    1,
+		"RELEASE_LEASE_OUTCOME_UNKNOWN":     2,
 	}
 )
 
-func (x FlatKind) Enum() *FlatKind {
-	p := new(FlatKind)
+func (x ReleaseLeaseOutcome) Enum() *ReleaseLeaseOutcome {
+	p := new(ReleaseLeaseOutcome)
 	*p = x
 	return p
 }
 
-func (x FlatKind) String() string {
+func (x ReleaseLeaseOutcome) String() string {
 	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
 }
 
-func (FlatKind) Descriptor() protoreflect.EnumDescriptor {
-	return file_cacheservice_v1_cache_proto_enumTypes[9].Descriptor()
+func (ReleaseLeaseOutcome) Descriptor() protoreflect.EnumDescriptor {
+	return file_cacheservice_v1_cache_proto_enumTypes[6].Descriptor()
 }
 
-func (FlatKind) Type() protoreflect.EnumType {
-	return &file_cacheservice_v1_cache_proto_enumTypes[9]
+func (ReleaseLeaseOutcome) Type() protoreflect.EnumType {
+	return &file_cacheservice_v1_cache_proto_enumTypes[6]
 }
 
-func (x FlatKind) Number() protoreflect.EnumNumber {
+func (x ReleaseLeaseOutcome) Number() protoreflect.EnumNumber {
 	return protoreflect.EnumNumber(x)
 }
 
-// Deprecated: Use FlatKind.Descriptor instead.
-func (FlatKind) EnumDescriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{9}
-}
-
-// Requests the lease of a key, the right to load its value from the origin (Nishtala et al., "Scaling Memcache at
-// Facebook", NSDI 2013). One caller holds it; the others wait for its Set, or use the stale value. A second caller
-// gets a lease if the key is deleted meanwhile, or if the load outlasts lease_ms. Only the key's primary knows its
-// leases, and serves such reads regardless of read_preference.
-type LeaseOptions struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// How long to wait for another caller's load, 0 to 60,000 milliseconds. The call's deadline must allow for it. A
-	// node with too many waiting callers responds at once.
-	WaitMs uint32 `protobuf:"varint,1,opt,name=wait_ms,json=waitMs,proto3" json:"wait_ms,omitempty"`
-	// True: the value will not be loaded from its origin but comes from elsewhere, as in an import. The
-	// namespace's max_loads_per_second does not apply then, and the lease is `exclusive`.
-	SparesOrigin bool `protobuf:"varint,2,opt,name=spares_origin,json=sparesOrigin,proto3" json:"spares_origin,omitempty"`
-	// True: the lease lasts at most 1,000 milliseconds until its first renewal, so that others do not wait long if the
-	// response is lost. Renew it 250 and 500 milliseconds after the response. Ignored if the key's previous lease has
-	// expired within the last lease_ms: its holder may still be loading, and the next one may be unable to renew too.
-	ShortFirst bool `protobuf:"varint,3,opt,name=short_first,json=shortFirst,proto3" json:"short_first,omitempty"`
-	// True: the caller verifies hits. In a namespace with the setting verify, a HIT or ABSENT may then come with a lease
-	// and `verify`.
-	Verifies bool `protobuf:"varint,4,opt,name=verifies,proto3" json:"verifies,omitempty"`
-	// True: the lease serves as a mutex. However long it is renewed, no other caller gets one. It needs no place.
-	Exclusive bool `protobuf:"varint,5,opt,name=exclusive,proto3" json:"exclusive,omitempty"`
-	// Not 0: one query will load the keys of the reads with this id, so the limits on loads count them
-	// as one load. Draw it at random for each query. BatchGet draws one if it is 0.
-	QueryId uint32 `protobuf:"fixed32,6,opt,name=query_id,json=queryId,proto3" json:"query_id,omitempty"`
-	// True: the caller holds the lease of another key in this namespace, and will load both in one query. That load has
-	// been counted, so this key is not held back.
-	JoinsQuery bool `protobuf:"varint,7,opt,name=joins_query,json=joinsQuery,proto3" json:"joins_query,omitempty"`
-	// True: the load needs no place under max_concurrent_loads or the brake, as one inside a loader.
-	Unbraked bool `protobuf:"varint,8,opt,name=unbraked,proto3" json:"unbraked,omitempty"`
-	// True: the caller has a copy, and has drawn its early refresh; see GetResponse.refresh_ms. The node does not draw again.
-	RefreshDue bool `protobuf:"varint,9,opt,name=refresh_due,json=refreshDue,proto3" json:"refresh_due,omitempty"`
-	// True: the caller will store the value without the token, as a Redis client does. Any write of the key then frees
-	// the load's place. Beside a load that is older than redis_load_wait_seconds, it gets a lease too, or is held back.
-	Tokenless     bool `protobuf:"varint,10,opt,name=tokenless,proto3" json:"tokenless,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *LeaseOptions) Reset() {
-	*x = LeaseOptions{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[0]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *LeaseOptions) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*LeaseOptions) ProtoMessage() {}
-
-func (x *LeaseOptions) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[0]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use LeaseOptions.ProtoReflect.Descriptor instead.
-func (*LeaseOptions) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{0}
-}
-
-func (x *LeaseOptions) GetWaitMs() uint32 {
-	if x != nil {
-		return x.WaitMs
-	}
-	return 0
-}
-
-func (x *LeaseOptions) GetSparesOrigin() bool {
-	if x != nil {
-		return x.SparesOrigin
-	}
-	return false
-}
-
-func (x *LeaseOptions) GetShortFirst() bool {
-	if x != nil {
-		return x.ShortFirst
-	}
-	return false
-}
-
-func (x *LeaseOptions) GetVerifies() bool {
-	if x != nil {
-		return x.Verifies
-	}
-	return false
-}
-
-func (x *LeaseOptions) GetExclusive() bool {
-	if x != nil {
-		return x.Exclusive
-	}
-	return false
-}
-
-func (x *LeaseOptions) GetQueryId() uint32 {
-	if x != nil {
-		return x.QueryId
-	}
-	return 0
-}
-
-func (x *LeaseOptions) GetJoinsQuery() bool {
-	if x != nil {
-		return x.JoinsQuery
-	}
-	return false
-}
-
-func (x *LeaseOptions) GetUnbraked() bool {
-	if x != nil {
-		return x.Unbraked
-	}
-	return false
-}
-
-func (x *LeaseOptions) GetRefreshDue() bool {
-	if x != nil {
-		return x.RefreshDue
-	}
-	return false
-}
-
-func (x *LeaseOptions) GetTokenless() bool {
-	if x != nil {
-		return x.Tokenless
-	}
-	return false
-}
-
-// Why no lease is granted yet: the key's last loads failed, or its origin is at a limit.
-type LoadFailure struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The error that the loader passed to ReleaseLease.
-	Error string `protobuf:"bytes,1,opt,name=error,proto3" json:"error,omitempty"`
-	// Milliseconds until the next caller is given the lease; 0 when that may be at once.
-	RetryAfterMs uint32 `protobuf:"varint,2,opt,name=retry_after_ms,json=retryAfterMs,proto3" json:"retry_after_ms,omitempty"`
-	// True: the load is held back by max_concurrent_loads, max_loads_per_second or the brake, and `error` says by which.
-	// Waiting callers get leases in turn. retry_after_ms is the time after which to ask again.
-	MayWait bool `protobuf:"varint,3,opt,name=may_wait,json=mayWait,proto3" json:"may_wait,omitempty"`
-	// True: the queue for a place is long and has lasted. A caller that holds a thread should fail instead of joining it.
-	QueueStands   bool `protobuf:"varint,4,opt,name=queue_stands,json=queueStands,proto3" json:"queue_stands,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *LoadFailure) Reset() {
-	*x = LoadFailure{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[1]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *LoadFailure) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*LoadFailure) ProtoMessage() {}
-
-func (x *LoadFailure) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[1]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use LoadFailure.ProtoReflect.Descriptor instead.
-func (*LoadFailure) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{1}
-}
-
-func (x *LoadFailure) GetError() string {
-	if x != nil {
-		return x.Error
-	}
-	return ""
-}
-
-func (x *LoadFailure) GetRetryAfterMs() uint32 {
-	if x != nil {
-		return x.RetryAfterMs
-	}
-	return 0
-}
-
-func (x *LoadFailure) GetMayWait() bool {
-	if x != nil {
-		return x.MayWait
-	}
-	return false
-}
-
-func (x *LoadFailure) GetQueueStands() bool {
-	if x != nil {
-		return x.QueueStands
-	}
-	return false
+// Deprecated: Use ReleaseLeaseOutcome.Descriptor instead.
+func (ReleaseLeaseOutcome) EnumDescriptor() ([]byte, []int) {
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{6}
 }
 
 // Asks for one entry.
@@ -917,30 +438,22 @@ type GetRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The key, 1 to 3,072 bytes.
 	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	// Present: this caller may be given the lease, to load the value, when the entry is missing, stale, or due
-	// to be loaded early. Absent: a plain read.
-	Lease *LeaseOptions `protobuf:"bytes,2,opt,name=lease,proto3,oneof" json:"lease,omitempty"`
 	// The version that the caller already holds. When the entry still has it the response is a HIT
 	// without the value. 0 or absent: always send the value.
-	KnownVersion *uint64 `protobuf:"varint,3,opt,name=known_version,json=knownVersion,proto3,oneof" json:"known_version,omitempty"`
+	KnownVersion *uint64 `protobuf:"varint,2,opt,name=known_version,json=knownVersion,proto3,oneof" json:"known_version,omitempty"`
 	// Which node serves the read; OWNER by default. With NEAREST, a replica whose version is below known_version
 	// defers to the primary.
-	ReadPreference ReadPreference `protobuf:"varint,4,opt,name=read_preference,json=readPreference,proto3,enum=cacheservice.v1.ReadPreference" json:"read_preference,omitempty"`
-	// With `lease`: the ticket of the previous response, if this read continues a wait. The response may then have
-	// awaited_load. Such a read is not counted as a hit or miss.
-	Ticket uint64 `protobuf:"fixed64,5,opt,name=ticket,proto3" json:"ticket,omitempty"`
-	// True: a loader makes this read, to build another cached value. An entry that a gradual flush will remove is then
-	// removed at once, and the primary serves the read. Its load needs no place.
-	InLoader bool `protobuf:"varint,6,opt,name=in_loader,json=inLoader,proto3" json:"in_loader,omitempty"`
-	// With `lease`: as in GetOrLeaseRequest, which nodes forward as this message. It holds until the first renewal.
-	LeaseSeconds  float64 `protobuf:"fixed64,7,opt,name=lease_seconds,json=leaseSeconds,proto3" json:"lease_seconds,omitempty"`
+	ReadPreference ReadPreference `protobuf:"varint,3,opt,name=read_preference,json=readPreference,proto3,enum=cacheservice.v1.ReadPreference" json:"read_preference,omitempty"`
+	// True: the caller needs this value to build another cached one. An entry that a gradual flush will remove is then a
+	// MISS at once, and the key's primary serves the read.
+	InLoader      bool `protobuf:"varint,4,opt,name=in_loader,json=inLoader,proto3" json:"in_loader,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *GetRequest) Reset() {
 	*x = GetRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[2]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[0]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -952,7 +465,7 @@ func (x *GetRequest) String() string {
 func (*GetRequest) ProtoMessage() {}
 
 func (x *GetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[2]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[0]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -965,7 +478,7 @@ func (x *GetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRequest.ProtoReflect.Descriptor instead.
 func (*GetRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{2}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{0}
 }
 
 func (x *GetRequest) GetKey() string {
@@ -973,13 +486,6 @@ func (x *GetRequest) GetKey() string {
 		return x.Key
 	}
 	return ""
-}
-
-func (x *GetRequest) GetLease() *LeaseOptions {
-	if x != nil {
-		return x.Lease
-	}
-	return nil
 }
 
 func (x *GetRequest) GetKnownVersion() uint64 {
@@ -996,25 +502,11 @@ func (x *GetRequest) GetReadPreference() ReadPreference {
 	return ReadPreference_READ_PREFERENCE_UNSPECIFIED
 }
 
-func (x *GetRequest) GetTicket() uint64 {
-	if x != nil {
-		return x.Ticket
-	}
-	return 0
-}
-
 func (x *GetRequest) GetInLoader() bool {
 	if x != nil {
 		return x.InLoader
 	}
 	return false
-}
-
-func (x *GetRequest) GetLeaseSeconds() float64 {
-	if x != nil {
-		return x.LeaseSeconds
-	}
-	return 0
 }
 
 // The result of Get.
@@ -1030,50 +522,20 @@ type GetResponse struct {
 	TtlSeconds float64 `protobuf:"fixed64,4,opt,name=ttl_seconds,json=ttlSeconds,proto3" json:"ttl_seconds,omitempty"`
 	// Seconds since the value was written, to the millisecond.
 	AgeSeconds float64 `protobuf:"fixed64,5,opt,name=age_seconds,json=ageSeconds,proto3" json:"age_seconds,omitempty"`
-	// Not empty: the caller holds the lease, and must load the value and Set it with this token, or call
-	// ReleaseLease. On a HIT, the entry is due for an early refresh. Empty on a MISS that requested the lease:
-	// another caller holds it, unless load_failure is set.
-	LeaseToken []byte `protobuf:"bytes,6,opt,name=lease_token,json=leaseToken,proto3" json:"lease_token,omitempty"`
-	// With a lease_token: milliseconds until the lease expires, unless RenewLeases is called; but see
-	// LeaseOptions.short_first. A Set that comes later still stores, if nobody wrote, removed or invalidated the key
-	// meanwhile, and its primary is the same.
-	LeaseMs uint32 `protobuf:"varint,10,opt,name=lease_ms,json=leaseMs,proto3" json:"lease_ms,omitempty"`
-	// With a lease_token: the key may have been deleted or invalidated within its namespace's settle_seconds, so a
-	// database replica may still have the old value. The loaded value is cached only until that time ends.
-	RecentlyChanged bool `protobuf:"varint,14,opt,name=recently_changed,json=recentlyChanged,proto3" json:"recently_changed,omitempty"`
-	// With a lease_token: load the value, but do not Set it. Compare it with this one, and call ReleaseLease with
-	// `verification`. Use this response's value, unless ReleaseLease says that it is stale.
-	Verify bool `protobuf:"varint,16,opt,name=verify,proto3" json:"verify,omitempty"`
-	// On a MISS that requested the lease: marks which loads began before this call. Send it with the next
-	// read of the same call, and never with another call. Callers with equal tickets may share their reads.
-	Ticket uint64 `protobuf:"fixed64,17,opt,name=ticket,proto3" json:"ticket,omitempty"`
-	// Only for reads with a ticket.
-	AwaitedLoad AwaitedLoad `protobuf:"varint,18,opt,name=awaited_load,json=awaitedLoad,proto3,enum=cacheservice.v1.AwaitedLoad" json:"awaited_load,omitempty"`
-	// Only for reads that requested the lease. Set while the key's loads are paused; see ReleaseLeaseRequest.error. Also
-	// set when the load is held back (may_wait); on a MISS, the caller then waits as for another caller's load.
-	LoadFailure *LoadFailure `protobuf:"bytes,11,opt,name=load_failure,json=loadFailure,proto3" json:"load_failure,omitempty"`
 	// The id of the node that read the entry from its store.
-	ServedBy string `protobuf:"bytes,7,opt,name=served_by,json=servedBy,proto3" json:"served_by,omitempty"`
+	ServedBy string `protobuf:"bytes,6,opt,name=served_by,json=servedBy,proto3" json:"served_by,omitempty"`
 	// How often the request was forwarded; 0 if the called node served it.
-	Hops uint32 `protobuf:"varint,8,opt,name=hops,proto3" json:"hops,omitempty"`
+	Hops uint32 `protobuf:"varint,7,opt,name=hops,proto3" json:"hops,omitempty"`
 	// True: the read was not served by the key's first node on the ring, because of READ_PREFERENCE_NEAREST, a
 	// failover or a handoff. With NEAREST, very recent writes may be missing.
-	FromReplica bool `protobuf:"varint,9,opt,name=from_replica,json=fromReplica,proto3" json:"from_replica,omitempty"`
-	// Not 0: the value's compressed size in the serving node's memory, in bytes. Always 0 for a caller that may not
-	// read all keys.
-	HeldBytes uint32 `protobuf:"varint,13,opt,name=held_bytes,json=heldBytes,proto3" json:"held_bytes,omitempty"`
-	// On a HIT that requested the lease: the duration of the value's load times early_refresh, in milliseconds. Each read
-	// is due for an early refresh with the probability exp(-time to live / this), and never if either is 0.
-	RefreshMs uint64 `protobuf:"varint,19,opt,name=refresh_ms,json=refreshMs,proto3" json:"refresh_ms,omitempty"`
-	// The called node's ring epoch. In a batch, only the enclosing response has it.
-	RingEpoch     uint64 `protobuf:"fixed64,15,opt,name=ring_epoch,json=ringEpoch,proto3" json:"ring_epoch,omitempty"`
+	FromReplica   bool `protobuf:"varint,8,opt,name=from_replica,json=fromReplica,proto3" json:"from_replica,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *GetResponse) Reset() {
 	*x = GetResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[3]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[1]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1085,7 +547,7 @@ func (x *GetResponse) String() string {
 func (*GetResponse) ProtoMessage() {}
 
 func (x *GetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[3]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[1]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1098,7 +560,7 @@ func (x *GetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetResponse.ProtoReflect.Descriptor instead.
 func (*GetResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{3}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{1}
 }
 
 func (x *GetResponse) GetOutcome() GetOutcome {
@@ -1136,55 +598,6 @@ func (x *GetResponse) GetAgeSeconds() float64 {
 	return 0
 }
 
-func (x *GetResponse) GetLeaseToken() []byte {
-	if x != nil {
-		return x.LeaseToken
-	}
-	return nil
-}
-
-func (x *GetResponse) GetLeaseMs() uint32 {
-	if x != nil {
-		return x.LeaseMs
-	}
-	return 0
-}
-
-func (x *GetResponse) GetRecentlyChanged() bool {
-	if x != nil {
-		return x.RecentlyChanged
-	}
-	return false
-}
-
-func (x *GetResponse) GetVerify() bool {
-	if x != nil {
-		return x.Verify
-	}
-	return false
-}
-
-func (x *GetResponse) GetTicket() uint64 {
-	if x != nil {
-		return x.Ticket
-	}
-	return 0
-}
-
-func (x *GetResponse) GetAwaitedLoad() AwaitedLoad {
-	if x != nil {
-		return x.AwaitedLoad
-	}
-	return AwaitedLoad_AWAITED_LOAD_UNSPECIFIED
-}
-
-func (x *GetResponse) GetLoadFailure() *LoadFailure {
-	if x != nil {
-		return x.LoadFailure
-	}
-	return nil
-}
-
 func (x *GetResponse) GetServedBy() string {
 	if x != nil {
 		return x.ServedBy
@@ -1206,187 +619,21 @@ func (x *GetResponse) GetFromReplica() bool {
 	return false
 }
 
-func (x *GetResponse) GetHeldBytes() uint32 {
-	if x != nil {
-		return x.HeldBytes
-	}
-	return 0
-}
-
-func (x *GetResponse) GetRefreshMs() uint64 {
-	if x != nil {
-		return x.RefreshMs
-	}
-	return 0
-}
-
-func (x *GetResponse) GetRingEpoch() uint64 {
-	if x != nil {
-		return x.RingEpoch
-	}
-	return 0
-}
-
-// Asks for a value that the caller can load if it is missing.
-type GetOrLeaseRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The key, 1 to 3,072 bytes.
-	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	// True: the caller holds the lease of another key, and needs this value for that load. Otherwise a limit on loads
-	// could make it wait for itself.
-	InLoader bool `protobuf:"varint,2,opt,name=in_loader,json=inLoader,proto3" json:"in_loader,omitempty"`
-	// The longest that the load may take, 0.1 to 3,600 seconds; 0 for the namespace's lease_seconds, by default 10.
-	// After that time another caller may load too, and the first Set wins. If this caller dies, the others wait so long.
-	LeaseSeconds  float64 `protobuf:"fixed64,3,opt,name=lease_seconds,json=leaseSeconds,proto3" json:"lease_seconds,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *GetOrLeaseRequest) Reset() {
-	*x = GetOrLeaseRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[4]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *GetOrLeaseRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*GetOrLeaseRequest) ProtoMessage() {}
-
-func (x *GetOrLeaseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[4]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use GetOrLeaseRequest.ProtoReflect.Descriptor instead.
-func (*GetOrLeaseRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{4}
-}
-
-func (x *GetOrLeaseRequest) GetKey() string {
-	if x != nil {
-		return x.Key
-	}
-	return ""
-}
-
-func (x *GetOrLeaseRequest) GetInLoader() bool {
-	if x != nil {
-		return x.InLoader
-	}
-	return false
-}
-
-func (x *GetOrLeaseRequest) GetLeaseSeconds() float64 {
-	if x != nil {
-		return x.LeaseSeconds
-	}
-	return 0
-}
-
-// The value, or the duty to load it. Look at lease_token first.
-type GetOrLeaseResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// HIT and STALE have a value. ABSENT: the row does not exist. A MISS always has a lease_token.
-	Outcome GetOutcome `protobuf:"varint,1,opt,name=outcome,proto3,enum=cacheservice.v1.GetOutcome" json:"outcome,omitempty"`
-	// The value, which may be empty.
-	Value []byte `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
-	// Not empty: load the value, and pass this token to Set, or to ReleaseLease if the load fails. Unless the outcome is
-	// MISS, this refreshes an entry that has expired or soon will: if the load fails, use `outcome` and `value`.
-	LeaseToken []byte `protobuf:"bytes,3,opt,name=lease_token,json=leaseToken,proto3" json:"lease_token,omitempty"`
-	// With a lease_token: query the primary database, because its replicas may still have the old row. Only in
-	// namespaces with settle_seconds.
-	RecentlyChanged bool `protobuf:"varint,4,opt,name=recently_changed,json=recentlyChanged,proto3" json:"recently_changed,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
-}
-
-func (x *GetOrLeaseResponse) Reset() {
-	*x = GetOrLeaseResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[5]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *GetOrLeaseResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*GetOrLeaseResponse) ProtoMessage() {}
-
-func (x *GetOrLeaseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[5]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use GetOrLeaseResponse.ProtoReflect.Descriptor instead.
-func (*GetOrLeaseResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{5}
-}
-
-func (x *GetOrLeaseResponse) GetOutcome() GetOutcome {
-	if x != nil {
-		return x.Outcome
-	}
-	return GetOutcome_GET_OUTCOME_UNSPECIFIED
-}
-
-func (x *GetOrLeaseResponse) GetValue() []byte {
-	if x != nil {
-		return x.Value
-	}
-	return nil
-}
-
-func (x *GetOrLeaseResponse) GetLeaseToken() []byte {
-	if x != nil {
-		return x.LeaseToken
-	}
-	return nil
-}
-
-func (x *GetOrLeaseResponse) GetRecentlyChanged() bool {
-	if x != nil {
-		return x.RecentlyChanged
-	}
-	return false
-}
-
 // One entry to write.
 type SetRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The key, 1 to 3,072 bytes.
 	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	// The value, 0 bytes to max_value_bytes. A larger one is an error. Without a condition or a lease_token, it also
-	// removes the old value, as a deletion with DELETE_CAUSE_TOO_LARGE does.
+	// The value, 0 bytes to max_value_bytes. A larger one is an error. Without a condition or a lease_token, that also
+	// removes the old value, except in journaled, strict and noeviction namespaces.
 	Value []byte `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
-	// Seconds that the entry is fresh, to the millisecond; 0 means no expiry, unless the namespace's
-	// settings give a default. Finite, not negative, at most 315,360,000 (ten years).
+	// How long the entry is fresh; 0 means for ever, unless the namespace's settings give a default.
 	TtlSeconds float64 `protobuf:"fixed64,3,opt,name=ttl_seconds,json=ttlSeconds,proto3" json:"ttl_seconds,omitempty"`
-	// Seconds past ttl_seconds during which the entry is still served, as STALE; without effect on an entry
-	// that never expires. 0 means none, unless the namespace's settings give a default. The bounds of
-	// ttl_seconds.
+	// How long after ttl_seconds the entry is still served, as STALE; 0 means not at all, unless the namespace's settings
+	// give a default.
 	StaleSeconds float64 `protobuf:"fixed64,4,opt,name=stale_seconds,json=staleSeconds,proto3" json:"stale_seconds,omitempty"`
-	// Seconds that the caller needed to load the value from its origin; drives early refresh: the closer the
-	// entry is to its expiry, and the longer the load takes, the more likely a read that asks for the lease is
-	// given it (Vattani et al., "Optimal Probabilistic Cache Stampede Prevention", VLDB 2015). The bounds of
-	// ttl_seconds. With a lease_token, 0 stands for the time since the lease was granted.
+	// How long the value took to load. The longer, the earlier before its expiry GetOrLease has a caller refresh it. With
+	// a lease_token, 0 stands for the time since the lease was granted.
 	LoadSeconds float64 `protobuf:"fixed64,5,opt,name=load_seconds,json=loadSeconds,proto3" json:"load_seconds,omitempty"`
 	// Labels by which InvalidateTag removes the entry: at most 16, each 1 to 128 bytes without NUL.
 	Tags []string `protobuf:"bytes,6,rep,name=tags,proto3" json:"tags,omitempty"`
@@ -1398,27 +645,22 @@ type SetRequest struct {
 	//	*SetRequest_IfPresent
 	//	*SetRequest_IfVersion
 	Condition isSetRequest_Condition `protobuf_oneof:"condition"`
-	// The token from GetOrLease. Nothing is stored if the key was written, deleted or invalidated since. A Set
-	// without a token stores, and voids the key's lease: the value that is being loaded may be older.
+	// The token from GetOrLease, if the value was loaded with one. Nothing is stored then if the key has changed
+	// meanwhile. A Set without a token voids the key's lease, because the value that is being loaded may be older.
 	LeaseToken []byte `protobuf:"bytes,10,opt,name=lease_token,json=leaseToken,proto3" json:"lease_token,omitempty"`
 	// Fail with UNAVAILABLE, reason TOO_FEW_REPLICAS, unless this many nodes, including the primary,
 	// hold the entry. 0 or 1: the primary alone suffices. At most the replication factor. The check
 	// follows the write: an entry whose Set failed this way may still be read.
 	MinReplicas uint32 `protobuf:"varint,11,opt,name=min_replicas,json=minReplicas,proto3" json:"min_replicas,omitempty"`
-	// Seconds past ttl_seconds during which the entry is kept as a fallback: reads return MISS, but STALE after a
-	// failed load. No effect if stale_seconds is longer. Default and bounds as for stale_seconds.
+	// How long after ttl_seconds the entry is kept as a fallback: reads return MISS, but STALE after a failed load. No
+	// effect if stale_seconds is longer. 0 as for stale_seconds.
 	StaleIfErrorSeconds float64 `protobuf:"fixed64,12,opt,name=stale_if_error_seconds,json=staleIfErrorSeconds,proto3" json:"stale_if_error_seconds,omitempty"`
 	// True: stores a negative entry, which records that the origin has no value; reads return ABSENT. `value` must be
 	// empty. With ttl_seconds 0 it lives for the namespace's absent_ttl_seconds, and is not stored if that is 0.
 	Absent bool `protobuf:"varint,13,opt,name=absent,proto3" json:"absent,omitempty"`
-	// True: `value` is a collection in the form in which Scan lists its value, to copy it to another cluster.
-	// Anything else in `value` is INVALID_ARGUMENT.
-	Collection bool `protobuf:"varint,14,opt,name=collection,proto3" json:"collection,omitempty"`
 	// True: the entry ends exactly after ttl_seconds, as a lock must: without the namespace's jitter, and without stale
 	// periods. ttl_seconds must then be above 0, and at most the namespace's max_ttl_seconds.
-	ExactTtl bool `protobuf:"varint,20,opt,name=exact_ttl,json=exactTtl,proto3" json:"exact_ttl,omitempty"`
-	// With `collection`: this request is one of several that store a collection of any size.
-	Upload *Upload `protobuf:"bytes,40,opt,name=upload,proto3" json:"upload,omitempty"`
+	ExactTtl bool `protobuf:"varint,14,opt,name=exact_ttl,json=exactTtl,proto3" json:"exact_ttl,omitempty"`
 	// Makes retries safe.
 	Attempt       *Attempt `protobuf:"bytes,15,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1427,7 +669,7 @@ type SetRequest struct {
 
 func (x *SetRequest) Reset() {
 	*x = SetRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[6]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1439,7 +681,7 @@ func (x *SetRequest) String() string {
 func (*SetRequest) ProtoMessage() {}
 
 func (x *SetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[6]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1452,7 +694,7 @@ func (x *SetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetRequest.ProtoReflect.Descriptor instead.
 func (*SetRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{6}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *SetRequest) GetKey() string {
@@ -1559,25 +801,11 @@ func (x *SetRequest) GetAbsent() bool {
 	return false
 }
 
-func (x *SetRequest) GetCollection() bool {
-	if x != nil {
-		return x.Collection
-	}
-	return false
-}
-
 func (x *SetRequest) GetExactTtl() bool {
 	if x != nil {
 		return x.ExactTtl
 	}
 	return false
-}
-
-func (x *SetRequest) GetUpload() *Upload {
-	if x != nil {
-		return x.Upload
-	}
-	return nil
 }
 
 func (x *SetRequest) GetAttempt() *Attempt {
@@ -1612,106 +840,24 @@ func (*SetRequest_IfPresent) isSetRequest_Condition() {}
 
 func (*SetRequest_IfVersion) isSetRequest_Condition() {}
 
-// A step in storing a collection in pieces. Send one Set for each piece, in order, and then one with `commit`, all
-// with the same condition and lease. Readers see nothing before that, and then the whole collection, with the time
-// to live and tags of that last request. Each step may be repeated, the last one for a minute.
-//
-// A piece is a collection of at most 10,000 elements, which only max_message_bytes limits in size. Those of a list
-// are appended; others replace earlier elements of the same name. Pieces count towards the namespace's memory, and
-// are dropped after 30 seconds without a step.
-type Upload struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// 16 random bytes, the same in all steps.
-	Id []byte `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	// The number of pieces before this step.
-	Pieces uint32 `protobuf:"varint,2,opt,name=pieces,proto3" json:"pieces,omitempty"`
-	// True: stores the collection. `value` must be empty.
-	Commit bool `protobuf:"varint,3,opt,name=commit,proto3" json:"commit,omitempty"`
-	// The least memory that the whole collection takes, or 0. If the namespace is smaller, the step fails with
-	// RESOURCE_EXHAUSTED before anything is evicted.
-	ContentsBytes uint64 `protobuf:"varint,4,opt,name=contents_bytes,json=contentsBytes,proto3" json:"contents_bytes,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *Upload) Reset() {
-	*x = Upload{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[7]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *Upload) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*Upload) ProtoMessage() {}
-
-func (x *Upload) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[7]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use Upload.ProtoReflect.Descriptor instead.
-func (*Upload) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{7}
-}
-
-func (x *Upload) GetId() []byte {
-	if x != nil {
-		return x.Id
-	}
-	return nil
-}
-
-func (x *Upload) GetPieces() uint32 {
-	if x != nil {
-		return x.Pieces
-	}
-	return 0
-}
-
-func (x *Upload) GetCommit() bool {
-	if x != nil {
-		return x.Commit
-	}
-	return false
-}
-
-func (x *Upload) GetContentsBytes() uint64 {
-	if x != nil {
-		return x.ContentsBytes
-	}
-	return 0
-}
-
 // The outcome of Set.
 type SetResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Whether the entry was stored.
 	Outcome SetOutcome `protobuf:"varint,1,opt,name=outcome,proto3,enum=cacheservice.v1.SetOutcome" json:"outcome,omitempty"`
-	// STORED: the new version. NOT_STORED: the version of the entry that is there, 0 when there is none.
+	// The version of the key's entry after the call; 0 if it has none.
 	Version uint64 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`
 	// How many nodes held the entry when the response was sent, including the primary; 0 when NOT_STORED.
 	Replicas uint32 `protobuf:"varint,3,opt,name=replicas,proto3" json:"replicas,omitempty"`
 	// Why the outcome is NOT_STORED.
-	Reason NotStoredReason `protobuf:"varint,4,opt,name=reason,proto3,enum=cacheservice.v1.NotStoredReason" json:"reason,omitempty"`
-	// The called node's ring epoch. In a batch, only the enclosing response has it.
-	RingEpoch     uint64 `protobuf:"fixed64,15,opt,name=ring_epoch,json=ringEpoch,proto3" json:"ring_epoch,omitempty"`
+	Reason        NotStoredReason `protobuf:"varint,4,opt,name=reason,proto3,enum=cacheservice.v1.NotStoredReason" json:"reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SetResponse) Reset() {
 	*x = SetResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[8]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1723,7 +869,7 @@ func (x *SetResponse) String() string {
 func (*SetResponse) ProtoMessage() {}
 
 func (x *SetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[8]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1736,7 +882,7 @@ func (x *SetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetResponse.ProtoReflect.Descriptor instead.
 func (*SetResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{8}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *SetResponse) GetOutcome() SetOutcome {
@@ -1767,11 +913,383 @@ func (x *SetResponse) GetReason() NotStoredReason {
 	return NotStoredReason_NOT_STORED_REASON_UNSPECIFIED
 }
 
-func (x *SetResponse) GetRingEpoch() uint64 {
+// One entry to remove.
+type DeleteRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The key, 1 to 3,072 bytes.
+	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	// Remove only the entry with this version. Absent: whatever is there. Not 0.
+	IfVersion *uint64 `protobuf:"varint,2,opt,name=if_version,json=ifVersion,proto3,oneof" json:"if_version,omitempty"`
+	// Makes retries safe.
+	Attempt       *Attempt `protobuf:"bytes,3,opt,name=attempt,proto3" json:"attempt,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeleteRequest) Reset() {
+	*x = DeleteRequest{}
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeleteRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeleteRequest) ProtoMessage() {}
+
+func (x *DeleteRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[4]
 	if x != nil {
-		return x.RingEpoch
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeleteRequest.ProtoReflect.Descriptor instead.
+func (*DeleteRequest) Descriptor() ([]byte, []int) {
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *DeleteRequest) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+func (x *DeleteRequest) GetIfVersion() uint64 {
+	if x != nil && x.IfVersion != nil {
+		return *x.IfVersion
 	}
 	return 0
+}
+
+func (x *DeleteRequest) GetAttempt() *Attempt {
+	if x != nil {
+		return x.Attempt
+	}
+	return nil
+}
+
+// The response to a Delete.
+type DeleteResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The outcome.
+	Outcome DeleteOutcome `protobuf:"varint,1,opt,name=outcome,proto3,enum=cacheservice.v1.DeleteOutcome" json:"outcome,omitempty"`
+	// The key's version after the call: that of the removal, or of the entry that stays. 0 for NOT_FOUND with if_version.
+	Version       uint64 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeleteResponse) Reset() {
+	*x = DeleteResponse{}
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeleteResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeleteResponse) ProtoMessage() {}
+
+func (x *DeleteResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeleteResponse.ProtoReflect.Descriptor instead.
+func (*DeleteResponse) Descriptor() ([]byte, []int) {
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *DeleteResponse) GetOutcome() DeleteOutcome {
+	if x != nil {
+		return x.Outcome
+	}
+	return DeleteOutcome_DELETE_OUTCOME_UNSPECIFIED
+}
+
+func (x *DeleteResponse) GetVersion() uint64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
+// A new time to live for one entry.
+type TouchRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The key, 1 to 3,072 bytes.
+	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	// Seconds from now; bounds and meaning of 0 as in SetRequest.
+	TtlSeconds float64 `protobuf:"fixed64,2,opt,name=ttl_seconds,json=ttlSeconds,proto3" json:"ttl_seconds,omitempty"`
+	// Makes retries safe.
+	Attempt       *Attempt `protobuf:"bytes,3,opt,name=attempt,proto3" json:"attempt,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TouchRequest) Reset() {
+	*x = TouchRequest{}
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TouchRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TouchRequest) ProtoMessage() {}
+
+func (x *TouchRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TouchRequest.ProtoReflect.Descriptor instead.
+func (*TouchRequest) Descriptor() ([]byte, []int) {
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *TouchRequest) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+func (x *TouchRequest) GetTtlSeconds() float64 {
+	if x != nil {
+		return x.TtlSeconds
+	}
+	return 0
+}
+
+func (x *TouchRequest) GetAttempt() *Attempt {
+	if x != nil {
+		return x.Attempt
+	}
+	return nil
+}
+
+// The response to a Touch.
+type TouchResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The outcome.
+	Outcome TouchOutcome `protobuf:"varint,1,opt,name=outcome,proto3,enum=cacheservice.v1.TouchOutcome" json:"outcome,omitempty"`
+	// The entry's new version; 0 when NOT_FOUND.
+	Version       uint64 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TouchResponse) Reset() {
+	*x = TouchResponse{}
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TouchResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TouchResponse) ProtoMessage() {}
+
+func (x *TouchResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TouchResponse.ProtoReflect.Descriptor instead.
+func (*TouchResponse) Descriptor() ([]byte, []int) {
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *TouchResponse) GetOutcome() TouchOutcome {
+	if x != nil {
+		return x.Outcome
+	}
+	return TouchOutcome_TOUCH_OUTCOME_UNSPECIFIED
+}
+
+func (x *TouchResponse) GetVersion() uint64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
+// Asks for a value that the caller can load if it is missing.
+type GetOrLeaseRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The key, 1 to 3,072 bytes.
+	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	// True: the caller holds the lease of another key, and needs this value for that load. Otherwise a limit on loads
+	// could make it wait for itself.
+	InLoader bool `protobuf:"varint,2,opt,name=in_loader,json=inLoader,proto3" json:"in_loader,omitempty"`
+	// The longest that the load may take, 0.1 to 3,600 seconds; 0 for the namespace's lease_seconds, by default 10.
+	// After that time another caller may load too, and the first Set wins. If this caller dies, the others wait so long.
+	LeaseSeconds  float64 `protobuf:"fixed64,3,opt,name=lease_seconds,json=leaseSeconds,proto3" json:"lease_seconds,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetOrLeaseRequest) Reset() {
+	*x = GetOrLeaseRequest{}
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetOrLeaseRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetOrLeaseRequest) ProtoMessage() {}
+
+func (x *GetOrLeaseRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetOrLeaseRequest.ProtoReflect.Descriptor instead.
+func (*GetOrLeaseRequest) Descriptor() ([]byte, []int) {
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *GetOrLeaseRequest) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+func (x *GetOrLeaseRequest) GetInLoader() bool {
+	if x != nil {
+		return x.InLoader
+	}
+	return false
+}
+
+func (x *GetOrLeaseRequest) GetLeaseSeconds() float64 {
+	if x != nil {
+		return x.LeaseSeconds
+	}
+	return 0
+}
+
+// The value, or the duty to load it. Look at lease_token first.
+type GetOrLeaseResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// HIT and STALE have a value. ABSENT: the row does not exist. A MISS always has a lease_token.
+	Outcome GetOutcome `protobuf:"varint,1,opt,name=outcome,proto3,enum=cacheservice.v1.GetOutcome" json:"outcome,omitempty"`
+	// The value, which may be empty.
+	Value []byte `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
+	// Not empty: load the value, and pass this token to Set, or to ReleaseLease if the load fails. Unless the outcome is
+	// MISS, this refreshes an entry that has expired or soon will: if the load fails, use `outcome` and `value`.
+	LeaseToken []byte `protobuf:"bytes,3,opt,name=lease_token,json=leaseToken,proto3" json:"lease_token,omitempty"`
+	// With a lease_token: query the primary database, because its replicas may still have the old row. Only in
+	// namespaces with settle_seconds.
+	RecentlyChanged bool `protobuf:"varint,4,opt,name=recently_changed,json=recentlyChanged,proto3" json:"recently_changed,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
+}
+
+func (x *GetOrLeaseResponse) Reset() {
+	*x = GetOrLeaseResponse{}
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetOrLeaseResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetOrLeaseResponse) ProtoMessage() {}
+
+func (x *GetOrLeaseResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetOrLeaseResponse.ProtoReflect.Descriptor instead.
+func (*GetOrLeaseResponse) Descriptor() ([]byte, []int) {
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *GetOrLeaseResponse) GetOutcome() GetOutcome {
+	if x != nil {
+		return x.Outcome
+	}
+	return GetOutcome_GET_OUTCOME_UNSPECIFIED
+}
+
+func (x *GetOrLeaseResponse) GetValue() []byte {
+	if x != nil {
+		return x.Value
+	}
+	return nil
+}
+
+func (x *GetOrLeaseResponse) GetLeaseToken() []byte {
+	if x != nil {
+		return x.LeaseToken
+	}
+	return nil
+}
+
+func (x *GetOrLeaseResponse) GetRecentlyChanged() bool {
+	if x != nil {
+		return x.RecentlyChanged
+	}
+	return false
 }
 
 // The lease to release.
@@ -1783,28 +1301,19 @@ type ReleaseLeaseRequest struct {
 	LeaseToken []byte `protobuf:"bytes,2,opt,name=lease_token,json=leaseToken,proto3" json:"lease_token,omitempty"`
 	// Not empty: the load failed with this error, 1 to 1,024 bytes. After two failures in a row that each took the
 	// namespace's slow_failure_seconds, callers get this error instead of a lease, for retry_seconds or until the key is
-	// invalidated. Without error, too_large and not_cacheable, the load was abandoned, and the next caller gets the lease.
+	// invalidated. Without error and not_cacheable, the load was abandoned, and the next caller gets the lease.
 	Error string `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`
-	// Under a lease with `verify`: what the load has found.
-	Verification *Verification `protobuf:"bytes,4,opt,name=verification,proto3" json:"verification,omitempty"`
-	// True: the value could not be stored, because it is too large. lease_token may be empty then.
-	TooLarge bool `protobuf:"varint,5,opt,name=too_large,json=tooLarge,proto3" json:"too_large,omitempty"`
-	// Not empty: the value was loaded, but is not cached for this other reason, 1 to 1,024 bytes, which Explain shows.
-	NotCacheable string `protobuf:"bytes,6,opt,name=not_cacheable,json=notCacheable,proto3" json:"not_cacheable,omitempty"`
+	// Not empty: the value was loaded, but is not cached for this reason, 1 to 1,024 bytes, which ExplainService shows.
+	NotCacheable string `protobuf:"bytes,4,opt,name=not_cacheable,json=notCacheable,proto3" json:"not_cacheable,omitempty"`
 	// With `error`: the tags that the value would have had, as in SetRequest. Invalidating one ends the pause.
-	Tags []string `protobuf:"bytes,7,rep,name=tags,proto3" json:"tags,omitempty"`
-	// Milliseconds for which the loader has waited for other loads. They do not make a failure or a cancellation slow.
-	WaitedMs uint32 `protobuf:"varint,8,opt,name=waited_ms,json=waitedMs,proto3" json:"waited_ms,omitempty"`
-	// True: the loader was told to stop, but has not returned yet. The lease ends, and the load keeps its place at
-	// its origin. Release it again, without this field, when the loader has returned.
-	StillLoading  bool `protobuf:"varint,9,opt,name=still_loading,json=stillLoading,proto3" json:"still_loading,omitempty"`
+	Tags          []string `protobuf:"bytes,5,rep,name=tags,proto3" json:"tags,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ReleaseLeaseRequest) Reset() {
 	*x = ReleaseLeaseRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[9]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1816,7 +1325,7 @@ func (x *ReleaseLeaseRequest) String() string {
 func (*ReleaseLeaseRequest) ProtoMessage() {}
 
 func (x *ReleaseLeaseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[9]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1829,7 +1338,7 @@ func (x *ReleaseLeaseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseLeaseRequest.ProtoReflect.Descriptor instead.
 func (*ReleaseLeaseRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{9}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ReleaseLeaseRequest) GetKey() string {
@@ -1853,20 +1362,6 @@ func (x *ReleaseLeaseRequest) GetError() string {
 	return ""
 }
 
-func (x *ReleaseLeaseRequest) GetVerification() *Verification {
-	if x != nil {
-		return x.Verification
-	}
-	return nil
-}
-
-func (x *ReleaseLeaseRequest) GetTooLarge() bool {
-	if x != nil {
-		return x.TooLarge
-	}
-	return false
-}
-
 func (x *ReleaseLeaseRequest) GetNotCacheable() string {
 	if x != nil {
 		return x.NotCacheable
@@ -1881,75 +1376,6 @@ func (x *ReleaseLeaseRequest) GetTags() []string {
 	return nil
 }
 
-func (x *ReleaseLeaseRequest) GetWaitedMs() uint32 {
-	if x != nil {
-		return x.WaitedMs
-	}
-	return 0
-}
-
-func (x *ReleaseLeaseRequest) GetStillLoading() bool {
-	if x != nil {
-		return x.StillLoading
-	}
-	return false
-}
-
-// The comparison of a cached value with the one that its origin has now.
-type Verification struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// True: they differ, also when they are decoded; or only one of them is absent.
-	Differs bool `protobuf:"varint,1,opt,name=differs,proto3" json:"differs,omitempty"`
-	// If they differ: XXH3-64 (seed 0) of the loaded value as it would be stored; 0 if the origin has none.
-	Digest        uint64 `protobuf:"fixed64,2,opt,name=digest,proto3" json:"digest,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *Verification) Reset() {
-	*x = Verification{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[10]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *Verification) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*Verification) ProtoMessage() {}
-
-func (x *Verification) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[10]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use Verification.ProtoReflect.Descriptor instead.
-func (*Verification) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{10}
-}
-
-func (x *Verification) GetDiffers() bool {
-	if x != nil {
-		return x.Differs
-	}
-	return false
-}
-
-func (x *Verification) GetDigest() uint64 {
-	if x != nil {
-		return x.Digest
-	}
-	return 0
-}
-
 // The response to a ReleaseLease.
 type ReleaseLeaseResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1957,14 +1383,7 @@ type ReleaseLeaseResponse struct {
 	Outcome ReleaseLeaseOutcome `protobuf:"varint,1,opt,name=outcome,proto3,enum=cacheservice.v1.ReleaseLeaseOutcome" json:"outcome,omitempty"`
 	// An entry to use instead: after a failed load, a STALE one within its stale_seconds or stale_if_error_seconds;
 	// or one that was written meanwhile.
-	Fallback *GetResponse `protobuf:"bytes,2,opt,name=fallback,proto3" json:"fallback,omitempty"`
-	// Not 0: the verification has shown that the entry with this version is stale. Delete it with if_version, and use
-	// the loaded value.
-	StaleVersion uint64 `protobuf:"varint,3,opt,name=stale_version,json=staleVersion,proto3" json:"stale_version,omitempty"`
-	// With stale_version: seconds since that entry was written.
-	StaleAgeSeconds float64 `protobuf:"fixed64,4,opt,name=stale_age_seconds,json=staleAgeSeconds,proto3" json:"stale_age_seconds,omitempty"`
-	// The called node's ring epoch.
-	RingEpoch     uint64 `protobuf:"fixed64,15,opt,name=ring_epoch,json=ringEpoch,proto3" json:"ring_epoch,omitempty"`
+	Fallback      *GetResponse `protobuf:"bytes,2,opt,name=fallback,proto3" json:"fallback,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2013,449 +1432,6 @@ func (x *ReleaseLeaseResponse) GetFallback() *GetResponse {
 	return nil
 }
 
-func (x *ReleaseLeaseResponse) GetStaleVersion() uint64 {
-	if x != nil {
-		return x.StaleVersion
-	}
-	return 0
-}
-
-func (x *ReleaseLeaseResponse) GetStaleAgeSeconds() float64 {
-	if x != nil {
-		return x.StaleAgeSeconds
-	}
-	return 0
-}
-
-func (x *ReleaseLeaseResponse) GetRingEpoch() uint64 {
-	if x != nil {
-		return x.RingEpoch
-	}
-	return 0
-}
-
-// A lease that its holder still needs.
-type HeldLease struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The key, 1 to 3,072 bytes.
-	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	// The lease's token.
-	LeaseToken    []byte `protobuf:"bytes,2,opt,name=lease_token,json=leaseToken,proto3" json:"lease_token,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *HeldLease) Reset() {
-	*x = HeldLease{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[12]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *HeldLease) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*HeldLease) ProtoMessage() {}
-
-func (x *HeldLease) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[12]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use HeldLease.ProtoReflect.Descriptor instead.
-func (*HeldLease) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{12}
-}
-
-func (x *HeldLease) GetKey() string {
-	if x != nil {
-		return x.Key
-	}
-	return ""
-}
-
-func (x *HeldLease) GetLeaseToken() []byte {
-	if x != nil {
-		return x.LeaseToken
-	}
-	return nil
-}
-
-// The leases to renew.
-type RenewLeasesRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// 1 to 10,000 of them.
-	Leases        []*HeldLease `protobuf:"bytes,1,rep,name=leases,proto3" json:"leases,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *RenewLeasesRequest) Reset() {
-	*x = RenewLeasesRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[13]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *RenewLeasesRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*RenewLeasesRequest) ProtoMessage() {}
-
-func (x *RenewLeasesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[13]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use RenewLeasesRequest.ProtoReflect.Descriptor instead.
-func (*RenewLeasesRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{13}
-}
-
-func (x *RenewLeasesRequest) GetLeases() []*HeldLease {
-	if x != nil {
-		return x.Leases
-	}
-	return nil
-}
-
-// The response to a RenewLeases.
-type RenewLeasesResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// For each lease, in order, whether the caller still holds it. Also false if its primary was unreachable.
-	Renewed []bool `protobuf:"varint,1,rep,packed,name=renewed,proto3" json:"renewed,omitempty"`
-	// The called node's ring epoch.
-	RingEpoch     uint64 `protobuf:"fixed64,15,opt,name=ring_epoch,json=ringEpoch,proto3" json:"ring_epoch,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *RenewLeasesResponse) Reset() {
-	*x = RenewLeasesResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[14]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *RenewLeasesResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*RenewLeasesResponse) ProtoMessage() {}
-
-func (x *RenewLeasesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[14]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use RenewLeasesResponse.ProtoReflect.Descriptor instead.
-func (*RenewLeasesResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{14}
-}
-
-func (x *RenewLeasesResponse) GetRenewed() []bool {
-	if x != nil {
-		return x.Renewed
-	}
-	return nil
-}
-
-func (x *RenewLeasesResponse) GetRingEpoch() uint64 {
-	if x != nil {
-		return x.RingEpoch
-	}
-	return 0
-}
-
-// One entry to remove.
-type DeleteRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The key, 1 to 3,072 bytes.
-	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	// Remove only the entry with this version. Absent: whatever is there. Not 0.
-	IfVersion *uint64 `protobuf:"varint,2,opt,name=if_version,json=ifVersion,proto3,oneof" json:"if_version,omitempty"`
-	// Set if a client library deletes on its own. Later misses get this cause, and no deletion is counted.
-	Cause DeleteCause `protobuf:"varint,3,opt,name=cause,proto3,enum=cacheservice.v1.DeleteCause" json:"cause,omitempty"`
-	// Makes retries safe.
-	Attempt       *Attempt `protobuf:"bytes,15,opt,name=attempt,proto3" json:"attempt,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *DeleteRequest) Reset() {
-	*x = DeleteRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[15]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *DeleteRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*DeleteRequest) ProtoMessage() {}
-
-func (x *DeleteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[15]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use DeleteRequest.ProtoReflect.Descriptor instead.
-func (*DeleteRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{15}
-}
-
-func (x *DeleteRequest) GetKey() string {
-	if x != nil {
-		return x.Key
-	}
-	return ""
-}
-
-func (x *DeleteRequest) GetIfVersion() uint64 {
-	if x != nil && x.IfVersion != nil {
-		return *x.IfVersion
-	}
-	return 0
-}
-
-func (x *DeleteRequest) GetCause() DeleteCause {
-	if x != nil {
-		return x.Cause
-	}
-	return DeleteCause_DELETE_CAUSE_UNSPECIFIED
-}
-
-func (x *DeleteRequest) GetAttempt() *Attempt {
-	if x != nil {
-		return x.Attempt
-	}
-	return nil
-}
-
-// The response to a Delete.
-type DeleteResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The outcome.
-	Outcome DeleteOutcome `protobuf:"varint,1,opt,name=outcome,proto3,enum=cacheservice.v1.DeleteOutcome" json:"outcome,omitempty"`
-	// DELETED, and NOT_FOUND without if_version: the version of the removal, above every version removed.
-	// CONFLICT: the version of the entry that stays. NOT_FOUND with if_version: 0.
-	Version uint64 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`
-	// The called node's ring epoch. In a batch, only the enclosing response has it.
-	RingEpoch     uint64 `protobuf:"fixed64,15,opt,name=ring_epoch,json=ringEpoch,proto3" json:"ring_epoch,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *DeleteResponse) Reset() {
-	*x = DeleteResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[16]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *DeleteResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*DeleteResponse) ProtoMessage() {}
-
-func (x *DeleteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[16]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use DeleteResponse.ProtoReflect.Descriptor instead.
-func (*DeleteResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{16}
-}
-
-func (x *DeleteResponse) GetOutcome() DeleteOutcome {
-	if x != nil {
-		return x.Outcome
-	}
-	return DeleteOutcome_DELETE_OUTCOME_UNSPECIFIED
-}
-
-func (x *DeleteResponse) GetVersion() uint64 {
-	if x != nil {
-		return x.Version
-	}
-	return 0
-}
-
-func (x *DeleteResponse) GetRingEpoch() uint64 {
-	if x != nil {
-		return x.RingEpoch
-	}
-	return 0
-}
-
-// A new time to live for one entry.
-type TouchRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The key, 1 to 3,072 bytes.
-	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	// Seconds from now; bounds and meaning of 0 as in SetRequest.
-	TtlSeconds float64 `protobuf:"fixed64,2,opt,name=ttl_seconds,json=ttlSeconds,proto3" json:"ttl_seconds,omitempty"`
-	// Makes retries safe.
-	Attempt       *Attempt `protobuf:"bytes,15,opt,name=attempt,proto3" json:"attempt,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *TouchRequest) Reset() {
-	*x = TouchRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[17]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *TouchRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*TouchRequest) ProtoMessage() {}
-
-func (x *TouchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[17]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use TouchRequest.ProtoReflect.Descriptor instead.
-func (*TouchRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{17}
-}
-
-func (x *TouchRequest) GetKey() string {
-	if x != nil {
-		return x.Key
-	}
-	return ""
-}
-
-func (x *TouchRequest) GetTtlSeconds() float64 {
-	if x != nil {
-		return x.TtlSeconds
-	}
-	return 0
-}
-
-func (x *TouchRequest) GetAttempt() *Attempt {
-	if x != nil {
-		return x.Attempt
-	}
-	return nil
-}
-
-// The response to a Touch.
-type TouchResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The outcome.
-	Outcome TouchOutcome `protobuf:"varint,1,opt,name=outcome,proto3,enum=cacheservice.v1.TouchOutcome" json:"outcome,omitempty"`
-	// The entry's new version; 0 when NOT_FOUND.
-	Version uint64 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`
-	// The called node's ring epoch.
-	RingEpoch     uint64 `protobuf:"fixed64,15,opt,name=ring_epoch,json=ringEpoch,proto3" json:"ring_epoch,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *TouchResponse) Reset() {
-	*x = TouchResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[18]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *TouchResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*TouchResponse) ProtoMessage() {}
-
-func (x *TouchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[18]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use TouchResponse.ProtoReflect.Descriptor instead.
-func (*TouchResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{18}
-}
-
-func (x *TouchResponse) GetOutcome() TouchOutcome {
-	if x != nil {
-		return x.Outcome
-	}
-	return TouchOutcome_TOUCH_OUTCOME_UNSPECIFIED
-}
-
-func (x *TouchResponse) GetVersion() uint64 {
-	if x != nil {
-		return x.Version
-	}
-	return 0
-}
-
-func (x *TouchResponse) GetRingEpoch() uint64 {
-	if x != nil {
-		return x.RingEpoch
-	}
-	return 0
-}
-
 // An addition to a counter. A counter is an entry whose value is a decimal integer in ASCII, so that
 // Get reads it and Set resets it.
 type IncrementRequest struct {
@@ -2473,14 +1449,14 @@ type IncrementRequest struct {
 	// response has not_found. initial and ttl_seconds are then unused.
 	IfPresent bool `protobuf:"varint,5,opt,name=if_present,json=ifPresent,proto3" json:"if_present,omitempty"`
 	// Makes retries safe.
-	Attempt       *Attempt `protobuf:"bytes,15,opt,name=attempt,proto3" json:"attempt,omitempty"`
+	Attempt       *Attempt `protobuf:"bytes,6,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *IncrementRequest) Reset() {
 	*x = IncrementRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[19]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2492,7 +1468,7 @@ func (x *IncrementRequest) String() string {
 func (*IncrementRequest) ProtoMessage() {}
 
 func (x *IncrementRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[19]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2505,7 +1481,7 @@ func (x *IncrementRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IncrementRequest.ProtoReflect.Descriptor instead.
 func (*IncrementRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{19}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *IncrementRequest) GetKey() string {
@@ -2559,16 +1535,14 @@ type IncrementResponse struct {
 	// The entry's new version.
 	Version uint64 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`
 	// True if the request had if_present and there is no counter; value and version are then 0.
-	NotFound bool `protobuf:"varint,3,opt,name=not_found,json=notFound,proto3" json:"not_found,omitempty"`
-	// The called node's ring epoch.
-	RingEpoch     uint64 `protobuf:"fixed64,15,opt,name=ring_epoch,json=ringEpoch,proto3" json:"ring_epoch,omitempty"`
+	NotFound      bool `protobuf:"varint,3,opt,name=not_found,json=notFound,proto3" json:"not_found,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *IncrementResponse) Reset() {
 	*x = IncrementResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[20]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2580,7 +1554,7 @@ func (x *IncrementResponse) String() string {
 func (*IncrementResponse) ProtoMessage() {}
 
 func (x *IncrementResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[20]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2593,7 +1567,7 @@ func (x *IncrementResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IncrementResponse.ProtoReflect.Descriptor instead.
 func (*IncrementResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{20}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *IncrementResponse) GetValue() int64 {
@@ -2617,13 +1591,6 @@ func (x *IncrementResponse) GetNotFound() bool {
 	return false
 }
 
-func (x *IncrementResponse) GetRingEpoch() uint64 {
-	if x != nil {
-		return x.RingEpoch
-	}
-	return 0
-}
-
 // A request for tokens. The bucket starts full, and refills evenly at `limit` tokens per period. It is an entry
 // that expires when the bucket is full again; Delete resets it. If the parameters change, used tokens stay used, up
 // to the new burst.
@@ -2641,14 +1608,14 @@ type RateLimitRequest struct {
 	// Tokens to take, at most `burst`; by default 1. 0 only reads the bucket.
 	Cost *uint32 `protobuf:"varint,5,opt,name=cost,proto3,oneof" json:"cost,omitempty"`
 	// Makes retries safe.
-	Attempt       *Attempt `protobuf:"bytes,15,opt,name=attempt,proto3" json:"attempt,omitempty"`
+	Attempt       *Attempt `protobuf:"bytes,6,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RateLimitRequest) Reset() {
 	*x = RateLimitRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[21]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2660,7 +1627,7 @@ func (x *RateLimitRequest) String() string {
 func (*RateLimitRequest) ProtoMessage() {}
 
 func (x *RateLimitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[21]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2673,7 +1640,7 @@ func (x *RateLimitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RateLimitRequest.ProtoReflect.Descriptor instead.
 func (*RateLimitRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{21}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *RateLimitRequest) GetKey() string {
@@ -2730,16 +1697,14 @@ type RateLimitResponse struct {
 	// Seconds until the bucket is full.
 	ResetAfterSeconds float64 `protobuf:"fixed64,4,opt,name=reset_after_seconds,json=resetAfterSeconds,proto3" json:"reset_after_seconds,omitempty"`
 	// The entry's new version; 0 if nothing was written.
-	Version uint64 `protobuf:"varint,5,opt,name=version,proto3" json:"version,omitempty"`
-	// The called node's ring epoch.
-	RingEpoch     uint64 `protobuf:"fixed64,15,opt,name=ring_epoch,json=ringEpoch,proto3" json:"ring_epoch,omitempty"`
+	Version       uint64 `protobuf:"varint,5,opt,name=version,proto3" json:"version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RateLimitResponse) Reset() {
 	*x = RateLimitResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[22]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2751,7 +1716,7 @@ func (x *RateLimitResponse) String() string {
 func (*RateLimitResponse) ProtoMessage() {}
 
 func (x *RateLimitResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[22]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2764,7 +1729,7 @@ func (x *RateLimitResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RateLimitResponse.ProtoReflect.Descriptor instead.
 func (*RateLimitResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{22}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *RateLimitResponse) GetAllowed() bool {
@@ -2802,13 +1767,6 @@ func (x *RateLimitResponse) GetVersion() uint64 {
 	return 0
 }
 
-func (x *RateLimitResponse) GetRingEpoch() uint64 {
-	if x != nil {
-		return x.RingEpoch
-	}
-	return 0
-}
-
 // Several keys to read.
 type BatchGetRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2816,20 +1774,15 @@ type BatchGetRequest struct {
 	Keys []string `protobuf:"bytes,1,rep,name=keys,proto3" json:"keys,omitempty"`
 	// Which nodes serve the reads; OWNER by default.
 	ReadPreference ReadPreference `protobuf:"varint,2,opt,name=read_preference,json=readPreference,proto3,enum=cacheservice.v1.ReadPreference" json:"read_preference,omitempty"`
-	// As in GetRequest, for all keys; the response waits for the last of them. Load the leased keys in one query: the
-	// missing keys of a namespace count as one load, and are held back all together or not at all.
-	Lease *LeaseOptions `protobuf:"bytes,3,opt,name=lease,proto3,oneof" json:"lease,omitempty"`
-	// As `ticket` in GetRequest: none, or one for each key.
-	Tickets []uint64 `protobuf:"fixed64,4,rep,packed,name=tickets,proto3" json:"tickets,omitempty"`
 	// As in GetRequest.
-	InLoader      bool `protobuf:"varint,5,opt,name=in_loader,json=inLoader,proto3" json:"in_loader,omitempty"`
+	InLoader      bool `protobuf:"varint,3,opt,name=in_loader,json=inLoader,proto3" json:"in_loader,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *BatchGetRequest) Reset() {
 	*x = BatchGetRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[23]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2841,7 +1794,7 @@ func (x *BatchGetRequest) String() string {
 func (*BatchGetRequest) ProtoMessage() {}
 
 func (x *BatchGetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[23]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2854,7 +1807,7 @@ func (x *BatchGetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchGetRequest.ProtoReflect.Descriptor instead.
 func (*BatchGetRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{23}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *BatchGetRequest) GetKeys() []string {
@@ -2871,25 +1824,57 @@ func (x *BatchGetRequest) GetReadPreference() ReadPreference {
 	return ReadPreference_READ_PREFERENCE_UNSPECIFIED
 }
 
-func (x *BatchGetRequest) GetLease() *LeaseOptions {
-	if x != nil {
-		return x.Lease
-	}
-	return nil
-}
-
-func (x *BatchGetRequest) GetTickets() []uint64 {
-	if x != nil {
-		return x.Tickets
-	}
-	return nil
-}
-
 func (x *BatchGetRequest) GetInLoader() bool {
 	if x != nil {
 		return x.InLoader
 	}
 	return false
+}
+
+// The results of a BatchGet.
+type BatchGetResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// One for each key, in the order of the request.
+	Results       []*GetResult `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BatchGetResponse) Reset() {
+	*x = BatchGetResponse{}
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BatchGetResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BatchGetResponse) ProtoMessage() {}
+
+func (x *BatchGetResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BatchGetResponse.ProtoReflect.Descriptor instead.
+func (*BatchGetResponse) Descriptor() ([]byte, []int) {
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *BatchGetResponse) GetResults() []*GetResult {
+	if x != nil {
+		return x.Results
+	}
+	return nil
 }
 
 // One key's part of a BatchGet.
@@ -2908,7 +1893,7 @@ type GetResult struct {
 
 func (x *GetResult) Reset() {
 	*x = GetResult{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[24]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2920,7 +1905,7 @@ func (x *GetResult) String() string {
 func (*GetResult) ProtoMessage() {}
 
 func (x *GetResult) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[24]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2933,7 +1918,7 @@ func (x *GetResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetResult.ProtoReflect.Descriptor instead.
 func (*GetResult) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{24}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *GetResult) GetResult() isGetResult_Result {
@@ -2966,7 +1951,7 @@ type isGetResult_Result interface {
 }
 
 type GetResult_Response struct {
-	// As from Get, without ring_epoch.
+	// As from Get.
 	Response *GetResponse `protobuf:"bytes,1,opt,name=response,proto3,oneof"`
 }
 
@@ -2979,61 +1964,6 @@ func (*GetResult_Response) isGetResult_Result() {}
 
 func (*GetResult_Error) isGetResult_Result() {}
 
-// The results of a BatchGet.
-type BatchGetResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// One for each key, in the order of the request.
-	Results []*GetResult `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"`
-	// The called node's ring epoch.
-	RingEpoch     uint64 `protobuf:"fixed64,15,opt,name=ring_epoch,json=ringEpoch,proto3" json:"ring_epoch,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *BatchGetResponse) Reset() {
-	*x = BatchGetResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[25]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *BatchGetResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*BatchGetResponse) ProtoMessage() {}
-
-func (x *BatchGetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[25]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use BatchGetResponse.ProtoReflect.Descriptor instead.
-func (*BatchGetResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{25}
-}
-
-func (x *BatchGetResponse) GetResults() []*GetResult {
-	if x != nil {
-		return x.Results
-	}
-	return nil
-}
-
-func (x *BatchGetResponse) GetRingEpoch() uint64 {
-	if x != nil {
-		return x.RingEpoch
-	}
-	return 0
-}
-
 // Several entries to write.
 type BatchSetRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3045,7 +1975,7 @@ type BatchSetRequest struct {
 
 func (x *BatchSetRequest) Reset() {
 	*x = BatchSetRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[26]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3057,7 +1987,7 @@ func (x *BatchSetRequest) String() string {
 func (*BatchSetRequest) ProtoMessage() {}
 
 func (x *BatchSetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[26]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3070,12 +2000,58 @@ func (x *BatchSetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchSetRequest.ProtoReflect.Descriptor instead.
 func (*BatchSetRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{26}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *BatchSetRequest) GetRequests() []*SetRequest {
 	if x != nil {
 		return x.Requests
+	}
+	return nil
+}
+
+// The results of a BatchSet.
+type BatchSetResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// One for each request, in the order of the request.
+	Results       []*SetResult `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BatchSetResponse) Reset() {
+	*x = BatchSetResponse{}
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[20]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BatchSetResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BatchSetResponse) ProtoMessage() {}
+
+func (x *BatchSetResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[20]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BatchSetResponse.ProtoReflect.Descriptor instead.
+func (*BatchSetResponse) Descriptor() ([]byte, []int) {
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{20}
+}
+
+func (x *BatchSetResponse) GetResults() []*SetResult {
+	if x != nil {
+		return x.Results
 	}
 	return nil
 }
@@ -3096,7 +2072,7 @@ type SetResult struct {
 
 func (x *SetResult) Reset() {
 	*x = SetResult{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[27]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3108,7 +2084,7 @@ func (x *SetResult) String() string {
 func (*SetResult) ProtoMessage() {}
 
 func (x *SetResult) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[27]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3121,7 +2097,7 @@ func (x *SetResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetResult.ProtoReflect.Descriptor instead.
 func (*SetResult) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{27}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *SetResult) GetResult() isSetResult_Result {
@@ -3154,7 +2130,7 @@ type isSetResult_Result interface {
 }
 
 type SetResult_Response struct {
-	// As from Set, without ring_epoch.
+	// As from Set.
 	Response *SetResponse `protobuf:"bytes,1,opt,name=response,proto3,oneof"`
 }
 
@@ -3167,61 +2143,6 @@ func (*SetResult_Response) isSetResult_Result() {}
 
 func (*SetResult_Error) isSetResult_Result() {}
 
-// The results of a BatchSet.
-type BatchSetResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// One for each request, in the order of the request.
-	Results []*SetResult `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"`
-	// The called node's ring epoch.
-	RingEpoch     uint64 `protobuf:"fixed64,15,opt,name=ring_epoch,json=ringEpoch,proto3" json:"ring_epoch,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *BatchSetResponse) Reset() {
-	*x = BatchSetResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[28]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *BatchSetResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*BatchSetResponse) ProtoMessage() {}
-
-func (x *BatchSetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[28]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use BatchSetResponse.ProtoReflect.Descriptor instead.
-func (*BatchSetResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{28}
-}
-
-func (x *BatchSetResponse) GetResults() []*SetResult {
-	if x != nil {
-		return x.Results
-	}
-	return nil
-}
-
-func (x *BatchSetResponse) GetRingEpoch() uint64 {
-	if x != nil {
-		return x.RingEpoch
-	}
-	return 0
-}
-
 // Several keys to remove.
 type BatchDeleteRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3233,7 +2154,7 @@ type BatchDeleteRequest struct {
 
 func (x *BatchDeleteRequest) Reset() {
 	*x = BatchDeleteRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[29]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3245,7 +2166,7 @@ func (x *BatchDeleteRequest) String() string {
 func (*BatchDeleteRequest) ProtoMessage() {}
 
 func (x *BatchDeleteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[29]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3258,12 +2179,58 @@ func (x *BatchDeleteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchDeleteRequest.ProtoReflect.Descriptor instead.
 func (*BatchDeleteRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{29}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *BatchDeleteRequest) GetKeys() []string {
 	if x != nil {
 		return x.Keys
+	}
+	return nil
+}
+
+// The results of a BatchDelete.
+type BatchDeleteResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// One for each key, in the order of the request.
+	Results       []*DeleteResult `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BatchDeleteResponse) Reset() {
+	*x = BatchDeleteResponse{}
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BatchDeleteResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BatchDeleteResponse) ProtoMessage() {}
+
+func (x *BatchDeleteResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BatchDeleteResponse.ProtoReflect.Descriptor instead.
+func (*BatchDeleteResponse) Descriptor() ([]byte, []int) {
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *BatchDeleteResponse) GetResults() []*DeleteResult {
+	if x != nil {
+		return x.Results
 	}
 	return nil
 }
@@ -3284,7 +2251,7 @@ type DeleteResult struct {
 
 func (x *DeleteResult) Reset() {
 	*x = DeleteResult{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[30]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3296,7 +2263,7 @@ func (x *DeleteResult) String() string {
 func (*DeleteResult) ProtoMessage() {}
 
 func (x *DeleteResult) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[30]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3309,7 +2276,7 @@ func (x *DeleteResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteResult.ProtoReflect.Descriptor instead.
 func (*DeleteResult) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{30}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *DeleteResult) GetResult() isDeleteResult_Result {
@@ -3342,7 +2309,7 @@ type isDeleteResult_Result interface {
 }
 
 type DeleteResult_Response struct {
-	// As from Delete, without ring_epoch.
+	// As from Delete.
 	Response *DeleteResponse `protobuf:"bytes,1,opt,name=response,proto3,oneof"`
 }
 
@@ -3355,31 +2322,450 @@ func (*DeleteResult_Response) isDeleteResult_Result() {}
 
 func (*DeleteResult_Error) isDeleteResult_Result() {}
 
-// The results of a BatchDelete.
-type BatchDeleteResponse struct {
+// The tag or tags to invalidate. The call is UNAVAILABLE if a node neither confirms nor is excluded in time, or while
+// journaled or strict keys are unavailable. A failed call may still remove entries later: where those may be journaled
+// or strict, send no other write until a repeat has succeeded. See "Invalidations that fail" in
+// docs/reference/grpc-api.md.
+type InvalidateTagRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// One for each key, in the order of the request.
-	Results []*DeleteResult `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"`
-	// The called node's ring epoch.
-	RingEpoch     uint64 `protobuf:"fixed64,15,opt,name=ring_epoch,json=ringEpoch,proto3" json:"ring_epoch,omitempty"`
+	// The tag, 1 to 128 bytes. Empty if `tags` is given.
+	Tag string `protobuf:"bytes,1,opt,name=tag,proto3" json:"tag,omitempty"`
+	// Instead of `tag`, up to 1,000 tags, which share the calls between the nodes. Entries with any of them are
+	// removed. After an error, some of the tags may have been invalidated.
+	Tags []string `protobuf:"bytes,2,rep,name=tags,proto3" json:"tags,omitempty"`
+	// 0 removes the entries at once. 1 to 3,600 begins a gradual flush: within that time, each entry that was written
+	// before the call becomes a miss. The call does not wait for that, and `removed` counts only journaled and strict
+	// entries, which go at once.
+	//
+	// Fails with RESOURCE_EXHAUSTED if more than 64 tags and prefixes, or 16 KiB of them, would be in flushes that are in
+	// progress or have ended in the last ten minutes. After any error, the flush may not have begun.
+	OverSeconds   float64 `protobuf:"fixed64,3,opt,name=over_seconds,json=overSeconds,proto3" json:"over_seconds,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *BatchDeleteResponse) Reset() {
-	*x = BatchDeleteResponse{}
+func (x *InvalidateTagRequest) Reset() {
+	*x = InvalidateTagRequest{}
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[25]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *InvalidateTagRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*InvalidateTagRequest) ProtoMessage() {}
+
+func (x *InvalidateTagRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[25]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use InvalidateTagRequest.ProtoReflect.Descriptor instead.
+func (*InvalidateTagRequest) Descriptor() ([]byte, []int) {
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{25}
+}
+
+func (x *InvalidateTagRequest) GetTag() string {
+	if x != nil {
+		return x.Tag
+	}
+	return ""
+}
+
+func (x *InvalidateTagRequest) GetTags() []string {
+	if x != nil {
+		return x.Tags
+	}
+	return nil
+}
+
+func (x *InvalidateTagRequest) GetOverSeconds() float64 {
+	if x != nil {
+		return x.OverSeconds
+	}
+	return 0
+}
+
+// The result of InvalidateTag.
+type InvalidateTagResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Entries removed across the cluster, counted once each, not once a replica. It leaves out those that a concurrent
+	// request removed first. It can be too low while keys move between nodes, or if a node needs more than an eighth
+	// of the deadline to find them all. None of them is served afterwards in any case.
+	Removed uint64 `protobuf:"varint,1,opt,name=removed,proto3" json:"removed,omitempty"`
+	// Nodes that could not be reached; they are notified when they are back.
+	Unreachable   []string `protobuf:"bytes,2,rep,name=unreachable,proto3" json:"unreachable,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *InvalidateTagResponse) Reset() {
+	*x = InvalidateTagResponse{}
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[26]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *InvalidateTagResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*InvalidateTagResponse) ProtoMessage() {}
+
+func (x *InvalidateTagResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[26]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use InvalidateTagResponse.ProtoReflect.Descriptor instead.
+func (*InvalidateTagResponse) Descriptor() ([]byte, []int) {
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{26}
+}
+
+func (x *InvalidateTagResponse) GetRemoved() uint64 {
+	if x != nil {
+		return x.Removed
+	}
+	return 0
+}
+
+func (x *InvalidateTagResponse) GetUnreachable() []string {
+	if x != nil {
+		return x.Unreachable
+	}
+	return nil
+}
+
+// The prefix to invalidate. Failures are as for InvalidateTagRequest.
+type InvalidatePrefixRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The prefix, 1 to 3,072 bytes. To remove everything, use AdminService.Flush.
+	Prefix string `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	// As InvalidateTagRequest.over_seconds.
+	OverSeconds   float64 `protobuf:"fixed64,2,opt,name=over_seconds,json=overSeconds,proto3" json:"over_seconds,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *InvalidatePrefixRequest) Reset() {
+	*x = InvalidatePrefixRequest{}
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[27]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *InvalidatePrefixRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*InvalidatePrefixRequest) ProtoMessage() {}
+
+func (x *InvalidatePrefixRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[27]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use InvalidatePrefixRequest.ProtoReflect.Descriptor instead.
+func (*InvalidatePrefixRequest) Descriptor() ([]byte, []int) {
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{27}
+}
+
+func (x *InvalidatePrefixRequest) GetPrefix() string {
+	if x != nil {
+		return x.Prefix
+	}
+	return ""
+}
+
+func (x *InvalidatePrefixRequest) GetOverSeconds() float64 {
+	if x != nil {
+		return x.OverSeconds
+	}
+	return 0
+}
+
+// The result of InvalidatePrefix.
+type InvalidatePrefixResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// As in InvalidateTagResponse.
+	Removed uint64 `protobuf:"varint,1,opt,name=removed,proto3" json:"removed,omitempty"`
+	// Nodes that could not be reached; they are notified when they are back.
+	Unreachable   []string `protobuf:"bytes,2,rep,name=unreachable,proto3" json:"unreachable,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *InvalidatePrefixResponse) Reset() {
+	*x = InvalidatePrefixResponse{}
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[28]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *InvalidatePrefixResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*InvalidatePrefixResponse) ProtoMessage() {}
+
+func (x *InvalidatePrefixResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[28]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use InvalidatePrefixResponse.ProtoReflect.Descriptor instead.
+func (*InvalidatePrefixResponse) Descriptor() ([]byte, []int) {
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{28}
+}
+
+func (x *InvalidatePrefixResponse) GetRemoved() uint64 {
+	if x != nil {
+		return x.Removed
+	}
+	return 0
+}
+
+func (x *InvalidatePrefixResponse) GetUnreachable() []string {
+	if x != nil {
+		return x.Unreachable
+	}
+	return nil
+}
+
+// A page to list. Any node accepts any page token. Repeat the call after UNAVAILABLE, and after RESOURCE_EXHAUSTED,
+// which means that a node prepares 32 other scans.
+//
+// To delete what a scan lists, read to the last page. By then, replicas have dropped the entries that were evicted from
+// their primaries. If nodes that have evicted fail or join meanwhile, the scan lists all entries again, at most twice,
+// unless it is read_only.
+type ScanRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Only keys that start with this; empty means all.
+	Prefix string `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	// Entries in a page, 1 to 1,000; 0 means 100.
+	PageSize uint32 `protobuf:"varint,2,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
+	// next_page_token of the page before; empty for the first.
+	PageToken string `protobuf:"bytes,3,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	// Send the values too.
+	IncludeValues bool `protobuf:"varint,4,opt,name=include_values,json=includeValues,proto3" json:"include_values,omitempty"`
+	// Up to 4 glob patterns as in Redis, of up to 6,144 bytes each. With any, the scan finds what to delete in order to
+	// invalidate them: the keys with `prefix` that match one as a whole, and have an entry or are being loaded. Entries
+	// then have only `key`, may repeat, and may be more than page_size. Not with include_values.
+	Patterns []string `protobuf:"bytes,5,rep,name=patterns,proto3" json:"patterns,omitempty"`
+	// True if the caller will delete nothing because of this scan, as in a backup. Replicas then drop no entries.
+	ReadOnly      bool `protobuf:"varint,6,opt,name=read_only,json=readOnly,proto3" json:"read_only,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ScanRequest) Reset() {
+	*x = ScanRequest{}
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[29]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ScanRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ScanRequest) ProtoMessage() {}
+
+func (x *ScanRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[29]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ScanRequest.ProtoReflect.Descriptor instead.
+func (*ScanRequest) Descriptor() ([]byte, []int) {
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{29}
+}
+
+func (x *ScanRequest) GetPrefix() string {
+	if x != nil {
+		return x.Prefix
+	}
+	return ""
+}
+
+func (x *ScanRequest) GetPageSize() uint32 {
+	if x != nil {
+		return x.PageSize
+	}
+	return 0
+}
+
+func (x *ScanRequest) GetPageToken() string {
+	if x != nil {
+		return x.PageToken
+	}
+	return ""
+}
+
+func (x *ScanRequest) GetIncludeValues() bool {
+	if x != nil {
+		return x.IncludeValues
+	}
+	return false
+}
+
+func (x *ScanRequest) GetPatterns() []string {
+	if x != nil {
+		return x.Patterns
+	}
+	return nil
+}
+
+func (x *ScanRequest) GetReadOnly() bool {
+	if x != nil {
+		return x.ReadOnly
+	}
+	return false
+}
+
+// A page of entries.
+type ScanResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The entries, in no particular order. A page before the last may have none.
+	Entries []*EntryInfo `protobuf:"bytes,1,rep,name=entries,proto3" json:"entries,omitempty"`
+	// Token of the next page; empty at the end.
+	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	// Nodes whose entries may be missing from the scan so far: no replica could stand in for them, or they are still
+	// restoring a snapshot. Empty if nothing is missing.
+	Unreachable   []string `protobuf:"bytes,3,rep,name=unreachable,proto3" json:"unreachable,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ScanResponse) Reset() {
+	*x = ScanResponse{}
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[30]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ScanResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ScanResponse) ProtoMessage() {}
+
+func (x *ScanResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[30]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ScanResponse.ProtoReflect.Descriptor instead.
+func (*ScanResponse) Descriptor() ([]byte, []int) {
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{30}
+}
+
+func (x *ScanResponse) GetEntries() []*EntryInfo {
+	if x != nil {
+		return x.Entries
+	}
+	return nil
+}
+
+func (x *ScanResponse) GetNextPageToken() string {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return ""
+}
+
+func (x *ScanResponse) GetUnreachable() []string {
+	if x != nil {
+		return x.Unreachable
+	}
+	return nil
+}
+
+// One entry of a scan.
+type EntryInfo struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The key.
+	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	// The value's length in bytes. For a collection, the memory of its elements.
+	ValueBytes uint64 `protobuf:"varint,2,opt,name=value_bytes,json=valueBytes,proto3" json:"value_bytes,omitempty"`
+	// The version.
+	Version uint64 `protobuf:"varint,3,opt,name=version,proto3" json:"version,omitempty"`
+	// Seconds until it expires; 0 for never, or when it is already stale.
+	TtlSeconds float64 `protobuf:"fixed64,4,opt,name=ttl_seconds,json=ttlSeconds,proto3" json:"ttl_seconds,omitempty"`
+	// Seconds since the value was written.
+	AgeSeconds float64 `protobuf:"fixed64,5,opt,name=age_seconds,json=ageSeconds,proto3" json:"age_seconds,omitempty"`
+	// Its tags.
+	Tags []string `protobuf:"bytes,6,rep,name=tags,proto3" json:"tags,omitempty"`
+	// Its value, with include_values. That of a collection is opaque, and may be left out: use CollectionService.
+	Value []byte `protobuf:"bytes,7,opt,name=value,proto3,oneof" json:"value,omitempty"`
+	// Whether it is a negative entry.
+	Absent bool `protobuf:"varint,8,opt,name=absent,proto3" json:"absent,omitempty"`
+	// Seconds since its time to live ended; 0 while it is fresh, and when it never expires.
+	ExpiredSeconds float64 `protobuf:"fixed64,9,opt,name=expired_seconds,json=expiredSeconds,proto3" json:"expired_seconds,omitempty"`
+	// The kind of collection: sorted_set, hash, list or set; empty for plain values.
+	Collection    string `protobuf:"bytes,10,opt,name=collection,proto3" json:"collection,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EntryInfo) Reset() {
+	*x = EntryInfo{}
 	mi := &file_cacheservice_v1_cache_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *BatchDeleteResponse) String() string {
+func (x *EntryInfo) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*BatchDeleteResponse) ProtoMessage() {}
+func (*EntryInfo) ProtoMessage() {}
 
-func (x *BatchDeleteResponse) ProtoReflect() protoreflect.Message {
+func (x *EntryInfo) ProtoReflect() protoreflect.Message {
 	mi := &file_cacheservice_v1_cache_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -3391,2222 +2777,83 @@ func (x *BatchDeleteResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use BatchDeleteResponse.ProtoReflect.Descriptor instead.
-func (*BatchDeleteResponse) Descriptor() ([]byte, []int) {
+// Deprecated: Use EntryInfo.ProtoReflect.Descriptor instead.
+func (*EntryInfo) Descriptor() ([]byte, []int) {
 	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{31}
 }
 
-func (x *BatchDeleteResponse) GetResults() []*DeleteResult {
+func (x *EntryInfo) GetKey() string {
 	if x != nil {
-		return x.Results
-	}
-	return nil
-}
-
-func (x *BatchDeleteResponse) GetRingEpoch() uint64 {
-	if x != nil {
-		return x.RingEpoch
-	}
-	return 0
-}
-
-// Keys to read, as a column.
-type GetColumns struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// 1 to 10,000 keys.
-	Keys []string `protobuf:"bytes,1,rep,name=keys,proto3" json:"keys,omitempty"`
-	// True: omit versions, ttl_ms and from_replica from the response.
-	ValuesOnly bool `protobuf:"varint,2,opt,name=values_only,json=valuesOnly,proto3" json:"values_only,omitempty"`
-	// Which nodes serve the reads; OWNER by default.
-	ReadPreference ReadPreference `protobuf:"varint,3,opt,name=read_preference,json=readPreference,proto3,enum=cacheservice.v1.ReadPreference" json:"read_preference,omitempty"`
-	// As in GetRequest, for all keys; the response to the batch waits for the last of them.
-	Lease *LeaseOptions `protobuf:"bytes,4,opt,name=lease,proto3,oneof" json:"lease,omitempty"`
-	// As in GetRequest.
-	InLoader      bool `protobuf:"varint,5,opt,name=in_loader,json=inLoader,proto3" json:"in_loader,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *GetColumns) Reset() {
-	*x = GetColumns{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[32]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *GetColumns) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*GetColumns) ProtoMessage() {}
-
-func (x *GetColumns) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[32]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use GetColumns.ProtoReflect.Descriptor instead.
-func (*GetColumns) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{32}
-}
-
-func (x *GetColumns) GetKeys() []string {
-	if x != nil {
-		return x.Keys
-	}
-	return nil
-}
-
-func (x *GetColumns) GetValuesOnly() bool {
-	if x != nil {
-		return x.ValuesOnly
-	}
-	return false
-}
-
-func (x *GetColumns) GetReadPreference() ReadPreference {
-	if x != nil {
-		return x.ReadPreference
-	}
-	return ReadPreference_READ_PREFERENCE_UNSPECIFIED
-}
-
-func (x *GetColumns) GetLease() *LeaseOptions {
-	if x != nil {
-		return x.Lease
-	}
-	return nil
-}
-
-func (x *GetColumns) GetInLoader() bool {
-	if x != nil {
-		return x.InLoader
-	}
-	return false
-}
-
-// Entries to write, as columns. Every column but keys and values is either as long as keys, or has one
-// element that holds for all, or is empty and then means its zero.
-type SetColumns struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// Up to 10,000 keys. May be empty.
-	Keys []string `protobuf:"bytes,1,rep,name=keys,proto3" json:"keys,omitempty"`
-	// The values, as many as keys.
-	Values [][]byte `protobuf:"bytes,2,rep,name=values,proto3" json:"values,omitempty"`
-	// Times to live in milliseconds; 0 means no expiry, as in SetRequest.
-	TtlMs []uint64 `protobuf:"varint,3,rep,packed,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
-	// Milliseconds past the time to live during which the entry is served as STALE.
-	StaleMs       []uint64 `protobuf:"varint,4,rep,packed,name=stale_ms,json=staleMs,proto3" json:"stale_ms,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *SetColumns) Reset() {
-	*x = SetColumns{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[33]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *SetColumns) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*SetColumns) ProtoMessage() {}
-
-func (x *SetColumns) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[33]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use SetColumns.ProtoReflect.Descriptor instead.
-func (*SetColumns) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{33}
-}
-
-func (x *SetColumns) GetKeys() []string {
-	if x != nil {
-		return x.Keys
-	}
-	return nil
-}
-
-func (x *SetColumns) GetValues() [][]byte {
-	if x != nil {
-		return x.Values
-	}
-	return nil
-}
-
-func (x *SetColumns) GetTtlMs() []uint64 {
-	if x != nil {
-		return x.TtlMs
-	}
-	return nil
-}
-
-func (x *SetColumns) GetStaleMs() []uint64 {
-	if x != nil {
-		return x.StaleMs
-	}
-	return nil
-}
-
-// The compressed values in a request between nodes, and their dictionaries. Dictionary describes the format.
-type CompressedValues struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// Their positions, from 0.
-	Positions []uint32 `protobuf:"varint,1,rep,packed,name=positions,proto3" json:"positions,omitempty"`
-	// At most 64.
-	Dictionaries  []*Dictionary `protobuf:"bytes,2,rep,name=dictionaries,proto3" json:"dictionaries,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *CompressedValues) Reset() {
-	*x = CompressedValues{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[34]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *CompressedValues) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*CompressedValues) ProtoMessage() {}
-
-func (x *CompressedValues) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[34]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use CompressedValues.ProtoReflect.Descriptor instead.
-func (*CompressedValues) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{34}
-}
-
-func (x *CompressedValues) GetPositions() []uint32 {
-	if x != nil {
-		return x.Positions
-	}
-	return nil
-}
-
-func (x *CompressedValues) GetDictionaries() []*Dictionary {
-	if x != nil {
-		return x.Dictionaries
-	}
-	return nil
-}
-
-// Keys to remove, as a column.
-type DeleteColumns struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// Up to 10,000 keys. May be empty.
-	Keys          []string `protobuf:"bytes,1,rep,name=keys,proto3" json:"keys,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *DeleteColumns) Reset() {
-	*x = DeleteColumns{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[35]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *DeleteColumns) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*DeleteColumns) ProtoMessage() {}
-
-func (x *DeleteColumns) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[35]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use DeleteColumns.ProtoReflect.Descriptor instead.
-func (*DeleteColumns) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{35}
-}
-
-func (x *DeleteColumns) GetKeys() []string {
-	if x != nil {
-		return x.Keys
-	}
-	return nil
-}
-
-// An operation on one key, with the effect, bounds and errors of the unary rpc of the same name.
-type KeyOperation struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The operation.
-	//
-	// Types that are valid to be assigned to Operation:
-	//
-	//	*KeyOperation_Get
-	//	*KeyOperation_Set
-	//	*KeyOperation_Delete
-	//	*KeyOperation_Touch
-	//	*KeyOperation_Increment
-	//	*KeyOperation_Release
-	//	*KeyOperation_Renew
-	//	*KeyOperation_Collection
-	//	*KeyOperation_RateLimit
-	Operation     isKeyOperation_Operation `protobuf_oneof:"operation"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *KeyOperation) Reset() {
-	*x = KeyOperation{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[36]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *KeyOperation) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*KeyOperation) ProtoMessage() {}
-
-func (x *KeyOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[36]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use KeyOperation.ProtoReflect.Descriptor instead.
-func (*KeyOperation) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{36}
-}
-
-func (x *KeyOperation) GetOperation() isKeyOperation_Operation {
-	if x != nil {
-		return x.Operation
-	}
-	return nil
-}
-
-func (x *KeyOperation) GetGet() *GetRequest {
-	if x != nil {
-		if x, ok := x.Operation.(*KeyOperation_Get); ok {
-			return x.Get
-		}
-	}
-	return nil
-}
-
-func (x *KeyOperation) GetSet() *SetRequest {
-	if x != nil {
-		if x, ok := x.Operation.(*KeyOperation_Set); ok {
-			return x.Set
-		}
-	}
-	return nil
-}
-
-func (x *KeyOperation) GetDelete() *DeleteRequest {
-	if x != nil {
-		if x, ok := x.Operation.(*KeyOperation_Delete); ok {
-			return x.Delete
-		}
-	}
-	return nil
-}
-
-func (x *KeyOperation) GetTouch() *TouchRequest {
-	if x != nil {
-		if x, ok := x.Operation.(*KeyOperation_Touch); ok {
-			return x.Touch
-		}
-	}
-	return nil
-}
-
-func (x *KeyOperation) GetIncrement() *IncrementRequest {
-	if x != nil {
-		if x, ok := x.Operation.(*KeyOperation_Increment); ok {
-			return x.Increment
-		}
-	}
-	return nil
-}
-
-func (x *KeyOperation) GetRelease() *ReleaseLeaseRequest {
-	if x != nil {
-		if x, ok := x.Operation.(*KeyOperation_Release); ok {
-			return x.Release
-		}
-	}
-	return nil
-}
-
-func (x *KeyOperation) GetRenew() *HeldLease {
-	if x != nil {
-		if x, ok := x.Operation.(*KeyOperation_Renew); ok {
-			return x.Renew
-		}
-	}
-	return nil
-}
-
-func (x *KeyOperation) GetCollection() *CollectionOperation {
-	if x != nil {
-		if x, ok := x.Operation.(*KeyOperation_Collection); ok {
-			return x.Collection
-		}
-	}
-	return nil
-}
-
-func (x *KeyOperation) GetRateLimit() *RateLimitRequest {
-	if x != nil {
-		if x, ok := x.Operation.(*KeyOperation_RateLimit); ok {
-			return x.RateLimit
-		}
-	}
-	return nil
-}
-
-type isKeyOperation_Operation interface {
-	isKeyOperation_Operation()
-}
-
-type KeyOperation_Get struct {
-	// As Get, but `lease.wait_ms` must be 0: others of the batch would wait, too.
-	Get *GetRequest `protobuf:"bytes,1,opt,name=get,proto3,oneof"`
-}
-
-type KeyOperation_Set struct {
-	// As Set.
-	Set *SetRequest `protobuf:"bytes,2,opt,name=set,proto3,oneof"`
-}
-
-type KeyOperation_Delete struct {
-	// As Delete.
-	Delete *DeleteRequest `protobuf:"bytes,3,opt,name=delete,proto3,oneof"`
-}
-
-type KeyOperation_Touch struct {
-	// As Touch.
-	Touch *TouchRequest `protobuf:"bytes,4,opt,name=touch,proto3,oneof"`
-}
-
-type KeyOperation_Increment struct {
-	// As Increment.
-	Increment *IncrementRequest `protobuf:"bytes,5,opt,name=increment,proto3,oneof"`
-}
-
-type KeyOperation_Release struct {
-	// As ReleaseLease.
-	Release *ReleaseLeaseRequest `protobuf:"bytes,6,opt,name=release,proto3,oneof"`
-}
-
-type KeyOperation_Renew struct {
-	// One lease of RenewLeases.
-	Renew *HeldLease `protobuf:"bytes,7,opt,name=renew,proto3,oneof"`
-}
-
-type KeyOperation_Collection struct {
-	// As the rpc of CollectionService.
-	Collection *CollectionOperation `protobuf:"bytes,8,opt,name=collection,proto3,oneof"`
-}
-
-type KeyOperation_RateLimit struct {
-	// As RateLimit.
-	RateLimit *RateLimitRequest `protobuf:"bytes,9,opt,name=rate_limit,json=rateLimit,proto3,oneof"`
-}
-
-func (*KeyOperation_Get) isKeyOperation_Operation() {}
-
-func (*KeyOperation_Set) isKeyOperation_Operation() {}
-
-func (*KeyOperation_Delete) isKeyOperation_Operation() {}
-
-func (*KeyOperation_Touch) isKeyOperation_Operation() {}
-
-func (*KeyOperation_Increment) isKeyOperation_Operation() {}
-
-func (*KeyOperation_Release) isKeyOperation_Operation() {}
-
-func (*KeyOperation_Renew) isKeyOperation_Operation() {}
-
-func (*KeyOperation_Collection) isKeyOperation_Operation() {}
-
-func (*KeyOperation_RateLimit) isKeyOperation_Operation() {}
-
-// Operations of any kind.
-type KeyOperations struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// 1 to 1,000 of them. Those of one key are executed in order.
-	Operations    []*KeyOperation `protobuf:"bytes,1,rep,name=operations,proto3" json:"operations,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *KeyOperations) Reset() {
-	*x = KeyOperations{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[37]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *KeyOperations) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*KeyOperations) ProtoMessage() {}
-
-func (x *KeyOperations) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[37]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use KeyOperations.ProtoReflect.Descriptor instead.
-func (*KeyOperations) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{37}
-}
-
-func (x *KeyOperations) GetOperations() []*KeyOperation {
-	if x != nil {
-		return x.Operations
-	}
-	return nil
-}
-
-// The first attempt of one operation, for a caller that has nothing to combine it with. A retry is an ordinary batch.
-//
-// Set every field, even to 0, and no other field of the ExchangeRequest. The numbers then have fixed positions, and
-// a node reads a message of less than 32 KiB without a protobuf parser. Other encodings mean the same, but are
-// slower. Errors are in `refused` or `errors`, and a result of 32 KiB or more has the form of a batch. That form is
-// columns for the kinds up to SET, and `operations` for all others.
-type FlatRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// As in ExchangeRequest, whose own batch_id, timeout_ms, deadline_ms and attempt are ignored.
-	BatchId *uint64 `protobuf:"fixed64,1,opt,name=batch_id,json=batchId,proto3,oneof" json:"batch_id,omitempty"`
-	// As in ExchangeRequest. With a request_id, it is also Attempt.timeout_ms.
-	TimeoutMs *uint32 `protobuf:"fixed32,2,opt,name=timeout_ms,json=timeoutMs,proto3,oneof" json:"timeout_ms,omitempty"`
-	// As in ExchangeRequest.
-	DeadlineMs *uint64 `protobuf:"fixed64,3,opt,name=deadline_ms,json=deadlineMs,proto3,oneof" json:"deadline_ms,omitempty"`
-	// As in Attempt; 0 for a read.
-	RequestId *uint64 `protobuf:"fixed64,4,opt,name=request_id,json=requestId,proto3,oneof" json:"request_id,omitempty"`
-	// The operation.
-	Kind *FlatKind `protobuf:"varint,5,opt,name=kind,proto3,enum=cacheservice.v1.FlatKind,oneof" json:"kind,omitempty"`
-	// A duration in milliseconds, of at most ten years; see FlatKind.
-	TtlMs *uint64 `protobuf:"fixed64,6,opt,name=ttl_ms,json=ttlMs,proto3,oneof" json:"ttl_ms,omitempty"`
-	// See FlatKind.
-	First *int64 `protobuf:"fixed64,7,opt,name=first,proto3,oneof" json:"first,omitempty"`
-	// See FlatKind.
-	Second *int64 `protobuf:"fixed64,8,opt,name=second,proto3,oneof" json:"second,omitempty"`
-	// See FlatKind.
-	Third *int64 `protobuf:"fixed64,9,opt,name=third,proto3,oneof" json:"third,omitempty"`
-	// The key, 1 to 3,072 bytes.
-	Key *string `protobuf:"bytes,10,opt,name=key,proto3,oneof" json:"key,omitempty"`
-	// See FlatKind.
-	Value         []byte `protobuf:"bytes,11,opt,name=value,proto3,oneof" json:"value,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *FlatRequest) Reset() {
-	*x = FlatRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[38]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *FlatRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*FlatRequest) ProtoMessage() {}
-
-func (x *FlatRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[38]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use FlatRequest.ProtoReflect.Descriptor instead.
-func (*FlatRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{38}
-}
-
-func (x *FlatRequest) GetBatchId() uint64 {
-	if x != nil && x.BatchId != nil {
-		return *x.BatchId
-	}
-	return 0
-}
-
-func (x *FlatRequest) GetTimeoutMs() uint32 {
-	if x != nil && x.TimeoutMs != nil {
-		return *x.TimeoutMs
-	}
-	return 0
-}
-
-func (x *FlatRequest) GetDeadlineMs() uint64 {
-	if x != nil && x.DeadlineMs != nil {
-		return *x.DeadlineMs
-	}
-	return 0
-}
-
-func (x *FlatRequest) GetRequestId() uint64 {
-	if x != nil && x.RequestId != nil {
-		return *x.RequestId
-	}
-	return 0
-}
-
-func (x *FlatRequest) GetKind() FlatKind {
-	if x != nil && x.Kind != nil {
-		return *x.Kind
-	}
-	return FlatKind_FLAT_KIND_UNSPECIFIED
-}
-
-func (x *FlatRequest) GetTtlMs() uint64 {
-	if x != nil && x.TtlMs != nil {
-		return *x.TtlMs
-	}
-	return 0
-}
-
-func (x *FlatRequest) GetFirst() int64 {
-	if x != nil && x.First != nil {
-		return *x.First
-	}
-	return 0
-}
-
-func (x *FlatRequest) GetSecond() int64 {
-	if x != nil && x.Second != nil {
-		return *x.Second
-	}
-	return 0
-}
-
-func (x *FlatRequest) GetThird() int64 {
-	if x != nil && x.Third != nil {
-		return *x.Third
-	}
-	return 0
-}
-
-func (x *FlatRequest) GetKey() string {
-	if x != nil && x.Key != nil {
-		return *x.Key
+		return x.Key
 	}
 	return ""
 }
 
-func (x *FlatRequest) GetValue() []byte {
+func (x *EntryInfo) GetValueBytes() uint64 {
+	if x != nil {
+		return x.ValueBytes
+	}
+	return 0
+}
+
+func (x *EntryInfo) GetVersion() uint64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
+func (x *EntryInfo) GetTtlSeconds() float64 {
+	if x != nil {
+		return x.TtlSeconds
+	}
+	return 0
+}
+
+func (x *EntryInfo) GetAgeSeconds() float64 {
+	if x != nil {
+		return x.AgeSeconds
+	}
+	return 0
+}
+
+func (x *EntryInfo) GetTags() []string {
+	if x != nil {
+		return x.Tags
+	}
+	return nil
+}
+
+func (x *EntryInfo) GetValue() []byte {
 	if x != nil {
 		return x.Value
 	}
 	return nil
 }
 
-// The result of a FlatRequest that has succeeded. Every field is set, and no other field of the ExchangeResponse.
-type FlatResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The request's batch_id.
-	BatchId *uint64 `protobuf:"fixed64,1,opt,name=batch_id,json=batchId,proto3,oneof" json:"batch_id,omitempty"`
-	// As in ExchangeResponse.
-	RingEpoch *uint64 `protobuf:"fixed64,2,opt,name=ring_epoch,json=ringEpoch,proto3,oneof" json:"ring_epoch,omitempty"`
-	// As in ExchangeResponse.
-	ClockMs *uint64 `protobuf:"fixed64,3,opt,name=clock_ms,json=clockMs,proto3,oneof" json:"clock_ms,omitempty"`
-	// See FlatKind.
-	Outcome *uint32 `protobuf:"fixed32,4,opt,name=outcome,proto3,oneof" json:"outcome,omitempty"`
-	// The entry's version after a write.
-	Version *uint64 `protobuf:"fixed64,5,opt,name=version,proto3,oneof" json:"version,omitempty"`
-	// See FlatKind.
-	First *int64 `protobuf:"fixed64,6,opt,name=first,proto3,oneof" json:"first,omitempty"`
-	// See FlatKind.
-	Second *int64 `protobuf:"fixed64,7,opt,name=second,proto3,oneof" json:"second,omitempty"`
-	// See FlatKind.
-	Third *int64 `protobuf:"fixed64,8,opt,name=third,proto3,oneof" json:"third,omitempty"`
-	// See FlatKind.
-	Value         []byte `protobuf:"bytes,9,opt,name=value,proto3,oneof" json:"value,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *FlatResponse) Reset() {
-	*x = FlatResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[39]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *FlatResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*FlatResponse) ProtoMessage() {}
-
-func (x *FlatResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[39]
+func (x *EntryInfo) GetAbsent() bool {
 	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
+		return x.Absent
 	}
-	return mi.MessageOf(x)
+	return false
 }
 
-// Deprecated: Use FlatResponse.ProtoReflect.Descriptor instead.
-func (*FlatResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{39}
-}
-
-func (x *FlatResponse) GetBatchId() uint64 {
-	if x != nil && x.BatchId != nil {
-		return *x.BatchId
+func (x *EntryInfo) GetExpiredSeconds() float64 {
+	if x != nil {
+		return x.ExpiredSeconds
 	}
 	return 0
 }
 
-func (x *FlatResponse) GetRingEpoch() uint64 {
-	if x != nil && x.RingEpoch != nil {
-		return *x.RingEpoch
-	}
-	return 0
-}
-
-func (x *FlatResponse) GetClockMs() uint64 {
-	if x != nil && x.ClockMs != nil {
-		return *x.ClockMs
-	}
-	return 0
-}
-
-func (x *FlatResponse) GetOutcome() uint32 {
-	if x != nil && x.Outcome != nil {
-		return *x.Outcome
-	}
-	return 0
-}
-
-func (x *FlatResponse) GetVersion() uint64 {
-	if x != nil && x.Version != nil {
-		return *x.Version
-	}
-	return 0
-}
-
-func (x *FlatResponse) GetFirst() int64 {
-	if x != nil && x.First != nil {
-		return *x.First
-	}
-	return 0
-}
-
-func (x *FlatResponse) GetSecond() int64 {
-	if x != nil && x.Second != nil {
-		return *x.Second
-	}
-	return 0
-}
-
-func (x *FlatResponse) GetThird() int64 {
-	if x != nil && x.Third != nil {
-		return *x.Third
-	}
-	return 0
-}
-
-func (x *FlatResponse) GetValue() []byte {
+func (x *EntryInfo) GetCollection() string {
 	if x != nil {
-		return x.Value
-	}
-	return nil
-}
-
-// One batch from the caller.
-type ExchangeRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// Chosen by the caller, unique among its batches in flight on this stream.
-	BatchId uint64 `protobuf:"varint,1,opt,name=batch_id,json=batchId,proto3" json:"batch_id,omitempty"`
-	// Milliseconds until the caller gives up on the batch; 0 means the server's default. Keys without a response by
-	// then have DEADLINE_EXCEEDED.
-	TimeoutMs uint32 `protobuf:"varint,2,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
-	// The batch, of exactly one kind.
-	//
-	// Types that are valid to be assigned to Batch:
-	//
-	//	*ExchangeRequest_Get
-	//	*ExchangeRequest_Set
-	//	*ExchangeRequest_Delete
-	//	*ExchangeRequest_Operations
-	//	*ExchangeRequest_Flat
-	//	*ExchangeRequest_Track
-	Batch isExchangeRequest_Batch `protobuf_oneof:"batch"`
-	// Further batches, executed in order after this one. Each gets its own response. One message with several batches
-	// is cheaper than one message for each.
-	More []*ExchangeRequest `protobuf:"bytes,6,rep,name=more,proto3" json:"more,omitempty"`
-	// The spans of the callers whose operations are in this batch, as W3C `traceparent`. The node records the
-	// first 16.
-	Traceparents []string `protobuf:"bytes,8,rep,name=traceparents,proto3" json:"traceparents,omitempty"`
-	// When the caller gives up, on the node's clock; 0 for unset. A batch of writes or operations that arrives later
-	// is refused with DEADLINE_EXCEEDED, wherever it was delayed. Take the last clock_ms of this stream, and add the
-	// time from its receipt to the deadline.
-	DeadlineMs uint64 `protobuf:"varint,12,opt,name=deadline_ms,json=deadlineMs,proto3" json:"deadline_ms,omitempty"`
-	// Applies to each write of the batch that has no attempt of its own, with the row's offset added to request_id.
-	Attempt *Attempt `protobuf:"bytes,13,opt,name=attempt,proto3" json:"attempt,omitempty"`
-	// The offset of each row, for a retry of some rows of a batch. Empty means 0, 1, 2 and so on.
-	RequestOffsets []uint32 `protobuf:"varint,14,rep,packed,name=request_offsets,json=requestOffsets,proto3" json:"request_offsets,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
-}
-
-func (x *ExchangeRequest) Reset() {
-	*x = ExchangeRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[40]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ExchangeRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ExchangeRequest) ProtoMessage() {}
-
-func (x *ExchangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[40]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ExchangeRequest.ProtoReflect.Descriptor instead.
-func (*ExchangeRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{40}
-}
-
-func (x *ExchangeRequest) GetBatchId() uint64 {
-	if x != nil {
-		return x.BatchId
-	}
-	return 0
-}
-
-func (x *ExchangeRequest) GetTimeoutMs() uint32 {
-	if x != nil {
-		return x.TimeoutMs
-	}
-	return 0
-}
-
-func (x *ExchangeRequest) GetBatch() isExchangeRequest_Batch {
-	if x != nil {
-		return x.Batch
-	}
-	return nil
-}
-
-func (x *ExchangeRequest) GetGet() *GetColumns {
-	if x != nil {
-		if x, ok := x.Batch.(*ExchangeRequest_Get); ok {
-			return x.Get
-		}
-	}
-	return nil
-}
-
-func (x *ExchangeRequest) GetSet() *SetColumns {
-	if x != nil {
-		if x, ok := x.Batch.(*ExchangeRequest_Set); ok {
-			return x.Set
-		}
-	}
-	return nil
-}
-
-func (x *ExchangeRequest) GetDelete() *DeleteColumns {
-	if x != nil {
-		if x, ok := x.Batch.(*ExchangeRequest_Delete); ok {
-			return x.Delete
-		}
-	}
-	return nil
-}
-
-func (x *ExchangeRequest) GetOperations() *KeyOperations {
-	if x != nil {
-		if x, ok := x.Batch.(*ExchangeRequest_Operations); ok {
-			return x.Operations
-		}
-	}
-	return nil
-}
-
-func (x *ExchangeRequest) GetFlat() *FlatRequest {
-	if x != nil {
-		if x, ok := x.Batch.(*ExchangeRequest_Flat); ok {
-			return x.Flat
-		}
-	}
-	return nil
-}
-
-func (x *ExchangeRequest) GetTrack() *TrackRequest {
-	if x != nil {
-		if x, ok := x.Batch.(*ExchangeRequest_Track); ok {
-			return x.Track
-		}
-	}
-	return nil
-}
-
-func (x *ExchangeRequest) GetMore() []*ExchangeRequest {
-	if x != nil {
-		return x.More
-	}
-	return nil
-}
-
-func (x *ExchangeRequest) GetTraceparents() []string {
-	if x != nil {
-		return x.Traceparents
-	}
-	return nil
-}
-
-func (x *ExchangeRequest) GetDeadlineMs() uint64 {
-	if x != nil {
-		return x.DeadlineMs
-	}
-	return 0
-}
-
-func (x *ExchangeRequest) GetAttempt() *Attempt {
-	if x != nil {
-		return x.Attempt
-	}
-	return nil
-}
-
-func (x *ExchangeRequest) GetRequestOffsets() []uint32 {
-	if x != nil {
-		return x.RequestOffsets
-	}
-	return nil
-}
-
-type isExchangeRequest_Batch interface {
-	isExchangeRequest_Batch()
-}
-
-type ExchangeRequest_Get struct {
-	// Reads.
-	Get *GetColumns `protobuf:"bytes,3,opt,name=get,proto3,oneof"`
-}
-
-type ExchangeRequest_Set struct {
-	// Unconditional writes.
-	Set *SetColumns `protobuf:"bytes,4,opt,name=set,proto3,oneof"`
-}
-
-type ExchangeRequest_Delete struct {
-	// Removals.
-	Delete *DeleteColumns `protobuf:"bytes,5,opt,name=delete,proto3,oneof"`
-}
-
-type ExchangeRequest_Operations struct {
-	// Any mix of single-key operations.
-	Operations *KeyOperations `protobuf:"bytes,9,opt,name=operations,proto3,oneof"`
-}
-
-type ExchangeRequest_Flat struct {
-	// One operation, in the form that costs the least.
-	Flat *FlatRequest `protobuf:"bytes,15,opt,name=flat,proto3,oneof"`
-}
-
-type ExchangeRequest_Track struct {
-	// Asks for the changes of the keys that this stream reads.
-	Track *TrackRequest `protobuf:"bytes,16,opt,name=track,proto3,oneof"`
-}
-
-func (*ExchangeRequest_Get) isExchangeRequest_Batch() {}
-
-func (*ExchangeRequest_Set) isExchangeRequest_Batch() {}
-
-func (*ExchangeRequest_Delete) isExchangeRequest_Batch() {}
-
-func (*ExchangeRequest_Operations) isExchangeRequest_Batch() {}
-
-func (*ExchangeRequest_Flat) isExchangeRequest_Batch() {}
-
-func (*ExchangeRequest_Track) isExchangeRequest_Batch() {}
-
-// Entries read, as columns in the order of the keys. Where an error is listed the outcome is UNSPECIFIED.
-type GetResultColumns struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// GetOutcome of each key.
-	Outcomes []GetOutcome `protobuf:"varint,1,rep,packed,name=outcomes,proto3,enum=cacheservice.v1.GetOutcome" json:"outcomes,omitempty"`
-	// The values; empty for a MISS.
-	Values [][]byte `protobuf:"bytes,2,rep,name=values,proto3" json:"values,omitempty"`
-	// The versions; 0 for a MISS.
-	Versions []uint64 `protobuf:"varint,3,rep,packed,name=versions,proto3" json:"versions,omitempty"`
-	// Milliseconds until expiry; 0 for never, and when it is STALE.
-	TtlMs []uint64 `protobuf:"varint,4,rep,packed,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
-	// As from_replica of GetResponse; empty when that is true of no key.
-	FromReplica []bool `protobuf:"varint,5,rep,packed,name=from_replica,json=fromReplica,proto3" json:"from_replica,omitempty"`
-	// The leases given with these reads.
-	Leases []*LeaseAt `protobuf:"bytes,6,rep,name=leases,proto3" json:"leases,omitempty"`
-	// The loads that failed, as load_failure of GetResponse.
-	LoadFailures []*LoadFailureAt `protobuf:"bytes,7,rep,name=load_failures,json=loadFailures,proto3" json:"load_failures,omitempty"`
-	// As `ticket` of GetResponse.
-	Tickets []*TicketAt `protobuf:"bytes,11,rep,name=tickets,proto3" json:"tickets,omitempty"`
-	// As in GetResponse; empty with values_only, and possibly when all are 0.
-	RefreshMs     []uint64 `protobuf:"varint,12,rep,packed,name=refresh_ms,json=refreshMs,proto3" json:"refresh_ms,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *GetResultColumns) Reset() {
-	*x = GetResultColumns{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[41]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *GetResultColumns) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*GetResultColumns) ProtoMessage() {}
-
-func (x *GetResultColumns) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[41]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use GetResultColumns.ProtoReflect.Descriptor instead.
-func (*GetResultColumns) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{41}
-}
-
-func (x *GetResultColumns) GetOutcomes() []GetOutcome {
-	if x != nil {
-		return x.Outcomes
-	}
-	return nil
-}
-
-func (x *GetResultColumns) GetValues() [][]byte {
-	if x != nil {
-		return x.Values
-	}
-	return nil
-}
-
-func (x *GetResultColumns) GetVersions() []uint64 {
-	if x != nil {
-		return x.Versions
-	}
-	return nil
-}
-
-func (x *GetResultColumns) GetTtlMs() []uint64 {
-	if x != nil {
-		return x.TtlMs
-	}
-	return nil
-}
-
-func (x *GetResultColumns) GetFromReplica() []bool {
-	if x != nil {
-		return x.FromReplica
-	}
-	return nil
-}
-
-func (x *GetResultColumns) GetLeases() []*LeaseAt {
-	if x != nil {
-		return x.Leases
-	}
-	return nil
-}
-
-func (x *GetResultColumns) GetLoadFailures() []*LoadFailureAt {
-	if x != nil {
-		return x.LoadFailures
-	}
-	return nil
-}
-
-func (x *GetResultColumns) GetTickets() []*TicketAt {
-	if x != nil {
-		return x.Tickets
-	}
-	return nil
-}
-
-func (x *GetResultColumns) GetRefreshMs() []uint64 {
-	if x != nil {
-		return x.RefreshMs
-	}
-	return nil
-}
-
-// A compression dictionary, which only nodes send to each other. It is valid until their stream ends, or another
-// dictionary with the same number arrives.
-//
-// A compressed value has that number (1 byte), the size of the value (2 bytes, most significant first, 1 to
-// 16,384), and the blocks of a zstandard frame (RFC 8878). The frame's header is left out: it is 28 B5 2F FD A0 and
-// the size (4 bytes, least significant first).
-type Dictionary struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// 0 to 63. Other nodes and streams have other dictionaries under the same numbers.
-	Number uint32 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`
-	// A zstandard dictionary of at most 16 KiB.
-	Data []byte `protobuf:"bytes,2,opt,name=data,proto3" json:"data,omitempty"`
-	// The dictionary's namespace; empty for keys without one.
-	Namespace string `protobuf:"bytes,3,opt,name=namespace,proto3" json:"namespace,omitempty"`
-	// Identifies the dictionary across all nodes.
-	Id uint64 `protobuf:"fixed64,4,opt,name=id,proto3" json:"id,omitempty"`
-	// Nodes prefer the dictionary with the higher generation, and then with the higher id.
-	Generation    uint64 `protobuf:"varint,5,opt,name=generation,proto3" json:"generation,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *Dictionary) Reset() {
-	*x = Dictionary{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[42]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *Dictionary) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*Dictionary) ProtoMessage() {}
-
-func (x *Dictionary) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[42]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use Dictionary.ProtoReflect.Descriptor instead.
-func (*Dictionary) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{42}
-}
-
-func (x *Dictionary) GetNumber() uint32 {
-	if x != nil {
-		return x.Number
-	}
-	return 0
-}
-
-func (x *Dictionary) GetData() []byte {
-	if x != nil {
-		return x.Data
-	}
-	return nil
-}
-
-func (x *Dictionary) GetNamespace() string {
-	if x != nil {
-		return x.Namespace
+		return x.Collection
 	}
 	return ""
 }
 
-func (x *Dictionary) GetId() uint64 {
-	if x != nil {
-		return x.Id
-	}
-	return 0
-}
-
-func (x *Dictionary) GetGeneration() uint64 {
-	if x != nil {
-		return x.Generation
-	}
-	return 0
-}
-
-// The lease of one key of a batch.
-type LeaseAt struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The key's position in the batch, from 0.
-	Index uint32 `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"`
-	// As lease_token of GetResponse.
-	Token []byte `protobuf:"bytes,2,opt,name=token,proto3" json:"token,omitempty"`
-	// As lease_ms of GetResponse.
-	LeaseMs uint32 `protobuf:"varint,3,opt,name=lease_ms,json=leaseMs,proto3" json:"lease_ms,omitempty"`
-	// As recently_changed of GetResponse.
-	RecentlyChanged bool `protobuf:"varint,4,opt,name=recently_changed,json=recentlyChanged,proto3" json:"recently_changed,omitempty"`
-	// As verify of GetResponse.
-	Verify        bool `protobuf:"varint,5,opt,name=verify,proto3" json:"verify,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *LeaseAt) Reset() {
-	*x = LeaseAt{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[43]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *LeaseAt) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*LeaseAt) ProtoMessage() {}
-
-func (x *LeaseAt) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[43]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use LeaseAt.ProtoReflect.Descriptor instead.
-func (*LeaseAt) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{43}
-}
-
-func (x *LeaseAt) GetIndex() uint32 {
-	if x != nil {
-		return x.Index
-	}
-	return 0
-}
-
-func (x *LeaseAt) GetToken() []byte {
-	if x != nil {
-		return x.Token
-	}
-	return nil
-}
-
-func (x *LeaseAt) GetLeaseMs() uint32 {
-	if x != nil {
-		return x.LeaseMs
-	}
-	return 0
-}
-
-func (x *LeaseAt) GetRecentlyChanged() bool {
-	if x != nil {
-		return x.RecentlyChanged
-	}
-	return false
-}
-
-func (x *LeaseAt) GetVerify() bool {
-	if x != nil {
-		return x.Verify
-	}
-	return false
-}
-
-// The ticket of one key of a batch.
-type TicketAt struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The key's position in the batch, from 0.
-	Index uint32 `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"`
-	// As in GetResponse.
-	Ticket        uint64 `protobuf:"fixed64,2,opt,name=ticket,proto3" json:"ticket,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *TicketAt) Reset() {
-	*x = TicketAt{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[44]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *TicketAt) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*TicketAt) ProtoMessage() {}
-
-func (x *TicketAt) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[44]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use TicketAt.ProtoReflect.Descriptor instead.
-func (*TicketAt) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{44}
-}
-
-func (x *TicketAt) GetIndex() uint32 {
-	if x != nil {
-		return x.Index
-	}
-	return 0
-}
-
-func (x *TicketAt) GetTicket() uint64 {
-	if x != nil {
-		return x.Ticket
-	}
-	return 0
-}
-
-// The failed load of one key of a batch.
-type LoadFailureAt struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The key's position in the batch, from 0.
-	Index uint32 `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"`
-	// As in GetResponse.
-	Failure       *LoadFailure `protobuf:"bytes,2,opt,name=failure,proto3" json:"failure,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *LoadFailureAt) Reset() {
-	*x = LoadFailureAt{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[45]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *LoadFailureAt) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*LoadFailureAt) ProtoMessage() {}
-
-func (x *LoadFailureAt) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[45]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use LoadFailureAt.ProtoReflect.Descriptor instead.
-func (*LoadFailureAt) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{45}
-}
-
-func (x *LoadFailureAt) GetIndex() uint32 {
-	if x != nil {
-		return x.Index
-	}
-	return 0
-}
-
-func (x *LoadFailureAt) GetFailure() *LoadFailure {
-	if x != nil {
-		return x.Failure
-	}
-	return nil
-}
-
-// Writes done, as columns in the order of the keys.
-type SetResultColumns struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The new versions; 0 where an error is listed.
-	Versions []uint64 `protobuf:"varint,1,rep,packed,name=versions,proto3" json:"versions,omitempty"`
-	// How many nodes hold each entry, including its primary; 0 where an error is listed.
-	Replicas      []uint32 `protobuf:"varint,2,rep,packed,name=replicas,proto3" json:"replicas,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *SetResultColumns) Reset() {
-	*x = SetResultColumns{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[46]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *SetResultColumns) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*SetResultColumns) ProtoMessage() {}
-
-func (x *SetResultColumns) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[46]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use SetResultColumns.ProtoReflect.Descriptor instead.
-func (*SetResultColumns) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{46}
-}
-
-func (x *SetResultColumns) GetVersions() []uint64 {
-	if x != nil {
-		return x.Versions
-	}
-	return nil
-}
-
-func (x *SetResultColumns) GetReplicas() []uint32 {
-	if x != nil {
-		return x.Replicas
-	}
-	return nil
-}
-
-// Removals done, as columns in the order of the keys.
-type DeleteResultColumns struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// DeleteOutcome of each key; UNSPECIFIED where an error is listed.
-	Outcomes []DeleteOutcome `protobuf:"varint,1,rep,packed,name=outcomes,proto3,enum=cacheservice.v1.DeleteOutcome" json:"outcomes,omitempty"`
-	// The versions of the removals, as in DeleteResponse.
-	Versions      []uint64 `protobuf:"varint,2,rep,packed,name=versions,proto3" json:"versions,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *DeleteResultColumns) Reset() {
-	*x = DeleteResultColumns{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[47]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *DeleteResultColumns) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*DeleteResultColumns) ProtoMessage() {}
-
-func (x *DeleteResultColumns) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[47]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use DeleteResultColumns.ProtoReflect.Descriptor instead.
-func (*DeleteResultColumns) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{47}
-}
-
-func (x *DeleteResultColumns) GetOutcomes() []DeleteOutcome {
-	if x != nil {
-		return x.Outcomes
-	}
-	return nil
-}
-
-func (x *DeleteResultColumns) GetVersions() []uint64 {
-	if x != nil {
-		return x.Versions
-	}
-	return nil
-}
-
-// The result of one operation.
-type KeyResult struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The result that matches the operation, without ring_epoch. Absent where an error is listed.
-	//
-	// Types that are valid to be assigned to Result:
-	//
-	//	*KeyResult_Get
-	//	*KeyResult_Set
-	//	*KeyResult_Delete
-	//	*KeyResult_Touch
-	//	*KeyResult_Increment
-	//	*KeyResult_Release
-	//	*KeyResult_Renewed
-	//	*KeyResult_Collection
-	//	*KeyResult_RateLimit
-	Result        isKeyResult_Result `protobuf_oneof:"result"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *KeyResult) Reset() {
-	*x = KeyResult{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[48]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *KeyResult) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*KeyResult) ProtoMessage() {}
-
-func (x *KeyResult) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[48]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use KeyResult.ProtoReflect.Descriptor instead.
-func (*KeyResult) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{48}
-}
-
-func (x *KeyResult) GetResult() isKeyResult_Result {
-	if x != nil {
-		return x.Result
-	}
-	return nil
-}
-
-func (x *KeyResult) GetGet() *GetResponse {
-	if x != nil {
-		if x, ok := x.Result.(*KeyResult_Get); ok {
-			return x.Get
-		}
-	}
-	return nil
-}
-
-func (x *KeyResult) GetSet() *SetResponse {
-	if x != nil {
-		if x, ok := x.Result.(*KeyResult_Set); ok {
-			return x.Set
-		}
-	}
-	return nil
-}
-
-func (x *KeyResult) GetDelete() *DeleteResponse {
-	if x != nil {
-		if x, ok := x.Result.(*KeyResult_Delete); ok {
-			return x.Delete
-		}
-	}
-	return nil
-}
-
-func (x *KeyResult) GetTouch() *TouchResponse {
-	if x != nil {
-		if x, ok := x.Result.(*KeyResult_Touch); ok {
-			return x.Touch
-		}
-	}
-	return nil
-}
-
-func (x *KeyResult) GetIncrement() *IncrementResponse {
-	if x != nil {
-		if x, ok := x.Result.(*KeyResult_Increment); ok {
-			return x.Increment
-		}
-	}
-	return nil
-}
-
-func (x *KeyResult) GetRelease() *ReleaseLeaseResponse {
-	if x != nil {
-		if x, ok := x.Result.(*KeyResult_Release); ok {
-			return x.Release
-		}
-	}
-	return nil
-}
-
-func (x *KeyResult) GetRenewed() bool {
-	if x != nil {
-		if x, ok := x.Result.(*KeyResult_Renewed); ok {
-			return x.Renewed
-		}
-	}
-	return false
-}
-
-func (x *KeyResult) GetCollection() *CollectionResult {
-	if x != nil {
-		if x, ok := x.Result.(*KeyResult_Collection); ok {
-			return x.Collection
-		}
-	}
-	return nil
-}
-
-func (x *KeyResult) GetRateLimit() *RateLimitResponse {
-	if x != nil {
-		if x, ok := x.Result.(*KeyResult_RateLimit); ok {
-			return x.RateLimit
-		}
-	}
-	return nil
-}
-
-type isKeyResult_Result interface {
-	isKeyResult_Result()
-}
-
-type KeyResult_Get struct {
-	// The response to `get`.
-	Get *GetResponse `protobuf:"bytes,1,opt,name=get,proto3,oneof"`
-}
-
-type KeyResult_Set struct {
-	// The response to `set`.
-	Set *SetResponse `protobuf:"bytes,2,opt,name=set,proto3,oneof"`
-}
-
-type KeyResult_Delete struct {
-	// The response to `delete`.
-	Delete *DeleteResponse `protobuf:"bytes,3,opt,name=delete,proto3,oneof"`
-}
-
-type KeyResult_Touch struct {
-	// The response to `touch`.
-	Touch *TouchResponse `protobuf:"bytes,4,opt,name=touch,proto3,oneof"`
-}
-
-type KeyResult_Increment struct {
-	// The response to `increment`.
-	Increment *IncrementResponse `protobuf:"bytes,5,opt,name=increment,proto3,oneof"`
-}
-
-type KeyResult_Release struct {
-	// The response to `release`.
-	Release *ReleaseLeaseResponse `protobuf:"bytes,7,opt,name=release,proto3,oneof"`
-}
-
-type KeyResult_Renewed struct {
-	// Whether a lease was renewed.
-	Renewed bool `protobuf:"varint,8,opt,name=renewed,proto3,oneof"`
-}
-
-type KeyResult_Collection struct {
-	// The result of a collection operation.
-	Collection *CollectionResult `protobuf:"bytes,9,opt,name=collection,proto3,oneof"`
-}
-
-type KeyResult_RateLimit struct {
-	// The response to `rate_limit`.
-	RateLimit *RateLimitResponse `protobuf:"bytes,10,opt,name=rate_limit,json=rateLimit,proto3,oneof"`
-}
-
-func (*KeyResult_Get) isKeyResult_Result() {}
-
-func (*KeyResult_Set) isKeyResult_Result() {}
-
-func (*KeyResult_Delete) isKeyResult_Result() {}
-
-func (*KeyResult_Touch) isKeyResult_Result() {}
-
-func (*KeyResult_Increment) isKeyResult_Result() {}
-
-func (*KeyResult_Release) isKeyResult_Result() {}
-
-func (*KeyResult_Renewed) isKeyResult_Result() {}
-
-func (*KeyResult_Collection) isKeyResult_Result() {}
-
-func (*KeyResult_RateLimit) isKeyResult_Result() {}
-
-// Operations done.
-type KeyResults struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// In the order of the operations.
-	Results       []*KeyResult `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *KeyResults) Reset() {
-	*x = KeyResults{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[49]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *KeyResults) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*KeyResults) ProtoMessage() {}
-
-func (x *KeyResults) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[49]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use KeyResults.ProtoReflect.Descriptor instead.
-func (*KeyResults) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{49}
-}
-
-func (x *KeyResults) GetResults() []*KeyResult {
-	if x != nil {
-		return x.Results
-	}
-	return nil
-}
-
-// Why one key of a batch has no result.
-type ExchangeError struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The key's position in the batch, from 0.
-	Index uint32 `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"`
-	// The status that the unary rpc would have ended with.
-	Status        *status.Status `protobuf:"bytes,2,opt,name=status,proto3" json:"status,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ExchangeError) Reset() {
-	*x = ExchangeError{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[50]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ExchangeError) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ExchangeError) ProtoMessage() {}
-
-func (x *ExchangeError) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[50]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ExchangeError.ProtoReflect.Descriptor instead.
-func (*ExchangeError) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{50}
-}
-
-func (x *ExchangeError) GetIndex() uint32 {
-	if x != nil {
-		return x.Index
-	}
-	return 0
-}
-
-func (x *ExchangeError) GetStatus() *status.Status {
-	if x != nil {
-		return x.Status
-	}
-	return nil
-}
-
-// One batch's results.
-type ExchangeResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The request's batch_id.
-	BatchId uint64 `protobuf:"varint,1,opt,name=batch_id,json=batchId,proto3" json:"batch_id,omitempty"`
-	// The called node's ring epoch.
-	RingEpoch uint64 `protobuf:"fixed64,2,opt,name=ring_epoch,json=ringEpoch,proto3" json:"ring_epoch,omitempty"`
-	// The results, of the kind of the request.
-	//
-	// Types that are valid to be assigned to Batch:
-	//
-	//	*ExchangeResponse_Get
-	//	*ExchangeResponse_Set
-	//	*ExchangeResponse_Delete
-	//	*ExchangeResponse_Operations
-	//	*ExchangeResponse_Flat
-	//	*ExchangeResponse_Track
-	Batch isExchangeResponse_Batch `protobuf_oneof:"batch"`
-	// The keys that failed; usually empty.
-	Errors []*ExchangeError `protobuf:"bytes,6,rep,name=errors,proto3" json:"errors,omitempty"`
-	// Present: the whole batch was refused, nothing of it was done, and there are no results.
-	Refused *status.Status `protobuf:"bytes,7,opt,name=refused,proto3" json:"refused,omitempty"`
-	// Present: this message carries only changes and ring_epoch, and belongs to no batch. See TrackRequest.
-	Changes *Changes `protobuf:"bytes,13,opt,name=changes,proto3" json:"changes,omitempty"`
-	// The node's monotonic clock in milliseconds, from an arbitrary start; see deadline_ms of ExchangeRequest. The
-	// stream's response header `cacheservice-clock-ms` has the first reading.
-	ClockMs       uint64 `protobuf:"varint,12,opt,name=clock_ms,json=clockMs,proto3" json:"clock_ms,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ExchangeResponse) Reset() {
-	*x = ExchangeResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[51]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ExchangeResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ExchangeResponse) ProtoMessage() {}
-
-func (x *ExchangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[51]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ExchangeResponse.ProtoReflect.Descriptor instead.
-func (*ExchangeResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{51}
-}
-
-func (x *ExchangeResponse) GetBatchId() uint64 {
-	if x != nil {
-		return x.BatchId
-	}
-	return 0
-}
-
-func (x *ExchangeResponse) GetRingEpoch() uint64 {
-	if x != nil {
-		return x.RingEpoch
-	}
-	return 0
-}
-
-func (x *ExchangeResponse) GetBatch() isExchangeResponse_Batch {
-	if x != nil {
-		return x.Batch
-	}
-	return nil
-}
-
-func (x *ExchangeResponse) GetGet() *GetResultColumns {
-	if x != nil {
-		if x, ok := x.Batch.(*ExchangeResponse_Get); ok {
-			return x.Get
-		}
-	}
-	return nil
-}
-
-func (x *ExchangeResponse) GetSet() *SetResultColumns {
-	if x != nil {
-		if x, ok := x.Batch.(*ExchangeResponse_Set); ok {
-			return x.Set
-		}
-	}
-	return nil
-}
-
-func (x *ExchangeResponse) GetDelete() *DeleteResultColumns {
-	if x != nil {
-		if x, ok := x.Batch.(*ExchangeResponse_Delete); ok {
-			return x.Delete
-		}
-	}
-	return nil
-}
-
-func (x *ExchangeResponse) GetOperations() *KeyResults {
-	if x != nil {
-		if x, ok := x.Batch.(*ExchangeResponse_Operations); ok {
-			return x.Operations
-		}
-	}
-	return nil
-}
-
-func (x *ExchangeResponse) GetFlat() *FlatResponse {
-	if x != nil {
-		if x, ok := x.Batch.(*ExchangeResponse_Flat); ok {
-			return x.Flat
-		}
-	}
-	return nil
-}
-
-func (x *ExchangeResponse) GetTrack() *TrackResponse {
-	if x != nil {
-		if x, ok := x.Batch.(*ExchangeResponse_Track); ok {
-			return x.Track
-		}
-	}
-	return nil
-}
-
-func (x *ExchangeResponse) GetErrors() []*ExchangeError {
-	if x != nil {
-		return x.Errors
-	}
-	return nil
-}
-
-func (x *ExchangeResponse) GetRefused() *status.Status {
-	if x != nil {
-		return x.Refused
-	}
-	return nil
-}
-
-func (x *ExchangeResponse) GetChanges() *Changes {
-	if x != nil {
-		return x.Changes
-	}
-	return nil
-}
-
-func (x *ExchangeResponse) GetClockMs() uint64 {
-	if x != nil {
-		return x.ClockMs
-	}
-	return 0
-}
-
-type isExchangeResponse_Batch interface {
-	isExchangeResponse_Batch()
-}
-
-type ExchangeResponse_Get struct {
-	// Results of reads.
-	Get *GetResultColumns `protobuf:"bytes,3,opt,name=get,proto3,oneof"`
-}
-
-type ExchangeResponse_Set struct {
-	// Results of writes.
-	Set *SetResultColumns `protobuf:"bytes,4,opt,name=set,proto3,oneof"`
-}
-
-type ExchangeResponse_Delete struct {
-	// Results of removals.
-	Delete *DeleteResultColumns `protobuf:"bytes,5,opt,name=delete,proto3,oneof"`
-}
-
-type ExchangeResponse_Operations struct {
-	// Results of single-key operations.
-	Operations *KeyResults `protobuf:"bytes,9,opt,name=operations,proto3,oneof"`
-}
-
-type ExchangeResponse_Flat struct {
-	// The result of a FlatRequest.
-	Flat *FlatResponse `protobuf:"bytes,15,opt,name=flat,proto3,oneof"`
-}
-
-type ExchangeResponse_Track struct {
-	// The result of a TrackRequest.
-	Track *TrackResponse `protobuf:"bytes,16,opt,name=track,proto3,oneof"`
-}
-
-func (*ExchangeResponse_Get) isExchangeResponse_Batch() {}
-
-func (*ExchangeResponse_Set) isExchangeResponse_Batch() {}
-
-func (*ExchangeResponse_Delete) isExchangeResponse_Batch() {}
-
-func (*ExchangeResponse_Operations) isExchangeResponse_Batch() {}
-
-func (*ExchangeResponse_Flat) isExchangeResponse_Batch() {}
-
-func (*ExchangeResponse_Track) isExchangeResponse_Batch() {}
-
-// Makes the node track the stream's later reads for a near cache: GetColumns without values_only, and reads of
-// collections with for_copy. It reports the next change of each such key once, in Changes. That includes eviction and
-// invalidations by tag or prefix, but not expiry.
-//
-// Each TrackRequest is answered with Changes, which has all that the node has noted so far, and then a TrackResponse.
-// Only the fields of the first count. It is refused with RESOURCE_EXHAUSTED beyond about 30,000 streams.
-type TrackRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// Only keys with these prefixes are tracked, as in WatchRequest.
-	Prefixes []string `protobuf:"bytes,1,rep,name=prefixes,proto3" json:"prefixes,omitempty"`
-	// True: the caller reads keys from their primaries, so the node need not follow the other nodes' changes. A key
-	// with another primary is reported as changed at once.
-	ThisNodeOnly  bool `protobuf:"varint,2,opt,name=this_node_only,json=thisNodeOnly,proto3" json:"this_node_only,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *TrackRequest) Reset() {
-	*x = TrackRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[52]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *TrackRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*TrackRequest) ProtoMessage() {}
-
-func (x *TrackRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[52]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use TrackRequest.ProtoReflect.Descriptor instead.
-func (*TrackRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{52}
-}
-
-func (x *TrackRequest) GetPrefixes() []string {
-	if x != nil {
-		return x.Prefixes
-	}
-	return nil
-}
-
-func (x *TrackRequest) GetThisNodeOnly() bool {
-	if x != nil {
-		return x.ThisNodeOnly
-	}
-	return false
-}
-
-// Confirms a TrackRequest.
-type TrackResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// As in WatchResponse.
-	StrictNamespaces map[string]bool `protobuf:"bytes,1,rep,name=strict_namespaces,json=strictNamespaces,proto3" json:"strict_namespaces,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
-}
-
-func (x *TrackResponse) Reset() {
-	*x = TrackResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[53]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *TrackResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*TrackResponse) ProtoMessage() {}
-
-func (x *TrackResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[53]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use TrackResponse.ProtoReflect.Descriptor instead.
-func (*TrackResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{53}
-}
-
-func (x *TrackResponse) GetStrictNamespaces() map[string]bool {
-	if x != nil {
-		return x.StrictNamespaces
-	}
-	return nil
-}
-
-// Tells a near cache which copies to drop. It must not keep the results of their reads in flight either.
-// Sent at least every half second, unless the caller is behind in reading.
-type Changes struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// Keys that may have changed. They are no longer tracked.
-	Keys []string `protobuf:"bytes,1,rep,name=keys,proto3" json:"keys,omitempty"`
-	// True: any key may have changed.
-	All bool `protobuf:"varint,2,opt,name=all,proto3" json:"all,omitempty"`
-	// When this was sent, in milliseconds on the node's clock, from an arbitrary start.
-	MomentMs uint64 `protobuf:"varint,3,opt,name=moment_ms,json=momentMs,proto3" json:"moment_ms,omitempty"`
-	// On the same clock, the moment up to which all changes have been reported; 0 if there is none.
-	CompleteMs    uint64 `protobuf:"varint,4,opt,name=complete_ms,json=completeMs,proto3" json:"complete_ms,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *Changes) Reset() {
-	*x = Changes{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[54]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *Changes) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*Changes) ProtoMessage() {}
-
-func (x *Changes) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[54]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use Changes.ProtoReflect.Descriptor instead.
-func (*Changes) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{54}
-}
-
-func (x *Changes) GetKeys() []string {
-	if x != nil {
-		return x.Keys
-	}
-	return nil
-}
-
-func (x *Changes) GetAll() bool {
-	if x != nil {
-		return x.All
-	}
-	return false
-}
-
-func (x *Changes) GetMomentMs() uint64 {
-	if x != nil {
-		return x.MomentMs
-	}
-	return 0
-}
-
-func (x *Changes) GetCompleteMs() uint64 {
-	if x != nil {
-		return x.CompleteMs
-	}
-	return 0
-}
-
-// Selects the keys and nodes to watch.
+// Selects the keys and nodes to watch. A node accepts 1,000 watchers, fewer with long prefixes, and one application
+// three quarters of the capacity that others leave. Further calls fail with RESOURCE_EXHAUSTED.
 type WatchRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Key prefixes of 1 to 3,072 bytes, at most 100; none means every key. Invalidations by tag are sent
@@ -5615,23 +2862,14 @@ type WatchRequest struct {
 	// True: only changes on the called node, for callers that watch each node separately. False: changes on all
 	// nodes; an unreachable node produces a gap and no heartbeats. After each ring change, every other node in the
 	// ring produces a heartbeat or a gap.
-	ThisNodeOnly bool `protobuf:"varint,2,opt,name=this_node_only,json=thisNodeOnly,proto3" json:"this_node_only,omitempty"`
-	// Only between nodes: the application for which the calling node watches, and which is charged for the stream.
-	// Ignored from other callers.
-	Caller string `protobuf:"bytes,3,opt,name=caller,proto3" json:"caller,omitempty"`
-	// True: instead of invalidations by tag or prefix, the key of each expired, invalidated, evicted or dropped entry,
-	// with version 0. An invalidation of all keys, or of over 1,000 watched ones on a node, is sent as the empty prefix.
-	// So is one that a node confirms before it has found all entries. Heartbeats come also between events.
-	ByKey bool `protobuf:"varint,4,opt,name=by_key,json=byKey,proto3" json:"by_key,omitempty"`
-	// Meant for nodes. True: no prefixes mean no key, so there are only heartbeats and gaps.
-	HeartbeatsOnly bool `protobuf:"varint,5,opt,name=heartbeats_only,json=heartbeatsOnly,proto3" json:"heartbeats_only,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	ThisNodeOnly  bool `protobuf:"varint,2,opt,name=this_node_only,json=thisNodeOnly,proto3" json:"this_node_only,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[55]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5643,7 +2881,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[55]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5656,7 +2894,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{55}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *WatchRequest) GetPrefixes() []string {
@@ -5673,26 +2911,128 @@ func (x *WatchRequest) GetThisNodeOnly() bool {
 	return false
 }
 
-func (x *WatchRequest) GetCaller() string {
+// One event of a Watch.
+type WatchResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The id of the node where it happened.
+	Node string `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
+	// Grows by 1 with every invalidation of the node on this stream, and by those lost with a gap; a jump is
+	// a gap.
+	Sequence uint64 `protobuf:"varint,2,opt,name=sequence,proto3" json:"sequence,omitempty"`
+	// The event.
+	//
+	// Types that are valid to be assigned to Event:
+	//
+	//	*WatchResponse_Invalidation
+	//	*WatchResponse_Heartbeat
+	//	*WatchResponse_Gap
+	Event         isWatchResponse_Event `protobuf_oneof:"event"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WatchResponse) Reset() {
+	*x = WatchResponse{}
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[33]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WatchResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WatchResponse) ProtoMessage() {}
+
+func (x *WatchResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[33]
 	if x != nil {
-		return x.Caller
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WatchResponse.ProtoReflect.Descriptor instead.
+func (*WatchResponse) Descriptor() ([]byte, []int) {
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{33}
+}
+
+func (x *WatchResponse) GetNode() string {
+	if x != nil {
+		return x.Node
 	}
 	return ""
 }
 
-func (x *WatchRequest) GetByKey() bool {
+func (x *WatchResponse) GetSequence() uint64 {
 	if x != nil {
-		return x.ByKey
+		return x.Sequence
 	}
-	return false
+	return 0
 }
 
-func (x *WatchRequest) GetHeartbeatsOnly() bool {
+func (x *WatchResponse) GetEvent() isWatchResponse_Event {
 	if x != nil {
-		return x.HeartbeatsOnly
+		return x.Event
 	}
-	return false
+	return nil
 }
+
+func (x *WatchResponse) GetInvalidation() *Invalidation {
+	if x != nil {
+		if x, ok := x.Event.(*WatchResponse_Invalidation); ok {
+			return x.Invalidation
+		}
+	}
+	return nil
+}
+
+func (x *WatchResponse) GetHeartbeat() *Heartbeat {
+	if x != nil {
+		if x, ok := x.Event.(*WatchResponse_Heartbeat); ok {
+			return x.Heartbeat
+		}
+	}
+	return nil
+}
+
+func (x *WatchResponse) GetGap() *Gap {
+	if x != nil {
+		if x, ok := x.Event.(*WatchResponse_Gap); ok {
+			return x.Gap
+		}
+	}
+	return nil
+}
+
+type isWatchResponse_Event interface {
+	isWatchResponse_Event()
+}
+
+type WatchResponse_Invalidation struct {
+	// Entries have changed.
+	Invalidation *Invalidation `protobuf:"bytes,3,opt,name=invalidation,proto3,oneof"`
+}
+
+type WatchResponse_Heartbeat struct {
+	// The stream is idle but alive.
+	Heartbeat *Heartbeat `protobuf:"bytes,4,opt,name=heartbeat,proto3,oneof"`
+}
+
+type WatchResponse_Gap struct {
+	// The stream lost events.
+	Gap *Gap `protobuf:"bytes,5,opt,name=gap,proto3,oneof"`
+}
+
+func (*WatchResponse_Invalidation) isWatchResponse_Event() {}
+
+func (*WatchResponse_Heartbeat) isWatchResponse_Event() {}
+
+func (*WatchResponse_Gap) isWatchResponse_Event() {}
 
 // Reports that one or more entries have changed.
 type Invalidation struct {
@@ -5705,7 +3045,7 @@ type Invalidation struct {
 	//	*Invalidation_Prefix
 	//	*Invalidation_Tag
 	Target isInvalidation_Target `protobuf_oneof:"target"`
-	// The version of the write or removal; 0 for an entry that by_key reports as removed.
+	// The version of the write or removal.
 	Version       uint64 `protobuf:"varint,4,opt,name=version,proto3" json:"version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -5713,7 +3053,7 @@ type Invalidation struct {
 
 func (x *Invalidation) Reset() {
 	*x = Invalidation{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[56]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5725,7 +3065,7 @@ func (x *Invalidation) String() string {
 func (*Invalidation) ProtoMessage() {}
 
 func (x *Invalidation) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[56]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5738,7 +3078,7 @@ func (x *Invalidation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Invalidation.ProtoReflect.Descriptor instead.
 func (*Invalidation) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{56}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *Invalidation) GetTarget() isInvalidation_Target {
@@ -5817,7 +3157,7 @@ type Heartbeat struct {
 
 func (x *Heartbeat) Reset() {
 	*x = Heartbeat{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[57]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5829,7 +3169,7 @@ func (x *Heartbeat) String() string {
 func (*Heartbeat) ProtoMessage() {}
 
 func (x *Heartbeat) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[57]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5842,7 +3182,7 @@ func (x *Heartbeat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Heartbeat.ProtoReflect.Descriptor instead.
 func (*Heartbeat) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{57}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{35}
 }
 
 // Events were lost: drop everything that is cached from this node.
@@ -5856,7 +3196,7 @@ type Gap struct {
 
 func (x *Gap) Reset() {
 	*x = Gap{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[58]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5868,7 +3208,7 @@ func (x *Gap) String() string {
 func (*Gap) ProtoMessage() {}
 
 func (x *Gap) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[58]
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5881,7 +3221,7 @@ func (x *Gap) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Gap.ProtoReflect.Descriptor instead.
 func (*Gap) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{58}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *Gap) GetLost() uint64 {
@@ -5891,54 +3231,43 @@ func (x *Gap) GetLost() uint64 {
 	return 0
 }
 
-// One event of a Watch.
-type WatchResponse struct {
+// Makes a write safe to retry: it is executed at most once, whichever nodes its attempts reach, and a retry gets the
+// original response. Nodes keep responses for a minute, as far as their memory for them allows.
+//
+// A first attempt that fails, or whose condition does not hold, is evaluated again. So is an unconditional Set, Delete
+// or Touch outside strict namespaces. Writes with a lease_token ignore this message. If a retry fails because of the
+// entry, as with WRONG_KIND, attempts that arrive later get the same error.
+type Attempt struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The id of the node where it happened.
-	Node string `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
-	// Grows by 1 with every invalidation of the node on this stream, and by those lost with a gap; a jump is
-	// a gap.
-	Sequence uint64 `protobuf:"varint,2,opt,name=sequence,proto3" json:"sequence,omitempty"`
-	// The event.
-	//
-	// Types that are valid to be assigned to Event:
-	//
-	//	*WatchResponse_Invalidation
-	//	*WatchResponse_Heartbeat
-	//	*WatchResponse_Gap
-	Event isWatchResponse_Event `protobuf_oneof:"event"`
-	// A watermark in milliseconds on the called node's clock, from an arbitrary start: all earlier events of `node`
-	// have been sent. Its drift against the caller's clock is the lag of the stream.
-	MomentMs uint64 `protobuf:"varint,6,opt,name=moment_ms,json=momentMs,proto3" json:"moment_ms,omitempty"`
-	// Whether each namespace has strict consistency; "" stands for all that are not listed. Callers must not keep
-	// copies of strict keys. Only in the first message of a stream, and empty if no namespace is strict.
-	StrictNamespaces map[string]bool `protobuf:"bytes,7,rep,name=strict_namespaces,json=strictNamespaces,proto3" json:"strict_namespaces,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
-	// For how many milliseconds before moment_ms `node` may have been excluded, and missed writes, without knowing
-	// it; at most 60,000. A watcher subtracts this from the watermark.
-	UnconfirmedMs uint32 `protobuf:"varint,8,opt,name=unconfirmed_ms,json=unconfirmedMs,proto3" json:"unconfirmed_ms,omitempty"`
-	// The latest term that `node` knows. Keys change their primary only with a higher term.
-	Term uint64 `protobuf:"varint,9,opt,name=term,proto3" json:"term,omitempty"`
-	// The ring epoch of `node`; with a gap maybe that of the called node.
-	RingEpoch     uint64 `protobuf:"fixed64,15,opt,name=ring_epoch,json=ringEpoch,proto3" json:"ring_epoch,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// A random number that is the same in all attempts; 0 for none. Only its low 62 bits count.
+	RequestId uint64 `protobuf:"fixed64,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
+	// 0 in the first attempt. In a retry, which must have a deadline: the time from the start of the first attempt to
+	// that deadline. A node whose records do not reach back so far, as after a restart, refuses with UNAVAILABLE, reason
+	// OUTCOME_UNKNOWN. With 0, such a node would execute the write again.
+	RetryWindowSeconds float64 `protobuf:"fixed64,2,opt,name=retry_window_seconds,json=retryWindowSeconds,proto3" json:"retry_window_seconds,omitempty"`
+	// Optional: the time from sending this attempt to the deadline in its header cacheservice-deadline. If nodes have
+	// joined, left or restarted since it was sent, it is refused with UNAVAILABLE, reason NOT_READY and the metadata key
+	// "resend". Send it again at once, to any node.
+	TimeoutSeconds float64 `protobuf:"fixed64,3,opt,name=timeout_seconds,json=timeoutSeconds,proto3" json:"timeout_seconds,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
-func (x *WatchResponse) Reset() {
-	*x = WatchResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[59]
+func (x *Attempt) Reset() {
+	*x = Attempt{}
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *WatchResponse) String() string {
+func (x *Attempt) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*WatchResponse) ProtoMessage() {}
+func (*Attempt) ProtoMessage() {}
 
-func (x *WatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[59]
+func (x *Attempt) ProtoReflect() protoreflect.Message {
+	mi := &file_cacheservice_v1_cache_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5949,1552 +3278,44 @@ func (x *WatchResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use WatchResponse.ProtoReflect.Descriptor instead.
-func (*WatchResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{59}
+// Deprecated: Use Attempt.ProtoReflect.Descriptor instead.
+func (*Attempt) Descriptor() ([]byte, []int) {
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{37}
 }
 
-func (x *WatchResponse) GetNode() string {
+func (x *Attempt) GetRequestId() uint64 {
 	if x != nil {
-		return x.Node
-	}
-	return ""
-}
-
-func (x *WatchResponse) GetSequence() uint64 {
-	if x != nil {
-		return x.Sequence
+		return x.RequestId
 	}
 	return 0
 }
 
-func (x *WatchResponse) GetEvent() isWatchResponse_Event {
+func (x *Attempt) GetRetryWindowSeconds() float64 {
 	if x != nil {
-		return x.Event
-	}
-	return nil
-}
-
-func (x *WatchResponse) GetInvalidation() *Invalidation {
-	if x != nil {
-		if x, ok := x.Event.(*WatchResponse_Invalidation); ok {
-			return x.Invalidation
-		}
-	}
-	return nil
-}
-
-func (x *WatchResponse) GetHeartbeat() *Heartbeat {
-	if x != nil {
-		if x, ok := x.Event.(*WatchResponse_Heartbeat); ok {
-			return x.Heartbeat
-		}
-	}
-	return nil
-}
-
-func (x *WatchResponse) GetGap() *Gap {
-	if x != nil {
-		if x, ok := x.Event.(*WatchResponse_Gap); ok {
-			return x.Gap
-		}
-	}
-	return nil
-}
-
-func (x *WatchResponse) GetMomentMs() uint64 {
-	if x != nil {
-		return x.MomentMs
+		return x.RetryWindowSeconds
 	}
 	return 0
 }
 
-func (x *WatchResponse) GetStrictNamespaces() map[string]bool {
+func (x *Attempt) GetTimeoutSeconds() float64 {
 	if x != nil {
-		return x.StrictNamespaces
-	}
-	return nil
-}
-
-func (x *WatchResponse) GetUnconfirmedMs() uint32 {
-	if x != nil {
-		return x.UnconfirmedMs
+		return x.TimeoutSeconds
 	}
 	return 0
-}
-
-func (x *WatchResponse) GetTerm() uint64 {
-	if x != nil {
-		return x.Term
-	}
-	return 0
-}
-
-func (x *WatchResponse) GetRingEpoch() uint64 {
-	if x != nil {
-		return x.RingEpoch
-	}
-	return 0
-}
-
-type isWatchResponse_Event interface {
-	isWatchResponse_Event()
-}
-
-type WatchResponse_Invalidation struct {
-	// Entries have changed.
-	Invalidation *Invalidation `protobuf:"bytes,3,opt,name=invalidation,proto3,oneof"`
-}
-
-type WatchResponse_Heartbeat struct {
-	// The stream is idle but alive.
-	Heartbeat *Heartbeat `protobuf:"bytes,4,opt,name=heartbeat,proto3,oneof"`
-}
-
-type WatchResponse_Gap struct {
-	// The stream lost events.
-	Gap *Gap `protobuf:"bytes,5,opt,name=gap,proto3,oneof"`
-}
-
-func (*WatchResponse_Invalidation) isWatchResponse_Event() {}
-
-func (*WatchResponse_Heartbeat) isWatchResponse_Event() {}
-
-func (*WatchResponse_Gap) isWatchResponse_Event() {}
-
-// The tag or tags to invalidate.
-type InvalidateTagRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The tag, 1 to 128 bytes. Empty if `tags` is given.
-	Tag string `protobuf:"bytes,1,opt,name=tag,proto3" json:"tag,omitempty"`
-	// Instead of `tag`, up to 1,000 tags, which share the calls between the nodes. Entries with any of them are
-	// removed. After an error, some of the tags may have been invalidated.
-	Tags []string `protobuf:"bytes,2,rep,name=tags,proto3" json:"tags,omitempty"`
-	// 0 removes the entries at once. 1 to 3,600 begins a gradual flush: within that time, each entry that was written
-	// before the call becomes a miss, at a moment that its key's hash gives. The call does not wait for that, and
-	// `removed` counts only the entries of Topology.protected_keys, which go at once.
-	//
-	// Fails with RESOURCE_EXHAUSTED if more than 64 tags and prefixes, or 16 KiB of them, would be in flushes that
-	// are in progress or have ended in the last ten minutes. After any error, the flush may not have begun.
-	OverSeconds   float64 `protobuf:"fixed64,3,opt,name=over_seconds,json=overSeconds,proto3" json:"over_seconds,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *InvalidateTagRequest) Reset() {
-	*x = InvalidateTagRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[60]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *InvalidateTagRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*InvalidateTagRequest) ProtoMessage() {}
-
-func (x *InvalidateTagRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[60]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use InvalidateTagRequest.ProtoReflect.Descriptor instead.
-func (*InvalidateTagRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{60}
-}
-
-func (x *InvalidateTagRequest) GetTag() string {
-	if x != nil {
-		return x.Tag
-	}
-	return ""
-}
-
-func (x *InvalidateTagRequest) GetTags() []string {
-	if x != nil {
-		return x.Tags
-	}
-	return nil
-}
-
-func (x *InvalidateTagRequest) GetOverSeconds() float64 {
-	if x != nil {
-		return x.OverSeconds
-	}
-	return 0
-}
-
-// The result of InvalidateTag.
-type InvalidateTagResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// Entries removed across the cluster, counted once each, not once a replica. It leaves out those that a concurrent
-	// request removed first. It can be too low while keys move between nodes, or if a node needs more than an eighth
-	// of the deadline to find them all. None of them is served afterwards in any case.
-	Removed uint64 `protobuf:"varint,1,opt,name=removed,proto3" json:"removed,omitempty"`
-	// Nodes that could not be reached; they are notified when they are back.
-	Unreachable []string `protobuf:"bytes,2,rep,name=unreachable,proto3" json:"unreachable,omitempty"`
-	// The called node's ring epoch.
-	RingEpoch     uint64 `protobuf:"fixed64,15,opt,name=ring_epoch,json=ringEpoch,proto3" json:"ring_epoch,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *InvalidateTagResponse) Reset() {
-	*x = InvalidateTagResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[61]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *InvalidateTagResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*InvalidateTagResponse) ProtoMessage() {}
-
-func (x *InvalidateTagResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[61]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use InvalidateTagResponse.ProtoReflect.Descriptor instead.
-func (*InvalidateTagResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{61}
-}
-
-func (x *InvalidateTagResponse) GetRemoved() uint64 {
-	if x != nil {
-		return x.Removed
-	}
-	return 0
-}
-
-func (x *InvalidateTagResponse) GetUnreachable() []string {
-	if x != nil {
-		return x.Unreachable
-	}
-	return nil
-}
-
-func (x *InvalidateTagResponse) GetRingEpoch() uint64 {
-	if x != nil {
-		return x.RingEpoch
-	}
-	return 0
-}
-
-// The prefix to invalidate.
-type InvalidatePrefixRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The prefix, 1 to 3,072 bytes. To remove everything, use AdminService.Flush.
-	Prefix string `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
-	// As InvalidateTagRequest.over_seconds.
-	OverSeconds   float64 `protobuf:"fixed64,2,opt,name=over_seconds,json=overSeconds,proto3" json:"over_seconds,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *InvalidatePrefixRequest) Reset() {
-	*x = InvalidatePrefixRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[62]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *InvalidatePrefixRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*InvalidatePrefixRequest) ProtoMessage() {}
-
-func (x *InvalidatePrefixRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[62]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use InvalidatePrefixRequest.ProtoReflect.Descriptor instead.
-func (*InvalidatePrefixRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{62}
-}
-
-func (x *InvalidatePrefixRequest) GetPrefix() string {
-	if x != nil {
-		return x.Prefix
-	}
-	return ""
-}
-
-func (x *InvalidatePrefixRequest) GetOverSeconds() float64 {
-	if x != nil {
-		return x.OverSeconds
-	}
-	return 0
-}
-
-// The result of InvalidatePrefix.
-type InvalidatePrefixResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// Entries removed across the cluster, counted once each, not once a replica. It leaves out those that a concurrent
-	// request removed first. It can be too low while keys move between nodes, or if a node needs more than an eighth
-	// of the deadline to find them all. None of them is served afterwards in any case.
-	Removed uint64 `protobuf:"varint,1,opt,name=removed,proto3" json:"removed,omitempty"`
-	// Nodes that could not be reached; they are notified when they are back.
-	Unreachable []string `protobuf:"bytes,2,rep,name=unreachable,proto3" json:"unreachable,omitempty"`
-	// The called node's ring epoch.
-	RingEpoch     uint64 `protobuf:"fixed64,15,opt,name=ring_epoch,json=ringEpoch,proto3" json:"ring_epoch,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *InvalidatePrefixResponse) Reset() {
-	*x = InvalidatePrefixResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[63]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *InvalidatePrefixResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*InvalidatePrefixResponse) ProtoMessage() {}
-
-func (x *InvalidatePrefixResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[63]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use InvalidatePrefixResponse.ProtoReflect.Descriptor instead.
-func (*InvalidatePrefixResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{63}
-}
-
-func (x *InvalidatePrefixResponse) GetRemoved() uint64 {
-	if x != nil {
-		return x.Removed
-	}
-	return 0
-}
-
-func (x *InvalidatePrefixResponse) GetUnreachable() []string {
-	if x != nil {
-		return x.Unreachable
-	}
-	return nil
-}
-
-func (x *InvalidatePrefixResponse) GetRingEpoch() uint64 {
-	if x != nil {
-		return x.RingEpoch
-	}
-	return 0
-}
-
-// A page to list.
-type ScanRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// Only keys that start with this; empty means all.
-	Prefix string `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
-	// Entries in a page, 1 to 1,000; 0 means 100.
-	PageSize uint32 `protobuf:"varint,2,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
-	// next_page_token of the page before; empty for the first.
-	PageToken string `protobuf:"bytes,3,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
-	// Send the values too.
-	IncludeValues bool `protobuf:"varint,4,opt,name=include_values,json=includeValues,proto3" json:"include_values,omitempty"`
-	// Up to 4 glob patterns as in Redis, of up to 6,144 bytes each. With any, the scan finds what to delete in order to
-	// invalidate them: the keys with `prefix` that match one as a whole, and have an entry or are being loaded. Entries
-	// then have only `key`, may repeat, and may be more than page_size. Not with include_values.
-	Patterns []string `protobuf:"bytes,5,rep,name=patterns,proto3" json:"patterns,omitempty"`
-	// True if the caller will delete nothing because of this scan, as in a backup. Replicas then drop no entries.
-	ReadOnly      bool `protobuf:"varint,6,opt,name=read_only,json=readOnly,proto3" json:"read_only,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ScanRequest) Reset() {
-	*x = ScanRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[64]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ScanRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ScanRequest) ProtoMessage() {}
-
-func (x *ScanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[64]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ScanRequest.ProtoReflect.Descriptor instead.
-func (*ScanRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{64}
-}
-
-func (x *ScanRequest) GetPrefix() string {
-	if x != nil {
-		return x.Prefix
-	}
-	return ""
-}
-
-func (x *ScanRequest) GetPageSize() uint32 {
-	if x != nil {
-		return x.PageSize
-	}
-	return 0
-}
-
-func (x *ScanRequest) GetPageToken() string {
-	if x != nil {
-		return x.PageToken
-	}
-	return ""
-}
-
-func (x *ScanRequest) GetIncludeValues() bool {
-	if x != nil {
-		return x.IncludeValues
-	}
-	return false
-}
-
-func (x *ScanRequest) GetPatterns() []string {
-	if x != nil {
-		return x.Patterns
-	}
-	return nil
-}
-
-func (x *ScanRequest) GetReadOnly() bool {
-	if x != nil {
-		return x.ReadOnly
-	}
-	return false
-}
-
-// One entry as the store holds it.
-type EntryInfo struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The key.
-	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	// The value's length in bytes. For a collection, the memory of its elements.
-	ValueBytes uint64 `protobuf:"varint,2,opt,name=value_bytes,json=valueBytes,proto3" json:"value_bytes,omitempty"`
-	// The version.
-	Version uint64 `protobuf:"varint,3,opt,name=version,proto3" json:"version,omitempty"`
-	// Seconds until it expires; 0 for never, or when it is already stale.
-	TtlSeconds float64 `protobuf:"fixed64,4,opt,name=ttl_seconds,json=ttlSeconds,proto3" json:"ttl_seconds,omitempty"`
-	// Seconds since the value was written.
-	AgeSeconds float64 `protobuf:"fixed64,5,opt,name=age_seconds,json=ageSeconds,proto3" json:"age_seconds,omitempty"`
-	// Seconds since the entry was last read or written; 0 when the eviction policy does not know.
-	IdleSeconds float64 `protobuf:"fixed64,6,opt,name=idle_seconds,json=idleSeconds,proto3" json:"idle_seconds,omitempty"`
-	// Seconds past the time to live during which it is served as STALE.
-	StaleSeconds float64 `protobuf:"fixed64,7,opt,name=stale_seconds,json=staleSeconds,proto3" json:"stale_seconds,omitempty"`
-	// The load_seconds with which the entry was written.
-	LoadSeconds float64 `protobuf:"fixed64,8,opt,name=load_seconds,json=loadSeconds,proto3" json:"load_seconds,omitempty"`
-	// Its tags.
-	Tags []string `protobuf:"bytes,9,rep,name=tags,proto3" json:"tags,omitempty"`
-	// Its value, when asked for, unless there is a pieces_token.
-	Value []byte `protobuf:"bytes,10,opt,name=value,proto3,oneof" json:"value,omitempty"`
-	// In place of the value of a large collection: the page_token of a scan, with the same prefix, of only this key.
-	// Each of its pages has the entry with one `piece` as its value. If the key has since got a value that needs no
-	// pieces, or none, the scan ends with that.
-	PiecesToken string `protobuf:"bytes,40,opt,name=pieces_token,json=piecesToken,proto3" json:"pieces_token,omitempty"`
-	// Set if `value` has only some elements of the collection.
-	Piece *Piece `protobuf:"bytes,41,opt,name=piece,proto3" json:"piece,omitempty"`
-	// Seconds past the time to live during which it is kept for the case that its value cannot be loaded.
-	StaleIfErrorSeconds float64 `protobuf:"fixed64,11,opt,name=stale_if_error_seconds,json=staleIfErrorSeconds,proto3" json:"stale_if_error_seconds,omitempty"`
-	// Whether it is a negative entry.
-	Absent bool `protobuf:"varint,12,opt,name=absent,proto3" json:"absent,omitempty"`
-	// Seconds since its time to live ended; 0 while it is fresh, and when it never expires.
-	ExpiredSeconds float64 `protobuf:"fixed64,13,opt,name=expired_seconds,json=expiredSeconds,proto3" json:"expired_seconds,omitempty"`
-	// The kind of collection: sorted_set, hash, list or set; empty for plain values. A collection's `value` is in the
-	// nodes' storage format.
-	Collection string `protobuf:"bytes,14,opt,name=collection,proto3" json:"collection,omitempty"`
-	// The value's size in the node's memory, in bytes: less than value_bytes if it is compressed. Always value_bytes
-	// for a caller that may not read all keys.
-	HeldBytes uint64 `protobuf:"varint,15,opt,name=held_bytes,json=heldBytes,proto3" json:"held_bytes,omitempty"`
-	// The number of a collection's members, fields or elements, with expired fields that no write has removed yet.
-	ElementCount  uint32 `protobuf:"varint,19,opt,name=element_count,json=elementCount,proto3" json:"element_count,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *EntryInfo) Reset() {
-	*x = EntryInfo{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[65]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *EntryInfo) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*EntryInfo) ProtoMessage() {}
-
-func (x *EntryInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[65]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use EntryInfo.ProtoReflect.Descriptor instead.
-func (*EntryInfo) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{65}
-}
-
-func (x *EntryInfo) GetKey() string {
-	if x != nil {
-		return x.Key
-	}
-	return ""
-}
-
-func (x *EntryInfo) GetValueBytes() uint64 {
-	if x != nil {
-		return x.ValueBytes
-	}
-	return 0
-}
-
-func (x *EntryInfo) GetVersion() uint64 {
-	if x != nil {
-		return x.Version
-	}
-	return 0
-}
-
-func (x *EntryInfo) GetTtlSeconds() float64 {
-	if x != nil {
-		return x.TtlSeconds
-	}
-	return 0
-}
-
-func (x *EntryInfo) GetAgeSeconds() float64 {
-	if x != nil {
-		return x.AgeSeconds
-	}
-	return 0
-}
-
-func (x *EntryInfo) GetIdleSeconds() float64 {
-	if x != nil {
-		return x.IdleSeconds
-	}
-	return 0
-}
-
-func (x *EntryInfo) GetStaleSeconds() float64 {
-	if x != nil {
-		return x.StaleSeconds
-	}
-	return 0
-}
-
-func (x *EntryInfo) GetLoadSeconds() float64 {
-	if x != nil {
-		return x.LoadSeconds
-	}
-	return 0
-}
-
-func (x *EntryInfo) GetTags() []string {
-	if x != nil {
-		return x.Tags
-	}
-	return nil
-}
-
-func (x *EntryInfo) GetValue() []byte {
-	if x != nil {
-		return x.Value
-	}
-	return nil
-}
-
-func (x *EntryInfo) GetPiecesToken() string {
-	if x != nil {
-		return x.PiecesToken
-	}
-	return ""
-}
-
-func (x *EntryInfo) GetPiece() *Piece {
-	if x != nil {
-		return x.Piece
-	}
-	return nil
-}
-
-func (x *EntryInfo) GetStaleIfErrorSeconds() float64 {
-	if x != nil {
-		return x.StaleIfErrorSeconds
-	}
-	return 0
-}
-
-func (x *EntryInfo) GetAbsent() bool {
-	if x != nil {
-		return x.Absent
-	}
-	return false
-}
-
-func (x *EntryInfo) GetExpiredSeconds() float64 {
-	if x != nil {
-		return x.ExpiredSeconds
-	}
-	return 0
-}
-
-func (x *EntryInfo) GetCollection() string {
-	if x != nil {
-		return x.Collection
-	}
-	return ""
-}
-
-func (x *EntryInfo) GetHeldBytes() uint64 {
-	if x != nil {
-		return x.HeldBytes
-	}
-	return 0
-}
-
-func (x *EntryInfo) GetElementCount() uint32 {
-	if x != nil {
-		return x.ElementCount
-	}
-	return 0
-}
-
-// A page of entries.
-type ScanResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The entries, in no particular order.
-	Entries []*EntryInfo `protobuf:"bytes,1,rep,name=entries,proto3" json:"entries,omitempty"`
-	// Token of the next page; empty at the end.
-	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
-	// Nodes whose entries may be missing from the scan so far: no replica could stand in for them, or they are still
-	// restoring a snapshot. Empty if nothing is missing.
-	Unreachable []string `protobuf:"bytes,3,rep,name=unreachable,proto3" json:"unreachable,omitempty"`
-	// The called node's ring epoch.
-	RingEpoch     uint64 `protobuf:"fixed64,15,opt,name=ring_epoch,json=ringEpoch,proto3" json:"ring_epoch,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ScanResponse) Reset() {
-	*x = ScanResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[66]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ScanResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ScanResponse) ProtoMessage() {}
-
-func (x *ScanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[66]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ScanResponse.ProtoReflect.Descriptor instead.
-func (*ScanResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{66}
-}
-
-func (x *ScanResponse) GetEntries() []*EntryInfo {
-	if x != nil {
-		return x.Entries
-	}
-	return nil
-}
-
-func (x *ScanResponse) GetNextPageToken() string {
-	if x != nil {
-		return x.NextPageToken
-	}
-	return ""
-}
-
-func (x *ScanResponse) GetUnreachable() []string {
-	if x != nil {
-		return x.Unreachable
-	}
-	return nil
-}
-
-func (x *ScanResponse) GetRingEpoch() uint64 {
-	if x != nil {
-		return x.RingEpoch
-	}
-	return 0
-}
-
-// Some elements of a large collection. Consecutive pages have its pieces, all of one version. If that version is lost,
-// as by a failover, the key begins again or is left out: discard its earlier pieces at any page that has no piece,
-// or one whose first_element is 0. The entry's times count only in the first piece.
-type Piece struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The number of elements in earlier pieces, including hash fields that have expired.
-	FirstElement uint64 `protobuf:"varint,1,opt,name=first_element,json=firstElement,proto3" json:"first_element,omitempty"`
-	// Whether the collection is complete with this piece.
-	Last bool `protobuf:"varint,2,opt,name=last,proto3" json:"last,omitempty"`
-	// The least memory that the whole collection takes on a node.
-	ContentsBytes uint64 `protobuf:"varint,3,opt,name=contents_bytes,json=contentsBytes,proto3" json:"contents_bytes,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *Piece) Reset() {
-	*x = Piece{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[67]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *Piece) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*Piece) ProtoMessage() {}
-
-func (x *Piece) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[67]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use Piece.ProtoReflect.Descriptor instead.
-func (*Piece) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{67}
-}
-
-func (x *Piece) GetFirstElement() uint64 {
-	if x != nil {
-		return x.FirstElement
-	}
-	return 0
-}
-
-func (x *Piece) GetLast() bool {
-	if x != nil {
-		return x.Last
-	}
-	return false
-}
-
-func (x *Piece) GetContentsBytes() uint64 {
-	if x != nil {
-		return x.ContentsBytes
-	}
-	return 0
-}
-
-// A page to export. All fields but page_token must be the same for all pages.
-type ExportRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// Only keys that start with this; empty means all.
-	Prefix string `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
-	// Distinct names of the columns to send; see ExportColumn. With none, entries are only counted.
-	Columns []string `protobuf:"bytes,2,rep,name=columns,proto3" json:"columns,omitempty"`
-	// Only entries of these kinds: value, hash, list, set, sorted_set. Empty means all.
-	Kinds []string `protobuf:"bytes,3,rep,name=kinds,proto3" json:"kinds,omitempty"`
-	// Which partition to read, from 0 to partition_count - 1.
-	Partition uint32 `protobuf:"varint,4,opt,name=partition,proto3" json:"partition,omitempty"`
-	// Into how many equal ranges the keys' hashes are divided, 1 to 4,096; 0 means 1.
-	PartitionCount uint32 `protobuf:"varint,5,opt,name=partition_count,json=partitionCount,proto3" json:"partition_count,omitempty"`
-	// True: leave out entries that have no primary or were lost, and set `incomplete`, instead of failing.
-	AllowPartial bool `protobuf:"varint,6,opt,name=allow_partial,json=allowPartial,proto3" json:"allow_partial,omitempty"`
-	// next_page_token of the page before; empty for the first.
-	PageToken     []byte `protobuf:"bytes,7,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ExportRequest) Reset() {
-	*x = ExportRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[68]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ExportRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ExportRequest) ProtoMessage() {}
-
-func (x *ExportRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[68]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ExportRequest.ProtoReflect.Descriptor instead.
-func (*ExportRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{68}
-}
-
-func (x *ExportRequest) GetPrefix() string {
-	if x != nil {
-		return x.Prefix
-	}
-	return ""
-}
-
-func (x *ExportRequest) GetColumns() []string {
-	if x != nil {
-		return x.Columns
-	}
-	return nil
-}
-
-func (x *ExportRequest) GetKinds() []string {
-	if x != nil {
-		return x.Kinds
-	}
-	return nil
-}
-
-func (x *ExportRequest) GetPartition() uint32 {
-	if x != nil {
-		return x.Partition
-	}
-	return 0
-}
-
-func (x *ExportRequest) GetPartitionCount() uint32 {
-	if x != nil {
-		return x.PartitionCount
-	}
-	return 0
-}
-
-func (x *ExportRequest) GetAllowPartial() bool {
-	if x != nil {
-		return x.AllowPartial
-	}
-	return false
-}
-
-func (x *ExportRequest) GetPageToken() []byte {
-	if x != nil {
-		return x.PageToken
-	}
-	return nil
-}
-
-// The buffers of an Apache Arrow array without nulls. Numbers are little-endian, and offsets are int32.
-type ExportColumn struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The name, which determines the type: key, kind (utf8); value (binary; empty for collections); size, ttl_ms (0 for
-	// never), age_ms (int64); version (uint64); tags (list of utf8); members (list of binary: hash fields, and members
-	// of sets and sorted sets); elements (list of binary: hash values and list elements); scores (list of float64).
-	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// The numbers or strings, one after the other.
-	Data []byte `protobuf:"bytes,2,opt,name=data,proto3" json:"data,omitempty"`
-	// For strings: where each begins in `data`, and where the last one ends.
-	Offsets []byte `protobuf:"bytes,3,opt,name=offsets,proto3" json:"offsets,omitempty"`
-	// For lists: the index of each row's first item, and the number of items.
-	ListOffsets   []byte `protobuf:"bytes,4,opt,name=list_offsets,json=listOffsets,proto3" json:"list_offsets,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ExportColumn) Reset() {
-	*x = ExportColumn{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[69]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ExportColumn) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ExportColumn) ProtoMessage() {}
-
-func (x *ExportColumn) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[69]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ExportColumn.ProtoReflect.Descriptor instead.
-func (*ExportColumn) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{69}
-}
-
-func (x *ExportColumn) GetName() string {
-	if x != nil {
-		return x.Name
-	}
-	return ""
-}
-
-func (x *ExportColumn) GetData() []byte {
-	if x != nil {
-		return x.Data
-	}
-	return nil
-}
-
-func (x *ExportColumn) GetOffsets() []byte {
-	if x != nil {
-		return x.Offsets
-	}
-	return nil
-}
-
-func (x *ExportColumn) GetListOffsets() []byte {
-	if x != nil {
-		return x.ListOffsets
-	}
-	return nil
-}
-
-// A page of an export: up to about 1 MiB, or a single larger entry.
-type ExportResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The number of entries. May be 0 before the end.
-	Rows uint32 `protobuf:"varint,1,opt,name=rows,proto3" json:"rows,omitempty"`
-	// The columns, in the order of the request.
-	Columns []*ExportColumn `protobuf:"bytes,2,rep,name=columns,proto3" json:"columns,omitempty"`
-	// Token of the next page; empty at the end. It does not expire.
-	NextPageToken []byte `protobuf:"bytes,3,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
-	// The node that has the next page. Any other node forwards the request to it.
-	NextNodeId string `protobuf:"bytes,4,opt,name=next_node_id,json=nextNodeId,proto3" json:"next_node_id,omitempty"`
-	// Whether entries may have been left out so far; only with allow_partial.
-	Incomplete bool `protobuf:"varint,5,opt,name=incomplete,proto3" json:"incomplete,omitempty"`
-	// Set if the page has one row, whose members, elements and scores are a piece of a large collection.
-	Piece *Piece `protobuf:"bytes,40,opt,name=piece,proto3" json:"piece,omitempty"`
-	// The called node's ring epoch.
-	RingEpoch     uint64 `protobuf:"fixed64,15,opt,name=ring_epoch,json=ringEpoch,proto3" json:"ring_epoch,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ExportResponse) Reset() {
-	*x = ExportResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[70]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ExportResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ExportResponse) ProtoMessage() {}
-
-func (x *ExportResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[70]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ExportResponse.ProtoReflect.Descriptor instead.
-func (*ExportResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{70}
-}
-
-func (x *ExportResponse) GetRows() uint32 {
-	if x != nil {
-		return x.Rows
-	}
-	return 0
-}
-
-func (x *ExportResponse) GetColumns() []*ExportColumn {
-	if x != nil {
-		return x.Columns
-	}
-	return nil
-}
-
-func (x *ExportResponse) GetNextPageToken() []byte {
-	if x != nil {
-		return x.NextPageToken
-	}
-	return nil
-}
-
-func (x *ExportResponse) GetNextNodeId() string {
-	if x != nil {
-		return x.NextNodeId
-	}
-	return ""
-}
-
-func (x *ExportResponse) GetIncomplete() bool {
-	if x != nil {
-		return x.Incomplete
-	}
-	return false
-}
-
-func (x *ExportResponse) GetPiece() *Piece {
-	if x != nil {
-		return x.Piece
-	}
-	return nil
-}
-
-func (x *ExportResponse) GetRingEpoch() uint64 {
-	if x != nil {
-		return x.RingEpoch
-	}
-	return 0
-}
-
-// The key to explain.
-type ExplainRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The key, 1 to 3,072 bytes.
-	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	// True: the called node answers from its own memory, even if it is not the key's primary.
-	ThisNodeOnly  bool `protobuf:"varint,2,opt,name=this_node_only,json=thisNodeOnly,proto3" json:"this_node_only,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ExplainRequest) Reset() {
-	*x = ExplainRequest{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[71]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ExplainRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ExplainRequest) ProtoMessage() {}
-
-func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[71]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ExplainRequest.ProtoReflect.Descriptor instead.
-func (*ExplainRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{71}
-}
-
-func (x *ExplainRequest) GetKey() string {
-	if x != nil {
-		return x.Key
-	}
-	return ""
-}
-
-func (x *ExplainRequest) GetThisNodeOnly() bool {
-	if x != nil {
-		return x.ThisNodeOnly
-	}
-	return false
-}
-
-// What a key's primary knows about it.
-type ExplainResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The node that has answered.
-	NodeId string `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	// The nodes that hold the key, its primary first.
-	Owners []string `protobuf:"bytes,2,rep,name=owners,proto3" json:"owners,omitempty"`
-	// The key's namespace; empty if it has none.
-	Namespace string `protobuf:"bytes,3,opt,name=namespace,proto3" json:"namespace,omitempty"`
-	// Settings that apply to the key, by name: its consistency, its eviction policy, and all that are not at their
-	// defaults.
-	Rules map[string]string `protobuf:"bytes,4,rep,name=rules,proto3" json:"rules,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// The entry; absent if there is none.
-	Entry *ExplainedEntry `protobuf:"bytes,5,opt,name=entry,proto3" json:"entry,omitempty"`
-	// Why a read would miss; absent if it would not.
-	Miss *ExplainedMiss `protobuf:"bytes,6,opt,name=miss,proto3" json:"miss,omitempty"`
-	// Its loads since it was last written.
-	Loads *ExplainedLoads `protobuf:"bytes,7,opt,name=loads,proto3" json:"loads,omitempty"`
-	// The called node's ring epoch.
-	RingEpoch     uint64 `protobuf:"fixed64,15,opt,name=ring_epoch,json=ringEpoch,proto3" json:"ring_epoch,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ExplainResponse) Reset() {
-	*x = ExplainResponse{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[72]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ExplainResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ExplainResponse) ProtoMessage() {}
-
-func (x *ExplainResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[72]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ExplainResponse.ProtoReflect.Descriptor instead.
-func (*ExplainResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{72}
-}
-
-func (x *ExplainResponse) GetNodeId() string {
-	if x != nil {
-		return x.NodeId
-	}
-	return ""
-}
-
-func (x *ExplainResponse) GetOwners() []string {
-	if x != nil {
-		return x.Owners
-	}
-	return nil
-}
-
-func (x *ExplainResponse) GetNamespace() string {
-	if x != nil {
-		return x.Namespace
-	}
-	return ""
-}
-
-func (x *ExplainResponse) GetRules() map[string]string {
-	if x != nil {
-		return x.Rules
-	}
-	return nil
-}
-
-func (x *ExplainResponse) GetEntry() *ExplainedEntry {
-	if x != nil {
-		return x.Entry
-	}
-	return nil
-}
-
-func (x *ExplainResponse) GetMiss() *ExplainedMiss {
-	if x != nil {
-		return x.Miss
-	}
-	return nil
-}
-
-func (x *ExplainResponse) GetLoads() *ExplainedLoads {
-	if x != nil {
-		return x.Loads
-	}
-	return nil
-}
-
-func (x *ExplainResponse) GetRingEpoch() uint64 {
-	if x != nil {
-		return x.RingEpoch
-	}
-	return 0
-}
-
-// An entry without its value.
-type ExplainedEntry struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// "value", "absent" (a negative entry), "hash", "list", "set" or "sorted_set".
-	Kind string `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
-	// As in GetResponse.
-	Version uint64 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`
-	// Seconds since it was written.
-	AgeSeconds float64 `protobuf:"fixed64,3,opt,name=age_seconds,json=ageSeconds,proto3" json:"age_seconds,omitempty"`
-	// Size of its value in bytes, uncompressed.
-	ValueBytes uint64 `protobuf:"varint,4,opt,name=value_bytes,json=valueBytes,proto3" json:"value_bytes,omitempty"`
-	// Its tags.
-	Tags []string `protobuf:"bytes,5,rep,name=tags,proto3" json:"tags,omitempty"`
-	// Seconds until it expires; negative if it has expired, and is kept as a stale value. Absent if it never expires.
-	TtlSeconds    *float64 `protobuf:"fixed64,6,opt,name=ttl_seconds,json=ttlSeconds,proto3,oneof" json:"ttl_seconds,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ExplainedEntry) Reset() {
-	*x = ExplainedEntry{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[73]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ExplainedEntry) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ExplainedEntry) ProtoMessage() {}
-
-func (x *ExplainedEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[73]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ExplainedEntry.ProtoReflect.Descriptor instead.
-func (*ExplainedEntry) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{73}
-}
-
-func (x *ExplainedEntry) GetKind() string {
-	if x != nil {
-		return x.Kind
-	}
-	return ""
-}
-
-func (x *ExplainedEntry) GetVersion() uint64 {
-	if x != nil {
-		return x.Version
-	}
-	return 0
-}
-
-func (x *ExplainedEntry) GetAgeSeconds() float64 {
-	if x != nil {
-		return x.AgeSeconds
-	}
-	return 0
-}
-
-func (x *ExplainedEntry) GetValueBytes() uint64 {
-	if x != nil {
-		return x.ValueBytes
-	}
-	return 0
-}
-
-func (x *ExplainedEntry) GetTags() []string {
-	if x != nil {
-		return x.Tags
-	}
-	return nil
-}
-
-func (x *ExplainedEntry) GetTtlSeconds() float64 {
-	if x != nil && x.TtlSeconds != nil {
-		return *x.TtlSeconds
-	}
-	return 0
-}
-
-// The loads of a key that have stored no value. One that has ended is remembered for ten minutes.
-type ExplainedLoads struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// Seconds since each load in progress began, the oldest first.
-	RunningSeconds []float64 `protobuf:"fixed64,1,rep,packed,name=running_seconds,json=runningSeconds,proto3" json:"running_seconds,omitempty"`
-	// True: none is in progress, but a lease has expired without a word from its holder.
-	LeaseExpired bool `protobuf:"varint,2,opt,name=lease_expired,json=leaseExpired,proto3" json:"lease_expired,omitempty"`
-	// Seconds since the latest load ended; absent if none has.
-	EndedSecondsAgo *float64 `protobuf:"fixed64,3,opt,name=ended_seconds_ago,json=endedSecondsAgo,proto3,oneof" json:"ended_seconds_ago,omitempty"`
-	// Number of loads that have failed in a row, up to that one.
-	Failures uint64 `protobuf:"varint,4,opt,name=failures,proto3" json:"failures,omitempty"`
-	// Its error if it has failed, and otherwise why its value was not stored.
-	Reason string `protobuf:"bytes,5,opt,name=reason,proto3" json:"reason,omitempty"`
-	// Seconds for which no further load may begin, because of the failures.
-	PausedSeconds float64 `protobuf:"fixed64,6,opt,name=paused_seconds,json=pausedSeconds,proto3" json:"paused_seconds,omitempty"`
-	// Not 0: the brake lets only this many loads of the key's origin run at a time on its primary.
-	BrakeLimit    uint32 `protobuf:"varint,7,opt,name=brake_limit,json=brakeLimit,proto3" json:"brake_limit,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ExplainedLoads) Reset() {
-	*x = ExplainedLoads{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[74]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ExplainedLoads) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ExplainedLoads) ProtoMessage() {}
-
-func (x *ExplainedLoads) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[74]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ExplainedLoads.ProtoReflect.Descriptor instead.
-func (*ExplainedLoads) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{74}
-}
-
-func (x *ExplainedLoads) GetRunningSeconds() []float64 {
-	if x != nil {
-		return x.RunningSeconds
-	}
-	return nil
-}
-
-func (x *ExplainedLoads) GetLeaseExpired() bool {
-	if x != nil {
-		return x.LeaseExpired
-	}
-	return false
-}
-
-func (x *ExplainedLoads) GetEndedSecondsAgo() float64 {
-	if x != nil && x.EndedSecondsAgo != nil {
-		return *x.EndedSecondsAgo
-	}
-	return 0
-}
-
-func (x *ExplainedLoads) GetFailures() uint64 {
-	if x != nil {
-		return x.Failures
-	}
-	return 0
-}
-
-func (x *ExplainedLoads) GetReason() string {
-	if x != nil {
-		return x.Reason
-	}
-	return ""
-}
-
-func (x *ExplainedLoads) GetPausedSeconds() float64 {
-	if x != nil {
-		return x.PausedSeconds
-	}
-	return 0
-}
-
-func (x *ExplainedLoads) GetBrakeLimit() uint32 {
-	if x != nil {
-		return x.BrakeLimit
-	}
-	return 0
-}
-
-// Why a key has no entry.
-type ExplainedMiss struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// As in MissCount of admin.proto.
-	Cause string `protobuf:"bytes,1,opt,name=cause,proto3" json:"cause,omitempty"`
-	// Seconds since that happened; absent if that is not known.
-	SecondsAgo *float64 `protobuf:"fixed64,2,opt,name=seconds_ago,json=secondsAgo,proto3,oneof" json:"seconds_ago,omitempty"`
-	// The tag or prefix, if the entry was invalidated by a call that named only one.
-	Pattern string `protobuf:"bytes,3,opt,name=pattern,proto3" json:"pattern,omitempty"`
-	// The application that deleted or invalidated the entry, as in CallerUsage; empty if it is not known.
-	Caller        string `protobuf:"bytes,4,opt,name=caller,proto3" json:"caller,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ExplainedMiss) Reset() {
-	*x = ExplainedMiss{}
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[75]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ExplainedMiss) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ExplainedMiss) ProtoMessage() {}
-
-func (x *ExplainedMiss) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cache_proto_msgTypes[75]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ExplainedMiss.ProtoReflect.Descriptor instead.
-func (*ExplainedMiss) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{75}
-}
-
-func (x *ExplainedMiss) GetCause() string {
-	if x != nil {
-		return x.Cause
-	}
-	return ""
-}
-
-func (x *ExplainedMiss) GetSecondsAgo() float64 {
-	if x != nil && x.SecondsAgo != nil {
-		return *x.SecondsAgo
-	}
-	return 0
-}
-
-func (x *ExplainedMiss) GetPattern() string {
-	if x != nil {
-		return x.Pattern
-	}
-	return ""
-}
-
-func (x *ExplainedMiss) GetCaller() string {
-	if x != nil {
-		return x.Caller
-	}
-	return ""
 }
 
 var File_cacheservice_v1_cache_proto protoreflect.FileDescriptor
 
 const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\n" +
-	"\x1bcacheservice/v1/cache.proto\x12\x0fcacheservice.v1\x1a!cacheservice/v1/collections.proto\x1a\x17google/rpc/status.proto\"\xbe\x02\n" +
-	"\fLeaseOptions\x12\x17\n" +
-	"\await_ms\x18\x01 \x01(\rR\x06waitMs\x12#\n" +
-	"\rspares_origin\x18\x02 \x01(\bR\fsparesOrigin\x12\x1f\n" +
-	"\vshort_first\x18\x03 \x01(\bR\n" +
-	"shortFirst\x12\x1a\n" +
-	"\bverifies\x18\x04 \x01(\bR\bverifies\x12\x1c\n" +
-	"\texclusive\x18\x05 \x01(\bR\texclusive\x12\x19\n" +
-	"\bquery_id\x18\x06 \x01(\aR\aqueryId\x12\x1f\n" +
-	"\vjoins_query\x18\a \x01(\bR\n" +
-	"joinsQuery\x12\x1a\n" +
-	"\bunbraked\x18\b \x01(\bR\bunbraked\x12\x1f\n" +
-	"\vrefresh_due\x18\t \x01(\bR\n" +
-	"refreshDue\x12\x1c\n" +
-	"\ttokenless\x18\n" +
-	" \x01(\bR\ttokenless\"\x87\x01\n" +
-	"\vLoadFailure\x12\x14\n" +
-	"\x05error\x18\x01 \x01(\tR\x05error\x12$\n" +
-	"\x0eretry_after_ms\x18\x02 \x01(\rR\fretryAfterMs\x12\x19\n" +
-	"\bmay_wait\x18\x03 \x01(\bR\amayWait\x12!\n" +
-	"\fqueue_stands\x18\x04 \x01(\bR\vqueueStands\"\xc2\x02\n" +
+	"\x1bcacheservice/v1/cache.proto\x12\x0fcacheservice.v1\x1a\x17google/rpc/status.proto\"\xc1\x01\n" +
 	"\n" +
 	"GetRequest\x12\x10\n" +
-	"\x03key\x18\x01 \x01(\tR\x03key\x128\n" +
-	"\x05lease\x18\x02 \x01(\v2\x1d.cacheservice.v1.LeaseOptionsH\x00R\x05lease\x88\x01\x01\x12(\n" +
-	"\rknown_version\x18\x03 \x01(\x04H\x01R\fknownVersion\x88\x01\x01\x12H\n" +
-	"\x0fread_preference\x18\x04 \x01(\x0e2\x1f.cacheservice.v1.ReadPreferenceR\x0ereadPreference\x12\x16\n" +
-	"\x06ticket\x18\x05 \x01(\x06R\x06ticket\x12\x1b\n" +
-	"\tin_loader\x18\x06 \x01(\bR\binLoader\x12#\n" +
-	"\rlease_seconds\x18\a \x01(\x01R\fleaseSecondsB\b\n" +
-	"\x06_leaseB\x10\n" +
-	"\x0e_known_version\"\x8e\x05\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12(\n" +
+	"\rknown_version\x18\x02 \x01(\x04H\x00R\fknownVersion\x88\x01\x01\x12H\n" +
+	"\x0fread_preference\x18\x03 \x01(\x0e2\x1f.cacheservice.v1.ReadPreferenceR\x0ereadPreference\x12\x1b\n" +
+	"\tin_loader\x18\x04 \x01(\bR\binLoaderB\x10\n" +
+	"\x0e_known_version\"\x8a\x02\n" +
 	"\vGetResponse\x125\n" +
 	"\aoutcome\x18\x01 \x01(\x0e2\x1b.cacheservice.v1.GetOutcomeR\aoutcome\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\x12\x18\n" +
@@ -7502,35 +3323,10 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\vttl_seconds\x18\x04 \x01(\x01R\n" +
 	"ttlSeconds\x12\x1f\n" +
 	"\vage_seconds\x18\x05 \x01(\x01R\n" +
-	"ageSeconds\x12\x1f\n" +
-	"\vlease_token\x18\x06 \x01(\fR\n" +
-	"leaseToken\x12\x19\n" +
-	"\blease_ms\x18\n" +
-	" \x01(\rR\aleaseMs\x12)\n" +
-	"\x10recently_changed\x18\x0e \x01(\bR\x0frecentlyChanged\x12\x16\n" +
-	"\x06verify\x18\x10 \x01(\bR\x06verify\x12\x16\n" +
-	"\x06ticket\x18\x11 \x01(\x06R\x06ticket\x12?\n" +
-	"\fawaited_load\x18\x12 \x01(\x0e2\x1c.cacheservice.v1.AwaitedLoadR\vawaitedLoad\x12?\n" +
-	"\fload_failure\x18\v \x01(\v2\x1c.cacheservice.v1.LoadFailureR\vloadFailure\x12\x1b\n" +
-	"\tserved_by\x18\a \x01(\tR\bservedBy\x12\x12\n" +
-	"\x04hops\x18\b \x01(\rR\x04hops\x12!\n" +
-	"\ffrom_replica\x18\t \x01(\bR\vfromReplica\x12\x1d\n" +
-	"\n" +
-	"held_bytes\x18\r \x01(\rR\theldBytes\x12\x1d\n" +
-	"\n" +
-	"refresh_ms\x18\x13 \x01(\x04R\trefreshMs\x12\x1d\n" +
-	"\n" +
-	"ring_epoch\x18\x0f \x01(\x06R\tringEpochJ\x04\b\f\x10\rR\x06hot_ms\"g\n" +
-	"\x11GetOrLeaseRequest\x12\x10\n" +
-	"\x03key\x18\x01 \x01(\tR\x03key\x12\x1b\n" +
-	"\tin_loader\x18\x02 \x01(\bR\binLoader\x12#\n" +
-	"\rlease_seconds\x18\x03 \x01(\x01R\fleaseSeconds\"\xad\x01\n" +
-	"\x12GetOrLeaseResponse\x125\n" +
-	"\aoutcome\x18\x01 \x01(\x0e2\x1b.cacheservice.v1.GetOutcomeR\aoutcome\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\fR\x05value\x12\x1f\n" +
-	"\vlease_token\x18\x03 \x01(\fR\n" +
-	"leaseToken\x12)\n" +
-	"\x10recently_changed\x18\x04 \x01(\bR\x0frecentlyChanged\"\xd2\x04\n" +
+	"ageSeconds\x12\x1b\n" +
+	"\tserved_by\x18\x06 \x01(\tR\bservedBy\x12\x12\n" +
+	"\x04hops\x18\a \x01(\rR\x04hops\x12!\n" +
+	"\ffrom_replica\x18\b \x01(\bR\vfromReplica\"\x81\x04\n" +
 	"\n" +
 	"SetRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
@@ -7550,79 +3346,52 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"leaseToken\x12!\n" +
 	"\fmin_replicas\x18\v \x01(\rR\vminReplicas\x123\n" +
 	"\x16stale_if_error_seconds\x18\f \x01(\x01R\x13staleIfErrorSeconds\x12\x16\n" +
-	"\x06absent\x18\r \x01(\bR\x06absent\x12\x1e\n" +
-	"\n" +
-	"collection\x18\x0e \x01(\bR\n" +
-	"collection\x12\x1b\n" +
-	"\texact_ttl\x18\x14 \x01(\bR\bexactTtl\x12/\n" +
-	"\x06upload\x18( \x01(\v2\x17.cacheservice.v1.UploadR\x06upload\x122\n" +
+	"\x06absent\x18\r \x01(\bR\x06absent\x12\x1b\n" +
+	"\texact_ttl\x18\x0e \x01(\bR\bexactTtl\x122\n" +
 	"\aattempt\x18\x0f \x01(\v2\x18.cacheservice.v1.AttemptR\aattemptB\v\n" +
-	"\tcondition\"o\n" +
-	"\x06Upload\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\fR\x02id\x12\x16\n" +
-	"\x06pieces\x18\x02 \x01(\rR\x06pieces\x12\x16\n" +
-	"\x06commit\x18\x03 \x01(\bR\x06commit\x12%\n" +
-	"\x0econtents_bytes\x18\x04 \x01(\x04R\rcontentsBytes\"\xd3\x01\n" +
+	"\tcondition\"\xb4\x01\n" +
 	"\vSetResponse\x125\n" +
 	"\aoutcome\x18\x01 \x01(\x0e2\x1b.cacheservice.v1.SetOutcomeR\aoutcome\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12\x1a\n" +
 	"\breplicas\x18\x03 \x01(\rR\breplicas\x128\n" +
-	"\x06reason\x18\x04 \x01(\x0e2 .cacheservice.v1.NotStoredReasonR\x06reason\x12\x1d\n" +
-	"\n" +
-	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\xb9\x02\n" +
-	"\x13ReleaseLeaseRequest\x12\x10\n" +
-	"\x03key\x18\x01 \x01(\tR\x03key\x12\x1f\n" +
-	"\vlease_token\x18\x02 \x01(\fR\n" +
-	"leaseToken\x12\x14\n" +
-	"\x05error\x18\x03 \x01(\tR\x05error\x12A\n" +
-	"\fverification\x18\x04 \x01(\v2\x1d.cacheservice.v1.VerificationR\fverification\x12\x1b\n" +
-	"\ttoo_large\x18\x05 \x01(\bR\btooLarge\x12#\n" +
-	"\rnot_cacheable\x18\x06 \x01(\tR\fnotCacheable\x12\x12\n" +
-	"\x04tags\x18\a \x03(\tR\x04tags\x12\x1b\n" +
-	"\twaited_ms\x18\b \x01(\rR\bwaitedMs\x12#\n" +
-	"\rstill_loading\x18\t \x01(\bR\fstillLoading\"@\n" +
-	"\fVerification\x12\x18\n" +
-	"\adiffers\x18\x01 \x01(\bR\adiffers\x12\x16\n" +
-	"\x06digest\x18\x02 \x01(\x06R\x06digest\"\x80\x02\n" +
-	"\x14ReleaseLeaseResponse\x12>\n" +
-	"\aoutcome\x18\x01 \x01(\x0e2$.cacheservice.v1.ReleaseLeaseOutcomeR\aoutcome\x128\n" +
-	"\bfallback\x18\x02 \x01(\v2\x1c.cacheservice.v1.GetResponseR\bfallback\x12#\n" +
-	"\rstale_version\x18\x03 \x01(\x04R\fstaleVersion\x12*\n" +
-	"\x11stale_age_seconds\x18\x04 \x01(\x01R\x0fstaleAgeSeconds\x12\x1d\n" +
-	"\n" +
-	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\">\n" +
-	"\tHeldLease\x12\x10\n" +
-	"\x03key\x18\x01 \x01(\tR\x03key\x12\x1f\n" +
-	"\vlease_token\x18\x02 \x01(\fR\n" +
-	"leaseToken\"H\n" +
-	"\x12RenewLeasesRequest\x122\n" +
-	"\x06leases\x18\x01 \x03(\v2\x1a.cacheservice.v1.HeldLeaseR\x06leases\"N\n" +
-	"\x13RenewLeasesResponse\x12\x18\n" +
-	"\arenewed\x18\x01 \x03(\bR\arenewed\x12\x1d\n" +
-	"\n" +
-	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\xbc\x01\n" +
+	"\x06reason\x18\x04 \x01(\x0e2 .cacheservice.v1.NotStoredReasonR\x06reason\"\x88\x01\n" +
 	"\rDeleteRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\"\n" +
 	"\n" +
 	"if_version\x18\x02 \x01(\x04H\x00R\tifVersion\x88\x01\x01\x122\n" +
-	"\x05cause\x18\x03 \x01(\x0e2\x1c.cacheservice.v1.DeleteCauseR\x05cause\x122\n" +
-	"\aattempt\x18\x0f \x01(\v2\x18.cacheservice.v1.AttemptR\aattemptB\r\n" +
-	"\v_if_version\"\x83\x01\n" +
+	"\aattempt\x18\x03 \x01(\v2\x18.cacheservice.v1.AttemptR\aattemptB\r\n" +
+	"\v_if_version\"d\n" +
 	"\x0eDeleteResponse\x128\n" +
 	"\aoutcome\x18\x01 \x01(\x0e2\x1e.cacheservice.v1.DeleteOutcomeR\aoutcome\x12\x18\n" +
-	"\aversion\x18\x02 \x01(\x04R\aversion\x12\x1d\n" +
-	"\n" +
-	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"u\n" +
+	"\aversion\x18\x02 \x01(\x04R\aversion\"u\n" +
 	"\fTouchRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x1f\n" +
 	"\vttl_seconds\x18\x02 \x01(\x01R\n" +
 	"ttlSeconds\x122\n" +
-	"\aattempt\x18\x0f \x01(\v2\x18.cacheservice.v1.AttemptR\aattempt\"\x81\x01\n" +
+	"\aattempt\x18\x03 \x01(\v2\x18.cacheservice.v1.AttemptR\aattempt\"b\n" +
 	"\rTouchResponse\x127\n" +
 	"\aoutcome\x18\x01 \x01(\x0e2\x1d.cacheservice.v1.TouchOutcomeR\aoutcome\x12\x18\n" +
-	"\aversion\x18\x02 \x01(\x04R\aversion\x12\x1d\n" +
-	"\n" +
-	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\xc8\x01\n" +
+	"\aversion\x18\x02 \x01(\x04R\aversion\"g\n" +
+	"\x11GetOrLeaseRequest\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x1b\n" +
+	"\tin_loader\x18\x02 \x01(\bR\binLoader\x12#\n" +
+	"\rlease_seconds\x18\x03 \x01(\x01R\fleaseSeconds\"\xad\x01\n" +
+	"\x12GetOrLeaseResponse\x125\n" +
+	"\aoutcome\x18\x01 \x01(\x0e2\x1b.cacheservice.v1.GetOutcomeR\aoutcome\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\fR\x05value\x12\x1f\n" +
+	"\vlease_token\x18\x03 \x01(\fR\n" +
+	"leaseToken\x12)\n" +
+	"\x10recently_changed\x18\x04 \x01(\bR\x0frecentlyChanged\"\x97\x01\n" +
+	"\x13ReleaseLeaseRequest\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x1f\n" +
+	"\vlease_token\x18\x02 \x01(\fR\n" +
+	"leaseToken\x12\x14\n" +
+	"\x05error\x18\x03 \x01(\tR\x05error\x12#\n" +
+	"\rnot_cacheable\x18\x04 \x01(\tR\fnotCacheable\x12\x12\n" +
+	"\x04tags\x18\x05 \x03(\tR\x04tags\"\x90\x01\n" +
+	"\x14ReleaseLeaseResponse\x12>\n" +
+	"\aoutcome\x18\x01 \x01(\x0e2$.cacheservice.v1.ReleaseLeaseOutcomeR\aoutcome\x128\n" +
+	"\bfallback\x18\x02 \x01(\v2\x1c.cacheservice.v1.GetResponseR\bfallback\"\xc8\x01\n" +
 	"\x10IncrementRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05delta\x18\x02 \x01(\x03R\x05delta\x12\x18\n" +
@@ -7631,314 +3400,65 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"ttlSeconds\x12\x1d\n" +
 	"\n" +
 	"if_present\x18\x05 \x01(\bR\tifPresent\x122\n" +
-	"\aattempt\x18\x0f \x01(\v2\x18.cacheservice.v1.AttemptR\aattempt\"\x7f\n" +
+	"\aattempt\x18\x06 \x01(\v2\x18.cacheservice.v1.AttemptR\aattempt\"`\n" +
 	"\x11IncrementResponse\x12\x14\n" +
 	"\x05value\x18\x01 \x01(\x03R\x05value\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12\x1b\n" +
-	"\tnot_found\x18\x03 \x01(\bR\bnotFound\x12\x1d\n" +
-	"\n" +
-	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\xdc\x01\n" +
+	"\tnot_found\x18\x03 \x01(\bR\bnotFound\"\xdc\x01\n" +
 	"\x10RateLimitRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05limit\x18\x02 \x01(\rR\x05limit\x12%\n" +
 	"\x0eperiod_seconds\x18\x03 \x01(\x01R\rperiodSeconds\x12\x19\n" +
 	"\x05burst\x18\x04 \x01(\rH\x00R\x05burst\x88\x01\x01\x12\x17\n" +
 	"\x04cost\x18\x05 \x01(\rH\x01R\x04cost\x88\x01\x01\x122\n" +
-	"\aattempt\x18\x0f \x01(\v2\x18.cacheservice.v1.AttemptR\aattemptB\b\n" +
+	"\aattempt\x18\x06 \x01(\v2\x18.cacheservice.v1.AttemptR\aattemptB\b\n" +
 	"\x06_burstB\a\n" +
-	"\x05_cost\"\xe4\x01\n" +
+	"\x05_cost\"\xc5\x01\n" +
 	"\x11RateLimitResponse\x12\x18\n" +
 	"\aallowed\x18\x01 \x01(\bR\aallowed\x12\x1c\n" +
 	"\tremaining\x18\x02 \x01(\rR\tremaining\x12.\n" +
 	"\x13retry_after_seconds\x18\x03 \x01(\x01R\x11retryAfterSeconds\x12.\n" +
 	"\x13reset_after_seconds\x18\x04 \x01(\x01R\x11resetAfterSeconds\x12\x18\n" +
-	"\aversion\x18\x05 \x01(\x04R\aversion\x12\x1d\n" +
-	"\n" +
-	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\xea\x01\n" +
+	"\aversion\x18\x05 \x01(\x04R\aversion\"\x8c\x01\n" +
 	"\x0fBatchGetRequest\x12\x12\n" +
 	"\x04keys\x18\x01 \x03(\tR\x04keys\x12H\n" +
-	"\x0fread_preference\x18\x02 \x01(\x0e2\x1f.cacheservice.v1.ReadPreferenceR\x0ereadPreference\x128\n" +
-	"\x05lease\x18\x03 \x01(\v2\x1d.cacheservice.v1.LeaseOptionsH\x00R\x05lease\x88\x01\x01\x12\x18\n" +
-	"\atickets\x18\x04 \x03(\x06R\atickets\x12\x1b\n" +
-	"\tin_loader\x18\x05 \x01(\bR\binLoaderB\b\n" +
-	"\x06_lease\"}\n" +
+	"\x0fread_preference\x18\x02 \x01(\x0e2\x1f.cacheservice.v1.ReadPreferenceR\x0ereadPreference\x12\x1b\n" +
+	"\tin_loader\x18\x03 \x01(\bR\binLoader\"H\n" +
+	"\x10BatchGetResponse\x124\n" +
+	"\aresults\x18\x01 \x03(\v2\x1a.cacheservice.v1.GetResultR\aresults\"}\n" +
 	"\tGetResult\x12:\n" +
 	"\bresponse\x18\x01 \x01(\v2\x1c.cacheservice.v1.GetResponseH\x00R\bresponse\x12*\n" +
 	"\x05error\x18\x02 \x01(\v2\x12.google.rpc.StatusH\x00R\x05errorB\b\n" +
-	"\x06result\"g\n" +
-	"\x10BatchGetResponse\x124\n" +
-	"\aresults\x18\x01 \x03(\v2\x1a.cacheservice.v1.GetResultR\aresults\x12\x1d\n" +
-	"\n" +
-	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"J\n" +
+	"\x06result\"J\n" +
 	"\x0fBatchSetRequest\x127\n" +
-	"\brequests\x18\x01 \x03(\v2\x1b.cacheservice.v1.SetRequestR\brequests\"}\n" +
+	"\brequests\x18\x01 \x03(\v2\x1b.cacheservice.v1.SetRequestR\brequests\"H\n" +
+	"\x10BatchSetResponse\x124\n" +
+	"\aresults\x18\x01 \x03(\v2\x1a.cacheservice.v1.SetResultR\aresults\"}\n" +
 	"\tSetResult\x12:\n" +
 	"\bresponse\x18\x01 \x01(\v2\x1c.cacheservice.v1.SetResponseH\x00R\bresponse\x12*\n" +
 	"\x05error\x18\x02 \x01(\v2\x12.google.rpc.StatusH\x00R\x05errorB\b\n" +
-	"\x06result\"g\n" +
-	"\x10BatchSetResponse\x124\n" +
-	"\aresults\x18\x01 \x03(\v2\x1a.cacheservice.v1.SetResultR\aresults\x12\x1d\n" +
-	"\n" +
-	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"(\n" +
+	"\x06result\"(\n" +
 	"\x12BatchDeleteRequest\x12\x12\n" +
-	"\x04keys\x18\x01 \x03(\tR\x04keys\"\x83\x01\n" +
+	"\x04keys\x18\x01 \x03(\tR\x04keys\"N\n" +
+	"\x13BatchDeleteResponse\x127\n" +
+	"\aresults\x18\x01 \x03(\v2\x1d.cacheservice.v1.DeleteResultR\aresults\"\x83\x01\n" +
 	"\fDeleteResult\x12=\n" +
 	"\bresponse\x18\x01 \x01(\v2\x1f.cacheservice.v1.DeleteResponseH\x00R\bresponse\x12*\n" +
 	"\x05error\x18\x02 \x01(\v2\x12.google.rpc.StatusH\x00R\x05errorB\b\n" +
-	"\x06result\"m\n" +
-	"\x13BatchDeleteResponse\x127\n" +
-	"\aresults\x18\x01 \x03(\v2\x1d.cacheservice.v1.DeleteResultR\aresults\x12\x1d\n" +
-	"\n" +
-	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\xec\x01\n" +
-	"\n" +
-	"GetColumns\x12\x12\n" +
-	"\x04keys\x18\x01 \x03(\tR\x04keys\x12\x1f\n" +
-	"\vvalues_only\x18\x02 \x01(\bR\n" +
-	"valuesOnly\x12H\n" +
-	"\x0fread_preference\x18\x03 \x01(\x0e2\x1f.cacheservice.v1.ReadPreferenceR\x0ereadPreference\x128\n" +
-	"\x05lease\x18\x04 \x01(\v2\x1d.cacheservice.v1.LeaseOptionsH\x00R\x05lease\x88\x01\x01\x12\x1b\n" +
-	"\tin_loader\x18\x05 \x01(\bR\binLoaderB\b\n" +
-	"\x06_lease\"|\n" +
-	"\n" +
-	"SetColumns\x12\x12\n" +
-	"\x04keys\x18\x01 \x03(\tR\x04keys\x12\x16\n" +
-	"\x06values\x18\x02 \x03(\fR\x06values\x12\x15\n" +
-	"\x06ttl_ms\x18\x03 \x03(\x04R\x05ttlMs\x12\x19\n" +
-	"\bstale_ms\x18\x04 \x03(\x04R\astaleMsJ\x04\b\x05\x10\x06R\n" +
-	"compressed\"q\n" +
-	"\x10CompressedValues\x12\x1c\n" +
-	"\tpositions\x18\x01 \x03(\rR\tpositions\x12?\n" +
-	"\fdictionaries\x18\x02 \x03(\v2\x1b.cacheservice.v1.DictionaryR\fdictionaries\"#\n" +
-	"\rDeleteColumns\x12\x12\n" +
-	"\x04keys\x18\x01 \x03(\tR\x04keys\"\xb3\x04\n" +
-	"\fKeyOperation\x12/\n" +
-	"\x03get\x18\x01 \x01(\v2\x1b.cacheservice.v1.GetRequestH\x00R\x03get\x12/\n" +
-	"\x03set\x18\x02 \x01(\v2\x1b.cacheservice.v1.SetRequestH\x00R\x03set\x128\n" +
-	"\x06delete\x18\x03 \x01(\v2\x1e.cacheservice.v1.DeleteRequestH\x00R\x06delete\x125\n" +
-	"\x05touch\x18\x04 \x01(\v2\x1d.cacheservice.v1.TouchRequestH\x00R\x05touch\x12A\n" +
-	"\tincrement\x18\x05 \x01(\v2!.cacheservice.v1.IncrementRequestH\x00R\tincrement\x12@\n" +
-	"\arelease\x18\x06 \x01(\v2$.cacheservice.v1.ReleaseLeaseRequestH\x00R\arelease\x122\n" +
-	"\x05renew\x18\a \x01(\v2\x1a.cacheservice.v1.HeldLeaseH\x00R\x05renew\x12F\n" +
-	"\n" +
-	"collection\x18\b \x01(\v2$.cacheservice.v1.CollectionOperationH\x00R\n" +
-	"collection\x12B\n" +
-	"\n" +
-	"rate_limit\x18\t \x01(\v2!.cacheservice.v1.RateLimitRequestH\x00R\trateLimitB\v\n" +
-	"\toperation\"N\n" +
-	"\rKeyOperations\x12=\n" +
-	"\n" +
-	"operations\x18\x01 \x03(\v2\x1d.cacheservice.v1.KeyOperationR\n" +
-	"operations\"\xf0\x03\n" +
-	"\vFlatRequest\x12\x1e\n" +
-	"\bbatch_id\x18\x01 \x01(\x06H\x00R\abatchId\x88\x01\x01\x12\"\n" +
-	"\n" +
-	"timeout_ms\x18\x02 \x01(\aH\x01R\ttimeoutMs\x88\x01\x01\x12$\n" +
-	"\vdeadline_ms\x18\x03 \x01(\x06H\x02R\n" +
-	"deadlineMs\x88\x01\x01\x12\"\n" +
-	"\n" +
-	"request_id\x18\x04 \x01(\x06H\x03R\trequestId\x88\x01\x01\x122\n" +
-	"\x04kind\x18\x05 \x01(\x0e2\x19.cacheservice.v1.FlatKindH\x04R\x04kind\x88\x01\x01\x12\x1a\n" +
-	"\x06ttl_ms\x18\x06 \x01(\x06H\x05R\x05ttlMs\x88\x01\x01\x12\x19\n" +
-	"\x05first\x18\a \x01(\x10H\x06R\x05first\x88\x01\x01\x12\x1b\n" +
-	"\x06second\x18\b \x01(\x10H\aR\x06second\x88\x01\x01\x12\x19\n" +
-	"\x05third\x18\t \x01(\x10H\bR\x05third\x88\x01\x01\x12\x15\n" +
-	"\x03key\x18\n" +
-	" \x01(\tH\tR\x03key\x88\x01\x01\x12\x19\n" +
-	"\x05value\x18\v \x01(\fH\n" +
-	"R\x05value\x88\x01\x01B\v\n" +
-	"\t_batch_idB\r\n" +
-	"\v_timeout_msB\x0e\n" +
-	"\f_deadline_msB\r\n" +
-	"\v_request_idB\a\n" +
-	"\x05_kindB\t\n" +
-	"\a_ttl_msB\b\n" +
-	"\x06_firstB\t\n" +
-	"\a_secondB\b\n" +
-	"\x06_thirdB\x06\n" +
-	"\x04_keyB\b\n" +
-	"\x06_value\"\x88\x03\n" +
-	"\fFlatResponse\x12\x1e\n" +
-	"\bbatch_id\x18\x01 \x01(\x06H\x00R\abatchId\x88\x01\x01\x12\"\n" +
-	"\n" +
-	"ring_epoch\x18\x02 \x01(\x06H\x01R\tringEpoch\x88\x01\x01\x12\x1e\n" +
-	"\bclock_ms\x18\x03 \x01(\x06H\x02R\aclockMs\x88\x01\x01\x12\x1d\n" +
-	"\aoutcome\x18\x04 \x01(\aH\x03R\aoutcome\x88\x01\x01\x12\x1d\n" +
-	"\aversion\x18\x05 \x01(\x06H\x04R\aversion\x88\x01\x01\x12\x19\n" +
-	"\x05first\x18\x06 \x01(\x10H\x05R\x05first\x88\x01\x01\x12\x1b\n" +
-	"\x06second\x18\a \x01(\x10H\x06R\x06second\x88\x01\x01\x12\x19\n" +
-	"\x05third\x18\b \x01(\x10H\aR\x05third\x88\x01\x01\x12\x19\n" +
-	"\x05value\x18\t \x01(\fH\bR\x05value\x88\x01\x01B\v\n" +
-	"\t_batch_idB\r\n" +
-	"\v_ring_epochB\v\n" +
-	"\t_clock_msB\n" +
-	"\n" +
-	"\b_outcomeB\n" +
-	"\n" +
-	"\b_versionB\b\n" +
-	"\x06_firstB\t\n" +
-	"\a_secondB\b\n" +
-	"\x06_thirdB\b\n" +
-	"\x06_value\"\x89\x05\n" +
-	"\x0fExchangeRequest\x12\x19\n" +
-	"\bbatch_id\x18\x01 \x01(\x04R\abatchId\x12\x1d\n" +
-	"\n" +
-	"timeout_ms\x18\x02 \x01(\rR\ttimeoutMs\x12/\n" +
-	"\x03get\x18\x03 \x01(\v2\x1b.cacheservice.v1.GetColumnsH\x00R\x03get\x12/\n" +
-	"\x03set\x18\x04 \x01(\v2\x1b.cacheservice.v1.SetColumnsH\x00R\x03set\x128\n" +
-	"\x06delete\x18\x05 \x01(\v2\x1e.cacheservice.v1.DeleteColumnsH\x00R\x06delete\x12@\n" +
-	"\n" +
-	"operations\x18\t \x01(\v2\x1e.cacheservice.v1.KeyOperationsH\x00R\n" +
-	"operations\x122\n" +
-	"\x04flat\x18\x0f \x01(\v2\x1c.cacheservice.v1.FlatRequestH\x00R\x04flat\x125\n" +
-	"\x05track\x18\x10 \x01(\v2\x1d.cacheservice.v1.TrackRequestH\x00R\x05track\x124\n" +
-	"\x04more\x18\x06 \x03(\v2 .cacheservice.v1.ExchangeRequestR\x04more\x12\"\n" +
-	"\ftraceparents\x18\b \x03(\tR\ftraceparents\x12\x1f\n" +
-	"\vdeadline_ms\x18\f \x01(\x04R\n" +
-	"deadlineMs\x122\n" +
-	"\aattempt\x18\r \x01(\v2\x18.cacheservice.v1.AttemptR\aattempt\x12'\n" +
-	"\x0frequest_offsets\x18\x0e \x03(\rR\x0erequestOffsetsB\a\n" +
-	"\x05batchJ\x04\b\a\x10\bR\fjoin_answers\"\xa3\x03\n" +
-	"\x10GetResultColumns\x127\n" +
-	"\boutcomes\x18\x01 \x03(\x0e2\x1b.cacheservice.v1.GetOutcomeR\boutcomes\x12\x16\n" +
-	"\x06values\x18\x02 \x03(\fR\x06values\x12\x1a\n" +
-	"\bversions\x18\x03 \x03(\x04R\bversions\x12\x15\n" +
-	"\x06ttl_ms\x18\x04 \x03(\x04R\x05ttlMs\x12!\n" +
-	"\ffrom_replica\x18\x05 \x03(\bR\vfromReplica\x120\n" +
-	"\x06leases\x18\x06 \x03(\v2\x18.cacheservice.v1.LeaseAtR\x06leases\x12C\n" +
-	"\rload_failures\x18\a \x03(\v2\x1e.cacheservice.v1.LoadFailureAtR\floadFailures\x123\n" +
-	"\atickets\x18\v \x03(\v2\x19.cacheservice.v1.TicketAtR\atickets\x12\x1d\n" +
-	"\n" +
-	"refresh_ms\x18\f \x03(\x04R\trefreshMsJ\x04\b\b\x10\vR\x03hotR\x06hot_msR\n" +
-	"compressed\"\x86\x01\n" +
-	"\n" +
-	"Dictionary\x12\x16\n" +
-	"\x06number\x18\x01 \x01(\rR\x06number\x12\x12\n" +
-	"\x04data\x18\x02 \x01(\fR\x04data\x12\x1c\n" +
-	"\tnamespace\x18\x03 \x01(\tR\tnamespace\x12\x0e\n" +
-	"\x02id\x18\x04 \x01(\x06R\x02id\x12\x1e\n" +
-	"\n" +
-	"generation\x18\x05 \x01(\x04R\n" +
-	"generation\"\x93\x01\n" +
-	"\aLeaseAt\x12\x14\n" +
-	"\x05index\x18\x01 \x01(\rR\x05index\x12\x14\n" +
-	"\x05token\x18\x02 \x01(\fR\x05token\x12\x19\n" +
-	"\blease_ms\x18\x03 \x01(\rR\aleaseMs\x12)\n" +
-	"\x10recently_changed\x18\x04 \x01(\bR\x0frecentlyChanged\x12\x16\n" +
-	"\x06verify\x18\x05 \x01(\bR\x06verify\"8\n" +
-	"\bTicketAt\x12\x14\n" +
-	"\x05index\x18\x01 \x01(\rR\x05index\x12\x16\n" +
-	"\x06ticket\x18\x02 \x01(\x06R\x06ticket\"]\n" +
-	"\rLoadFailureAt\x12\x14\n" +
-	"\x05index\x18\x01 \x01(\rR\x05index\x126\n" +
-	"\afailure\x18\x02 \x01(\v2\x1c.cacheservice.v1.LoadFailureR\afailure\"J\n" +
-	"\x10SetResultColumns\x12\x1a\n" +
-	"\bversions\x18\x01 \x03(\x04R\bversions\x12\x1a\n" +
-	"\breplicas\x18\x02 \x03(\rR\breplicas\"m\n" +
-	"\x13DeleteResultColumns\x12:\n" +
-	"\boutcomes\x18\x01 \x03(\x0e2\x1e.cacheservice.v1.DeleteOutcomeR\boutcomes\x12\x1a\n" +
-	"\bversions\x18\x02 \x03(\x04R\bversions\"\x9f\x04\n" +
-	"\tKeyResult\x120\n" +
-	"\x03get\x18\x01 \x01(\v2\x1c.cacheservice.v1.GetResponseH\x00R\x03get\x120\n" +
-	"\x03set\x18\x02 \x01(\v2\x1c.cacheservice.v1.SetResponseH\x00R\x03set\x129\n" +
-	"\x06delete\x18\x03 \x01(\v2\x1f.cacheservice.v1.DeleteResponseH\x00R\x06delete\x126\n" +
-	"\x05touch\x18\x04 \x01(\v2\x1e.cacheservice.v1.TouchResponseH\x00R\x05touch\x12B\n" +
-	"\tincrement\x18\x05 \x01(\v2\".cacheservice.v1.IncrementResponseH\x00R\tincrement\x12A\n" +
-	"\arelease\x18\a \x01(\v2%.cacheservice.v1.ReleaseLeaseResponseH\x00R\arelease\x12\x1a\n" +
-	"\arenewed\x18\b \x01(\bH\x00R\arenewed\x12C\n" +
-	"\n" +
-	"collection\x18\t \x01(\v2!.cacheservice.v1.CollectionResultH\x00R\n" +
-	"collection\x12C\n" +
-	"\n" +
-	"rate_limit\x18\n" +
-	" \x01(\v2\".cacheservice.v1.RateLimitResponseH\x00R\trateLimitB\b\n" +
-	"\x06resultJ\x04\b\x06\x10\a\"B\n" +
-	"\n" +
-	"KeyResults\x124\n" +
-	"\aresults\x18\x01 \x03(\v2\x1a.cacheservice.v1.KeyResultR\aresults\"Q\n" +
-	"\rExchangeError\x12\x14\n" +
-	"\x05index\x18\x01 \x01(\rR\x05index\x12*\n" +
-	"\x06status\x18\x02 \x01(\v2\x12.google.rpc.StatusR\x06status\"\x9a\x05\n" +
-	"\x10ExchangeResponse\x12\x19\n" +
-	"\bbatch_id\x18\x01 \x01(\x04R\abatchId\x12\x1d\n" +
-	"\n" +
-	"ring_epoch\x18\x02 \x01(\x06R\tringEpoch\x125\n" +
-	"\x03get\x18\x03 \x01(\v2!.cacheservice.v1.GetResultColumnsH\x00R\x03get\x125\n" +
-	"\x03set\x18\x04 \x01(\v2!.cacheservice.v1.SetResultColumnsH\x00R\x03set\x12>\n" +
-	"\x06delete\x18\x05 \x01(\v2$.cacheservice.v1.DeleteResultColumnsH\x00R\x06delete\x12=\n" +
-	"\n" +
-	"operations\x18\t \x01(\v2\x1b.cacheservice.v1.KeyResultsH\x00R\n" +
-	"operations\x123\n" +
-	"\x04flat\x18\x0f \x01(\v2\x1d.cacheservice.v1.FlatResponseH\x00R\x04flat\x126\n" +
-	"\x05track\x18\x10 \x01(\v2\x1e.cacheservice.v1.TrackResponseH\x00R\x05track\x126\n" +
-	"\x06errors\x18\x06 \x03(\v2\x1e.cacheservice.v1.ExchangeErrorR\x06errors\x12,\n" +
-	"\arefused\x18\a \x01(\v2\x12.google.rpc.StatusR\arefused\x122\n" +
-	"\achanges\x18\r \x01(\v2\x18.cacheservice.v1.ChangesR\achanges\x12\x19\n" +
-	"\bclock_ms\x18\f \x01(\x04R\aclockMsB\a\n" +
-	"\x05batchJ\x04\b\n" +
-	"\x10\vJ\x04\b\b\x10\tJ\x04\b\v\x10\fR\n" +
-	"dictionaryR\x04moreR\x10write_dictionary\"P\n" +
-	"\fTrackRequest\x12\x1a\n" +
-	"\bprefixes\x18\x01 \x03(\tR\bprefixes\x12$\n" +
-	"\x0ethis_node_only\x18\x02 \x01(\bR\fthisNodeOnly\"\xb7\x01\n" +
-	"\rTrackResponse\x12a\n" +
-	"\x11strict_namespaces\x18\x01 \x03(\v24.cacheservice.v1.TrackResponse.StrictNamespacesEntryR\x10strictNamespaces\x1aC\n" +
-	"\x15StrictNamespacesEntry\x12\x10\n" +
-	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\bR\x05value:\x028\x01\"m\n" +
-	"\aChanges\x12\x12\n" +
-	"\x04keys\x18\x01 \x03(\tR\x04keys\x12\x10\n" +
-	"\x03all\x18\x02 \x01(\bR\x03all\x12\x1b\n" +
-	"\tmoment_ms\x18\x03 \x01(\x04R\bmomentMs\x12\x1f\n" +
-	"\vcomplete_ms\x18\x04 \x01(\x04R\n" +
-	"completeMs\"\xa8\x01\n" +
-	"\fWatchRequest\x12\x1a\n" +
-	"\bprefixes\x18\x01 \x03(\tR\bprefixes\x12$\n" +
-	"\x0ethis_node_only\x18\x02 \x01(\bR\fthisNodeOnly\x12\x16\n" +
-	"\x06caller\x18\x03 \x01(\tR\x06caller\x12\x15\n" +
-	"\x06by_key\x18\x04 \x01(\bR\x05byKey\x12'\n" +
-	"\x0fheartbeats_only\x18\x05 \x01(\bR\x0eheartbeatsOnly\"t\n" +
-	"\fInvalidation\x12\x12\n" +
-	"\x03key\x18\x01 \x01(\tH\x00R\x03key\x12\x18\n" +
-	"\x06prefix\x18\x02 \x01(\tH\x00R\x06prefix\x12\x12\n" +
-	"\x03tag\x18\x03 \x01(\tH\x00R\x03tag\x12\x18\n" +
-	"\aversion\x18\x04 \x01(\x04R\aversionB\b\n" +
-	"\x06target\"\v\n" +
-	"\tHeartbeat\"\x19\n" +
-	"\x03Gap\x12\x12\n" +
-	"\x04lost\x18\x01 \x01(\x04R\x04lost\"\x92\x04\n" +
-	"\rWatchResponse\x12\x12\n" +
-	"\x04node\x18\x01 \x01(\tR\x04node\x12\x1a\n" +
-	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12C\n" +
-	"\finvalidation\x18\x03 \x01(\v2\x1d.cacheservice.v1.InvalidationH\x00R\finvalidation\x12:\n" +
-	"\theartbeat\x18\x04 \x01(\v2\x1a.cacheservice.v1.HeartbeatH\x00R\theartbeat\x12(\n" +
-	"\x03gap\x18\x05 \x01(\v2\x14.cacheservice.v1.GapH\x00R\x03gap\x12\x1b\n" +
-	"\tmoment_ms\x18\x06 \x01(\x04R\bmomentMs\x12a\n" +
-	"\x11strict_namespaces\x18\a \x03(\v24.cacheservice.v1.WatchResponse.StrictNamespacesEntryR\x10strictNamespaces\x12%\n" +
-	"\x0eunconfirmed_ms\x18\b \x01(\rR\runconfirmedMs\x12\x12\n" +
-	"\x04term\x18\t \x01(\x04R\x04term\x12\x1d\n" +
-	"\n" +
-	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\x1aC\n" +
-	"\x15StrictNamespacesEntry\x12\x10\n" +
-	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\bR\x05value:\x028\x01B\a\n" +
-	"\x05event\"_\n" +
+	"\x06result\"_\n" +
 	"\x14InvalidateTagRequest\x12\x10\n" +
 	"\x03tag\x18\x01 \x01(\tR\x03tag\x12\x12\n" +
 	"\x04tags\x18\x02 \x03(\tR\x04tags\x12!\n" +
-	"\fover_seconds\x18\x03 \x01(\x01R\voverSeconds\"r\n" +
+	"\fover_seconds\x18\x03 \x01(\x01R\voverSeconds\"S\n" +
 	"\x15InvalidateTagResponse\x12\x18\n" +
 	"\aremoved\x18\x01 \x01(\x04R\aremoved\x12 \n" +
-	"\vunreachable\x18\x02 \x03(\tR\vunreachable\x12\x1d\n" +
-	"\n" +
-	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"T\n" +
+	"\vunreachable\x18\x02 \x03(\tR\vunreachable\"T\n" +
 	"\x17InvalidatePrefixRequest\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12!\n" +
-	"\fover_seconds\x18\x02 \x01(\x01R\voverSeconds\"u\n" +
+	"\fover_seconds\x18\x02 \x01(\x01R\voverSeconds\"V\n" +
 	"\x18InvalidatePrefixResponse\x12\x18\n" +
 	"\aremoved\x18\x01 \x01(\x04R\aremoved\x12 \n" +
-	"\vunreachable\x18\x02 \x03(\tR\vunreachable\x12\x1d\n" +
-	"\n" +
-	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\xc1\x01\n" +
+	"\vunreachable\x18\x02 \x03(\tR\vunreachable\"\xc1\x01\n" +
 	"\vScanRequest\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12\x1b\n" +
 	"\tpage_size\x18\x02 \x01(\rR\bpageSize\x12\x1d\n" +
@@ -7946,7 +3466,11 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"page_token\x18\x03 \x01(\tR\tpageToken\x12%\n" +
 	"\x0einclude_values\x18\x04 \x01(\bR\rincludeValues\x12\x1a\n" +
 	"\bpatterns\x18\x05 \x03(\tR\bpatterns\x12\x1b\n" +
-	"\tread_only\x18\x06 \x01(\bR\breadOnly\"\xe9\x04\n" +
+	"\tread_only\x18\x06 \x01(\bR\breadOnly\"\x8e\x01\n" +
+	"\fScanResponse\x124\n" +
+	"\aentries\x18\x01 \x03(\v2\x1a.cacheservice.v1.EntryInfoR\aentries\x12&\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12 \n" +
+	"\vunreachable\x18\x03 \x03(\tR\vunreachable\"\xb4\x02\n" +
 	"\tEntryInfo\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x1f\n" +
 	"\vvalue_bytes\x18\x02 \x01(\x04R\n" +
@@ -7955,112 +3479,40 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\vttl_seconds\x18\x04 \x01(\x01R\n" +
 	"ttlSeconds\x12\x1f\n" +
 	"\vage_seconds\x18\x05 \x01(\x01R\n" +
-	"ageSeconds\x12!\n" +
-	"\fidle_seconds\x18\x06 \x01(\x01R\vidleSeconds\x12#\n" +
-	"\rstale_seconds\x18\a \x01(\x01R\fstaleSeconds\x12!\n" +
-	"\fload_seconds\x18\b \x01(\x01R\vloadSeconds\x12\x12\n" +
-	"\x04tags\x18\t \x03(\tR\x04tags\x12\x19\n" +
-	"\x05value\x18\n" +
-	" \x01(\fH\x00R\x05value\x88\x01\x01\x12!\n" +
-	"\fpieces_token\x18( \x01(\tR\vpiecesToken\x12,\n" +
-	"\x05piece\x18) \x01(\v2\x16.cacheservice.v1.PieceR\x05piece\x123\n" +
-	"\x16stale_if_error_seconds\x18\v \x01(\x01R\x13staleIfErrorSeconds\x12\x16\n" +
-	"\x06absent\x18\f \x01(\bR\x06absent\x12'\n" +
-	"\x0fexpired_seconds\x18\r \x01(\x01R\x0eexpiredSeconds\x12\x1e\n" +
+	"ageSeconds\x12\x12\n" +
+	"\x04tags\x18\x06 \x03(\tR\x04tags\x12\x19\n" +
+	"\x05value\x18\a \x01(\fH\x00R\x05value\x88\x01\x01\x12\x16\n" +
+	"\x06absent\x18\b \x01(\bR\x06absent\x12'\n" +
+	"\x0fexpired_seconds\x18\t \x01(\x01R\x0eexpiredSeconds\x12\x1e\n" +
 	"\n" +
-	"collection\x18\x0e \x01(\tR\n" +
-	"collection\x12\x1d\n" +
+	"collection\x18\n" +
+	" \x01(\tR\n" +
+	"collectionB\b\n" +
+	"\x06_value\"P\n" +
+	"\fWatchRequest\x12\x1a\n" +
+	"\bprefixes\x18\x01 \x03(\tR\bprefixes\x12$\n" +
+	"\x0ethis_node_only\x18\x02 \x01(\bR\fthisNodeOnly\"\xf3\x01\n" +
+	"\rWatchResponse\x12\x12\n" +
+	"\x04node\x18\x01 \x01(\tR\x04node\x12\x1a\n" +
+	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12C\n" +
+	"\finvalidation\x18\x03 \x01(\v2\x1d.cacheservice.v1.InvalidationH\x00R\finvalidation\x12:\n" +
+	"\theartbeat\x18\x04 \x01(\v2\x1a.cacheservice.v1.HeartbeatH\x00R\theartbeat\x12(\n" +
+	"\x03gap\x18\x05 \x01(\v2\x14.cacheservice.v1.GapH\x00R\x03gapB\a\n" +
+	"\x05event\"t\n" +
+	"\fInvalidation\x12\x12\n" +
+	"\x03key\x18\x01 \x01(\tH\x00R\x03key\x12\x18\n" +
+	"\x06prefix\x18\x02 \x01(\tH\x00R\x06prefix\x12\x12\n" +
+	"\x03tag\x18\x03 \x01(\tH\x00R\x03tag\x12\x18\n" +
+	"\aversion\x18\x04 \x01(\x04R\aversionB\b\n" +
+	"\x06target\"\v\n" +
+	"\tHeartbeat\"\x19\n" +
+	"\x03Gap\x12\x12\n" +
+	"\x04lost\x18\x01 \x01(\x04R\x04lost\"\x83\x01\n" +
+	"\aAttempt\x12\x1d\n" +
 	"\n" +
-	"held_bytes\x18\x0f \x01(\x04R\theldBytes\x12#\n" +
-	"\relement_count\x18\x13 \x01(\rR\felementCountB\b\n" +
-	"\x06_value\"\xad\x01\n" +
-	"\fScanResponse\x124\n" +
-	"\aentries\x18\x01 \x03(\v2\x1a.cacheservice.v1.EntryInfoR\aentries\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12 \n" +
-	"\vunreachable\x18\x03 \x03(\tR\vunreachable\x12\x1d\n" +
-	"\n" +
-	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"g\n" +
-	"\x05Piece\x12#\n" +
-	"\rfirst_element\x18\x01 \x01(\x04R\ffirstElement\x12\x12\n" +
-	"\x04last\x18\x02 \x01(\bR\x04last\x12%\n" +
-	"\x0econtents_bytes\x18\x03 \x01(\x04R\rcontentsBytes\"\xe2\x01\n" +
-	"\rExportRequest\x12\x16\n" +
-	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12\x18\n" +
-	"\acolumns\x18\x02 \x03(\tR\acolumns\x12\x14\n" +
-	"\x05kinds\x18\x03 \x03(\tR\x05kinds\x12\x1c\n" +
-	"\tpartition\x18\x04 \x01(\rR\tpartition\x12'\n" +
-	"\x0fpartition_count\x18\x05 \x01(\rR\x0epartitionCount\x12#\n" +
-	"\rallow_partial\x18\x06 \x01(\bR\fallowPartial\x12\x1d\n" +
-	"\n" +
-	"page_token\x18\a \x01(\fR\tpageToken\"s\n" +
-	"\fExportColumn\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
-	"\x04data\x18\x02 \x01(\fR\x04data\x12\x18\n" +
-	"\aoffsets\x18\x03 \x01(\fR\aoffsets\x12!\n" +
-	"\flist_offsets\x18\x04 \x01(\fR\vlistOffsets\"\x94\x02\n" +
-	"\x0eExportResponse\x12\x12\n" +
-	"\x04rows\x18\x01 \x01(\rR\x04rows\x127\n" +
-	"\acolumns\x18\x02 \x03(\v2\x1d.cacheservice.v1.ExportColumnR\acolumns\x12&\n" +
-	"\x0fnext_page_token\x18\x03 \x01(\fR\rnextPageToken\x12 \n" +
-	"\fnext_node_id\x18\x04 \x01(\tR\n" +
-	"nextNodeId\x12\x1e\n" +
-	"\n" +
-	"incomplete\x18\x05 \x01(\bR\n" +
-	"incomplete\x12,\n" +
-	"\x05piece\x18( \x01(\v2\x16.cacheservice.v1.PieceR\x05piece\x12\x1d\n" +
-	"\n" +
-	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"H\n" +
-	"\x0eExplainRequest\x12\x10\n" +
-	"\x03key\x18\x01 \x01(\tR\x03key\x12$\n" +
-	"\x0ethis_node_only\x18\x02 \x01(\bR\fthisNodeOnly\"\x9e\x03\n" +
-	"\x0fExplainResponse\x12\x17\n" +
-	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x16\n" +
-	"\x06owners\x18\x02 \x03(\tR\x06owners\x12\x1c\n" +
-	"\tnamespace\x18\x03 \x01(\tR\tnamespace\x12A\n" +
-	"\x05rules\x18\x04 \x03(\v2+.cacheservice.v1.ExplainResponse.RulesEntryR\x05rules\x125\n" +
-	"\x05entry\x18\x05 \x01(\v2\x1f.cacheservice.v1.ExplainedEntryR\x05entry\x122\n" +
-	"\x04miss\x18\x06 \x01(\v2\x1e.cacheservice.v1.ExplainedMissR\x04miss\x125\n" +
-	"\x05loads\x18\a \x01(\v2\x1f.cacheservice.v1.ExplainedLoadsR\x05loads\x12\x1d\n" +
-	"\n" +
-	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\x1a8\n" +
-	"\n" +
-	"RulesEntry\x12\x10\n" +
-	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xca\x01\n" +
-	"\x0eExplainedEntry\x12\x12\n" +
-	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x18\n" +
-	"\aversion\x18\x02 \x01(\x04R\aversion\x12\x1f\n" +
-	"\vage_seconds\x18\x03 \x01(\x01R\n" +
-	"ageSeconds\x12\x1f\n" +
-	"\vvalue_bytes\x18\x04 \x01(\x04R\n" +
-	"valueBytes\x12\x12\n" +
-	"\x04tags\x18\x05 \x03(\tR\x04tags\x12$\n" +
-	"\vttl_seconds\x18\x06 \x01(\x01H\x00R\n" +
-	"ttlSeconds\x88\x01\x01B\x0e\n" +
-	"\f_ttl_seconds\"\xa1\x02\n" +
-	"\x0eExplainedLoads\x12'\n" +
-	"\x0frunning_seconds\x18\x01 \x03(\x01R\x0erunningSeconds\x12#\n" +
-	"\rlease_expired\x18\x02 \x01(\bR\fleaseExpired\x12/\n" +
-	"\x11ended_seconds_ago\x18\x03 \x01(\x01H\x00R\x0fendedSecondsAgo\x88\x01\x01\x12\x1a\n" +
-	"\bfailures\x18\x04 \x01(\x04R\bfailures\x12\x16\n" +
-	"\x06reason\x18\x05 \x01(\tR\x06reason\x12%\n" +
-	"\x0epaused_seconds\x18\x06 \x01(\x01R\rpausedSeconds\x12\x1f\n" +
-	"\vbrake_limit\x18\a \x01(\rR\n" +
-	"brakeLimitB\x14\n" +
-	"\x12_ended_seconds_ago\"\x8d\x01\n" +
-	"\rExplainedMiss\x12\x14\n" +
-	"\x05cause\x18\x01 \x01(\tR\x05cause\x12$\n" +
-	"\vseconds_ago\x18\x02 \x01(\x01H\x00R\n" +
-	"secondsAgo\x88\x01\x01\x12\x18\n" +
-	"\apattern\x18\x03 \x01(\tR\apattern\x12\x16\n" +
-	"\x06caller\x18\x04 \x01(\tR\x06callerB\x0e\n" +
-	"\f_seconds_ago*\x99\x01\n" +
-	"\vAwaitedLoad\x12\x1c\n" +
-	"\x18AWAITED_LOAD_UNSPECIFIED\x10\x00\x12\x16\n" +
-	"\x12AWAITED_LOAD_VALUE\x10\x01\x12\x1b\n" +
-	"\x17AWAITED_LOAD_COLLECTION\x10\x02\x12\x1e\n" +
-	"\x1aAWAITED_LOAD_NOT_CACHEABLE\x10\x03\x12\x17\n" +
-	"\x13AWAITED_LOAD_FAILED\x10\x04*i\n" +
+	"request_id\x18\x01 \x01(\x06R\trequestId\x120\n" +
+	"\x14retry_window_seconds\x18\x02 \x01(\x01R\x12retryWindowSeconds\x12'\n" +
+	"\x0ftimeout_seconds\x18\x03 \x01(\x01R\x0etimeoutSeconds*i\n" +
 	"\x0eReadPreference\x12\x1f\n" +
 	"\x1bREAD_PREFERENCE_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15READ_PREFERENCE_OWNER\x10\x01\x12\x1b\n" +
@@ -8076,25 +3528,13 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"SetOutcome\x12\x1b\n" +
 	"\x17SET_OUTCOME_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12SET_OUTCOME_STORED\x10\x01\x12\x1a\n" +
-	"\x16SET_OUTCOME_NOT_STORED\x10\x02*\xfe\x01\n" +
+	"\x16SET_OUTCOME_NOT_STORED\x10\x02*\xba\x01\n" +
 	"\x0fNotStoredReason\x12!\n" +
 	"\x1dNOT_STORED_REASON_UNSPECIFIED\x10\x00\x12\x1f\n" +
 	"\x1bNOT_STORED_REASON_CONDITION\x10\x01\x12 \n" +
 	"\x1cNOT_STORED_REASON_LEASE_VOID\x10\x02\x12#\n" +
 	"\x1fNOT_STORED_REASON_LEASE_UNKNOWN\x10\x03\x12\x1c\n" +
-	"\x18NOT_STORED_REASON_NO_TTL\x10\x04\x12\x1c\n" +
-	"\x18NOT_STORED_REASON_STAGED\x10(\x12$\n" +
-	" NOT_STORED_REASON_UPLOAD_UNKNOWN\x10)*\x83\x01\n" +
-	"\x13ReleaseLeaseOutcome\x12%\n" +
-	"!RELEASE_LEASE_OUTCOME_UNSPECIFIED\x10\x00\x12\"\n" +
-	"\x1eRELEASE_LEASE_OUTCOME_RELEASED\x10\x01\x12!\n" +
-	"\x1dRELEASE_LEASE_OUTCOME_UNKNOWN\x10\x02*\xa4\x01\n" +
-	"\vDeleteCause\x12\x1c\n" +
-	"\x18DELETE_CAUSE_UNSPECIFIED\x10\x00\x12\x1a\n" +
-	"\x16DELETE_CAUSE_TOO_LARGE\x10\x01\x12\x1f\n" +
-	"\x1bDELETE_CAUSE_UNSTORED_WRITE\x10\x02\x12\x1c\n" +
-	"\x18DELETE_CAUSE_UNDECODABLE\x10\x03\x12\x1c\n" +
-	"\x18DELETE_CAUSE_FOUND_STALE\x10\x04*\x86\x01\n" +
+	"\x18NOT_STORED_REASON_NO_TTL\x10\x04*\x86\x01\n" +
 	"\rDeleteOutcome\x12\x1e\n" +
 	"\x1aDELETE_OUTCOME_UNSPECIFIED\x10\x00\x12\x1a\n" +
 	"\x16DELETE_OUTCOME_DELETED\x10\x01\x12\x1c\n" +
@@ -8103,44 +3543,28 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\fTouchOutcome\x12\x1d\n" +
 	"\x19TOUCH_OUTCOME_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15TOUCH_OUTCOME_TOUCHED\x10\x01\x12\x1b\n" +
-	"\x17TOUCH_OUTCOME_NOT_FOUND\x10\x02*\xe2\x02\n" +
-	"\bFlatKind\x12\x19\n" +
-	"\x15FLAT_KIND_UNSPECIFIED\x10\x00\x12\x11\n" +
-	"\rFLAT_KIND_GET\x10\x01\x12\x19\n" +
-	"\x15FLAT_KIND_GET_NEAREST\x10\x02\x12\x1a\n" +
-	"\x16FLAT_KIND_GET_OR_LEASE\x10\x03\x12\x11\n" +
-	"\rFLAT_KIND_SET\x10\x04\x12\x1b\n" +
-	"\x17FLAT_KIND_SET_IF_ABSENT\x10\x05\x12\x14\n" +
-	"\x10FLAT_KIND_DELETE\x10\x06\x12\x13\n" +
-	"\x0fFLAT_KIND_TOUCH\x10\a\x12\x17\n" +
-	"\x13FLAT_KIND_INCREMENT\x10\b\x12\x18\n" +
-	"\x14FLAT_KIND_RATE_LIMIT\x10\t\x12\x15\n" +
-	"\x11FLAT_KIND_KEY_RPC\x10\n" +
-	"\x12\x1c\n" +
-	"\x18FLAT_KIND_COLLECTION_RPC\x10\v\x12\x16\n" +
-	"\x12FLAT_KIND_HASH_GET\x10\f\x12\x16\n" +
-	"\x12FLAT_KIND_HASH_SET\x10\r2\x9d\f\n" +
+	"\x17TOUCH_OUTCOME_NOT_FOUND\x10\x02*\x83\x01\n" +
+	"\x13ReleaseLeaseOutcome\x12%\n" +
+	"!RELEASE_LEASE_OUTCOME_UNSPECIFIED\x10\x00\x12\"\n" +
+	"\x1eRELEASE_LEASE_OUTCOME_RELEASED\x10\x01\x12!\n" +
+	"\x1dRELEASE_LEASE_OUTCOME_UNKNOWN\x10\x022\xd5\t\n" +
 	"\fCacheService\x12@\n" +
 	"\x03Get\x12\x1b.cacheservice.v1.GetRequest\x1a\x1c.cacheservice.v1.GetResponse\x12@\n" +
 	"\x03Set\x12\x1b.cacheservice.v1.SetRequest\x1a\x1c.cacheservice.v1.SetResponse\x12I\n" +
-	"\x06Delete\x12\x1e.cacheservice.v1.DeleteRequest\x1a\x1f.cacheservice.v1.DeleteResponse\x12U\n" +
+	"\x06Delete\x12\x1e.cacheservice.v1.DeleteRequest\x1a\x1f.cacheservice.v1.DeleteResponse\x12F\n" +
+	"\x05Touch\x12\x1d.cacheservice.v1.TouchRequest\x1a\x1e.cacheservice.v1.TouchResponse\x12U\n" +
 	"\n" +
-	"GetOrLease\x12\".cacheservice.v1.GetOrLeaseRequest\x1a#.cacheservice.v1.GetOrLeaseResponse\x12F\n" +
-	"\x05Touch\x12\x1d.cacheservice.v1.TouchRequest\x1a\x1e.cacheservice.v1.TouchResponse\x12R\n" +
+	"GetOrLease\x12\".cacheservice.v1.GetOrLeaseRequest\x1a#.cacheservice.v1.GetOrLeaseResponse\x12[\n" +
+	"\fReleaseLease\x12$.cacheservice.v1.ReleaseLeaseRequest\x1a%.cacheservice.v1.ReleaseLeaseResponse\x12R\n" +
 	"\tIncrement\x12!.cacheservice.v1.IncrementRequest\x1a\".cacheservice.v1.IncrementResponse\x12R\n" +
 	"\tRateLimit\x12!.cacheservice.v1.RateLimitRequest\x1a\".cacheservice.v1.RateLimitResponse\x12O\n" +
 	"\bBatchGet\x12 .cacheservice.v1.BatchGetRequest\x1a!.cacheservice.v1.BatchGetResponse\x12O\n" +
 	"\bBatchSet\x12 .cacheservice.v1.BatchSetRequest\x1a!.cacheservice.v1.BatchSetResponse\x12X\n" +
-	"\vBatchDelete\x12#.cacheservice.v1.BatchDeleteRequest\x1a$.cacheservice.v1.BatchDeleteResponse\x12S\n" +
-	"\bExchange\x12 .cacheservice.v1.ExchangeRequest\x1a!.cacheservice.v1.ExchangeResponse(\x010\x01\x12[\n" +
-	"\fReleaseLease\x12$.cacheservice.v1.ReleaseLeaseRequest\x1a%.cacheservice.v1.ReleaseLeaseResponse\x12X\n" +
-	"\vRenewLeases\x12#.cacheservice.v1.RenewLeasesRequest\x1a$.cacheservice.v1.RenewLeasesResponse\x12H\n" +
-	"\x05Watch\x12\x1d.cacheservice.v1.WatchRequest\x1a\x1e.cacheservice.v1.WatchResponse0\x01\x12^\n" +
+	"\vBatchDelete\x12#.cacheservice.v1.BatchDeleteRequest\x1a$.cacheservice.v1.BatchDeleteResponse\x12^\n" +
 	"\rInvalidateTag\x12%.cacheservice.v1.InvalidateTagRequest\x1a&.cacheservice.v1.InvalidateTagResponse\x12g\n" +
 	"\x10InvalidatePrefix\x12(.cacheservice.v1.InvalidatePrefixRequest\x1a).cacheservice.v1.InvalidatePrefixResponse\x12C\n" +
-	"\x04Scan\x12\x1c.cacheservice.v1.ScanRequest\x1a\x1d.cacheservice.v1.ScanResponse\x12I\n" +
-	"\x06Export\x12\x1e.cacheservice.v1.ExportRequest\x1a\x1f.cacheservice.v1.ExportResponse\x12L\n" +
-	"\aExplain\x12\x1f.cacheservice.v1.ExplainRequest\x1a .cacheservice.v1.ExplainResponseB3\n" +
+	"\x04Scan\x12\x1c.cacheservice.v1.ScanRequest\x1a\x1d.cacheservice.v1.ScanResponse\x12H\n" +
+	"\x05Watch\x12\x1d.cacheservice.v1.WatchRequest\x1a\x1e.cacheservice.v1.WatchResponse0\x01B3\n" +
 	"\x0fcacheservice.v1P\x01Z\x1ecacheservice/v1;cacheservicev1b\x06proto3"
 
 var (
@@ -8155,240 +3579,121 @@ func file_cacheservice_v1_cache_proto_rawDescGZIP() []byte {
 	return file_cacheservice_v1_cache_proto_rawDescData
 }
 
-var file_cacheservice_v1_cache_proto_enumTypes = make([]protoimpl.EnumInfo, 10)
-var file_cacheservice_v1_cache_proto_msgTypes = make([]protoimpl.MessageInfo, 79)
+var file_cacheservice_v1_cache_proto_enumTypes = make([]protoimpl.EnumInfo, 7)
+var file_cacheservice_v1_cache_proto_msgTypes = make([]protoimpl.MessageInfo, 38)
 var file_cacheservice_v1_cache_proto_goTypes = []any{
-	(AwaitedLoad)(0),                 // 0: cacheservice.v1.AwaitedLoad
-	(ReadPreference)(0),              // 1: cacheservice.v1.ReadPreference
-	(GetOutcome)(0),                  // 2: cacheservice.v1.GetOutcome
-	(SetOutcome)(0),                  // 3: cacheservice.v1.SetOutcome
-	(NotStoredReason)(0),             // 4: cacheservice.v1.NotStoredReason
-	(ReleaseLeaseOutcome)(0),         // 5: cacheservice.v1.ReleaseLeaseOutcome
-	(DeleteCause)(0),                 // 6: cacheservice.v1.DeleteCause
-	(DeleteOutcome)(0),               // 7: cacheservice.v1.DeleteOutcome
-	(TouchOutcome)(0),                // 8: cacheservice.v1.TouchOutcome
-	(FlatKind)(0),                    // 9: cacheservice.v1.FlatKind
-	(*LeaseOptions)(nil),             // 10: cacheservice.v1.LeaseOptions
-	(*LoadFailure)(nil),              // 11: cacheservice.v1.LoadFailure
-	(*GetRequest)(nil),               // 12: cacheservice.v1.GetRequest
-	(*GetResponse)(nil),              // 13: cacheservice.v1.GetResponse
-	(*GetOrLeaseRequest)(nil),        // 14: cacheservice.v1.GetOrLeaseRequest
-	(*GetOrLeaseResponse)(nil),       // 15: cacheservice.v1.GetOrLeaseResponse
-	(*SetRequest)(nil),               // 16: cacheservice.v1.SetRequest
-	(*Upload)(nil),                   // 17: cacheservice.v1.Upload
-	(*SetResponse)(nil),              // 18: cacheservice.v1.SetResponse
-	(*ReleaseLeaseRequest)(nil),      // 19: cacheservice.v1.ReleaseLeaseRequest
-	(*Verification)(nil),             // 20: cacheservice.v1.Verification
-	(*ReleaseLeaseResponse)(nil),     // 21: cacheservice.v1.ReleaseLeaseResponse
-	(*HeldLease)(nil),                // 22: cacheservice.v1.HeldLease
-	(*RenewLeasesRequest)(nil),       // 23: cacheservice.v1.RenewLeasesRequest
-	(*RenewLeasesResponse)(nil),      // 24: cacheservice.v1.RenewLeasesResponse
-	(*DeleteRequest)(nil),            // 25: cacheservice.v1.DeleteRequest
-	(*DeleteResponse)(nil),           // 26: cacheservice.v1.DeleteResponse
-	(*TouchRequest)(nil),             // 27: cacheservice.v1.TouchRequest
-	(*TouchResponse)(nil),            // 28: cacheservice.v1.TouchResponse
-	(*IncrementRequest)(nil),         // 29: cacheservice.v1.IncrementRequest
-	(*IncrementResponse)(nil),        // 30: cacheservice.v1.IncrementResponse
-	(*RateLimitRequest)(nil),         // 31: cacheservice.v1.RateLimitRequest
-	(*RateLimitResponse)(nil),        // 32: cacheservice.v1.RateLimitResponse
-	(*BatchGetRequest)(nil),          // 33: cacheservice.v1.BatchGetRequest
-	(*GetResult)(nil),                // 34: cacheservice.v1.GetResult
-	(*BatchGetResponse)(nil),         // 35: cacheservice.v1.BatchGetResponse
-	(*BatchSetRequest)(nil),          // 36: cacheservice.v1.BatchSetRequest
-	(*SetResult)(nil),                // 37: cacheservice.v1.SetResult
-	(*BatchSetResponse)(nil),         // 38: cacheservice.v1.BatchSetResponse
-	(*BatchDeleteRequest)(nil),       // 39: cacheservice.v1.BatchDeleteRequest
-	(*DeleteResult)(nil),             // 40: cacheservice.v1.DeleteResult
-	(*BatchDeleteResponse)(nil),      // 41: cacheservice.v1.BatchDeleteResponse
-	(*GetColumns)(nil),               // 42: cacheservice.v1.GetColumns
-	(*SetColumns)(nil),               // 43: cacheservice.v1.SetColumns
-	(*CompressedValues)(nil),         // 44: cacheservice.v1.CompressedValues
-	(*DeleteColumns)(nil),            // 45: cacheservice.v1.DeleteColumns
-	(*KeyOperation)(nil),             // 46: cacheservice.v1.KeyOperation
-	(*KeyOperations)(nil),            // 47: cacheservice.v1.KeyOperations
-	(*FlatRequest)(nil),              // 48: cacheservice.v1.FlatRequest
-	(*FlatResponse)(nil),             // 49: cacheservice.v1.FlatResponse
-	(*ExchangeRequest)(nil),          // 50: cacheservice.v1.ExchangeRequest
-	(*GetResultColumns)(nil),         // 51: cacheservice.v1.GetResultColumns
-	(*Dictionary)(nil),               // 52: cacheservice.v1.Dictionary
-	(*LeaseAt)(nil),                  // 53: cacheservice.v1.LeaseAt
-	(*TicketAt)(nil),                 // 54: cacheservice.v1.TicketAt
-	(*LoadFailureAt)(nil),            // 55: cacheservice.v1.LoadFailureAt
-	(*SetResultColumns)(nil),         // 56: cacheservice.v1.SetResultColumns
-	(*DeleteResultColumns)(nil),      // 57: cacheservice.v1.DeleteResultColumns
-	(*KeyResult)(nil),                // 58: cacheservice.v1.KeyResult
-	(*KeyResults)(nil),               // 59: cacheservice.v1.KeyResults
-	(*ExchangeError)(nil),            // 60: cacheservice.v1.ExchangeError
-	(*ExchangeResponse)(nil),         // 61: cacheservice.v1.ExchangeResponse
-	(*TrackRequest)(nil),             // 62: cacheservice.v1.TrackRequest
-	(*TrackResponse)(nil),            // 63: cacheservice.v1.TrackResponse
-	(*Changes)(nil),                  // 64: cacheservice.v1.Changes
-	(*WatchRequest)(nil),             // 65: cacheservice.v1.WatchRequest
-	(*Invalidation)(nil),             // 66: cacheservice.v1.Invalidation
-	(*Heartbeat)(nil),                // 67: cacheservice.v1.Heartbeat
-	(*Gap)(nil),                      // 68: cacheservice.v1.Gap
-	(*WatchResponse)(nil),            // 69: cacheservice.v1.WatchResponse
-	(*InvalidateTagRequest)(nil),     // 70: cacheservice.v1.InvalidateTagRequest
-	(*InvalidateTagResponse)(nil),    // 71: cacheservice.v1.InvalidateTagResponse
-	(*InvalidatePrefixRequest)(nil),  // 72: cacheservice.v1.InvalidatePrefixRequest
-	(*InvalidatePrefixResponse)(nil), // 73: cacheservice.v1.InvalidatePrefixResponse
-	(*ScanRequest)(nil),              // 74: cacheservice.v1.ScanRequest
-	(*EntryInfo)(nil),                // 75: cacheservice.v1.EntryInfo
-	(*ScanResponse)(nil),             // 76: cacheservice.v1.ScanResponse
-	(*Piece)(nil),                    // 77: cacheservice.v1.Piece
-	(*ExportRequest)(nil),            // 78: cacheservice.v1.ExportRequest
-	(*ExportColumn)(nil),             // 79: cacheservice.v1.ExportColumn
-	(*ExportResponse)(nil),           // 80: cacheservice.v1.ExportResponse
-	(*ExplainRequest)(nil),           // 81: cacheservice.v1.ExplainRequest
-	(*ExplainResponse)(nil),          // 82: cacheservice.v1.ExplainResponse
-	(*ExplainedEntry)(nil),           // 83: cacheservice.v1.ExplainedEntry
-	(*ExplainedLoads)(nil),           // 84: cacheservice.v1.ExplainedLoads
-	(*ExplainedMiss)(nil),            // 85: cacheservice.v1.ExplainedMiss
-	nil,                              // 86: cacheservice.v1.TrackResponse.StrictNamespacesEntry
-	nil,                              // 87: cacheservice.v1.WatchResponse.StrictNamespacesEntry
-	nil,                              // 88: cacheservice.v1.ExplainResponse.RulesEntry
-	(*Attempt)(nil),                  // 89: cacheservice.v1.Attempt
-	(*status.Status)(nil),            // 90: google.rpc.Status
-	(*CollectionOperation)(nil),      // 91: cacheservice.v1.CollectionOperation
-	(*CollectionResult)(nil),         // 92: cacheservice.v1.CollectionResult
+	(ReadPreference)(0),              // 0: cacheservice.v1.ReadPreference
+	(GetOutcome)(0),                  // 1: cacheservice.v1.GetOutcome
+	(SetOutcome)(0),                  // 2: cacheservice.v1.SetOutcome
+	(NotStoredReason)(0),             // 3: cacheservice.v1.NotStoredReason
+	(DeleteOutcome)(0),               // 4: cacheservice.v1.DeleteOutcome
+	(TouchOutcome)(0),                // 5: cacheservice.v1.TouchOutcome
+	(ReleaseLeaseOutcome)(0),         // 6: cacheservice.v1.ReleaseLeaseOutcome
+	(*GetRequest)(nil),               // 7: cacheservice.v1.GetRequest
+	(*GetResponse)(nil),              // 8: cacheservice.v1.GetResponse
+	(*SetRequest)(nil),               // 9: cacheservice.v1.SetRequest
+	(*SetResponse)(nil),              // 10: cacheservice.v1.SetResponse
+	(*DeleteRequest)(nil),            // 11: cacheservice.v1.DeleteRequest
+	(*DeleteResponse)(nil),           // 12: cacheservice.v1.DeleteResponse
+	(*TouchRequest)(nil),             // 13: cacheservice.v1.TouchRequest
+	(*TouchResponse)(nil),            // 14: cacheservice.v1.TouchResponse
+	(*GetOrLeaseRequest)(nil),        // 15: cacheservice.v1.GetOrLeaseRequest
+	(*GetOrLeaseResponse)(nil),       // 16: cacheservice.v1.GetOrLeaseResponse
+	(*ReleaseLeaseRequest)(nil),      // 17: cacheservice.v1.ReleaseLeaseRequest
+	(*ReleaseLeaseResponse)(nil),     // 18: cacheservice.v1.ReleaseLeaseResponse
+	(*IncrementRequest)(nil),         // 19: cacheservice.v1.IncrementRequest
+	(*IncrementResponse)(nil),        // 20: cacheservice.v1.IncrementResponse
+	(*RateLimitRequest)(nil),         // 21: cacheservice.v1.RateLimitRequest
+	(*RateLimitResponse)(nil),        // 22: cacheservice.v1.RateLimitResponse
+	(*BatchGetRequest)(nil),          // 23: cacheservice.v1.BatchGetRequest
+	(*BatchGetResponse)(nil),         // 24: cacheservice.v1.BatchGetResponse
+	(*GetResult)(nil),                // 25: cacheservice.v1.GetResult
+	(*BatchSetRequest)(nil),          // 26: cacheservice.v1.BatchSetRequest
+	(*BatchSetResponse)(nil),         // 27: cacheservice.v1.BatchSetResponse
+	(*SetResult)(nil),                // 28: cacheservice.v1.SetResult
+	(*BatchDeleteRequest)(nil),       // 29: cacheservice.v1.BatchDeleteRequest
+	(*BatchDeleteResponse)(nil),      // 30: cacheservice.v1.BatchDeleteResponse
+	(*DeleteResult)(nil),             // 31: cacheservice.v1.DeleteResult
+	(*InvalidateTagRequest)(nil),     // 32: cacheservice.v1.InvalidateTagRequest
+	(*InvalidateTagResponse)(nil),    // 33: cacheservice.v1.InvalidateTagResponse
+	(*InvalidatePrefixRequest)(nil),  // 34: cacheservice.v1.InvalidatePrefixRequest
+	(*InvalidatePrefixResponse)(nil), // 35: cacheservice.v1.InvalidatePrefixResponse
+	(*ScanRequest)(nil),              // 36: cacheservice.v1.ScanRequest
+	(*ScanResponse)(nil),             // 37: cacheservice.v1.ScanResponse
+	(*EntryInfo)(nil),                // 38: cacheservice.v1.EntryInfo
+	(*WatchRequest)(nil),             // 39: cacheservice.v1.WatchRequest
+	(*WatchResponse)(nil),            // 40: cacheservice.v1.WatchResponse
+	(*Invalidation)(nil),             // 41: cacheservice.v1.Invalidation
+	(*Heartbeat)(nil),                // 42: cacheservice.v1.Heartbeat
+	(*Gap)(nil),                      // 43: cacheservice.v1.Gap
+	(*Attempt)(nil),                  // 44: cacheservice.v1.Attempt
+	(*status.Status)(nil),            // 45: google.rpc.Status
 }
 var file_cacheservice_v1_cache_proto_depIdxs = []int32{
-	10,  // 0: cacheservice.v1.GetRequest.lease:type_name -> cacheservice.v1.LeaseOptions
-	1,   // 1: cacheservice.v1.GetRequest.read_preference:type_name -> cacheservice.v1.ReadPreference
-	2,   // 2: cacheservice.v1.GetResponse.outcome:type_name -> cacheservice.v1.GetOutcome
-	0,   // 3: cacheservice.v1.GetResponse.awaited_load:type_name -> cacheservice.v1.AwaitedLoad
-	11,  // 4: cacheservice.v1.GetResponse.load_failure:type_name -> cacheservice.v1.LoadFailure
-	2,   // 5: cacheservice.v1.GetOrLeaseResponse.outcome:type_name -> cacheservice.v1.GetOutcome
-	17,  // 6: cacheservice.v1.SetRequest.upload:type_name -> cacheservice.v1.Upload
-	89,  // 7: cacheservice.v1.SetRequest.attempt:type_name -> cacheservice.v1.Attempt
-	3,   // 8: cacheservice.v1.SetResponse.outcome:type_name -> cacheservice.v1.SetOutcome
-	4,   // 9: cacheservice.v1.SetResponse.reason:type_name -> cacheservice.v1.NotStoredReason
-	20,  // 10: cacheservice.v1.ReleaseLeaseRequest.verification:type_name -> cacheservice.v1.Verification
-	5,   // 11: cacheservice.v1.ReleaseLeaseResponse.outcome:type_name -> cacheservice.v1.ReleaseLeaseOutcome
-	13,  // 12: cacheservice.v1.ReleaseLeaseResponse.fallback:type_name -> cacheservice.v1.GetResponse
-	22,  // 13: cacheservice.v1.RenewLeasesRequest.leases:type_name -> cacheservice.v1.HeldLease
-	6,   // 14: cacheservice.v1.DeleteRequest.cause:type_name -> cacheservice.v1.DeleteCause
-	89,  // 15: cacheservice.v1.DeleteRequest.attempt:type_name -> cacheservice.v1.Attempt
-	7,   // 16: cacheservice.v1.DeleteResponse.outcome:type_name -> cacheservice.v1.DeleteOutcome
-	89,  // 17: cacheservice.v1.TouchRequest.attempt:type_name -> cacheservice.v1.Attempt
-	8,   // 18: cacheservice.v1.TouchResponse.outcome:type_name -> cacheservice.v1.TouchOutcome
-	89,  // 19: cacheservice.v1.IncrementRequest.attempt:type_name -> cacheservice.v1.Attempt
-	89,  // 20: cacheservice.v1.RateLimitRequest.attempt:type_name -> cacheservice.v1.Attempt
-	1,   // 21: cacheservice.v1.BatchGetRequest.read_preference:type_name -> cacheservice.v1.ReadPreference
-	10,  // 22: cacheservice.v1.BatchGetRequest.lease:type_name -> cacheservice.v1.LeaseOptions
-	13,  // 23: cacheservice.v1.GetResult.response:type_name -> cacheservice.v1.GetResponse
-	90,  // 24: cacheservice.v1.GetResult.error:type_name -> google.rpc.Status
-	34,  // 25: cacheservice.v1.BatchGetResponse.results:type_name -> cacheservice.v1.GetResult
-	16,  // 26: cacheservice.v1.BatchSetRequest.requests:type_name -> cacheservice.v1.SetRequest
-	18,  // 27: cacheservice.v1.SetResult.response:type_name -> cacheservice.v1.SetResponse
-	90,  // 28: cacheservice.v1.SetResult.error:type_name -> google.rpc.Status
-	37,  // 29: cacheservice.v1.BatchSetResponse.results:type_name -> cacheservice.v1.SetResult
-	26,  // 30: cacheservice.v1.DeleteResult.response:type_name -> cacheservice.v1.DeleteResponse
-	90,  // 31: cacheservice.v1.DeleteResult.error:type_name -> google.rpc.Status
-	40,  // 32: cacheservice.v1.BatchDeleteResponse.results:type_name -> cacheservice.v1.DeleteResult
-	1,   // 33: cacheservice.v1.GetColumns.read_preference:type_name -> cacheservice.v1.ReadPreference
-	10,  // 34: cacheservice.v1.GetColumns.lease:type_name -> cacheservice.v1.LeaseOptions
-	52,  // 35: cacheservice.v1.CompressedValues.dictionaries:type_name -> cacheservice.v1.Dictionary
-	12,  // 36: cacheservice.v1.KeyOperation.get:type_name -> cacheservice.v1.GetRequest
-	16,  // 37: cacheservice.v1.KeyOperation.set:type_name -> cacheservice.v1.SetRequest
-	25,  // 38: cacheservice.v1.KeyOperation.delete:type_name -> cacheservice.v1.DeleteRequest
-	27,  // 39: cacheservice.v1.KeyOperation.touch:type_name -> cacheservice.v1.TouchRequest
-	29,  // 40: cacheservice.v1.KeyOperation.increment:type_name -> cacheservice.v1.IncrementRequest
-	19,  // 41: cacheservice.v1.KeyOperation.release:type_name -> cacheservice.v1.ReleaseLeaseRequest
-	22,  // 42: cacheservice.v1.KeyOperation.renew:type_name -> cacheservice.v1.HeldLease
-	91,  // 43: cacheservice.v1.KeyOperation.collection:type_name -> cacheservice.v1.CollectionOperation
-	31,  // 44: cacheservice.v1.KeyOperation.rate_limit:type_name -> cacheservice.v1.RateLimitRequest
-	46,  // 45: cacheservice.v1.KeyOperations.operations:type_name -> cacheservice.v1.KeyOperation
-	9,   // 46: cacheservice.v1.FlatRequest.kind:type_name -> cacheservice.v1.FlatKind
-	42,  // 47: cacheservice.v1.ExchangeRequest.get:type_name -> cacheservice.v1.GetColumns
-	43,  // 48: cacheservice.v1.ExchangeRequest.set:type_name -> cacheservice.v1.SetColumns
-	45,  // 49: cacheservice.v1.ExchangeRequest.delete:type_name -> cacheservice.v1.DeleteColumns
-	47,  // 50: cacheservice.v1.ExchangeRequest.operations:type_name -> cacheservice.v1.KeyOperations
-	48,  // 51: cacheservice.v1.ExchangeRequest.flat:type_name -> cacheservice.v1.FlatRequest
-	62,  // 52: cacheservice.v1.ExchangeRequest.track:type_name -> cacheservice.v1.TrackRequest
-	50,  // 53: cacheservice.v1.ExchangeRequest.more:type_name -> cacheservice.v1.ExchangeRequest
-	89,  // 54: cacheservice.v1.ExchangeRequest.attempt:type_name -> cacheservice.v1.Attempt
-	2,   // 55: cacheservice.v1.GetResultColumns.outcomes:type_name -> cacheservice.v1.GetOutcome
-	53,  // 56: cacheservice.v1.GetResultColumns.leases:type_name -> cacheservice.v1.LeaseAt
-	55,  // 57: cacheservice.v1.GetResultColumns.load_failures:type_name -> cacheservice.v1.LoadFailureAt
-	54,  // 58: cacheservice.v1.GetResultColumns.tickets:type_name -> cacheservice.v1.TicketAt
-	11,  // 59: cacheservice.v1.LoadFailureAt.failure:type_name -> cacheservice.v1.LoadFailure
-	7,   // 60: cacheservice.v1.DeleteResultColumns.outcomes:type_name -> cacheservice.v1.DeleteOutcome
-	13,  // 61: cacheservice.v1.KeyResult.get:type_name -> cacheservice.v1.GetResponse
-	18,  // 62: cacheservice.v1.KeyResult.set:type_name -> cacheservice.v1.SetResponse
-	26,  // 63: cacheservice.v1.KeyResult.delete:type_name -> cacheservice.v1.DeleteResponse
-	28,  // 64: cacheservice.v1.KeyResult.touch:type_name -> cacheservice.v1.TouchResponse
-	30,  // 65: cacheservice.v1.KeyResult.increment:type_name -> cacheservice.v1.IncrementResponse
-	21,  // 66: cacheservice.v1.KeyResult.release:type_name -> cacheservice.v1.ReleaseLeaseResponse
-	92,  // 67: cacheservice.v1.KeyResult.collection:type_name -> cacheservice.v1.CollectionResult
-	32,  // 68: cacheservice.v1.KeyResult.rate_limit:type_name -> cacheservice.v1.RateLimitResponse
-	58,  // 69: cacheservice.v1.KeyResults.results:type_name -> cacheservice.v1.KeyResult
-	90,  // 70: cacheservice.v1.ExchangeError.status:type_name -> google.rpc.Status
-	51,  // 71: cacheservice.v1.ExchangeResponse.get:type_name -> cacheservice.v1.GetResultColumns
-	56,  // 72: cacheservice.v1.ExchangeResponse.set:type_name -> cacheservice.v1.SetResultColumns
-	57,  // 73: cacheservice.v1.ExchangeResponse.delete:type_name -> cacheservice.v1.DeleteResultColumns
-	59,  // 74: cacheservice.v1.ExchangeResponse.operations:type_name -> cacheservice.v1.KeyResults
-	49,  // 75: cacheservice.v1.ExchangeResponse.flat:type_name -> cacheservice.v1.FlatResponse
-	63,  // 76: cacheservice.v1.ExchangeResponse.track:type_name -> cacheservice.v1.TrackResponse
-	60,  // 77: cacheservice.v1.ExchangeResponse.errors:type_name -> cacheservice.v1.ExchangeError
-	90,  // 78: cacheservice.v1.ExchangeResponse.refused:type_name -> google.rpc.Status
-	64,  // 79: cacheservice.v1.ExchangeResponse.changes:type_name -> cacheservice.v1.Changes
-	86,  // 80: cacheservice.v1.TrackResponse.strict_namespaces:type_name -> cacheservice.v1.TrackResponse.StrictNamespacesEntry
-	66,  // 81: cacheservice.v1.WatchResponse.invalidation:type_name -> cacheservice.v1.Invalidation
-	67,  // 82: cacheservice.v1.WatchResponse.heartbeat:type_name -> cacheservice.v1.Heartbeat
-	68,  // 83: cacheservice.v1.WatchResponse.gap:type_name -> cacheservice.v1.Gap
-	87,  // 84: cacheservice.v1.WatchResponse.strict_namespaces:type_name -> cacheservice.v1.WatchResponse.StrictNamespacesEntry
-	77,  // 85: cacheservice.v1.EntryInfo.piece:type_name -> cacheservice.v1.Piece
-	75,  // 86: cacheservice.v1.ScanResponse.entries:type_name -> cacheservice.v1.EntryInfo
-	79,  // 87: cacheservice.v1.ExportResponse.columns:type_name -> cacheservice.v1.ExportColumn
-	77,  // 88: cacheservice.v1.ExportResponse.piece:type_name -> cacheservice.v1.Piece
-	88,  // 89: cacheservice.v1.ExplainResponse.rules:type_name -> cacheservice.v1.ExplainResponse.RulesEntry
-	83,  // 90: cacheservice.v1.ExplainResponse.entry:type_name -> cacheservice.v1.ExplainedEntry
-	85,  // 91: cacheservice.v1.ExplainResponse.miss:type_name -> cacheservice.v1.ExplainedMiss
-	84,  // 92: cacheservice.v1.ExplainResponse.loads:type_name -> cacheservice.v1.ExplainedLoads
-	12,  // 93: cacheservice.v1.CacheService.Get:input_type -> cacheservice.v1.GetRequest
-	16,  // 94: cacheservice.v1.CacheService.Set:input_type -> cacheservice.v1.SetRequest
-	25,  // 95: cacheservice.v1.CacheService.Delete:input_type -> cacheservice.v1.DeleteRequest
-	14,  // 96: cacheservice.v1.CacheService.GetOrLease:input_type -> cacheservice.v1.GetOrLeaseRequest
-	27,  // 97: cacheservice.v1.CacheService.Touch:input_type -> cacheservice.v1.TouchRequest
-	29,  // 98: cacheservice.v1.CacheService.Increment:input_type -> cacheservice.v1.IncrementRequest
-	31,  // 99: cacheservice.v1.CacheService.RateLimit:input_type -> cacheservice.v1.RateLimitRequest
-	33,  // 100: cacheservice.v1.CacheService.BatchGet:input_type -> cacheservice.v1.BatchGetRequest
-	36,  // 101: cacheservice.v1.CacheService.BatchSet:input_type -> cacheservice.v1.BatchSetRequest
-	39,  // 102: cacheservice.v1.CacheService.BatchDelete:input_type -> cacheservice.v1.BatchDeleteRequest
-	50,  // 103: cacheservice.v1.CacheService.Exchange:input_type -> cacheservice.v1.ExchangeRequest
-	19,  // 104: cacheservice.v1.CacheService.ReleaseLease:input_type -> cacheservice.v1.ReleaseLeaseRequest
-	23,  // 105: cacheservice.v1.CacheService.RenewLeases:input_type -> cacheservice.v1.RenewLeasesRequest
-	65,  // 106: cacheservice.v1.CacheService.Watch:input_type -> cacheservice.v1.WatchRequest
-	70,  // 107: cacheservice.v1.CacheService.InvalidateTag:input_type -> cacheservice.v1.InvalidateTagRequest
-	72,  // 108: cacheservice.v1.CacheService.InvalidatePrefix:input_type -> cacheservice.v1.InvalidatePrefixRequest
-	74,  // 109: cacheservice.v1.CacheService.Scan:input_type -> cacheservice.v1.ScanRequest
-	78,  // 110: cacheservice.v1.CacheService.Export:input_type -> cacheservice.v1.ExportRequest
-	81,  // 111: cacheservice.v1.CacheService.Explain:input_type -> cacheservice.v1.ExplainRequest
-	13,  // 112: cacheservice.v1.CacheService.Get:output_type -> cacheservice.v1.GetResponse
-	18,  // 113: cacheservice.v1.CacheService.Set:output_type -> cacheservice.v1.SetResponse
-	26,  // 114: cacheservice.v1.CacheService.Delete:output_type -> cacheservice.v1.DeleteResponse
-	15,  // 115: cacheservice.v1.CacheService.GetOrLease:output_type -> cacheservice.v1.GetOrLeaseResponse
-	28,  // 116: cacheservice.v1.CacheService.Touch:output_type -> cacheservice.v1.TouchResponse
-	30,  // 117: cacheservice.v1.CacheService.Increment:output_type -> cacheservice.v1.IncrementResponse
-	32,  // 118: cacheservice.v1.CacheService.RateLimit:output_type -> cacheservice.v1.RateLimitResponse
-	35,  // 119: cacheservice.v1.CacheService.BatchGet:output_type -> cacheservice.v1.BatchGetResponse
-	38,  // 120: cacheservice.v1.CacheService.BatchSet:output_type -> cacheservice.v1.BatchSetResponse
-	41,  // 121: cacheservice.v1.CacheService.BatchDelete:output_type -> cacheservice.v1.BatchDeleteResponse
-	61,  // 122: cacheservice.v1.CacheService.Exchange:output_type -> cacheservice.v1.ExchangeResponse
-	21,  // 123: cacheservice.v1.CacheService.ReleaseLease:output_type -> cacheservice.v1.ReleaseLeaseResponse
-	24,  // 124: cacheservice.v1.CacheService.RenewLeases:output_type -> cacheservice.v1.RenewLeasesResponse
-	69,  // 125: cacheservice.v1.CacheService.Watch:output_type -> cacheservice.v1.WatchResponse
-	71,  // 126: cacheservice.v1.CacheService.InvalidateTag:output_type -> cacheservice.v1.InvalidateTagResponse
-	73,  // 127: cacheservice.v1.CacheService.InvalidatePrefix:output_type -> cacheservice.v1.InvalidatePrefixResponse
-	76,  // 128: cacheservice.v1.CacheService.Scan:output_type -> cacheservice.v1.ScanResponse
-	80,  // 129: cacheservice.v1.CacheService.Export:output_type -> cacheservice.v1.ExportResponse
-	82,  // 130: cacheservice.v1.CacheService.Explain:output_type -> cacheservice.v1.ExplainResponse
-	112, // [112:131] is the sub-list for method output_type
-	93,  // [93:112] is the sub-list for method input_type
-	93,  // [93:93] is the sub-list for extension type_name
-	93,  // [93:93] is the sub-list for extension extendee
-	0,   // [0:93] is the sub-list for field type_name
+	0,  // 0: cacheservice.v1.GetRequest.read_preference:type_name -> cacheservice.v1.ReadPreference
+	1,  // 1: cacheservice.v1.GetResponse.outcome:type_name -> cacheservice.v1.GetOutcome
+	44, // 2: cacheservice.v1.SetRequest.attempt:type_name -> cacheservice.v1.Attempt
+	2,  // 3: cacheservice.v1.SetResponse.outcome:type_name -> cacheservice.v1.SetOutcome
+	3,  // 4: cacheservice.v1.SetResponse.reason:type_name -> cacheservice.v1.NotStoredReason
+	44, // 5: cacheservice.v1.DeleteRequest.attempt:type_name -> cacheservice.v1.Attempt
+	4,  // 6: cacheservice.v1.DeleteResponse.outcome:type_name -> cacheservice.v1.DeleteOutcome
+	44, // 7: cacheservice.v1.TouchRequest.attempt:type_name -> cacheservice.v1.Attempt
+	5,  // 8: cacheservice.v1.TouchResponse.outcome:type_name -> cacheservice.v1.TouchOutcome
+	1,  // 9: cacheservice.v1.GetOrLeaseResponse.outcome:type_name -> cacheservice.v1.GetOutcome
+	6,  // 10: cacheservice.v1.ReleaseLeaseResponse.outcome:type_name -> cacheservice.v1.ReleaseLeaseOutcome
+	8,  // 11: cacheservice.v1.ReleaseLeaseResponse.fallback:type_name -> cacheservice.v1.GetResponse
+	44, // 12: cacheservice.v1.IncrementRequest.attempt:type_name -> cacheservice.v1.Attempt
+	44, // 13: cacheservice.v1.RateLimitRequest.attempt:type_name -> cacheservice.v1.Attempt
+	0,  // 14: cacheservice.v1.BatchGetRequest.read_preference:type_name -> cacheservice.v1.ReadPreference
+	25, // 15: cacheservice.v1.BatchGetResponse.results:type_name -> cacheservice.v1.GetResult
+	8,  // 16: cacheservice.v1.GetResult.response:type_name -> cacheservice.v1.GetResponse
+	45, // 17: cacheservice.v1.GetResult.error:type_name -> google.rpc.Status
+	9,  // 18: cacheservice.v1.BatchSetRequest.requests:type_name -> cacheservice.v1.SetRequest
+	28, // 19: cacheservice.v1.BatchSetResponse.results:type_name -> cacheservice.v1.SetResult
+	10, // 20: cacheservice.v1.SetResult.response:type_name -> cacheservice.v1.SetResponse
+	45, // 21: cacheservice.v1.SetResult.error:type_name -> google.rpc.Status
+	31, // 22: cacheservice.v1.BatchDeleteResponse.results:type_name -> cacheservice.v1.DeleteResult
+	12, // 23: cacheservice.v1.DeleteResult.response:type_name -> cacheservice.v1.DeleteResponse
+	45, // 24: cacheservice.v1.DeleteResult.error:type_name -> google.rpc.Status
+	38, // 25: cacheservice.v1.ScanResponse.entries:type_name -> cacheservice.v1.EntryInfo
+	41, // 26: cacheservice.v1.WatchResponse.invalidation:type_name -> cacheservice.v1.Invalidation
+	42, // 27: cacheservice.v1.WatchResponse.heartbeat:type_name -> cacheservice.v1.Heartbeat
+	43, // 28: cacheservice.v1.WatchResponse.gap:type_name -> cacheservice.v1.Gap
+	7,  // 29: cacheservice.v1.CacheService.Get:input_type -> cacheservice.v1.GetRequest
+	9,  // 30: cacheservice.v1.CacheService.Set:input_type -> cacheservice.v1.SetRequest
+	11, // 31: cacheservice.v1.CacheService.Delete:input_type -> cacheservice.v1.DeleteRequest
+	13, // 32: cacheservice.v1.CacheService.Touch:input_type -> cacheservice.v1.TouchRequest
+	15, // 33: cacheservice.v1.CacheService.GetOrLease:input_type -> cacheservice.v1.GetOrLeaseRequest
+	17, // 34: cacheservice.v1.CacheService.ReleaseLease:input_type -> cacheservice.v1.ReleaseLeaseRequest
+	19, // 35: cacheservice.v1.CacheService.Increment:input_type -> cacheservice.v1.IncrementRequest
+	21, // 36: cacheservice.v1.CacheService.RateLimit:input_type -> cacheservice.v1.RateLimitRequest
+	23, // 37: cacheservice.v1.CacheService.BatchGet:input_type -> cacheservice.v1.BatchGetRequest
+	26, // 38: cacheservice.v1.CacheService.BatchSet:input_type -> cacheservice.v1.BatchSetRequest
+	29, // 39: cacheservice.v1.CacheService.BatchDelete:input_type -> cacheservice.v1.BatchDeleteRequest
+	32, // 40: cacheservice.v1.CacheService.InvalidateTag:input_type -> cacheservice.v1.InvalidateTagRequest
+	34, // 41: cacheservice.v1.CacheService.InvalidatePrefix:input_type -> cacheservice.v1.InvalidatePrefixRequest
+	36, // 42: cacheservice.v1.CacheService.Scan:input_type -> cacheservice.v1.ScanRequest
+	39, // 43: cacheservice.v1.CacheService.Watch:input_type -> cacheservice.v1.WatchRequest
+	8,  // 44: cacheservice.v1.CacheService.Get:output_type -> cacheservice.v1.GetResponse
+	10, // 45: cacheservice.v1.CacheService.Set:output_type -> cacheservice.v1.SetResponse
+	12, // 46: cacheservice.v1.CacheService.Delete:output_type -> cacheservice.v1.DeleteResponse
+	14, // 47: cacheservice.v1.CacheService.Touch:output_type -> cacheservice.v1.TouchResponse
+	16, // 48: cacheservice.v1.CacheService.GetOrLease:output_type -> cacheservice.v1.GetOrLeaseResponse
+	18, // 49: cacheservice.v1.CacheService.ReleaseLease:output_type -> cacheservice.v1.ReleaseLeaseResponse
+	20, // 50: cacheservice.v1.CacheService.Increment:output_type -> cacheservice.v1.IncrementResponse
+	22, // 51: cacheservice.v1.CacheService.RateLimit:output_type -> cacheservice.v1.RateLimitResponse
+	24, // 52: cacheservice.v1.CacheService.BatchGet:output_type -> cacheservice.v1.BatchGetResponse
+	27, // 53: cacheservice.v1.CacheService.BatchSet:output_type -> cacheservice.v1.BatchSetResponse
+	30, // 54: cacheservice.v1.CacheService.BatchDelete:output_type -> cacheservice.v1.BatchDeleteResponse
+	33, // 55: cacheservice.v1.CacheService.InvalidateTag:output_type -> cacheservice.v1.InvalidateTagResponse
+	35, // 56: cacheservice.v1.CacheService.InvalidatePrefix:output_type -> cacheservice.v1.InvalidatePrefixResponse
+	37, // 57: cacheservice.v1.CacheService.Scan:output_type -> cacheservice.v1.ScanResponse
+	40, // 58: cacheservice.v1.CacheService.Watch:output_type -> cacheservice.v1.WatchResponse
+	44, // [44:59] is the sub-list for method output_type
+	29, // [29:44] is the sub-list for method input_type
+	29, // [29:29] is the sub-list for extension type_name
+	29, // [29:29] is the sub-list for extension extendee
+	0,  // [0:29] is the sub-list for field type_name
 }
 
 func init() { file_cacheservice_v1_cache_proto_init() }
@@ -8396,90 +3701,44 @@ func file_cacheservice_v1_cache_proto_init() {
 	if File_cacheservice_v1_cache_proto != nil {
 		return
 	}
-	file_cacheservice_v1_collections_proto_init()
-	file_cacheservice_v1_cache_proto_msgTypes[2].OneofWrappers = []any{}
-	file_cacheservice_v1_cache_proto_msgTypes[6].OneofWrappers = []any{
+	file_cacheservice_v1_cache_proto_msgTypes[0].OneofWrappers = []any{}
+	file_cacheservice_v1_cache_proto_msgTypes[2].OneofWrappers = []any{
 		(*SetRequest_IfAbsent)(nil),
 		(*SetRequest_IfPresent)(nil),
 		(*SetRequest_IfVersion)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[15].OneofWrappers = []any{}
-	file_cacheservice_v1_cache_proto_msgTypes[21].OneofWrappers = []any{}
-	file_cacheservice_v1_cache_proto_msgTypes[23].OneofWrappers = []any{}
-	file_cacheservice_v1_cache_proto_msgTypes[24].OneofWrappers = []any{
+	file_cacheservice_v1_cache_proto_msgTypes[4].OneofWrappers = []any{}
+	file_cacheservice_v1_cache_proto_msgTypes[14].OneofWrappers = []any{}
+	file_cacheservice_v1_cache_proto_msgTypes[18].OneofWrappers = []any{
 		(*GetResult_Response)(nil),
 		(*GetResult_Error)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[27].OneofWrappers = []any{
+	file_cacheservice_v1_cache_proto_msgTypes[21].OneofWrappers = []any{
 		(*SetResult_Response)(nil),
 		(*SetResult_Error)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[30].OneofWrappers = []any{
+	file_cacheservice_v1_cache_proto_msgTypes[24].OneofWrappers = []any{
 		(*DeleteResult_Response)(nil),
 		(*DeleteResult_Error)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[32].OneofWrappers = []any{}
-	file_cacheservice_v1_cache_proto_msgTypes[36].OneofWrappers = []any{
-		(*KeyOperation_Get)(nil),
-		(*KeyOperation_Set)(nil),
-		(*KeyOperation_Delete)(nil),
-		(*KeyOperation_Touch)(nil),
-		(*KeyOperation_Increment)(nil),
-		(*KeyOperation_Release)(nil),
-		(*KeyOperation_Renew)(nil),
-		(*KeyOperation_Collection)(nil),
-		(*KeyOperation_RateLimit)(nil),
-	}
-	file_cacheservice_v1_cache_proto_msgTypes[38].OneofWrappers = []any{}
-	file_cacheservice_v1_cache_proto_msgTypes[39].OneofWrappers = []any{}
-	file_cacheservice_v1_cache_proto_msgTypes[40].OneofWrappers = []any{
-		(*ExchangeRequest_Get)(nil),
-		(*ExchangeRequest_Set)(nil),
-		(*ExchangeRequest_Delete)(nil),
-		(*ExchangeRequest_Operations)(nil),
-		(*ExchangeRequest_Flat)(nil),
-		(*ExchangeRequest_Track)(nil),
-	}
-	file_cacheservice_v1_cache_proto_msgTypes[48].OneofWrappers = []any{
-		(*KeyResult_Get)(nil),
-		(*KeyResult_Set)(nil),
-		(*KeyResult_Delete)(nil),
-		(*KeyResult_Touch)(nil),
-		(*KeyResult_Increment)(nil),
-		(*KeyResult_Release)(nil),
-		(*KeyResult_Renewed)(nil),
-		(*KeyResult_Collection)(nil),
-		(*KeyResult_RateLimit)(nil),
-	}
-	file_cacheservice_v1_cache_proto_msgTypes[51].OneofWrappers = []any{
-		(*ExchangeResponse_Get)(nil),
-		(*ExchangeResponse_Set)(nil),
-		(*ExchangeResponse_Delete)(nil),
-		(*ExchangeResponse_Operations)(nil),
-		(*ExchangeResponse_Flat)(nil),
-		(*ExchangeResponse_Track)(nil),
-	}
-	file_cacheservice_v1_cache_proto_msgTypes[56].OneofWrappers = []any{
-		(*Invalidation_Key)(nil),
-		(*Invalidation_Prefix)(nil),
-		(*Invalidation_Tag)(nil),
-	}
-	file_cacheservice_v1_cache_proto_msgTypes[59].OneofWrappers = []any{
+	file_cacheservice_v1_cache_proto_msgTypes[31].OneofWrappers = []any{}
+	file_cacheservice_v1_cache_proto_msgTypes[33].OneofWrappers = []any{
 		(*WatchResponse_Invalidation)(nil),
 		(*WatchResponse_Heartbeat)(nil),
 		(*WatchResponse_Gap)(nil),
 	}
-	file_cacheservice_v1_cache_proto_msgTypes[65].OneofWrappers = []any{}
-	file_cacheservice_v1_cache_proto_msgTypes[73].OneofWrappers = []any{}
-	file_cacheservice_v1_cache_proto_msgTypes[74].OneofWrappers = []any{}
-	file_cacheservice_v1_cache_proto_msgTypes[75].OneofWrappers = []any{}
+	file_cacheservice_v1_cache_proto_msgTypes[34].OneofWrappers = []any{
+		(*Invalidation_Key)(nil),
+		(*Invalidation_Prefix)(nil),
+		(*Invalidation_Tag)(nil),
+	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cacheservice_v1_cache_proto_rawDesc), len(file_cacheservice_v1_cache_proto_rawDesc)),
-			NumEnums:      10,
-			NumMessages:   79,
+			NumEnums:      7,
+			NumMessages:   38,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

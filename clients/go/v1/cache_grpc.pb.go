@@ -1,44 +1,19 @@
-// The cache as applications see it. Any node serves any key: a node that does not own a key
-// forwards the call to the node that does.
+// The cache as applications see it. Any node serves any key.
 //
-// Conventions that hold for every rpc of this file:
-//   - Keys are UTF-8 text of 1 to 3,072 bytes. The namespace of a key is the text before its first
-//     ":"; the text in the first "{...}" of a key, if any, is its hash tag: keys with one tag share an owner.
-//   - Values are 0 to 8 MiB (setting max_value_bytes).
-//   - Every write can be retried safely if it has an `attempt`; see Attempt in collections.proto. What each rpc says
-//     about idempotence holds for requests without one.
-//   - A miss or a failed condition is an outcome, never an error status.
-//   - A key may hold a collection instead of a value; see collections.proto. Get and Increment then end with
-//     FAILED_PRECONDITION, reason WRONG_KIND; all else works as with values.
-//   - Errors carry google.rpc.ErrorInfo {reason, domain "cacheservice", metadata}. INVALID_ARGUMENT
-//     names the field and its bound, in a batch also the element's index, from 0. RESOURCE_EXHAUSTED (overloaded, or a value that the store
-//     could never hold), UNAVAILABLE (no up-to-date owner, no majority, or too few replicas) and
-//     DEADLINE_EXCEEDED are the others that a correct caller can meet.
-//   - A request longer than the setting max_message_bytes ends with RESOURCE_EXHAUSTED from gRPC itself,
-//     without ErrorInfo; do not retry it. Responses may exceed the 4 MiB that many gRPC clients
-//     take by default: raise their limit where values or batches are large.
-//   - With an access file, rights follow what a response reveals. A caller without the right to read a key may
-//     learn whether it has an entry, and that entry's kind, version and size. An operation whose response or error
-//     can depend on anything else needs `read`; one that changes an entry or can make others wait needs `write`.
-//     So Set, Delete and Touch need `write`; Increment, GetOrLease and all other calls about leases
-//     need both. The same holds in batches. Without the right, the error is PERMISSION_DENIED and nothing is done.
-//   - ring_epoch is the responding node's hash of the ring's members. A caller that saw another one has
-//     another ring, and should ask ClusterService.Describe.
+//   - Keys are UTF-8 text of 1 to 3,072 bytes. The text before the first ":" is a key's namespace, whose settings
+//     apply to it. Keys with the same text in their first "{...}", the hash tag, are on the same nodes.
+//   - Values are 0 to 8 MiB (setting max_value_bytes). Many gRPC libraries accept only 4 MiB unless you raise their
+//     limit. A request above max_message_bytes ends with RESOURCE_EXHAUSTED; do not retry it.
+//   - Times are seconds, to the millisecond, from 0 to 315,360,000 (ten years).
+//   - A miss or a failed condition is an outcome, never an error. Errors carry a google.rpc.ErrorInfo with a reason;
+//     INVALID_ARGUMENT names the field and its bound. After UNAVAILABLE, RESOURCE_EXHAUSTED or DEADLINE_EXCEEDED, a
+//     write may or may not have happened.
+//   - A key may hold a collection (collections.proto). A call that needs its value then ends with
+//     FAILED_PRECONDITION, reason WRONG_KIND.
+//   - With an access file, reads need the right `read`, writes `write`, and invalidations `invalidate`. Counters, rate
+//     limits and leases need `read` and `write`. Otherwise the error is PERMISSION_DENIED, and nothing is done.
 //
-// Promises under faults, for collections too (docs/consistency.md has their conditions):
-//   1. A value that was replaced, deleted or invalidated with an acknowledgement stays gone. A miss is always
-//      allowed. Outside journaled and strict namespaces, a node that is cut off may serve it, and it may return
-//      if every node that knew of the change is lost, or after a partition of over 15 s.
-//   2. An acknowledged increment, condition, collection write or lease has happened once, on the latest state.
-//      Outside journaled and strict namespaces, that does not hold while a minority of the nodes serves.
-//   3. In a namespace with consistency = "strict", all operations on a key are linearizable. Nodes without a
-//      majority respond with UNAVAILABLE, and a full namespace with RESOURCE_EXHAUSTED.
-//   4. With journal = "write", an acknowledged write survives as long as one disk that has it. A key whose holders
-//      are all away is UNAVAILABLE.
-//   5. A request that its caller has given up does not take effect after a later one of that caller, whatever
-//      their keys. For this, a client gives each write a deadline on the node's clock, and sends no new write while
-//      an abandoned one has neither got a response, nor expired, nor been revoked. It also repeats an invalidation
-//      of unknown outcome first; see InvalidateTag.
+// docs/consistency.md says what survives which failure.
 
 // Code generated by protoc-gen-go-grpc. DO NOT EDIT.
 // versions:
@@ -64,37 +39,34 @@ const (
 	CacheService_Get_FullMethodName              = "/cacheservice.v1.CacheService/Get"
 	CacheService_Set_FullMethodName              = "/cacheservice.v1.CacheService/Set"
 	CacheService_Delete_FullMethodName           = "/cacheservice.v1.CacheService/Delete"
-	CacheService_GetOrLease_FullMethodName       = "/cacheservice.v1.CacheService/GetOrLease"
 	CacheService_Touch_FullMethodName            = "/cacheservice.v1.CacheService/Touch"
+	CacheService_GetOrLease_FullMethodName       = "/cacheservice.v1.CacheService/GetOrLease"
+	CacheService_ReleaseLease_FullMethodName     = "/cacheservice.v1.CacheService/ReleaseLease"
 	CacheService_Increment_FullMethodName        = "/cacheservice.v1.CacheService/Increment"
 	CacheService_RateLimit_FullMethodName        = "/cacheservice.v1.CacheService/RateLimit"
 	CacheService_BatchGet_FullMethodName         = "/cacheservice.v1.CacheService/BatchGet"
 	CacheService_BatchSet_FullMethodName         = "/cacheservice.v1.CacheService/BatchSet"
 	CacheService_BatchDelete_FullMethodName      = "/cacheservice.v1.CacheService/BatchDelete"
-	CacheService_Exchange_FullMethodName         = "/cacheservice.v1.CacheService/Exchange"
-	CacheService_ReleaseLease_FullMethodName     = "/cacheservice.v1.CacheService/ReleaseLease"
-	CacheService_RenewLeases_FullMethodName      = "/cacheservice.v1.CacheService/RenewLeases"
-	CacheService_Watch_FullMethodName            = "/cacheservice.v1.CacheService/Watch"
 	CacheService_InvalidateTag_FullMethodName    = "/cacheservice.v1.CacheService/InvalidateTag"
 	CacheService_InvalidatePrefix_FullMethodName = "/cacheservice.v1.CacheService/InvalidatePrefix"
 	CacheService_Scan_FullMethodName             = "/cacheservice.v1.CacheService/Scan"
-	CacheService_Export_FullMethodName           = "/cacheservice.v1.CacheService/Export"
-	CacheService_Explain_FullMethodName          = "/cacheservice.v1.CacheService/Explain"
+	CacheService_Watch_FullMethodName            = "/cacheservice.v1.CacheService/Watch"
 )
 
 // CacheServiceClient is the client API for CacheService service.
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Reads, writes and invalidation of cached entries.
+// Reads, writes and invalidation of cached entries. Calls may be repeated unless they say otherwise.
 type CacheServiceClient interface {
-	// Reads one entry. Idempotent. If you would load a missing value from a database, call GetOrLease instead.
+	// Reads one entry. If you would load a missing value from a database, call GetOrLease instead.
 	Get(ctx context.Context, in *GetRequest, opts ...grpc.CallOption) (*GetResponse, error)
-	// Writes one entry to its primary and replicas. Idempotent without a condition; with one, a retry may find its
-	// own first attempt and return NOT_STORED.
+	// Writes one entry to its primary and its replicas. With a condition, retry it only with an `attempt`.
 	Set(ctx context.Context, in *SetRequest, opts ...grpc.CallOption) (*SetResponse, error)
-	// Removes one entry. Idempotent: a missing key returns NOT_FOUND.
+	// Removes one entry.
 	Delete(ctx context.Context, in *DeleteRequest, opts ...grpc.CallOption) (*DeleteResponse, error)
+	// Gives one entry a new time to live, counted from now.
+	Touch(ctx context.Context, in *TouchRequest, opts ...grpc.CallOption) (*TouchResponse, error)
 	// A cached read: returns the value, or makes this caller the one that loads it, while the others wait.
 	//
 	// Without a lease_token in the response, use its value; the outcome ABSENT says that the row does not exist.
@@ -115,72 +87,29 @@ type CacheServiceClient interface {
 	// Retry UNAVAILABLE on another node. Do not hedge: the discarded response may have the token.
 	// Needs the rights `read` and `write`.
 	GetOrLease(ctx context.Context, in *GetOrLeaseRequest, opts ...grpc.CallOption) (*GetOrLeaseResponse, error)
-	// Gives one entry a new time to live, counted from now, without sending its value. Idempotent.
-	Touch(ctx context.Context, in *TouchRequest, opts ...grpc.CallOption) (*TouchResponse, error)
-	// Adds to a decimal counter, creating it when absent unless if_present is set. Not idempotent: after
-	// UNAVAILABLE with reason OUTCOME_UNKNOWN or after DEADLINE_EXCEEDED the addition may or may not have
-	// happened.
-	Increment(ctx context.Context, in *IncrementRequest, opts ...grpc.CallOption) (*IncrementResponse, error)
-	// Takes tokens from a token bucket if it has enough, atomically (GCRA). Not idempotent, as Increment. Needs the
-	// rights `read` and `write`. A key that holds anything else is FAILED_PRECONDITION with reason WRONG_KIND.
-	RateLimit(ctx context.Context, in *RateLimitRequest, opts ...grpc.CallOption) (*RateLimitResponse, error)
-	// Reads up to 10,000 keys, each with its own result. Not atomic across keys. Idempotent.
-	BatchGet(ctx context.Context, in *BatchGetRequest, opts ...grpc.CallOption) (*BatchGetResponse, error)
-	// Writes up to 10,000 entries. Not atomic across keys: some may be stored and others fail, and each
-	// result says which. Requests for one key are applied in their order. Idempotent as Set is.
-	BatchSet(ctx context.Context, in *BatchSetRequest, opts ...grpc.CallOption) (*BatchSetResponse, error)
-	// Removes up to 10,000 keys. Not atomic across keys. Idempotent.
-	BatchDelete(ctx context.Context, in *BatchDeleteRequest, opts ...grpc.CallOption) (*BatchDeleteResponse, error)
-	// The fastest way to read and write: batches on one long-lived stream, as columns or as a list of single-key
-	// operations. A call costs far more than a key, so clients should batch concurrent requests. Not atomic across
-	// keys.
-	//
-	// Responses may arrive out of order; batch_id pairs them with requests. A batch whose keys the node owns is
-	// executed before the next one starts; a batch that needs other nodes runs concurrently with later ones. The node
-	// stops reading at 64 batches in flight, or 1 MiB of unread responses. The stream ends with OK when the node
-	// drains: batches without a response were not executed.
-	//
-	// tests/e2e/go_client/main.go has an example in Go.
-	Exchange(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[ExchangeRequest, ExchangeResponse], error)
-	// Ends a lease from GetOrLease whose value could not be loaded, so that the waiting callers go on. Idempotent.
+	// Ends a lease from GetOrLease whose value could not be loaded or is not to be cached, so that the waiting callers go
+	// on.
 	ReleaseLease(ctx context.Context, in *ReleaseLeaseRequest, opts ...grpc.CallOption) (*ReleaseLeaseResponse, error)
-	// Extends up to 10,000 leases by their lease_ms from now. Call it every lease_ms / 3 during a load, or the node
-	// takes the loader for dead. Idempotent.
-	RenewLeases(ctx context.Context, in *RenewLeasesRequest, opts ...grpc.CallOption) (*RenewLeasesResponse, error)
-	// Streams invalidations of keys with the given prefixes: every change on a primary or replica,
-	// but expiry and eviction only with by_key. The first message is a heartbeat, and all later changes are sent. Ends with
-	// UNAVAILABLE when the node drains; treat the time until the next stream as a gap.
-	//
-	// A node accepts 1,000 watchers, fewer with long prefixes. One application in the access file may use three
-	// quarters of the capacity that others leave. Further calls fail with RESOURCE_EXHAUSTED. For near caches,
-	// TrackRequest costs far less.
-	Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchResponse], error)
-	// Removes every entry that was written with the tag, on all nodes. Idempotent. UNAVAILABLE if a node neither
-	// confirms nor is excluded in time, or while journaled or strict keys are unavailable: repeat the call.
-	//
-	// After UNAVAILABLE, DEADLINE_EXCEEDED, OVERLOADED, INTERNAL, UNKNOWN or a cancellation, it may remove entries
-	// later, unless ErrorInfo has the metadata `invalidation`: "refused" (it removes no protected key) or "applied"
-	// (all members have executed it). If it may cover Topology.protected_keys, send no later write until a repeat,
-	// begun after the attempt's response or deadline, has succeeded or is "applied".
+	// Adds to a counter. Retry it only with an `attempt`.
+	Increment(ctx context.Context, in *IncrementRequest, opts ...grpc.CallOption) (*IncrementResponse, error)
+	// Takes tokens from a token bucket, if it has enough. Retry it only with an `attempt`.
+	RateLimit(ctx context.Context, in *RateLimitRequest, opts ...grpc.CallOption) (*RateLimitResponse, error)
+	// Reads up to 10,000 keys. No batch is atomic: each key has its own result or error.
+	BatchGet(ctx context.Context, in *BatchGetRequest, opts ...grpc.CallOption) (*BatchGetResponse, error)
+	// Writes up to 10,000 entries. Requests for one key are applied in their order.
+	BatchSet(ctx context.Context, in *BatchSetRequest, opts ...grpc.CallOption) (*BatchSetResponse, error)
+	// Removes up to 10,000 keys.
+	BatchDelete(ctx context.Context, in *BatchDeleteRequest, opts ...grpc.CallOption) (*BatchDeleteResponse, error)
+	// Removes every entry that was written with a tag, on all nodes. Repeat it until it succeeds.
 	InvalidateTag(ctx context.Context, in *InvalidateTagRequest, opts ...grpc.CallOption) (*InvalidateTagResponse, error)
-	// Removes every entry whose key starts with the prefix, on all nodes. Idempotent. Fails like InvalidateTag.
+	// Removes every entry whose key has a prefix, on all nodes. Repeat it until it succeeds.
 	InvalidatePrefix(ctx context.Context, in *InvalidatePrefixRequest, opts ...grpc.CallOption) (*InvalidatePrefixResponse, error)
-	// Lists entries by prefix, page by page, including stale and negative ones. Unless `unreachable` names a node, an
-	// entry that exists from the first page to the last appears, even if nodes fail or join. No entry repeats, except as
-	// below. Any node accepts any page token. Idempotent. UNAVAILABLE if a node neither responds nor is excluded in time;
-	// RESOURCE_EXHAUSTED while a node prepares 32 other scans. Repeat the call then.
-	//
-	// To delete what a scan lists, read to the last page; pages may be empty. By then, replicas
-	// have dropped the entries that were evicted from their primaries. If nodes that have evicted fail or join meanwhile,
-	// the scan lists all entries again, at most twice, unless it is read_only.
+	// Lists entries by prefix, page by page, including stale and negative ones. An entry that exists from the first page
+	// to the last appears, even if nodes fail or join, unless `unreachable` names a node.
 	Scan(ctx context.Context, in *ScanRequest, opts ...grpc.CallOption) (*ScanResponse, error)
-	// Reads fresh entries by prefix and partition as columns, page by page. An entry that exists from the first page to
-	// the last appears exactly once, even if nodes fail or join; others at most once. Any node accepts any page token.
-	// Idempotent. UNAVAILABLE if entries have no primary or were lost; RESOURCE_EXHAUSTED beyond 32 exports on a node.
-	Export(ctx context.Context, in *ExportRequest, opts ...grpc.CallOption) (*ExportResponse, error)
-	// Describes a key's entry without its value, or tells when and why it went. Needs the right `read`, and does not
-	// count as a read. Idempotent. UNAVAILABLE if the key's primary does not respond.
-	Explain(ctx context.Context, in *ExplainRequest, opts ...grpc.CallOption) (*ExplainResponse, error)
+	// Streams writes, deletions and invalidations, but not expiry or eviction. The first message is a heartbeat, and all
+	// later changes are sent. Ends with UNAVAILABLE when the node drains; treat the time until the next stream as a gap.
+	Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchResponse], error)
 }
 
 type cacheServiceClient struct {
@@ -221,6 +150,16 @@ func (c *cacheServiceClient) Delete(ctx context.Context, in *DeleteRequest, opts
 	return out, nil
 }
 
+func (c *cacheServiceClient) Touch(ctx context.Context, in *TouchRequest, opts ...grpc.CallOption) (*TouchResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(TouchResponse)
+	err := c.cc.Invoke(ctx, CacheService_Touch_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *cacheServiceClient) GetOrLease(ctx context.Context, in *GetOrLeaseRequest, opts ...grpc.CallOption) (*GetOrLeaseResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(GetOrLeaseResponse)
@@ -231,10 +170,10 @@ func (c *cacheServiceClient) GetOrLease(ctx context.Context, in *GetOrLeaseReque
 	return out, nil
 }
 
-func (c *cacheServiceClient) Touch(ctx context.Context, in *TouchRequest, opts ...grpc.CallOption) (*TouchResponse, error) {
+func (c *cacheServiceClient) ReleaseLease(ctx context.Context, in *ReleaseLeaseRequest, opts ...grpc.CallOption) (*ReleaseLeaseResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(TouchResponse)
-	err := c.cc.Invoke(ctx, CacheService_Touch_FullMethodName, in, out, cOpts...)
+	out := new(ReleaseLeaseResponse)
+	err := c.cc.Invoke(ctx, CacheService_ReleaseLease_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -291,58 +230,6 @@ func (c *cacheServiceClient) BatchDelete(ctx context.Context, in *BatchDeleteReq
 	return out, nil
 }
 
-func (c *cacheServiceClient) Exchange(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[ExchangeRequest, ExchangeResponse], error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &CacheService_ServiceDesc.Streams[0], CacheService_Exchange_FullMethodName, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	x := &grpc.GenericClientStream[ExchangeRequest, ExchangeResponse]{ClientStream: stream}
-	return x, nil
-}
-
-// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type CacheService_ExchangeClient = grpc.BidiStreamingClient[ExchangeRequest, ExchangeResponse]
-
-func (c *cacheServiceClient) ReleaseLease(ctx context.Context, in *ReleaseLeaseRequest, opts ...grpc.CallOption) (*ReleaseLeaseResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(ReleaseLeaseResponse)
-	err := c.cc.Invoke(ctx, CacheService_ReleaseLease_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
-func (c *cacheServiceClient) RenewLeases(ctx context.Context, in *RenewLeasesRequest, opts ...grpc.CallOption) (*RenewLeasesResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(RenewLeasesResponse)
-	err := c.cc.Invoke(ctx, CacheService_RenewLeases_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
-func (c *cacheServiceClient) Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchResponse], error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &CacheService_ServiceDesc.Streams[1], CacheService_Watch_FullMethodName, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	x := &grpc.GenericClientStream[WatchRequest, WatchResponse]{ClientStream: stream}
-	if err := x.ClientStream.SendMsg(in); err != nil {
-		return nil, err
-	}
-	if err := x.ClientStream.CloseSend(); err != nil {
-		return nil, err
-	}
-	return x, nil
-}
-
-// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type CacheService_WatchClient = grpc.ServerStreamingClient[WatchResponse]
-
 func (c *cacheServiceClient) InvalidateTag(ctx context.Context, in *InvalidateTagRequest, opts ...grpc.CallOption) (*InvalidateTagResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(InvalidateTagResponse)
@@ -373,39 +260,39 @@ func (c *cacheServiceClient) Scan(ctx context.Context, in *ScanRequest, opts ...
 	return out, nil
 }
 
-func (c *cacheServiceClient) Export(ctx context.Context, in *ExportRequest, opts ...grpc.CallOption) (*ExportResponse, error) {
+func (c *cacheServiceClient) Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(ExportResponse)
-	err := c.cc.Invoke(ctx, CacheService_Export_FullMethodName, in, out, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &CacheService_ServiceDesc.Streams[0], CacheService_Watch_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
-	return out, nil
+	x := &grpc.GenericClientStream[WatchRequest, WatchResponse]{ClientStream: stream}
+	if err := x.ClientStream.SendMsg(in); err != nil {
+		return nil, err
+	}
+	if err := x.ClientStream.CloseSend(); err != nil {
+		return nil, err
+	}
+	return x, nil
 }
 
-func (c *cacheServiceClient) Explain(ctx context.Context, in *ExplainRequest, opts ...grpc.CallOption) (*ExplainResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(ExplainResponse)
-	err := c.cc.Invoke(ctx, CacheService_Explain_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type CacheService_WatchClient = grpc.ServerStreamingClient[WatchResponse]
 
 // CacheServiceServer is the server API for CacheService service.
 // All implementations must embed UnimplementedCacheServiceServer
 // for forward compatibility.
 //
-// Reads, writes and invalidation of cached entries.
+// Reads, writes and invalidation of cached entries. Calls may be repeated unless they say otherwise.
 type CacheServiceServer interface {
-	// Reads one entry. Idempotent. If you would load a missing value from a database, call GetOrLease instead.
+	// Reads one entry. If you would load a missing value from a database, call GetOrLease instead.
 	Get(context.Context, *GetRequest) (*GetResponse, error)
-	// Writes one entry to its primary and replicas. Idempotent without a condition; with one, a retry may find its
-	// own first attempt and return NOT_STORED.
+	// Writes one entry to its primary and its replicas. With a condition, retry it only with an `attempt`.
 	Set(context.Context, *SetRequest) (*SetResponse, error)
-	// Removes one entry. Idempotent: a missing key returns NOT_FOUND.
+	// Removes one entry.
 	Delete(context.Context, *DeleteRequest) (*DeleteResponse, error)
+	// Gives one entry a new time to live, counted from now.
+	Touch(context.Context, *TouchRequest) (*TouchResponse, error)
 	// A cached read: returns the value, or makes this caller the one that loads it, while the others wait.
 	//
 	// Without a lease_token in the response, use its value; the outcome ABSENT says that the row does not exist.
@@ -426,72 +313,29 @@ type CacheServiceServer interface {
 	// Retry UNAVAILABLE on another node. Do not hedge: the discarded response may have the token.
 	// Needs the rights `read` and `write`.
 	GetOrLease(context.Context, *GetOrLeaseRequest) (*GetOrLeaseResponse, error)
-	// Gives one entry a new time to live, counted from now, without sending its value. Idempotent.
-	Touch(context.Context, *TouchRequest) (*TouchResponse, error)
-	// Adds to a decimal counter, creating it when absent unless if_present is set. Not idempotent: after
-	// UNAVAILABLE with reason OUTCOME_UNKNOWN or after DEADLINE_EXCEEDED the addition may or may not have
-	// happened.
-	Increment(context.Context, *IncrementRequest) (*IncrementResponse, error)
-	// Takes tokens from a token bucket if it has enough, atomically (GCRA). Not idempotent, as Increment. Needs the
-	// rights `read` and `write`. A key that holds anything else is FAILED_PRECONDITION with reason WRONG_KIND.
-	RateLimit(context.Context, *RateLimitRequest) (*RateLimitResponse, error)
-	// Reads up to 10,000 keys, each with its own result. Not atomic across keys. Idempotent.
-	BatchGet(context.Context, *BatchGetRequest) (*BatchGetResponse, error)
-	// Writes up to 10,000 entries. Not atomic across keys: some may be stored and others fail, and each
-	// result says which. Requests for one key are applied in their order. Idempotent as Set is.
-	BatchSet(context.Context, *BatchSetRequest) (*BatchSetResponse, error)
-	// Removes up to 10,000 keys. Not atomic across keys. Idempotent.
-	BatchDelete(context.Context, *BatchDeleteRequest) (*BatchDeleteResponse, error)
-	// The fastest way to read and write: batches on one long-lived stream, as columns or as a list of single-key
-	// operations. A call costs far more than a key, so clients should batch concurrent requests. Not atomic across
-	// keys.
-	//
-	// Responses may arrive out of order; batch_id pairs them with requests. A batch whose keys the node owns is
-	// executed before the next one starts; a batch that needs other nodes runs concurrently with later ones. The node
-	// stops reading at 64 batches in flight, or 1 MiB of unread responses. The stream ends with OK when the node
-	// drains: batches without a response were not executed.
-	//
-	// tests/e2e/go_client/main.go has an example in Go.
-	Exchange(grpc.BidiStreamingServer[ExchangeRequest, ExchangeResponse]) error
-	// Ends a lease from GetOrLease whose value could not be loaded, so that the waiting callers go on. Idempotent.
+	// Ends a lease from GetOrLease whose value could not be loaded or is not to be cached, so that the waiting callers go
+	// on.
 	ReleaseLease(context.Context, *ReleaseLeaseRequest) (*ReleaseLeaseResponse, error)
-	// Extends up to 10,000 leases by their lease_ms from now. Call it every lease_ms / 3 during a load, or the node
-	// takes the loader for dead. Idempotent.
-	RenewLeases(context.Context, *RenewLeasesRequest) (*RenewLeasesResponse, error)
-	// Streams invalidations of keys with the given prefixes: every change on a primary or replica,
-	// but expiry and eviction only with by_key. The first message is a heartbeat, and all later changes are sent. Ends with
-	// UNAVAILABLE when the node drains; treat the time until the next stream as a gap.
-	//
-	// A node accepts 1,000 watchers, fewer with long prefixes. One application in the access file may use three
-	// quarters of the capacity that others leave. Further calls fail with RESOURCE_EXHAUSTED. For near caches,
-	// TrackRequest costs far less.
-	Watch(*WatchRequest, grpc.ServerStreamingServer[WatchResponse]) error
-	// Removes every entry that was written with the tag, on all nodes. Idempotent. UNAVAILABLE if a node neither
-	// confirms nor is excluded in time, or while journaled or strict keys are unavailable: repeat the call.
-	//
-	// After UNAVAILABLE, DEADLINE_EXCEEDED, OVERLOADED, INTERNAL, UNKNOWN or a cancellation, it may remove entries
-	// later, unless ErrorInfo has the metadata `invalidation`: "refused" (it removes no protected key) or "applied"
-	// (all members have executed it). If it may cover Topology.protected_keys, send no later write until a repeat,
-	// begun after the attempt's response or deadline, has succeeded or is "applied".
+	// Adds to a counter. Retry it only with an `attempt`.
+	Increment(context.Context, *IncrementRequest) (*IncrementResponse, error)
+	// Takes tokens from a token bucket, if it has enough. Retry it only with an `attempt`.
+	RateLimit(context.Context, *RateLimitRequest) (*RateLimitResponse, error)
+	// Reads up to 10,000 keys. No batch is atomic: each key has its own result or error.
+	BatchGet(context.Context, *BatchGetRequest) (*BatchGetResponse, error)
+	// Writes up to 10,000 entries. Requests for one key are applied in their order.
+	BatchSet(context.Context, *BatchSetRequest) (*BatchSetResponse, error)
+	// Removes up to 10,000 keys.
+	BatchDelete(context.Context, *BatchDeleteRequest) (*BatchDeleteResponse, error)
+	// Removes every entry that was written with a tag, on all nodes. Repeat it until it succeeds.
 	InvalidateTag(context.Context, *InvalidateTagRequest) (*InvalidateTagResponse, error)
-	// Removes every entry whose key starts with the prefix, on all nodes. Idempotent. Fails like InvalidateTag.
+	// Removes every entry whose key has a prefix, on all nodes. Repeat it until it succeeds.
 	InvalidatePrefix(context.Context, *InvalidatePrefixRequest) (*InvalidatePrefixResponse, error)
-	// Lists entries by prefix, page by page, including stale and negative ones. Unless `unreachable` names a node, an
-	// entry that exists from the first page to the last appears, even if nodes fail or join. No entry repeats, except as
-	// below. Any node accepts any page token. Idempotent. UNAVAILABLE if a node neither responds nor is excluded in time;
-	// RESOURCE_EXHAUSTED while a node prepares 32 other scans. Repeat the call then.
-	//
-	// To delete what a scan lists, read to the last page; pages may be empty. By then, replicas
-	// have dropped the entries that were evicted from their primaries. If nodes that have evicted fail or join meanwhile,
-	// the scan lists all entries again, at most twice, unless it is read_only.
+	// Lists entries by prefix, page by page, including stale and negative ones. An entry that exists from the first page
+	// to the last appears, even if nodes fail or join, unless `unreachable` names a node.
 	Scan(context.Context, *ScanRequest) (*ScanResponse, error)
-	// Reads fresh entries by prefix and partition as columns, page by page. An entry that exists from the first page to
-	// the last appears exactly once, even if nodes fail or join; others at most once. Any node accepts any page token.
-	// Idempotent. UNAVAILABLE if entries have no primary or were lost; RESOURCE_EXHAUSTED beyond 32 exports on a node.
-	Export(context.Context, *ExportRequest) (*ExportResponse, error)
-	// Describes a key's entry without its value, or tells when and why it went. Needs the right `read`, and does not
-	// count as a read. Idempotent. UNAVAILABLE if the key's primary does not respond.
-	Explain(context.Context, *ExplainRequest) (*ExplainResponse, error)
+	// Streams writes, deletions and invalidations, but not expiry or eviction. The first message is a heartbeat, and all
+	// later changes are sent. Ends with UNAVAILABLE when the node drains; treat the time until the next stream as a gap.
+	Watch(*WatchRequest, grpc.ServerStreamingServer[WatchResponse]) error
 	mustEmbedUnimplementedCacheServiceServer()
 }
 
@@ -511,11 +355,14 @@ func (UnimplementedCacheServiceServer) Set(context.Context, *SetRequest) (*SetRe
 func (UnimplementedCacheServiceServer) Delete(context.Context, *DeleteRequest) (*DeleteResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Delete not implemented")
 }
+func (UnimplementedCacheServiceServer) Touch(context.Context, *TouchRequest) (*TouchResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Touch not implemented")
+}
 func (UnimplementedCacheServiceServer) GetOrLease(context.Context, *GetOrLeaseRequest) (*GetOrLeaseResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetOrLease not implemented")
 }
-func (UnimplementedCacheServiceServer) Touch(context.Context, *TouchRequest) (*TouchResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method Touch not implemented")
+func (UnimplementedCacheServiceServer) ReleaseLease(context.Context, *ReleaseLeaseRequest) (*ReleaseLeaseResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ReleaseLease not implemented")
 }
 func (UnimplementedCacheServiceServer) Increment(context.Context, *IncrementRequest) (*IncrementResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Increment not implemented")
@@ -532,18 +379,6 @@ func (UnimplementedCacheServiceServer) BatchSet(context.Context, *BatchSetReques
 func (UnimplementedCacheServiceServer) BatchDelete(context.Context, *BatchDeleteRequest) (*BatchDeleteResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method BatchDelete not implemented")
 }
-func (UnimplementedCacheServiceServer) Exchange(grpc.BidiStreamingServer[ExchangeRequest, ExchangeResponse]) error {
-	return status.Error(codes.Unimplemented, "method Exchange not implemented")
-}
-func (UnimplementedCacheServiceServer) ReleaseLease(context.Context, *ReleaseLeaseRequest) (*ReleaseLeaseResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method ReleaseLease not implemented")
-}
-func (UnimplementedCacheServiceServer) RenewLeases(context.Context, *RenewLeasesRequest) (*RenewLeasesResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method RenewLeases not implemented")
-}
-func (UnimplementedCacheServiceServer) Watch(*WatchRequest, grpc.ServerStreamingServer[WatchResponse]) error {
-	return status.Error(codes.Unimplemented, "method Watch not implemented")
-}
 func (UnimplementedCacheServiceServer) InvalidateTag(context.Context, *InvalidateTagRequest) (*InvalidateTagResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method InvalidateTag not implemented")
 }
@@ -553,11 +388,8 @@ func (UnimplementedCacheServiceServer) InvalidatePrefix(context.Context, *Invali
 func (UnimplementedCacheServiceServer) Scan(context.Context, *ScanRequest) (*ScanResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Scan not implemented")
 }
-func (UnimplementedCacheServiceServer) Export(context.Context, *ExportRequest) (*ExportResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method Export not implemented")
-}
-func (UnimplementedCacheServiceServer) Explain(context.Context, *ExplainRequest) (*ExplainResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method Explain not implemented")
+func (UnimplementedCacheServiceServer) Watch(*WatchRequest, grpc.ServerStreamingServer[WatchResponse]) error {
+	return status.Error(codes.Unimplemented, "method Watch not implemented")
 }
 func (UnimplementedCacheServiceServer) mustEmbedUnimplementedCacheServiceServer() {}
 func (UnimplementedCacheServiceServer) testEmbeddedByValue()                      {}
@@ -634,6 +466,24 @@ func _CacheService_Delete_Handler(srv interface{}, ctx context.Context, dec func
 	return interceptor(ctx, in, info, handler)
 }
 
+func _CacheService_Touch_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(TouchRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(CacheServiceServer).Touch(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: CacheService_Touch_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(CacheServiceServer).Touch(ctx, req.(*TouchRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _CacheService_GetOrLease_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(GetOrLeaseRequest)
 	if err := dec(in); err != nil {
@@ -652,20 +502,20 @@ func _CacheService_GetOrLease_Handler(srv interface{}, ctx context.Context, dec 
 	return interceptor(ctx, in, info, handler)
 }
 
-func _CacheService_Touch_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(TouchRequest)
+func _CacheService_ReleaseLease_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReleaseLeaseRequest)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
 	if interceptor == nil {
-		return srv.(CacheServiceServer).Touch(ctx, in)
+		return srv.(CacheServiceServer).ReleaseLease(ctx, in)
 	}
 	info := &grpc.UnaryServerInfo{
 		Server:     srv,
-		FullMethod: CacheService_Touch_FullMethodName,
+		FullMethod: CacheService_ReleaseLease_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(CacheServiceServer).Touch(ctx, req.(*TouchRequest))
+		return srv.(CacheServiceServer).ReleaseLease(ctx, req.(*ReleaseLeaseRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -760,60 +610,6 @@ func _CacheService_BatchDelete_Handler(srv interface{}, ctx context.Context, dec
 	return interceptor(ctx, in, info, handler)
 }
 
-func _CacheService_Exchange_Handler(srv interface{}, stream grpc.ServerStream) error {
-	return srv.(CacheServiceServer).Exchange(&grpc.GenericServerStream[ExchangeRequest, ExchangeResponse]{ServerStream: stream})
-}
-
-// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type CacheService_ExchangeServer = grpc.BidiStreamingServer[ExchangeRequest, ExchangeResponse]
-
-func _CacheService_ReleaseLease_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(ReleaseLeaseRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(CacheServiceServer).ReleaseLease(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: CacheService_ReleaseLease_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(CacheServiceServer).ReleaseLease(ctx, req.(*ReleaseLeaseRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
-func _CacheService_RenewLeases_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(RenewLeasesRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(CacheServiceServer).RenewLeases(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: CacheService_RenewLeases_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(CacheServiceServer).RenewLeases(ctx, req.(*RenewLeasesRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
-func _CacheService_Watch_Handler(srv interface{}, stream grpc.ServerStream) error {
-	m := new(WatchRequest)
-	if err := stream.RecvMsg(m); err != nil {
-		return err
-	}
-	return srv.(CacheServiceServer).Watch(m, &grpc.GenericServerStream[WatchRequest, WatchResponse]{ServerStream: stream})
-}
-
-// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type CacheService_WatchServer = grpc.ServerStreamingServer[WatchResponse]
-
 func _CacheService_InvalidateTag_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(InvalidateTagRequest)
 	if err := dec(in); err != nil {
@@ -868,41 +664,16 @@ func _CacheService_Scan_Handler(srv interface{}, ctx context.Context, dec func(i
 	return interceptor(ctx, in, info, handler)
 }
 
-func _CacheService_Export_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(ExportRequest)
-	if err := dec(in); err != nil {
-		return nil, err
+func _CacheService_Watch_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(WatchRequest)
+	if err := stream.RecvMsg(m); err != nil {
+		return err
 	}
-	if interceptor == nil {
-		return srv.(CacheServiceServer).Export(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: CacheService_Export_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(CacheServiceServer).Export(ctx, req.(*ExportRequest))
-	}
-	return interceptor(ctx, in, info, handler)
+	return srv.(CacheServiceServer).Watch(m, &grpc.GenericServerStream[WatchRequest, WatchResponse]{ServerStream: stream})
 }
 
-func _CacheService_Explain_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(ExplainRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(CacheServiceServer).Explain(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: CacheService_Explain_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(CacheServiceServer).Explain(ctx, req.(*ExplainRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type CacheService_WatchServer = grpc.ServerStreamingServer[WatchResponse]
 
 // CacheService_ServiceDesc is the grpc.ServiceDesc for CacheService service.
 // It's only intended for direct use with grpc.RegisterService,
@@ -924,12 +695,16 @@ var CacheService_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _CacheService_Delete_Handler,
 		},
 		{
+			MethodName: "Touch",
+			Handler:    _CacheService_Touch_Handler,
+		},
+		{
 			MethodName: "GetOrLease",
 			Handler:    _CacheService_GetOrLease_Handler,
 		},
 		{
-			MethodName: "Touch",
-			Handler:    _CacheService_Touch_Handler,
+			MethodName: "ReleaseLease",
+			Handler:    _CacheService_ReleaseLease_Handler,
 		},
 		{
 			MethodName: "Increment",
@@ -952,14 +727,6 @@ var CacheService_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _CacheService_BatchDelete_Handler,
 		},
 		{
-			MethodName: "ReleaseLease",
-			Handler:    _CacheService_ReleaseLease_Handler,
-		},
-		{
-			MethodName: "RenewLeases",
-			Handler:    _CacheService_RenewLeases_Handler,
-		},
-		{
 			MethodName: "InvalidateTag",
 			Handler:    _CacheService_InvalidateTag_Handler,
 		},
@@ -971,22 +738,8 @@ var CacheService_ServiceDesc = grpc.ServiceDesc{
 			MethodName: "Scan",
 			Handler:    _CacheService_Scan_Handler,
 		},
-		{
-			MethodName: "Export",
-			Handler:    _CacheService_Export_Handler,
-		},
-		{
-			MethodName: "Explain",
-			Handler:    _CacheService_Explain_Handler,
-		},
 	},
 	Streams: []grpc.StreamDesc{
-		{
-			StreamName:    "Exchange",
-			Handler:       _CacheService_Exchange_Handler,
-			ServerStreams: true,
-			ClientStreams: true,
-		},
 		{
 			StreamName:    "Watch",
 			Handler:       _CacheService_Watch_Handler,

@@ -205,39 +205,29 @@ type Member struct {
 	State MemberState `protobuf:"varint,3,opt,name=state,proto3,enum=cacheservice.v1.MemberState" json:"state,omitempty"`
 	// Its availability zone; empty when it has none.
 	Zone string `protobuf:"bytes,4,opt,name=zone,proto3" json:"zone,omitempty"`
-	// Its failure domain (the setting failure_domain), not an address. Members that fail together share one, as
-	// the workers of a machine do, and never hold the same key. Empty when it shares none.
-	Host string `protobuf:"bytes,12,opt,name=host,proto3" json:"host,omitempty"`
+	// Members that fail together share a failure domain, as the workers of a machine do, and never hold the same key.
+	// Empty when it shares none.
+	FailureDomain string `protobuf:"bytes,5,opt,name=failure_domain,json=failureDomain,proto3" json:"failure_domain,omitempty"`
 	// Its share of the ring, 1 to 100, relative to the others.
-	Weight uint32 `protobuf:"varint,5,opt,name=weight,proto3" json:"weight,omitempty"`
+	Weight uint32 `protobuf:"varint,6,opt,name=weight,proto3" json:"weight,omitempty"`
 	// The cacheservice version that it runs.
-	Version string `protobuf:"bytes,6,opt,name=version,proto3" json:"version,omitempty"`
-	// Start time of its process, in milliseconds of its own clock. Distinguishes a restart from a refutation.
-	Epoch uint64 `protobuf:"varint,7,opt,name=epoch,proto3" json:"epoch,omitempty"`
-	// SWIM incarnation within that process, raised by the member alone to refute suspicion.
+	Version string `protobuf:"bytes,7,opt,name=version,proto3" json:"version,omitempty"`
+	// SWIM incarnation within its process, raised by the member alone to refute suspicion.
 	Incarnation uint64 `protobuf:"varint,8,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
 	// The phase that it last announced. It is in the ring while warming or serving, unless its state is LEFT or DEAD.
 	Phase MemberPhase `protobuf:"varint,9,opt,name=phase,proto3,enum=cacheservice.v1.MemberPhase" json:"phase,omitempty"`
-	// How often its process has learned that it was declared dead. It may have missed writes each time.
-	Absences uint64 `protobuf:"varint,11,opt,name=absences,proto3" json:"absences,omitempty"`
-	// Human-readable reason for the state; empty between nodes.
+	// Human-readable reason for the state.
 	Reason string `protobuf:"bytes,10,opt,name=reason,proto3" json:"reason,omitempty"`
 	// Its points on the ring for each unit of weight, from 1; 0 stands for Topology.virtual_nodes.
-	VirtualNodes uint32 `protobuf:"varint,13,opt,name=virtual_nodes,json=virtualNodes,proto3" json:"virtual_nodes,omitempty"`
+	VirtualNodes uint32 `protobuf:"varint,11,opt,name=virtual_nodes,json=virtualNodes,proto3" json:"virtual_nodes,omitempty"`
 	// How many nodes are to hold each entry, by its own settings, from 1; 0 stands for
 	// Topology.replication_factor. The highest among the members in the ring is in force.
-	ReplicationFactor uint32 `protobuf:"varint,14,opt,name=replication_factor,json=replicationFactor,proto3" json:"replication_factor,omitempty"`
+	ReplicationFactor uint32 `protobuf:"varint,12,opt,name=replication_factor,json=replicationFactor,proto3" json:"replication_factor,omitempty"`
 	// Its version of the protocol between nodes.
-	Protocol uint32 `protobuf:"varint,15,opt,name=protocol,proto3" json:"protocol,omitempty"`
-	// Time of the snapshot that its process found at startup, in milliseconds since 1970; 0 without a snapshot.
-	Snapshot uint64 `protobuf:"varint,16,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
-	// When its process, or the parent of a worker, started, in microseconds since 1970. 0 once the process has taken
-	// the node id over from another one. Of two processes with one id, the one with the lower value counts, and then
-	// the one with the higher epoch.
-	CandidateSince uint64 `protobuf:"varint,18,opt,name=candidate_since,json=candidateSince,proto3" json:"candidate_since,omitempty"`
+	Protocol uint32 `protobuf:"varint,13,opt,name=protocol,proto3" json:"protocol,omitempty"`
 	// The namespaces that its settings colocate, at most 32; "@db0" stands for the keys of Redis's database 0. If any
 	// member in the ring names a namespace, all its keys have one position; see docs/reference/client-protocol.md.
-	Colocated     []string `protobuf:"bytes,50,rep,name=colocated,proto3" json:"colocated,omitempty"`
+	Colocated     []string `protobuf:"bytes,14,rep,name=colocated,proto3" json:"colocated,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -300,9 +290,9 @@ func (x *Member) GetZone() string {
 	return ""
 }
 
-func (x *Member) GetHost() string {
+func (x *Member) GetFailureDomain() string {
 	if x != nil {
-		return x.Host
+		return x.FailureDomain
 	}
 	return ""
 }
@@ -321,13 +311,6 @@ func (x *Member) GetVersion() string {
 	return ""
 }
 
-func (x *Member) GetEpoch() uint64 {
-	if x != nil {
-		return x.Epoch
-	}
-	return 0
-}
-
 func (x *Member) GetIncarnation() uint64 {
 	if x != nil {
 		return x.Incarnation
@@ -340,13 +323,6 @@ func (x *Member) GetPhase() MemberPhase {
 		return x.Phase
 	}
 	return MemberPhase_MEMBER_PHASE_UNSPECIFIED
-}
-
-func (x *Member) GetAbsences() uint64 {
-	if x != nil {
-		return x.Absences
-	}
-	return 0
 }
 
 func (x *Member) GetReason() string {
@@ -377,20 +353,6 @@ func (x *Member) GetProtocol() uint32 {
 	return 0
 }
 
-func (x *Member) GetSnapshot() uint64 {
-	if x != nil {
-		return x.Snapshot
-	}
-	return 0
-}
-
-func (x *Member) GetCandidateSince() uint64 {
-	if x != nil {
-		return x.CandidateSince
-	}
-	return 0
-}
-
 func (x *Member) GetColocated() []string {
 	if x != nil {
 		return x.Colocated
@@ -414,19 +376,20 @@ type Topology struct {
 	ReplicationFactor uint32 `protobuf:"varint,5,opt,name=replication_factor,json=replicationFactor,proto3" json:"replication_factor,omitempty"`
 	// Every member that the node knows, dead and left ones included, by node id.
 	Members []*Member `protobuf:"bytes,6,rep,name=members,proto3" json:"members,omitempty"`
-	// Tells which failed invalidations a client must repeat. If it is absent, any key may be protected.
-	ProtectedKeys *ProtectedKeys `protobuf:"bytes,7,opt,name=protected_keys,json=protectedKeys,proto3" json:"protected_keys,omitempty"`
+	// The keys with consistency = "strict" or journal = "write". A client must repeat a failed invalidation that may
+	// cover them. If this is absent, any key may be protected.
+	ProtectedKeys *KeySet `protobuf:"bytes,7,opt,name=protected_keys,json=protectedKeys,proto3" json:"protected_keys,omitempty"`
 	// Whether the node is without a majority of the nodes: it waits for one, or serves as a minority or as one half.
 	// Clients prefer the topology of a node that has one; see docs/reference/client-protocol.md.
 	LacksMajority bool `protobuf:"varint,8,opt,name=lacks_majority,json=lacksMajority,proto3" json:"lacks_majority,omitempty"`
 	// The keys of journaled, strict and noeviction namespaces. Their values may exist nowhere else, so a client reports
 	// a write that fails, and never makes up for it by a deletion.
-	RetainedKeys *KeySet `protobuf:"bytes,10,opt,name=retained_keys,json=retainedKeys,proto3" json:"retained_keys,omitempty"`
+	RetainedKeys *KeySet `protobuf:"bytes,9,opt,name=retained_keys,json=retainedKeys,proto3" json:"retained_keys,omitempty"`
 	// The limits that a client applies to its own loads while no node responds. The first origin has all namespaces
 	// that no other names.
-	Origins []*OriginSettings `protobuf:"bytes,11,rep,name=origins,proto3" json:"origins,omitempty"`
+	Origins []*OriginSettings `protobuf:"bytes,10,rep,name=origins,proto3" json:"origins,omitempty"`
 	// About how many clients load values through this node, rounded up; 0 if no origin has max_concurrent_loads.
-	LoadingClients uint32 `protobuf:"varint,12,opt,name=loading_clients,json=loadingClients,proto3" json:"loading_clients,omitempty"`
+	LoadingClients uint32 `protobuf:"varint,11,opt,name=loading_clients,json=loadingClients,proto3" json:"loading_clients,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -503,7 +466,7 @@ func (x *Topology) GetMembers() []*Member {
 	return nil
 }
 
-func (x *Topology) GetProtectedKeys() *ProtectedKeys {
+func (x *Topology) GetProtectedKeys() *KeySet {
 	if x != nil {
 		return x.ProtectedKeys
 	}
@@ -666,75 +629,18 @@ func (x *KeySet) GetExceptions() []string {
 	return nil
 }
 
-// The keys with consistency = "strict" or journal = "write".
-type ProtectedKeys struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// Whether keys are protected unless their namespace, the part before the first colon, is in `exceptions`.
-	ByDefault bool `protobuf:"varint,1,opt,name=by_default,json=byDefault,proto3" json:"by_default,omitempty"`
-	// The namespaces for which the opposite holds.
-	Exceptions    []string `protobuf:"bytes,2,rep,name=exceptions,proto3" json:"exceptions,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ProtectedKeys) Reset() {
-	*x = ProtectedKeys{}
-	mi := &file_cacheservice_v1_cluster_proto_msgTypes[5]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ProtectedKeys) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ProtectedKeys) ProtoMessage() {}
-
-func (x *ProtectedKeys) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cluster_proto_msgTypes[5]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ProtectedKeys.ProtoReflect.Descriptor instead.
-func (*ProtectedKeys) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cluster_proto_rawDescGZIP(), []int{5}
-}
-
-func (x *ProtectedKeys) GetByDefault() bool {
-	if x != nil {
-		return x.ByDefault
-	}
-	return false
-}
-
-func (x *ProtectedKeys) GetExceptions() []string {
-	if x != nil {
-		return x.Exceptions
-	}
-	return nil
-}
-
 // The view.
 type DescribeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The cluster as the called node sees it.
-	Topology *Topology `protobuf:"bytes,1,opt,name=topology,proto3" json:"topology,omitempty"`
-	// The called node's ring epoch.
-	RingEpoch     uint64 `protobuf:"fixed64,15,opt,name=ring_epoch,json=ringEpoch,proto3" json:"ring_epoch,omitempty"`
+	Topology      *Topology `protobuf:"bytes,1,opt,name=topology,proto3" json:"topology,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DescribeResponse) Reset() {
 	*x = DescribeResponse{}
-	mi := &file_cacheservice_v1_cluster_proto_msgTypes[6]
+	mi := &file_cacheservice_v1_cluster_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -746,7 +652,7 @@ func (x *DescribeResponse) String() string {
 func (*DescribeResponse) ProtoMessage() {}
 
 func (x *DescribeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cluster_proto_msgTypes[6]
+	mi := &file_cacheservice_v1_cluster_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -759,7 +665,7 @@ func (x *DescribeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeResponse.ProtoReflect.Descriptor instead.
 func (*DescribeResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cluster_proto_rawDescGZIP(), []int{6}
+	return file_cacheservice_v1_cluster_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *DescribeResponse) GetTopology() *Topology {
@@ -767,13 +673,6 @@ func (x *DescribeResponse) GetTopology() *Topology {
 		return x.Topology
 	}
 	return nil
-}
-
-func (x *DescribeResponse) GetRingEpoch() uint64 {
-	if x != nil {
-		return x.RingEpoch
-	}
-	return 0
 }
 
 // Asks for the view and its changes.
@@ -785,7 +684,7 @@ type WatchTopologyRequest struct {
 
 func (x *WatchTopologyRequest) Reset() {
 	*x = WatchTopologyRequest{}
-	mi := &file_cacheservice_v1_cluster_proto_msgTypes[7]
+	mi := &file_cacheservice_v1_cluster_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -797,7 +696,7 @@ func (x *WatchTopologyRequest) String() string {
 func (*WatchTopologyRequest) ProtoMessage() {}
 
 func (x *WatchTopologyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cluster_proto_msgTypes[7]
+	mi := &file_cacheservice_v1_cluster_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -810,23 +709,21 @@ func (x *WatchTopologyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchTopologyRequest.ProtoReflect.Descriptor instead.
 func (*WatchTopologyRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cluster_proto_rawDescGZIP(), []int{7}
+	return file_cacheservice_v1_cluster_proto_rawDescGZIP(), []int{6}
 }
 
 // The view after a change, whole.
 type WatchTopologyResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The cluster as the called node sees it.
-	Topology *Topology `protobuf:"bytes,1,opt,name=topology,proto3" json:"topology,omitempty"`
-	// The called node's ring epoch.
-	RingEpoch     uint64 `protobuf:"fixed64,15,opt,name=ring_epoch,json=ringEpoch,proto3" json:"ring_epoch,omitempty"`
+	Topology      *Topology `protobuf:"bytes,1,opt,name=topology,proto3" json:"topology,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *WatchTopologyResponse) Reset() {
 	*x = WatchTopologyResponse{}
-	mi := &file_cacheservice_v1_cluster_proto_msgTypes[8]
+	mi := &file_cacheservice_v1_cluster_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -838,7 +735,7 @@ func (x *WatchTopologyResponse) String() string {
 func (*WatchTopologyResponse) ProtoMessage() {}
 
 func (x *WatchTopologyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_cluster_proto_msgTypes[8]
+	mi := &file_cacheservice_v1_cluster_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -851,7 +748,7 @@ func (x *WatchTopologyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchTopologyResponse.ProtoReflect.Descriptor instead.
 func (*WatchTopologyResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cluster_proto_rawDescGZIP(), []int{8}
+	return file_cacheservice_v1_cluster_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *WatchTopologyResponse) GetTopology() *Topology {
@@ -861,39 +758,28 @@ func (x *WatchTopologyResponse) GetTopology() *Topology {
 	return nil
 }
 
-func (x *WatchTopologyResponse) GetRingEpoch() uint64 {
-	if x != nil {
-		return x.RingEpoch
-	}
-	return 0
-}
-
 var File_cacheservice_v1_cluster_proto protoreflect.FileDescriptor
 
 const file_cacheservice_v1_cluster_proto_rawDesc = "" +
 	"\n" +
 	"\x1dcacheservice/v1/cluster.proto\x12\x0fcacheservice.v1\"\x11\n" +
-	"\x0fDescribeRequest\"\xcc\x04\n" +
+	"\x0fDescribeRequest\"\xd8\x03\n" +
 	"\x06Member\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x122\n" +
 	"\x05state\x18\x03 \x01(\x0e2\x1c.cacheservice.v1.MemberStateR\x05state\x12\x12\n" +
-	"\x04zone\x18\x04 \x01(\tR\x04zone\x12\x12\n" +
-	"\x04host\x18\f \x01(\tR\x04host\x12\x16\n" +
-	"\x06weight\x18\x05 \x01(\rR\x06weight\x12\x18\n" +
-	"\aversion\x18\x06 \x01(\tR\aversion\x12\x14\n" +
-	"\x05epoch\x18\a \x01(\x04R\x05epoch\x12 \n" +
+	"\x04zone\x18\x04 \x01(\tR\x04zone\x12%\n" +
+	"\x0efailure_domain\x18\x05 \x01(\tR\rfailureDomain\x12\x16\n" +
+	"\x06weight\x18\x06 \x01(\rR\x06weight\x12\x18\n" +
+	"\aversion\x18\a \x01(\tR\aversion\x12 \n" +
 	"\vincarnation\x18\b \x01(\x04R\vincarnation\x122\n" +
-	"\x05phase\x18\t \x01(\x0e2\x1c.cacheservice.v1.MemberPhaseR\x05phase\x12\x1a\n" +
-	"\babsences\x18\v \x01(\x04R\babsences\x12\x16\n" +
+	"\x05phase\x18\t \x01(\x0e2\x1c.cacheservice.v1.MemberPhaseR\x05phase\x12\x16\n" +
 	"\x06reason\x18\n" +
 	" \x01(\tR\x06reason\x12#\n" +
-	"\rvirtual_nodes\x18\r \x01(\rR\fvirtualNodes\x12-\n" +
-	"\x12replication_factor\x18\x0e \x01(\rR\x11replicationFactor\x12\x1a\n" +
-	"\bprotocol\x18\x0f \x01(\rR\bprotocol\x12\x1a\n" +
-	"\bsnapshot\x18\x10 \x01(\x04R\bsnapshot\x12'\n" +
-	"\x0fcandidate_since\x18\x12 \x01(\x04R\x0ecandidateSince\x12\x1c\n" +
-	"\tcolocated\x182 \x03(\tR\tcolocatedJ\x04\b\x11\x10\x12R\boutlived\"\x8d\x04\n" +
+	"\rvirtual_nodes\x18\v \x01(\rR\fvirtualNodes\x12-\n" +
+	"\x12replication_factor\x18\f \x01(\rR\x11replicationFactor\x12\x1a\n" +
+	"\bprotocol\x18\r \x01(\rR\bprotocol\x12\x1c\n" +
+	"\tcolocated\x18\x0e \x03(\tR\tcolocated\"\xf1\x03\n" +
 	"\bTopology\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1d\n" +
@@ -902,14 +788,13 @@ const file_cacheservice_v1_cluster_proto_rawDesc = "" +
 	"\anode_id\x18\x03 \x01(\tR\x06nodeId\x12#\n" +
 	"\rvirtual_nodes\x18\x04 \x01(\rR\fvirtualNodes\x12-\n" +
 	"\x12replication_factor\x18\x05 \x01(\rR\x11replicationFactor\x121\n" +
-	"\amembers\x18\x06 \x03(\v2\x17.cacheservice.v1.MemberR\amembers\x12E\n" +
-	"\x0eprotected_keys\x18\a \x01(\v2\x1e.cacheservice.v1.ProtectedKeysR\rprotectedKeys\x12%\n" +
+	"\amembers\x18\x06 \x03(\v2\x17.cacheservice.v1.MemberR\amembers\x12>\n" +
+	"\x0eprotected_keys\x18\a \x01(\v2\x17.cacheservice.v1.KeySetR\rprotectedKeys\x12%\n" +
 	"\x0elacks_majority\x18\b \x01(\bR\rlacksMajority\x12<\n" +
-	"\rretained_keys\x18\n" +
-	" \x01(\v2\x17.cacheservice.v1.KeySetR\fretainedKeys\x129\n" +
-	"\aorigins\x18\v \x03(\v2\x1f.cacheservice.v1.OriginSettingsR\aorigins\x12'\n" +
-	"\x0floading_clients\x18\f \x01(\rR\x0eloadingClientsJ\x04\b\t\x10\n" +
-	"R\runbraked_keys\"\x95\x01\n" +
+	"\rretained_keys\x18\t \x01(\v2\x17.cacheservice.v1.KeySetR\fretainedKeys\x129\n" +
+	"\aorigins\x18\n" +
+	" \x03(\v2\x1f.cacheservice.v1.OriginSettingsR\aorigins\x12'\n" +
+	"\x0floading_clients\x18\v \x01(\rR\x0eloadingClients\"\x95\x01\n" +
 	"\x0eOriginSettings\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1e\n" +
 	"\n" +
@@ -923,22 +808,12 @@ const file_cacheservice_v1_cluster_proto_rawDesc = "" +
 	"by_default\x18\x01 \x01(\bR\tbyDefault\x12\x1e\n" +
 	"\n" +
 	"exceptions\x18\x02 \x03(\tR\n" +
-	"exceptions\"N\n" +
-	"\rProtectedKeys\x12\x1d\n" +
-	"\n" +
-	"by_default\x18\x01 \x01(\bR\tbyDefault\x12\x1e\n" +
-	"\n" +
-	"exceptions\x18\x02 \x03(\tR\n" +
-	"exceptions\"h\n" +
+	"exceptions\"I\n" +
 	"\x10DescribeResponse\x125\n" +
-	"\btopology\x18\x01 \x01(\v2\x19.cacheservice.v1.TopologyR\btopology\x12\x1d\n" +
-	"\n" +
-	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"\x16\n" +
-	"\x14WatchTopologyRequest\"m\n" +
+	"\btopology\x18\x01 \x01(\v2\x19.cacheservice.v1.TopologyR\btopology\"\x16\n" +
+	"\x14WatchTopologyRequest\"N\n" +
 	"\x15WatchTopologyResponse\x125\n" +
-	"\btopology\x18\x01 \x01(\v2\x19.cacheservice.v1.TopologyR\btopology\x12\x1d\n" +
-	"\n" +
-	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch*\xd9\x01\n" +
+	"\btopology\x18\x01 \x01(\v2\x19.cacheservice.v1.TopologyR\btopology*\xd9\x01\n" +
 	"\vMemberState\x12\x1c\n" +
 	"\x18MEMBER_STATE_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12MEMBER_STATE_ALIVE\x10\x01\x12\x18\n" +
@@ -972,7 +847,7 @@ func file_cacheservice_v1_cluster_proto_rawDescGZIP() []byte {
 }
 
 var file_cacheservice_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_cacheservice_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
+var file_cacheservice_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
 var file_cacheservice_v1_cluster_proto_goTypes = []any{
 	(MemberState)(0),              // 0: cacheservice.v1.MemberState
 	(MemberPhase)(0),              // 1: cacheservice.v1.MemberPhase
@@ -981,24 +856,23 @@ var file_cacheservice_v1_cluster_proto_goTypes = []any{
 	(*Topology)(nil),              // 4: cacheservice.v1.Topology
 	(*OriginSettings)(nil),        // 5: cacheservice.v1.OriginSettings
 	(*KeySet)(nil),                // 6: cacheservice.v1.KeySet
-	(*ProtectedKeys)(nil),         // 7: cacheservice.v1.ProtectedKeys
-	(*DescribeResponse)(nil),      // 8: cacheservice.v1.DescribeResponse
-	(*WatchTopologyRequest)(nil),  // 9: cacheservice.v1.WatchTopologyRequest
-	(*WatchTopologyResponse)(nil), // 10: cacheservice.v1.WatchTopologyResponse
+	(*DescribeResponse)(nil),      // 7: cacheservice.v1.DescribeResponse
+	(*WatchTopologyRequest)(nil),  // 8: cacheservice.v1.WatchTopologyRequest
+	(*WatchTopologyResponse)(nil), // 9: cacheservice.v1.WatchTopologyResponse
 }
 var file_cacheservice_v1_cluster_proto_depIdxs = []int32{
 	0,  // 0: cacheservice.v1.Member.state:type_name -> cacheservice.v1.MemberState
 	1,  // 1: cacheservice.v1.Member.phase:type_name -> cacheservice.v1.MemberPhase
 	3,  // 2: cacheservice.v1.Topology.members:type_name -> cacheservice.v1.Member
-	7,  // 3: cacheservice.v1.Topology.protected_keys:type_name -> cacheservice.v1.ProtectedKeys
+	6,  // 3: cacheservice.v1.Topology.protected_keys:type_name -> cacheservice.v1.KeySet
 	6,  // 4: cacheservice.v1.Topology.retained_keys:type_name -> cacheservice.v1.KeySet
 	5,  // 5: cacheservice.v1.Topology.origins:type_name -> cacheservice.v1.OriginSettings
 	4,  // 6: cacheservice.v1.DescribeResponse.topology:type_name -> cacheservice.v1.Topology
 	4,  // 7: cacheservice.v1.WatchTopologyResponse.topology:type_name -> cacheservice.v1.Topology
 	2,  // 8: cacheservice.v1.ClusterService.Describe:input_type -> cacheservice.v1.DescribeRequest
-	9,  // 9: cacheservice.v1.ClusterService.WatchTopology:input_type -> cacheservice.v1.WatchTopologyRequest
-	8,  // 10: cacheservice.v1.ClusterService.Describe:output_type -> cacheservice.v1.DescribeResponse
-	10, // 11: cacheservice.v1.ClusterService.WatchTopology:output_type -> cacheservice.v1.WatchTopologyResponse
+	8,  // 9: cacheservice.v1.ClusterService.WatchTopology:input_type -> cacheservice.v1.WatchTopologyRequest
+	7,  // 10: cacheservice.v1.ClusterService.Describe:output_type -> cacheservice.v1.DescribeResponse
+	9,  // 11: cacheservice.v1.ClusterService.WatchTopology:output_type -> cacheservice.v1.WatchTopologyResponse
 	10, // [10:12] is the sub-list for method output_type
 	8,  // [8:10] is the sub-list for method input_type
 	8,  // [8:8] is the sub-list for extension type_name
@@ -1017,7 +891,7 @@ func file_cacheservice_v1_cluster_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cacheservice_v1_cluster_proto_rawDesc), len(file_cacheservice_v1_cluster_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   9,
+			NumMessages:   8,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

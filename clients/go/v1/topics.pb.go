@@ -90,9 +90,7 @@ type PublishResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Number of subscribers on all nodes to which the message was sent. Approximate while subscribers come and go,
 	// and no guarantee of delivery.
-	Subscribers uint64 `protobuf:"varint,1,opt,name=subscribers,proto3" json:"subscribers,omitempty"`
-	// The called node's ring epoch.
-	RingEpoch     uint64 `protobuf:"fixed64,15,opt,name=ring_epoch,json=ringEpoch,proto3" json:"ring_epoch,omitempty"`
+	Subscribers   uint64 `protobuf:"varint,1,opt,name=subscribers,proto3" json:"subscribers,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -130,13 +128,6 @@ func (*PublishResponse) Descriptor() ([]byte, []int) {
 func (x *PublishResponse) GetSubscribers() uint64 {
 	if x != nil {
 		return x.Subscribers
-	}
-	return 0
-}
-
-func (x *PublishResponse) GetRingEpoch() uint64 {
-	if x != nil {
-		return x.RingEpoch
 	}
 	return 0
 }
@@ -348,9 +339,7 @@ type SubscribeResponse struct {
 	//	*SubscribeResponse_Value
 	//	*SubscribeResponse_Gap
 	//	*SubscribeResponse_Heartbeat
-	Event isSubscribeResponse_Event `protobuf_oneof:"event"`
-	// The called node's ring epoch.
-	RingEpoch     uint64 `protobuf:"fixed64,15,opt,name=ring_epoch,json=ringEpoch,proto3" json:"ring_epoch,omitempty"`
+	Event         isSubscribeResponse_Event `protobuf_oneof:"event"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -426,13 +415,6 @@ func (x *SubscribeResponse) GetHeartbeat() *TopicHeartbeat {
 	return nil
 }
 
-func (x *SubscribeResponse) GetRingEpoch() uint64 {
-	if x != nil {
-		return x.RingEpoch
-	}
-	return 0
-}
-
 type isSubscribeResponse_Event interface {
 	isSubscribeResponse_Event()
 }
@@ -465,11 +447,9 @@ const file_cacheservice_v1_topics_proto_rawDesc = "" +
 	"\x1ccacheservice/v1/topics.proto\x12\x0fcacheservice.v1\"<\n" +
 	"\x0ePublishRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\fR\x05value\"R\n" +
+	"\x05value\x18\x02 \x01(\fR\x05value\"3\n" +
 	"\x0fPublishResponse\x12 \n" +
-	"\vsubscribers\x18\x01 \x01(\x04R\vsubscribers\x12\x1d\n" +
-	"\n" +
-	"ring_epoch\x18\x0f \x01(\x06R\tringEpoch\"A\n" +
+	"\vsubscribers\x18\x01 \x01(\x04R\vsubscribers\"A\n" +
 	"\rTopicPosition\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x06R\x05epoch\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\"\\\n" +
@@ -478,14 +458,12 @@ const file_cacheservice_v1_topics_proto_rawDesc = "" +
 	"\x04seen\x18\x02 \x03(\v2\x1e.cacheservice.v1.TopicPositionR\x04seen\"\x1e\n" +
 	"\bTopicGap\x12\x12\n" +
 	"\x04lost\x18\x01 \x01(\x04R\x04lost\"\x10\n" +
-	"\x0eTopicHeartbeat\"\xff\x01\n" +
+	"\x0eTopicHeartbeat\"\xe0\x01\n" +
 	"\x11SubscribeResponse\x12:\n" +
 	"\bposition\x18\x01 \x01(\v2\x1e.cacheservice.v1.TopicPositionR\bposition\x12\x16\n" +
 	"\x05value\x18\x02 \x01(\fH\x00R\x05value\x12-\n" +
 	"\x03gap\x18\x03 \x01(\v2\x19.cacheservice.v1.TopicGapH\x00R\x03gap\x12?\n" +
-	"\theartbeat\x18\x04 \x01(\v2\x1f.cacheservice.v1.TopicHeartbeatH\x00R\theartbeat\x12\x1d\n" +
-	"\n" +
-	"ring_epoch\x18\x0f \x01(\x06R\tringEpochB\a\n" +
+	"\theartbeat\x18\x04 \x01(\v2\x1f.cacheservice.v1.TopicHeartbeatH\x00R\theartbeatB\a\n" +
 	"\x05event2\xb2\x01\n" +
 	"\fTopicService\x12L\n" +
 	"\aPublish\x12\x1f.cacheservice.v1.PublishRequest\x1a .cacheservice.v1.PublishResponse\x12T\n" +

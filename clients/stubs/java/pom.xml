@@ -53,7 +53,8 @@
           <protoSourceRoot>${project.basedir}/../../../proto</protoSourceRoot>
           <excludes>
             <exclude>google/**</exclude>
-            <exclude>**/peer.proto</exclude>
+            <exclude>**/driver/**</exclude>
+            <exclude>**/peer/**</exclude>
           </excludes>
           <protocArtifact>com.google.protobuf:protoc:3.25.8:exe:${os.detected.classifier}</protocArtifact>
           <pluginId>grpc-java</pluginId>

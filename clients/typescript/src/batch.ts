@@ -3,6 +3,7 @@
 import { randomBytes } from "node:crypto";
 import { Effect, hasValue, leasedRead, type Call, type Request } from "./call.js";
 import { flatten, unflatten } from "./flat.js";
+import * as driver from "./generated/cacheservice/driver/v1/driver.js";
 import * as pb from "./generated/cacheservice/v1/cache.js";
 
 const MAX_TRACES = 16;
@@ -17,7 +18,7 @@ export class Batch {
   /** Whether the calls have gone on without the response. */
   isExpired = false;
   /** The kind of the flat request, if the batch was sent as one. */
-  #flatKind?: pb.FlatKind;
+  #flatKind?: driver.FlatKind;
   /** The row of each call, if equal reads were sent as one. */
   #rows?: number[];
 
@@ -58,7 +59,7 @@ export class Batch {
   }
 
   /** Like `request`, but flat. Returns undefined unless the batch is one first attempt that has a flat form. */
-  flatRequest(batchId: bigint, deadlineMs: number): pb.FlatRequest | undefined {
+  flatRequest(batchId: bigint, deadlineMs: number): driver.FlatRequest | undefined {
     const [call] = this.calls;
     if (this.calls.length > 1 || call.error || call.firstBatch || call.traceparent || call.inLoader) return undefined;
     const flat = flatten(call);
@@ -73,16 +74,16 @@ export class Batch {
   }
 
   /** Builds the request, and gives new writes their request ids. `deadlineMs` is the expiry on the node's clock. */
-  request(batchId: bigint, deadlineMs: number): pb.ExchangeRequest {
+  request(batchId: bigint, deadlineMs: number): driver.ExchangeRequest {
     const { calls } = this;
     const { kind } = calls[0].request;
     let keys = calls.map((call) => call.key);
     const timeoutMs = this.#timeoutMs;
     const traces = new Set<string>();
     for (const { traceparent } of calls) if (traceparent && traces.size < MAX_TRACES) traces.add(traceparent);
-    const request = pb.ExchangeRequest.create({ batchId, timeoutMs, traceparents: [...traces] });
+    const request = driver.ExchangeRequest.create({ batchId, timeoutMs, traceparents: [...traces] });
     if (kind === "get" || kind === "lease") {
-      const lease = kind === "lease" ? pb.LeaseOptions.create({ shortFirst: true, verifies: true }) : undefined;
+      const lease = kind === "lease" ? driver.LeaseOptions.create({ shortFirst: true, verifies: true }) : undefined;
       const { inLoader } = calls[0];
       if (kind === "get" && !inLoader) keys = this.#shareRows(keys);
       request.get = { keys, lease, inLoader, valuesOnly: true, readPreference: pb.ReadPreference.UNSPECIFIED };
@@ -95,7 +96,7 @@ export class Batch {
     } else {
       request.operations = { operations: calls.map((call) => this.#operation(call, timeoutMs)) };
     }
-    request.attempt = { requestId: this.#identify(), retryWindowMs: 0, timeoutMs };
+    request.attempt = { requestId: this.#identify(), retryWindowSeconds: 0, timeoutSeconds: timeoutMs / 1000 };
     request.deadlineMs = BigInt(deadlineMs);
     return request;
   }
@@ -133,23 +134,24 @@ export class Batch {
   }
 
   /** Returns the call as an operation. A retry carries its own attempt, which overrides the batch's. */
-  #operation({ key, request, firstBatch, firstRow, maybeExecuted }: Call, timeoutMs: number): pb.KeyOperation {
-    let operation: pb.KeyOperation = {};
+  #operation({ key, request, firstBatch, firstRow, maybeExecuted }: Call, timeoutMs: number): driver.KeyOperation {
+    let operation: driver.KeyOperation = {};
     if (request.kind === "operation") operation = request.operation;
     else if (request.kind === "set") {
       const { value, ttlMs, staleMs } = request;
-      operation.set = pb.SetRequest.create({ key, value, ttlSeconds: ttlMs / 1000, staleSeconds: staleMs / 1000 });
+      operation.set = driver.SetRequest.create({ key, value, ttlSeconds: ttlMs / 1000, staleSeconds: staleMs / 1000 });
     } else throw new RangeError(`a call of kind ${request.kind} is no operation`);
     const write = operation.set ?? operation.delete ?? operation.touch ?? operation.increment ?? operation.rateLimit;
     if (write && firstBatch) {
       const retryWindowMs = maybeExecuted ? Math.ceil(this.expiresAt - firstBatch.sentAt) + 1 : 0;
-      write.attempt = { requestId: firstBatch.requestId + BigInt(firstRow), retryWindowMs, timeoutMs };
+      const requestId = firstBatch.requestId + BigInt(firstRow);
+      write.attempt = { requestId, retryWindowSeconds: retryWindowMs / 1000, timeoutSeconds: timeoutMs / 1000 };
     }
     return operation;
   }
 
   /** Returns each call's result, which is meaningless where the response lists an error. */
-  results({ flat, get, set, operations }: pb.ExchangeResponse): unknown[] {
+  results({ flat, get, set, operations }: driver.ExchangeResponse): unknown[] {
     if (flat) return [unflatten(this.calls[0], this.#flatKind, flat)];
     const { kind } = this.calls[0].request;
     let results: unknown[] | undefined;
@@ -168,7 +170,7 @@ export class Batch {
   }
 
   /** Returns each call's value. The calls of one row get the same buffer, and each decodes its own object. */
-  #values({ values, outcomes }: pb.GetResultColumns): (Buffer | undefined)[] | undefined {
+  #values({ values, outcomes }: driver.GetResultColumns): (Buffer | undefined)[] | undefined {
     const found = values.map((value, row) => (hasValue(outcomes[row]) ? value : undefined));
     if (!this.#rows) return found;
     return this.#rows.every((row) => row < found.length) ? this.#rows.map((row) => found[row]) : undefined;

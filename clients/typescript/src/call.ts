@@ -1,5 +1,6 @@
 import type * as grpc from "@grpc/grpc-js";
 import type { CacheError } from "./errors.js";
+import * as driver from "./generated/cacheservice/driver/v1/driver.js";
 import * as pb from "./generated/cacheservice/v1/cache.js";
 
 /** An estimate of the memory that a call takes beside its key and value. */
@@ -19,9 +20,9 @@ export interface LeasedRead {
   found: boolean;
   data?: Buffer;
   lease?: Lease;
-  failure?: pb.LoadFailure;
+  failure?: driver.LoadFailure;
   ticket?: bigint;
-  awaited?: pb.AwaitedLoad;
+  awaited?: driver.AwaitedLoad;
 }
 
 /** The right to load a key's value. It lasts at most a second at first, and `leaseMs` from each renewal. */
@@ -35,7 +36,7 @@ export interface Lease {
 
 /** Starts one attempt of a unary rpc. `deadline` is by `Date.now()`. */
 export type Invoke<T> = (
-  stub: pb.CacheServiceClient,
+  stub: driver.DriverServiceClient,
   metadata: grpc.Metadata,
   options: { deadline: number },
   callback: (error: grpc.ServiceError | null, response: T) => void,
@@ -44,7 +45,7 @@ export type Invoke<T> = (
 export type Request =
   | { kind: "get" | "lease"; inLoader?: boolean }
   | { kind: "set"; value: Buffer; ttlMs: number; staleMs: number }
-  | { kind: "operation"; operation: pb.KeyOperation }
+  | { kind: "operation"; operation: driver.KeyOperation }
   /** Invalidations with the same `name` remove the same entries. */
   | { kind: "unary"; invoke: Invoke<unknown>; name?: string };
 

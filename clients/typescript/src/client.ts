@@ -5,6 +5,7 @@ import { Effect, hasValue, type Invoke, type Scope } from "./call.js";
 import * as check from "./checks.js";
 import type { Service } from "./cluster.js";
 import { FailedPreconditionError, UnavailableError, type CacheError } from "./errors.js";
+import * as driver from "./generated/cacheservice/driver/v1/driver.js";
 import * as pb from "./generated/cacheservice/v1/cache.js";
 import { isInLoader, Loads, type Loader } from "./loads.js";
 import { Claim, type Lock } from "./lock.js";
@@ -99,7 +100,7 @@ export class Cache<T = unknown> {
     ...surplus: []
   ): Promise<Entry<V> | null | undefined> {
     return this.#call("get_entry", FIELDS.call, options, surplus, async (scope) => {
-      const request = pb.GetRequest.create({ key, inLoader: isInLoader() });
+      const request = driver.GetRequest.create({ key, inLoader: isInLoader() });
       const found = await this.#execute("get", request, Effect.None, scope);
       if (!hasValue(found.outcome)) return found.outcome === pb.GetOutcome.ABSENT ? null : undefined;
       const value = this.#values.decode(found.value) as V;
@@ -168,7 +169,7 @@ export class Cache<T = unknown> {
 
   /** @internal Deletes the old value of a write that has failed, which is not the application's deletion. */
   async deleteUnstored(key: string): Promise<void> {
-    const request = pb.DeleteRequest.create({ key, cause: pb.DeleteCause.UNSTORED_WRITE });
+    const request = driver.DeleteRequest.create({ key, cause: driver.DeleteCause.UNSTORED_WRITE });
     await this.#execute("delete", request, Effect.Idempotent, {});
   }
 
@@ -242,7 +243,9 @@ export class Cache<T = unknown> {
     return this.#call("invalidate_tag", FIELDS.invalidate, options, surplus, (scope) => {
       check.tag(tag);
       const request = { tag, tags: [], overSeconds: check.overSeconds(options.overMs) };
-      return this.#invalidate("", request, scope, (stub, ...rest) => stub.invalidateTag(request, ...rest));
+      return this.#invalidate("", request, scope, (stub, ...rest) =>
+        this.core.router.cluster.stub(pb.CacheServiceClient, stub).invalidateTag(request, ...rest),
+      );
     });
   }
 
@@ -251,7 +254,9 @@ export class Cache<T = unknown> {
     return this.#call("invalidate_prefix", FIELDS.invalidate, options, surplus, (scope) => {
       check.text("prefix", prefix);
       const request = { prefix, overSeconds: check.overSeconds(options.overMs) };
-      return this.#invalidate(prefix, request, scope, (stub, ...rest) => stub.invalidatePrefix(request, ...rest));
+      return this.#invalidate(prefix, request, scope, (stub, ...rest) =>
+        this.core.router.cluster.stub(pb.CacheServiceClient, stub).invalidatePrefix(request, ...rest),
+      );
     });
   }
 
@@ -325,7 +330,7 @@ export class Cache<T = unknown> {
       const plain = { kind: "set", value, ttlMs, staleMs } as const;
       return this.#replace(key, value, this.core.router.submit(key, plain, Effect.Idempotent, scope), scope);
     }
-    const request = pb.SetRequest.create({
+    const request = driver.SetRequest.create({
       key,
       value,
       ttlSeconds: ttlMs / 1000,
@@ -350,23 +355,23 @@ export class Cache<T = unknown> {
 
   /** Removes the value that a write was to replace, since no node has seen it, and throws the write's error. */
   async #discard(key: string, error: unknown, scope: Scope): Promise<never> {
-    const removal = pb.DeleteRequest.create({ key, cause: pb.DeleteCause.TOO_LARGE });
+    const removal = driver.DeleteRequest.create({ key, cause: driver.DeleteCause.TOO_LARGE });
     await this.#execute("delete", removal, Effect.Idempotent, scope);
     throw error;
   }
 
   async #delete(key: string, ifVersion: bigint | undefined, scope: Scope): Promise<boolean> {
-    const request = pb.DeleteRequest.create({ key, ifVersion });
+    const request = driver.DeleteRequest.create({ key, ifVersion });
     const { outcome } = await this.#execute("delete", request, ifVersion ? Effect.Once : Effect.Idempotent, scope);
     return outcome === pb.DeleteOutcome.DELETED;
   }
 
-  async #execute<K extends keyof pb.KeyOperation & keyof pb.KeyResult>(
+  async #execute<K extends keyof driver.KeyOperation & keyof driver.KeyResult>(
     kind: K,
-    request: pb.KeyOperation[K] & { key: string },
+    request: driver.KeyOperation[K] & { key: string },
     effect: Effect,
     scope: Scope,
-  ): Promise<NonNullable<pb.KeyResult[K]>> {
+  ): Promise<NonNullable<driver.KeyResult[K]>> {
     const result = await this.core.router.operation(check.text("key", request.key), { [kind]: request }, effect, scope);
     return result[kind]!;
   }
@@ -415,7 +420,7 @@ export class Client extends Cache implements AsyncDisposable {
     check.options(options, FIELDS.call, surplus);
     const [{ router }, signal] = [this.core, check.signal(options.signal)];
     return router
-      .unary<pb.CacheServiceClient>(String(key), Effect.None, { signal }, (stub, _, __, done) => done(null, stub))
+      .unary<driver.DriverServiceClient>(String(key), Effect.None, { signal }, (stub, _, __, done) => done(null, stub))
       .then((stub) => router.cluster.stub(service, stub));
   }
 

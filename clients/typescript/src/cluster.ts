@@ -3,7 +3,7 @@ import { clearInterval, clearTimeout, setInterval, setTimeout } from "node:timer
 import * as grpc from "@grpc/grpc-js";
 import { Connection, type Listener } from "./connection.js";
 import { UnauthenticatedError, type CacheError } from "./errors.js";
-import { CacheServiceClient } from "./generated/cacheservice/v1/cache.js";
+import { DriverServiceClient } from "./generated/cacheservice/driver/v1/driver.js";
 import { ClusterServiceClient, MemberState, type Topology } from "./generated/cacheservice/v1/cluster.js";
 import { Pacer } from "./pacer.js";
 import { namespaceOf, prepareHash, Ring, ringMembers } from "./ring.js";
@@ -270,7 +270,7 @@ export class Cluster {
 
   #connect(address: string): void {
     if (this.#connections.has(address)) return;
-    const dial = () => this.#dial(CacheServiceClient, address);
+    const dial = () => this.#dial(DriverServiceClient, address);
     this.#connections.set(address, new Connection(address, dial, this.listener, this.#pacer));
   }
 

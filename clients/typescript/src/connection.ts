@@ -7,7 +7,7 @@ import { Batch } from "./batch.js";
 import { Effect, type Call, type Invoke } from "./call.js";
 import { NodeClock } from "./clock.js";
 import { DeadlineExceededError, UnauthenticatedError, UnavailableError, type CacheError } from "./errors.js";
-import * as pb from "./generated/cacheservice/v1/cache.js";
+import * as driver from "./generated/cacheservice/driver/v1/driver.js";
 import { CUT_OFF, fromCall, fromStatus, INCONCLUSIVE, isTransient } from "./status.js";
 import { decodeResponse } from "./wire.js";
 import type { Pacer } from "./pacer.js";
@@ -23,7 +23,7 @@ const MAX_RECONNECT_PAUSE_MS = 1000;
 /** One refusal says little, because a load balancer may lead to another node the next time. */
 const FAILURES_UNTIL_DOWN = 4;
 const PENALTY_MS = 1000;
-const NO_FIELDS = pb.ExchangeRequest.create();
+const NO_FIELDS = driver.ExchangeRequest.create();
 
 /** How a connection reports to its router. */
 export interface Listener {
@@ -47,8 +47,8 @@ export interface Listener {
 export class Connection {
   /** Why the last stream ended. */
   error?: CacheError;
-  #stub?: pb.CacheServiceClient;
-  #stream?: grpc.ClientDuplexStream<pb.ExchangeRequest, pb.ExchangeResponse>;
+  #stub?: driver.DriverServiceClient;
+  #stream?: grpc.ClientDuplexStream<driver.ExchangeRequest, driver.ExchangeResponse>;
   /** The clock of the stream's node. The stream counts as open once it is known. */
   #clock?: NodeClock;
   /** The clocks for unary calls by their ids, since a load balancer may pass each call to another node. */
@@ -67,12 +67,12 @@ export class Connection {
 
   constructor(
     readonly address: string,
-    private readonly dial: () => pb.CacheServiceClient,
+    private readonly dial: () => driver.DriverServiceClient,
     private readonly listener: Listener,
     private readonly pacer: Pacer,
   ) {}
 
-  get stub(): pb.CacheServiceClient {
+  get stub(): driver.DriverServiceClient {
     return (this.#stub ??= this.dial());
   }
 
@@ -138,7 +138,7 @@ export class Connection {
   }
 
   readonly #open = (): void => {
-    const { path, requestSerialize } = pb.CacheServiceService.exchange;
+    const { path, requestSerialize } = driver.DriverServiceService.exchange;
     const stream = (this.#stream = this.stub.makeBidiStreamRequest(path, requestSerialize, decodeResponse));
     stream.on("metadata", (headers: Metadata) => {
       const reading = Number(headers.get("cacheservice-clock-ms")[0]);
@@ -147,7 +147,7 @@ export class Connection {
       this.#isSilent = false;
       this.listener.onStateChange(this);
     });
-    stream.on("data", (response: pb.ExchangeResponse) => {
+    stream.on("data", (response: driver.ExchangeResponse) => {
       if (stream === this.#stream) this.#receive(response);
     });
     stream.on("error", (status: grpc.ServiceError) => {
@@ -216,7 +216,7 @@ export class Connection {
     return calls;
   }
 
-  #receive(response: pb.ExchangeResponse): void {
+  #receive(response: driver.ExchangeResponse): void {
     const now = performance.now();
     this.#isSilent = false;
     this.#clock?.observe(Number(response.clockMs), now);

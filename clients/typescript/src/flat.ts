@@ -1,6 +1,7 @@
 // Converts a call that is alone to a FlatRequest, which costs a node less than a batch, and the response to its result.
 
 import { hasValue, leasedRead, type Call } from "./call.js";
+import * as driver from "./generated/cacheservice/driver/v1/driver.js";
 import * as pb from "./generated/cacheservice/v1/cache.js";
 
 /** Nodes gain nothing from a larger flat message. */
@@ -10,15 +11,15 @@ const EMPTY = Buffer.alloc(0);
 const [GET_FIELD, SET_FIELD, DELETE_FIELD, RELEASE_FIELD] = [1n, 2n, 3n, 6n];
 
 /** Returns the call's flat request, if it has one. Every field is set, or a node would need its protobuf parser. */
-export function flatten({ key, request, bytes }: Call): pb.FlatRequest | undefined {
+export function flatten({ key, request, bytes }: Call): driver.FlatRequest | undefined {
   if (bytes >= MAX_FLAT_BYTES) return undefined;
-  let fields: pb.FlatRequest | undefined;
-  if (request.kind === "get") fields = { kind: pb.FlatKind.GET };
-  else if (request.kind === "lease") fields = { kind: pb.FlatKind.GET_OR_LEASE };
+  let fields: driver.FlatRequest | undefined;
+  if (request.kind === "get") fields = { kind: driver.FlatKind.GET };
+  else if (request.kind === "lease") fields = { kind: driver.FlatKind.GET_OR_LEASE };
   else if (request.kind === "operation") fields = fieldsOf(request.operation);
   else if (request.kind === "set")
     fields = {
-      kind: pb.FlatKind.SET,
+      kind: driver.FlatKind.SET,
       value: request.value,
       ttlMs: BigInt(request.ttlMs),
       first: BigInt(request.staleMs),
@@ -28,25 +29,25 @@ export function flatten({ key, request, bytes }: Call): pb.FlatRequest | undefin
   return { batchId: 0n, timeoutMs: 0, deadlineMs: 0n, requestId: 0n, kind, ttlMs, first, second, third, key, value };
 }
 
-function fieldsOf(operation: pb.KeyOperation): pb.FlatRequest | undefined {
+function fieldsOf(operation: driver.KeyOperation): driver.FlatRequest | undefined {
   const { get, set, delete: deletion, touch, increment, rateLimit, release } = operation;
-  if (get) return rpc(GET_FIELD, pb.GetRequest, get);
-  if (release) return rpc(RELEASE_FIELD, pb.ReleaseLeaseRequest, release);
+  if (get) return rpc(GET_FIELD, driver.GetRequest, get);
+  if (release) return rpc(RELEASE_FIELD, driver.ReleaseLeaseRequest, release);
   if (set) {
     const { key, value, ttlSeconds, staleSeconds, ifAbsent, ...others } = set;
-    if (!ifAbsent || !Object.values(others).every(isUnset)) return rpc(SET_FIELD, pb.SetRequest, set);
-    return { kind: pb.FlatKind.SET_IF_ABSENT, value, ttlMs: ms(ttlSeconds), first: ms(staleSeconds) };
+    if (!ifAbsent || !Object.values(others).every(isUnset)) return rpc(SET_FIELD, driver.SetRequest, set);
+    return { kind: driver.FlatKind.SET_IF_ABSENT, value, ttlMs: ms(ttlSeconds), first: ms(staleSeconds) };
   }
   if (deletion) {
     return deletion.ifVersion === undefined && !deletion.cause
-      ? { kind: pb.FlatKind.DELETE }
-      : rpc(DELETE_FIELD, pb.DeleteRequest, deletion);
+      ? { kind: driver.FlatKind.DELETE }
+      : rpc(DELETE_FIELD, driver.DeleteRequest, deletion);
   }
-  if (touch) return { kind: pb.FlatKind.TOUCH, ttlMs: ms(touch.ttlSeconds) };
+  if (touch) return { kind: driver.FlatKind.TOUCH, ttlMs: ms(touch.ttlSeconds) };
   if (increment) {
     const { delta, initial, ifPresent, ttlSeconds } = increment;
     return {
-      kind: pb.FlatKind.INCREMENT,
+      kind: driver.FlatKind.INCREMENT,
       ttlMs: ms(ttlSeconds),
       first: delta,
       second: initial,
@@ -56,13 +57,13 @@ function fieldsOf(operation: pb.KeyOperation): pb.FlatRequest | undefined {
   if (rateLimit) {
     const { limit, burst = limit, cost = 1, periodSeconds } = rateLimit;
     const [first, second, third] = [limit, burst, cost].map(BigInt);
-    return { kind: pb.FlatKind.RATE_LIMIT, ttlMs: ms(periodSeconds), first, second, third };
+    return { kind: driver.FlatKind.RATE_LIMIT, ttlMs: ms(periodSeconds), first, second, third };
   }
   return undefined;
 }
 
-function rpc<T>(field: bigint, type: { encode(request: T): { finish(): Uint8Array } }, request: T): pb.FlatRequest {
-  return { kind: pb.FlatKind.KEY_RPC, first: field, value: Buffer.from(type.encode(request).finish()) };
+function rpc<T>(field: bigint, type: { encode(request: T): { finish(): Uint8Array } }, request: T): driver.FlatRequest {
+  return { kind: driver.FlatKind.KEY_RPC, first: field, value: Buffer.from(type.encode(request).finish()) };
 }
 
 function isUnset(field: unknown): boolean {
@@ -74,35 +75,35 @@ function ms(seconds: number): bigint {
 }
 
 /** Returns the result that the call would have in a batch. `kind` is that of its flat request. */
-export function unflatten({ request }: Call, kind: pb.FlatKind | undefined, response: pb.FlatResponse): unknown {
+export function unflatten({ request }: Call, kind: driver.FlatKind | undefined, response: driver.FlatResponse): unknown {
   const { outcome = 0, version = 0n, value = EMPTY } = response;
-  if (kind === pb.FlatKind.GET) return hasValue(outcome) ? value : undefined;
-  if (kind === pb.FlatKind.GET_OR_LEASE) return leasedRead(outcome, value);
-  if (kind === pb.FlatKind.SET) return version;
+  if (kind === driver.FlatKind.GET) return hasValue(outcome) ? value : undefined;
+  if (kind === driver.FlatKind.GET_OR_LEASE) return leasedRead(outcome, value);
+  if (kind === driver.FlatKind.SET) return version;
   if (!kind || request.kind !== "operation") throw new RangeError("the request was not flat");
-  return kind === pb.FlatKind.KEY_RPC ? rpcResult(request.operation, value) : keyResult(kind, response);
+  return kind === driver.FlatKind.KEY_RPC ? rpcResult(request.operation, value) : keyResult(kind, response);
 }
 
-function rpcResult({ get, set, release, delete: deletion }: pb.KeyOperation, value: Buffer): pb.KeyResult {
-  if (get) return { get: pb.GetResponse.decode(value) };
-  if (set) return { set: pb.SetResponse.decode(value) };
-  if (release) return { release: pb.ReleaseLeaseResponse.decode(value) };
+function rpcResult({ get, set, release, delete: deletion }: driver.KeyOperation, value: Buffer): driver.KeyResult {
+  if (get) return { get: driver.GetResponse.decode(value) };
+  if (set) return { set: driver.SetResponse.decode(value) };
+  if (release) return { release: driver.ReleaseLeaseResponse.decode(value) };
   if (deletion) return { delete: pb.DeleteResponse.decode(value) };
   throw new RangeError("the operation has no flat rpc");
 }
 
-function keyResult(kind: pb.FlatKind, response: pb.FlatResponse): pb.KeyResult {
+function keyResult(kind: driver.FlatKind, response: driver.FlatResponse): driver.KeyResult {
   const { outcome = 0, version = 0n, first = 0n, second, third } = response;
   switch (kind) {
-    case pb.FlatKind.SET_IF_ABSENT:
-      return { set: pb.SetResponse.create({ outcome, version, replicas: Number(first) }) };
-    case pb.FlatKind.DELETE:
+    case driver.FlatKind.SET_IF_ABSENT:
+      return { set: driver.SetResponse.create({ outcome, version, replicas: Number(first) }) };
+    case driver.FlatKind.DELETE:
       return { delete: pb.DeleteResponse.create({ outcome, version }) };
-    case pb.FlatKind.TOUCH:
+    case driver.FlatKind.TOUCH:
       return { touch: pb.TouchResponse.create({ outcome, version }) };
-    case pb.FlatKind.INCREMENT:
+    case driver.FlatKind.INCREMENT:
       return { increment: pb.IncrementResponse.create({ value: first, version, notFound: !version }) };
-    case pb.FlatKind.RATE_LIMIT:
+    case driver.FlatKind.RATE_LIMIT:
       return {
         rateLimit: pb.RateLimitResponse.create({
           allowed: outcome === 1,

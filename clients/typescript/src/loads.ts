@@ -15,6 +15,7 @@ import {
   UnavailableError,
   type CacheError,
 } from "./errors.js";
+import * as driver from "./generated/cacheservice/driver/v1/driver.js";
 import * as pb from "./generated/cacheservice/v1/cache.js";
 import { OutageOrigins, OVERDUE_MS, SLOW_FAILURE_MS, type FreePlace } from "./origin.js";
 import type { Router } from "./router.js";
@@ -67,7 +68,7 @@ export interface Job<T> {
   loader: Loader<T>;
   values: Values<T>;
   scope: Scope;
-  entry: Pick<pb.SetRequest, "ttlSeconds" | "staleSeconds" | "staleIfErrorSeconds" | "tags">;
+  entry: Pick<driver.SetRequest, "ttlSeconds" | "staleSeconds" | "staleIfErrorSeconds" | "tags">;
   absentTtlSeconds: number;
   loadTimeoutMs: number;
   waitMs: number;
@@ -80,7 +81,7 @@ export interface Job<T> {
   /** How long its loader has waited for other loads, and until when. */
   waited?: { ms: number; until: number };
   /** Why nobody may load the key yet, if that is so. */
-  heldBack?: pb.LoadFailure;
+  heldBack?: driver.LoadFailure;
   /** Set if its load has one of the client's places in an outage. */
   freePlace?: FreePlace;
   /** Aborts when nobody wants its load any more. */
@@ -211,7 +212,7 @@ export class Loads {
         await this.#removeUndecodable(job);
         read = await this.#read(job);
         hasRemoved = true;
-      } else if (read.awaited === pb.AwaitedLoad.FAILED) return this.#lead(job);
+      } else if (read.awaited === driver.AwaitedLoad.FAILED) return this.#lead(job);
       else if (read.awaited) return this.#withoutLease(job, false);
       else if (!mustWait(read)) throw loadFailed(read.failure!);
       else if (waitLeft(job) <= 0 || isRefused(job, askedAt)) return this.#stopWaiting(job);
@@ -270,7 +271,7 @@ export class Loads {
     const polled = await waitFor(job, poll);
     if (!polled || (polled.read && polled.sentAt <= job.began)) return last;
     // After a failure, each caller's load counts towards the limits.
-    const asksAgain = joined && polled.read?.awaited === pb.AwaitedLoad.FAILED;
+    const asksAgain = joined && polled.read?.awaited === driver.AwaitedLoad.FAILED;
     return asksAgain ? abortable(this.#ask(job, ticket, false), job.scope.signal) : polled.read;
   }
 
@@ -286,11 +287,11 @@ export class Loads {
   /** Continues a wait. A long poll is a unary call, because a batch would wait for all its keys. */
   async #ask(job: Job<unknown>, ticket: bigint | undefined, isLong: boolean): Promise<LeasedRead | undefined> {
     const [{ key, inLoader }, scope] = [job, { traceparent: job.scope.traceparent }];
-    const get = pb.GetRequest.create({ key, ticket, inLoader, lease: { shortFirst: true } });
+    const get = driver.GetRequest.create({ key, ticket, inLoader, lease: { shortFirst: true } });
     const inBatch = () => this.router.operation(key, { get }, Effect.None, scope).then((result) => result.get);
     const asked = isLong
       ? this.router
-          .unary<pb.GetResponse>(key, Effect.None, scope, (stub, ...rest) => {
+          .unary<driver.GetResponse>(key, Effect.None, scope, (stub, ...rest) => {
             const waitMs = Math.min(MAX_POLL_MS, waitLeft(job), (rest[1].deadline - Date.now()) / 2);
             stub.get({ ...get, lease: { ...get.lease!, waitMs: Math.max(0, Math.ceil(waitMs)) } }, ...rest);
           })
@@ -302,7 +303,7 @@ export class Loads {
     const { loadFailure: failure, awaitedLoad, leaseToken: token, leaseMs, recentlyChanged } = response;
     const lease = token.length ? { token, leaseMs, recentlyChanged } : undefined;
     // If the load needs a lease, the callers that share this read and do not get it must wait on.
-    const awaited = lease && awaitedLoad !== pb.AwaitedLoad.FAILED ? undefined : awaitedLoad;
+    const awaited = lease && awaitedLoad !== driver.AwaitedLoad.FAILED ? undefined : awaitedLoad;
     const read = { ...leasedRead(response.outcome, response.value), failure, awaited, lease, ticket: response.ticket };
     // By then a caller has claimed the lease, unless all have left.
     if (lease) setImmediate(() => claim(read) && this.router.onUnwantedLease(key, token));
@@ -353,7 +354,7 @@ export class Loads {
       const value = job.values.tryDecode(shared?.data);
       if (shared && (value !== undefined || !shared.data)) return value;
       if (error && performance.now() - flight.began >= SLOW_FAILURE_MS && ++slowFailures === 2) {
-        throw loadFailed(pb.LoadFailure.create({ error }));
+        throw loadFailed(driver.LoadFailure.create({ error }));
       }
       awaited++;
     }
@@ -362,7 +363,7 @@ export class Loads {
 
   #takePlace(job: Job<unknown>): boolean {
     const place = this.#origins.admit(job.key, this.router.cluster.topology);
-    if (typeof place === "string") job.heldBack = pb.LoadFailure.create({ error: place, mayWait: true });
+    if (typeof place === "string") job.heldBack = driver.LoadFailure.create({ error: place, mayWait: true });
     else job.freePlace = place;
     return !job.heldBack;
   }
@@ -377,9 +378,9 @@ export class Loads {
 
   async #removeUndecodable({ key, values, scope }: Job<unknown>): Promise<void> {
     try {
-      const { get } = await this.router.operation(key, { get: pb.GetRequest.create({ key }) }, Effect.None, scope);
+      const { get } = await this.router.operation(key, { get: driver.GetRequest.create({ key }) }, Effect.None, scope);
       if (!get || !hasValue(get.outcome) || values.tryDecode(get.value) !== undefined) return;
-      const request = pb.DeleteRequest.create({ key, ifVersion: get.version, cause: pb.DeleteCause.UNDECODABLE });
+      const request = driver.DeleteRequest.create({ key, ifVersion: get.version, cause: driver.DeleteCause.UNDECODABLE });
       await this.router.operation(key, { delete: request }, Effect.Once, scope);
     } catch (error) {
       if (!isOutage(error)) throw error;
@@ -533,14 +534,14 @@ export class Loads {
     const fields = value
       ? { ...entry, value, loadSeconds: (now - began) / 1000 }
       : { absent: true, ttlSeconds: job.absentTtlSeconds, tags: entry.tags };
-    const set = pb.SetRequest.create({ key, leaseToken: lease.token, ...fields });
+    const set = driver.SetRequest.create({ key, leaseToken: lease.token, ...fields });
     try {
       if (value) job.values.bounded(value);
       const result = await this.router.operation(key, { set }, Effect.Idempotent, {
         traceparent: job.scope.traceparent,
       });
       const { outcome, reason } = result.set!;
-      if (outcome === pb.SetOutcome.STORED || reason === pb.NotStoredReason.NO_TTL) return now;
+      if (outcome === pb.SetOutcome.STORED || reason === driver.NotStoredReason.NO_TTL) return now;
     } catch (cause) {
       this.#notCached(job, lease, cause, isTooLarge(cause));
     }
@@ -572,10 +573,10 @@ export class Loads {
   }
 
   /** Releases a lease. If its loader is still running, it does so again later, which frees its place on the node. */
-  async #sendRelease({ key, loading, waited }: Job<unknown>, lease: Lease, failure?: Partial<pb.ReleaseLeaseRequest>) {
+  async #sendRelease({ key, loading, waited }: Job<unknown>, lease: Lease, failure?: Partial<driver.ReleaseLeaseRequest>) {
     const stillLoading = loading && !this.closed.aborted; // A closed client could not report the loader's end.
     const waitedMs = Math.floor(waited?.ms ?? 0);
-    const release = pb.ReleaseLeaseRequest.create({ key, leaseToken: lease.token, waitedMs, stillLoading, ...failure });
+    const release = driver.ReleaseLeaseRequest.create({ key, leaseToken: lease.token, waitedMs, stillLoading, ...failure });
     const result = await this.router.operation(key, { release }, Effect.None).catch(() => undefined);
     if (stillLoading) void loading.then(() => this.router.onUnwantedLease(key, lease.token, { waitedMs }));
     return result?.release;
@@ -636,7 +637,7 @@ function claim(read: LeasedRead): Lease | undefined {
   return lease;
 }
 
-function loadFailed({ error, retryAfterMs, mayWait }: pb.LoadFailure): LoadFailedError {
+function loadFailed({ error, retryAfterMs, mayWait }: driver.LoadFailure): LoadFailedError {
   return new (mayWait ? OriginBusyError : LoadFailedError)(`the value could not be loaded: ${error}`, {
     metadata: { retry_after_ms: `${retryAfterMs}` },
   });

@@ -8,6 +8,7 @@ import { setTimeout as delay } from "node:timers/promises";
 import { backoff, onAbort, sleep } from "./abort.js";
 import { Effect, type Scope } from "./call.js";
 import { CacheError, DeadlineExceededError, FailedPreconditionError } from "./errors.js";
+import * as driver from "./generated/cacheservice/driver/v1/driver.js";
 import * as pb from "./generated/cacheservice/v1/cache.js";
 import type { Router } from "./router.js";
 import { isOutage } from "./status.js";
@@ -127,7 +128,7 @@ export class Claim implements Lock {
     const { key, ttlMs } = this;
     do {
       const condition = this.#version ? { ifVersion: this.#version } : { ifAbsent: true };
-      const set = pb.SetRequest.create({
+      const set = driver.SetRequest.create({
         key,
         value: this.#holder,
         ttlSeconds: ttlMs / 1000,
@@ -194,7 +195,7 @@ export class Claim implements Lock {
     const { key } = this;
     // No entry has version 1. Unlike a read, the deletion waits for a cancelled write of the lock.
     for (let ifVersion: bigint | undefined = this.#version ?? 1n; ifVersion; ifVersion = await this.#ownVersion({})) {
-      const deletion = pb.DeleteRequest.create({ key, ifVersion });
+      const deletion = driver.DeleteRequest.create({ key, ifVersion });
       const result = await this.router.operation(key, { delete: deletion }, Effect.Once);
       if (result.delete!.outcome === pb.DeleteOutcome.DELETED) return true;
     }
@@ -203,7 +204,7 @@ export class Claim implements Lock {
 
   async #ownVersion(scope: Scope): Promise<bigint | undefined> {
     const { key } = this;
-    const { get } = await this.router.operation(key, { get: pb.GetRequest.create({ key }) }, Effect.None, scope);
+    const { get } = await this.router.operation(key, { get: driver.GetRequest.create({ key }) }, Effect.None, scope);
     return get?.value.equals(this.#holder) ? get.version : undefined;
   }
 }

@@ -7,7 +7,7 @@ import { Call, Effect, type Invoke, type Request, type Scope } from "./call.js";
 import { Cluster, type ClusterSettings } from "./cluster.js";
 import type { Connection, Listener } from "./connection.js";
 import * as errors from "./errors.js";
-import * as pb from "./generated/cacheservice/v1/cache.js";
+import * as driver from "./generated/cacheservice/driver/v1/driver.js";
 import { Repeat, Repeats } from "./repeats.js";
 import { INCONCLUSIVE, isOutage, RETRYABLE } from "./status.js";
 
@@ -75,7 +75,7 @@ export class Router implements Listener {
     }) as Promise<T>;
   }
 
-  operation(key: string, operation: pb.KeyOperation, effect: Effect, scope: Scope = {}): Promise<pb.KeyResult> {
+  operation(key: string, operation: driver.KeyOperation, effect: Effect, scope: Scope = {}): Promise<driver.KeyResult> {
     return this.submit(key, { kind: "operation", operation }, effect, scope);
   }
 
@@ -150,8 +150,8 @@ export class Router implements Listener {
     this.#route(call, performance.now());
   }
 
-  onUnwantedLease(key: string, leaseToken: Buffer, why?: Partial<pb.ReleaseLeaseRequest>): void {
-    const release = pb.ReleaseLeaseRequest.create({ key, leaseToken, ...why });
+  onUnwantedLease(key: string, leaseToken: Buffer, why?: Partial<driver.ReleaseLeaseRequest>): void {
+    const release = driver.ReleaseLeaseRequest.create({ key, leaseToken, ...why });
     this.operation(key, { release }, Effect.None).catch(() => {}); // If this fails, the lease expires.
   }
 

@@ -3,7 +3,7 @@
 import { isDeepStrictEqual } from "node:util";
 import { Effect, type Lease, type Scope } from "./call.js";
 import { CacheError } from "./errors.js";
-import * as pb from "./generated/cacheservice/v1/cache.js";
+import * as driver from "./generated/cacheservice/driver/v1/driver.js";
 import { hash, prepareHash } from "./ring.js";
 import type { Router } from "./router.js";
 import type { Values } from "./values.js";
@@ -21,16 +21,16 @@ export async function verify(
   onError: (error: CacheError) => void,
 ): Promise<Buffer | undefined> {
   const verification = await compare(values, cached, loaded);
-  const release = pb.ReleaseLeaseRequest.create({ key, leaseToken: lease.token, verification });
+  const release = driver.ReleaseLeaseRequest.create({ key, leaseToken: lease.token, verification });
   const { release: response } = await router.operation(key, { release }, Effect.None, { traceparent });
   if (!response?.staleVersion) return cached;
   const age = response.staleAgeSeconds.toFixed(1);
   const details = { reason: "STALE_VALUE", metadata: { key, age_seconds: age } };
   onError(new CacheError(`${JSON.stringify(key)} is stale; it was written ${age} s ago`, details));
-  const deletion = pb.DeleteRequest.create({
+  const deletion = driver.DeleteRequest.create({
     key,
     ifVersion: response.staleVersion,
-    cause: pb.DeleteCause.FOUND_STALE,
+    cause: driver.DeleteCause.FOUND_STALE,
   });
   await router.operation(key, { delete: deletion }, Effect.Once, { traceparent }).catch(onError);
   return loaded;
@@ -41,7 +41,7 @@ async function compare(
   values: Values<unknown>,
   cached: Buffer | undefined,
   loaded: Buffer | undefined,
-): Promise<pb.Verification | undefined> {
+): Promise<driver.Verification | undefined> {
   if (!loaded) return { differs: cached !== undefined, digest: 0n };
   if (cached && areEqual(values, cached, loaded)) return { differs: false, digest: 0n };
   return (await prepareHash()) ? { differs: true, digest: hash(loaded) } : undefined;

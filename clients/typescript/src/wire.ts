@@ -1,5 +1,5 @@
 import { BinaryReader, WireType } from "@bufbuild/protobuf/wire";
-import { ExchangeResponse, GetResultColumns } from "./generated/cacheservice/v1/cache.js";
+import { ExchangeResponse, GetResultColumns } from "./generated/cacheservice/driver/v1/driver.js";
 
 const GET_FIELD = 3;
 

@@ -2,7 +2,7 @@
 
 import { readFileSync } from "node:fs";
 import { createInterface } from "node:readline";
-import { Attempt } from "../src/generated/cacheservice/v1/collections.js";
+import { Attempt } from "../src/generated/cacheservice/v1/cache.js";
 import { CacheError, Client, protobuf, type Lock } from "../src/index.js";
 
 type Message = Record<string, any>;

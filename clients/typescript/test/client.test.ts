@@ -13,7 +13,7 @@ import { beforeEach, expect, onTestFinished, test, vi } from "vitest";
 import { AbandonedWrites } from "../src/abandoned.js";
 import { Call, Effect } from "../src/call.js";
 import { Cluster } from "../src/cluster.js";
-import { CacheServiceClient, GetRequest } from "../src/generated/cacheservice/v1/cache.js";
+import { DriverServiceClient, GetRequest } from "../src/generated/cacheservice/driver/v1/driver.js";
 import { ClusterServiceClient, Topology } from "../src/generated/cacheservice/v1/cluster.js";
 import { CollectionServiceClient, SetAddRequest } from "../src/generated/cacheservice/v1/collections.js";
 import {
@@ -40,7 +40,7 @@ function connect(options: ClientOptions = {}, target = TARGET): Client {
 }
 
 test("only the nodes that calls need are connected", async () => {
-  const opened = vi.spyOn(CacheServiceClient.prototype, "makeBidiStreamRequest");
+  const opened = vi.spyOn(DriverServiceClient.prototype, "makeBidiStreamRequest");
   onTestFinished(() => opened.mockRestore());
   const cache = connect({}, TARGET.split(",")[0]);
   for (let i = 0; i < 50; i++) await cache.get(key);
@@ -369,7 +369,7 @@ test("waiting for the loads of many keys takes few unary calls", async () => {
   const start = (key: string) =>
     new Promise<(value: number) => void>((started) => void loading.getOrLoad(key, () => new Promise(started)));
   const finishers = await Promise.all(keys.map(start));
-  const unary = vi.spyOn(CacheServiceClient.prototype, "get");
+  const unary = vi.spyOn(DriverServiceClient.prototype, "get");
   onTestFinished(() => unary.mockRestore());
   const values = Promise.all(keys.map((key) => waiting.getOrLoad(key, () => 2)));
   while (!unary.mock.calls.length) await new Promise(setImmediate);
@@ -422,7 +422,7 @@ test("close completes calls, and aborts loaders and locks", async () => {
 test("close releases a lease that arrives meanwhile", async () => {
   const cache = connect();
   await Promise.all([expect(cache.getOrLoad(key, () => 1)).rejects.toThrow("the client is closed"), cache.close()]);
-  const stub = await connect().stub(CacheServiceClient, key);
+  const stub = await connect().stub(DriverServiceClient, key);
   const request = GetRequest.create({ key, lease: {} });
   const token = await new Promise((resolve) => stub.get(request, (_, found) => resolve(found?.leaseToken)));
   expect(token).not.toHaveLength(0);

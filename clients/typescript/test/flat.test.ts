@@ -4,6 +4,7 @@ import { BasicTracerProvider } from "@opentelemetry/sdk-trace-base";
 import { expect, onTestFinished, test, vi } from "vitest";
 import { Batch } from "../src/batch.js";
 import { Call, Effect, type Request } from "../src/call.js";
+import * as driver from "../src/generated/cacheservice/driver/v1/driver.js";
 import * as pb from "../src/generated/cacheservice/v1/cache.js";
 import { Client, type ClientOptions } from "../src/index.js";
 import { TARGET, timeoutMs } from "./cluster.js";
@@ -52,50 +53,50 @@ async function run(options: ClientOptions): Promise<unknown[]> {
 }
 
 test("lone calls are flat, and have the results of batches", async () => {
-  const encode = vi.spyOn(pb.FlatRequest, "encode");
+  const encode = vi.spyOn(driver.FlatRequest, "encode");
   onTestFinished(() => encode.mockRestore());
   const inBatches = await run({ tracerProvider: new BasicTracerProvider() }); // A trace needs a batch.
   expect(encode).not.toHaveBeenCalled();
   expect(await run({})).toEqual(inBatches);
-  const kinds = new Set(encode.mock.calls.map(([request]) => pb.FlatKind[request.kind!]));
+  const kinds = new Set(encode.mock.calls.map(([request]) => driver.FlatKind[request.kind!]));
   expect([...kinds].sort().join(" ")).toBe(
     "DELETE GET GET_OR_LEASE INCREMENT KEY_RPC RATE_LIMIT SET SET_IF_ABSENT TOUCH",
   );
 });
 
-function lone(operation: pb.KeyOperation): Call[] {
+function lone(operation: driver.KeyOperation): Call[] {
   return [new Call("k", { kind: "operation", operation }, Effect.Once, 1000, undefined, vi.fn(), vi.fn())];
 }
 
 test("a flat request has every field, and its retry is a batch with the same request id", () => {
-  const calls = lone({ delete: pb.DeleteRequest.create({ key: "k" }) });
+  const calls = lone({ delete: driver.DeleteRequest.create({ key: "k" }) });
   const flat = new Batch(calls, 0).flatRequest(1n, 1)!;
-  expect(pb.FlatRequest.encode(flat).finish()).toHaveLength(75);
+  expect(driver.FlatRequest.encode(flat).finish()).toHaveLength(75);
   const retry = new Batch(calls, 1);
   expect(retry.flatRequest(2n, 1)).toBeUndefined();
   expect(retry.request(2n, 1).operations?.operations[0].delete?.attempt?.requestId).toBe(flat.requestId);
 });
 
 test("a lock keeps its exact time to live", () => {
-  const set = pb.SetRequest.create({ key: "k", ifAbsent: true, exactTtl: true });
+  const set = driver.SetRequest.create({ key: "k", ifAbsent: true, exactTtl: true });
   const flat = new Batch(lone({ set }), 0).flatRequest(1n, 1)!;
-  expect(pb.SetRequest.decode(flat.value!).exactTtl).toBe(true);
+  expect(driver.SetRequest.decode(flat.value!).exactTtl).toBe(true);
 });
 
 const REQUESTS = {
-  get: pb.GetRequest.create(),
-  set: pb.SetRequest.create({ ifAbsent: true }),
-  delete: pb.DeleteRequest.create(),
+  get: driver.GetRequest.create(),
+  set: driver.SetRequest.create({ ifAbsent: true }),
+  delete: driver.DeleteRequest.create(),
   touch: pb.TouchRequest.create(),
   increment: pb.IncrementRequest.create(),
   rateLimit: pb.RateLimitRequest.create(),
-  release: pb.ReleaseLeaseRequest.create(),
-} satisfies Required<Omit<pb.KeyOperation, "renew" | "collection">>;
+  release: driver.ReleaseLeaseRequest.create(),
+} satisfies Required<Omit<driver.KeyOperation, "renew" | "revoke" | "collection">>;
 
 /** Values for the fields that have no default. */
 const GIVEN: Record<string, unknown> = {
   ...{ ifPresent: true, ifVersion: 2n, knownVersion: 2n, burst: 2, cost: 2 },
-  ...{ lease: pb.LeaseOptions.create(), upload: pb.Upload.create(), verification: pb.Verification.create() },
+  ...{ lease: driver.LeaseOptions.create(), upload: driver.Upload.create(), verification: driver.Verification.create() },
 };
 
 function otherThan(name: string, value: unknown): unknown {
@@ -143,9 +144,9 @@ test("a flat response fills each field of a result that the client uses", () => 
   const empty = (["set", "delete", "touch", "increment", "rateLimit"] as const).flatMap((name) => {
     const batch = new Batch(lone({ [name]: REQUESTS[name] }), 0);
     batch.flatRequest(1n, 1);
-    const [result] = batch.results(pb.ExchangeResponse.create({ flat })) as pb.KeyResult[];
+    const [result] = batch.results(driver.ExchangeResponse.create({ flat })) as driver.KeyResult[];
     const fields = Object.entries(result[name]!).filter(([, value]) => !value || value.length === 0);
     return fields.map(([field]) => field);
   });
-  expect(new Set(empty)).toEqual(new Set(["notFound", "reason", "ringEpoch"]));
+  expect(new Set(empty)).toEqual(new Set(["notFound", "reason"]));
 });

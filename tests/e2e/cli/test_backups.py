@@ -18,6 +18,7 @@ from typer.testing import CliRunner, Result
 from cacheservice.cli.main import app
 from cacheservice.client import Client, Outcome, SyncClient
 from cacheservice.clock import SystemClock
+from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.testing import ProcessCluster
 from cacheservice.tools.backups import (
     Backup,
@@ -29,7 +30,6 @@ from cacheservice.tools.backups import (
     created,
 )
 from cacheservice.tools.importers.packing import packed_hash
-from cacheservice.v1 import cache_pb2 as pb
 from tests.e2e.patient_node import NO_DEATHS
 from tests.e2e.processes import patient_cluster
 from tests.resource_limits import limited
@@ -130,7 +130,7 @@ async def test_a_backup_and_a_scan_have_every_entry_once_although_a_node_is_kill
             await cache.set_many(values)
             await cache.set("stale", b"old", ttl=0.001, stale=600)
             absent = pb.SetRequest(key="absent", absent=True, ttl_seconds=600)
-            await cache.nodes.at(cluster.addresses[0]).cache.Set(absent, timeout=30)
+            await cache.nodes.at(cluster.addresses[0]).driver.Set(absent, timeout=30)
             scan = cache.scan(values=True)
             first = await anext(scan)
             assert cache.placement is not None
@@ -266,3 +266,9 @@ def test_a_hash_whose_fields_have_all_expired_counts_as_expired_and_replaces_not
     assert (figures["restored"], figures["expired"]) == (1, 1)
     assert cache.hash("expired").all() == {"new": b"2"}
     assert cache.hash("partly").all() == {"kept": b"1"}
+
+
+@pytest.mark.parametrize("version", [1, 2])
+def test_a_backup_with_the_earlier_field_numbers_is_refused(version: int) -> None:
+    with pytest.raises(UnusableBackup, match="its format is not"):
+        BackupReader(io.BytesIO(b"cacheservice backup %d\n" % version))

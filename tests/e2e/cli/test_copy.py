@@ -18,16 +18,16 @@ from typer.testing import CliRunner
 from cacheservice.cli.main import app
 from cacheservice.client import Client, SyncClient
 from cacheservice.client.commands import parts
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.testing import LocalCluster, wait_until
 from cacheservice.tools.importers.copier import Copier
 from cacheservice.tools.importers.importer import ResumeFile
 from cacheservice.tools.importers.tally import KeyTally
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import collections_pb2
-from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
-from cacheservice.v1.collections_pb2_grpc import CollectionServiceStub
 from tests.e2e.cli.nodes import local_cluster
 from tests.e2e.processes import patient_cluster
+from tests.stubs import cache_stub, collection_stub
 
 Clusters = tuple[LocalCluster, LocalCluster]
 Meddle = Callable[[], Awaitable[Any]]
@@ -139,12 +139,12 @@ def test_the_newer_collection_wins(
     def push(cluster: LocalCluster, key: str, element: bytes) -> None:
         with grpc.insecure_channel(cluster.addresses[0]) as channel:
             request = collections_pb2.ListPushRequest(key=key, elements=[element])
-            CollectionServiceStub(channel).ListPush(request, timeout=10)
+            collection_stub(channel).ListPush(request, timeout=10)
 
     def elements(key: str) -> list[bytes]:
         with grpc.insecure_channel(clusters[1].addresses[0]) as channel:
-            request = collections_pb2.ListRangeRequest(key=key)
-            return list(CollectionServiceStub(channel).ListRange(request, timeout=10).elements)
+            request = driver_pb2.ListRangeRequest(key=key)
+            return list(collection_stub(channel).ListRange(request, timeout=10).elements)
 
     for key in ("changed", "replaced", "both", "same"):
         push(clusters[0], key, b"first")
@@ -193,7 +193,7 @@ class Meddling(Client):
         super().__init__(target, timeout=10)
         self.before, self.after = before, after
 
-    async def scan_page(self, request: pb.ScanRequest) -> pb.ScanResponse:
+    async def scan_page(self, request: pb.ScanRequest) -> driver_pb2.ScanResponse:
         if request.include_values and self.before:
             await self.before()
         page = await super().scan_page(request)
@@ -293,12 +293,12 @@ async def test_a_load_in_the_target_that_is_given_up_leaves_no_gap(
 ) -> None:
     old.set("a", b"copied")
     async with grpc.aio.insecure_channel(clusters[1].addresses[0]) as channel:
-        stub = CacheServiceStub(channel)
-        lease = await stub.Get(pb.GetRequest(key="a", lease=pb.LeaseOptions()))
+        stub = cache_stub(channel)
+        lease = await stub.Get(driver_pb2.GetRequest(key="a", lease=driver_pb2.LeaseOptions()))
         assert lease.lease_token
 
         async def give_up() -> None:
-            await stub.ReleaseLease(pb.ReleaseLeaseRequest(key="a", lease_token=lease.lease_token))
+            await stub.ReleaseLease(driver_pb2.ReleaseLeaseRequest(key="a", lease_token=lease.lease_token))
 
         async with Meddling(clusters[0].addresses[0], after=give_up) as source:
             copier = Copier(source, target)

@@ -16,11 +16,11 @@ from typer.testing import CliRunner, Result
 from cacheservice.cli.main import app
 from cacheservice.client import SyncClient
 from cacheservice.client.cluster.channel import NodeStubs
+from cacheservice.driver.v1.driver_pb2 import GetRequest, SetRequest
 from cacheservice.testing import LocalCluster, NodeProcess, ProcessCluster, free_port, wait_until
-from cacheservice.v1.cache_pb2 import GetRequest, SetRequest
-from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from tests.e2e.cli.nodes import local_cluster
 from tests.e2e.processes import patient_cluster
+from tests.stubs import cache_stub
 
 
 def cli(*arguments: str) -> Result:
@@ -266,7 +266,7 @@ def test_stats_report_what_the_cache_has_saved(unused_cluster: LocalCluster) -> 
     """For the whole cluster, whichever node has the key. Nodes that had a load count only a sample."""
     target = "--target", unused_cluster.addresses[0]
     with grpc.insecure_channel(target[1], [("grpc.primary_user_agent", "billing")]) as channel:
-        stub = CacheServiceStub(channel)
+        stub = cache_stub(channel)
         stub.Set(SetRequest(key="slow:k", value=b"v", load_seconds=90), timeout=10)
         for _ in range(3):
             stub.Get(GetRequest(key="slow:k"), timeout=10)

@@ -112,7 +112,7 @@ def test_top_shows_the_gain_of_more_memory_and_silent_nodes() -> None:
 
 def test_a_narrow_terminal_has_all_figures_in_full() -> None:
     spent = [TimeSpent(reason=reason, seconds=1) for reason in ("replicas", "event loop", "queue")]
-    slow = SlowCall(method="cacheservice.v1.CacheService/Exchange operations", seconds=3, spent=spent)
+    slow = SlowCall(method="cacheservice.driver.v1.DriverService/Exchange operations", seconds=3, spent=spent)
     now = report(1_000, told("cacheservice-0", 10, 1_000_000, entries=1_234_567, slow_calls=[slow]))
     wide, narrow = (text(now, width=width).partition("\n")[2] for width in (200, 80))
     assert set(wide.split()) <= set(narrow.split())

@@ -1,4 +1,4 @@
-// A client in Go of which only the stubs in cacheservice/v1 come from this project; test_go_client.py
+// A client in Go of which only the stubs in cacheservice/ come from this project; test_go_client.py
 // generates them. It writes through one node, reads through another, and prints what it saw as one line
 // of JSON. It leaves the key "go:greeting" behind. Anything unexpected ends it with status 1.
 //
@@ -21,6 +21,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
 
+	driverv1 "cacheclient/cacheservice/driver/v1"
 	cachev1 "cacheclient/cacheservice/v1"
 )
 
@@ -52,7 +53,7 @@ func main() {
 	if len(os.Args) > 2 && os.Args[1] == "exercise" {
 		var nodes []cachev1.CacheServiceClient
 		for _, address := range os.Args[2:] {
-			nodes = append(nodes, connect(address))
+			nodes = append(nodes, cachev1.NewCacheServiceClient(connect(address)))
 		}
 		exercise(nodes)
 		return
@@ -77,15 +78,16 @@ func main() {
 	fmt.Println(string(line))
 }
 
-func connect(address string) cachev1.CacheServiceClient {
+func connect(address string) *grpc.ClientConn {
 	connection, err := grpc.NewClient(address, grpc.WithTransportCredentials(insecure.NewCredentials()))
 	if err != nil {
 		log.Fatal(err)
 	}
-	return cachev1.NewCacheServiceClient(connection)
+	return connection
 }
 
-func run(ctx context.Context, first, second cachev1.CacheServiceClient) (*summary, error) {
+func run(ctx context.Context, one, other *grpc.ClientConn) (*summary, error) {
+	first, second := cachev1.NewCacheServiceClient(one), cachev1.NewCacheServiceClient(other)
 	key, value := "go:greeting", "hello from Go"
 	written, err := first.Set(ctx, &cachev1.SetRequest{Key: key, Value: []byte(value), TtlSeconds: ttlSeconds})
 	if err != nil {
@@ -105,7 +107,7 @@ func run(ctx context.Context, first, second cachev1.CacheServiceClient) (*summar
 	if err != nil {
 		return nil, err
 	}
-	exchanged, err := throughExchange(ctx, first)
+	exchanged, err := throughExchange(ctx, driverv1.NewDriverServiceClient(one))
 	if err != nil {
 		return nil, err
 	}
@@ -166,19 +168,19 @@ func throughBatches(ctx context.Context, first, second cachev1.CacheServiceClien
 // Writes, reads and removes entries by batches on one stream, the fastest way for many keys, and gives what
 // was read; "-" is a miss. A program with many goroutines keeps one such stream to a node, has each batch
 // carry what they want at that moment, and hands out the answers by batch_id, in whatever order they come.
-func throughExchange(ctx context.Context, node cachev1.CacheServiceClient) ([]string, error) {
+func throughExchange(ctx context.Context, node driverv1.DriverServiceClient) ([]string, error) {
 	stream, err := node.Exchange(ctx)
 	if err != nil {
 		return nil, fmt.Errorf("exchange: %w", err)
 	}
 	keys := []string{"go:four", "go:five"}
-	write := &cachev1.SetColumns{Keys: keys, Values: [][]byte{[]byte("4"), []byte("5")}, TtlMs: []uint64{60_000}}
-	read := &cachev1.GetColumns{Keys: append(keys, "go:absent"), ValuesOnly: true}
+	write := &driverv1.SetColumns{Keys: keys, Values: [][]byte{[]byte("4"), []byte("5")}, TtlMs: []uint64{60_000}}
+	read := &driverv1.GetColumns{Keys: append(keys, "go:absent"), ValuesOnly: true}
 	var values []string
-	for id, request := range []*cachev1.ExchangeRequest{
-		{Batch: &cachev1.ExchangeRequest_Set{Set: write}},
-		{Batch: &cachev1.ExchangeRequest_Get{Get: read}},
-		{Batch: &cachev1.ExchangeRequest_Delete{Delete: &cachev1.DeleteColumns{Keys: keys}}},
+	for id, request := range []*driverv1.ExchangeRequest{
+		{Batch: &driverv1.ExchangeRequest_Set{Set: write}},
+		{Batch: &driverv1.ExchangeRequest_Get{Get: read}},
+		{Batch: &driverv1.ExchangeRequest_Delete{Delete: &driverv1.DeleteColumns{Keys: keys}}},
 	} {
 		request.BatchId = uint64(id)
 		if err := stream.Send(request); err != nil {

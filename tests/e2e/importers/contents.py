@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from cacheservice import SyncClient
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.node.collections.checks import check
 from cacheservice.node.collections.encoding import HASH, LIST, SET
 from cacheservice.node.collections.hashes import NEVER, PackedHash
@@ -50,7 +51,7 @@ def collections_among(values: Mapping[bytes, SourceValue]) -> dict[bytes, Conten
     }
 
 
-def scanned(cache: SyncClient, token: str = "") -> Iterator[pb.EntryInfo]:
+def scanned(cache: SyncClient, token: str = "") -> Iterator[driver_pb2.EntryInfo]:
     request = pb.ScanRequest(include_values=True, page_size=1_000, page_token=token)
     while True:
         page = cache._run(lambda client: client.scan_page(request))
@@ -60,7 +61,7 @@ def scanned(cache: SyncClient, token: str = "") -> Iterator[pb.EntryInfo]:
         request.page_token = page.next_page_token
 
 
-def packed_in(cache: SyncClient) -> dict[bytes, pb.EntryInfo]:
+def packed_in(cache: SyncClient) -> dict[bytes, driver_pb2.EntryInfo]:
     """All entries, with their values as the nodes have them, except for large collections."""
     return {entry.key.encode(): entry for entry in scanned(cache)}
 

@@ -18,6 +18,7 @@ from typer.testing import CliRunner
 from cacheservice import Client, Tls
 from cacheservice.cli.main import app
 from cacheservice.client import Outcome
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import PermissionDenied
 from cacheservice.node.collections.stored import summary_start
 from cacheservice.node.shard.compression import train_inline
@@ -380,7 +381,7 @@ async def _write(cache: Client, pair: Pair) -> None:
         case "sorted_set":
             await cache.sorted_set(key).add(entry.contents, **options)
         case _:
-            request = pb.SetRequest(
+            request = driver_pb2.SetRequest(
                 key=key,
                 value=b"" if entry.type == "absent" else entry.contents,
                 absent=entry.type == "absent",
@@ -393,7 +394,7 @@ async def _write(cache: Client, pair: Pair) -> None:
             earlier = _SAMPLE_BYTES // len(entry.contents) + 1 if pair.form == "compressed" else 1
             await _together(cache.set(key, b"%d%b" % (n, request.value)) for n in range(earlier))
             await cache.nodes.call(
-                lambda node, timeout: node.cache.Set(request, timeout=timeout), idempotent=True
+                lambda node, timeout: node.driver.Set(request, timeout=timeout), idempotent=True
             )
     if pair.form == "deleted":
         await cache.delete(key)

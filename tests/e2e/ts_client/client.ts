@@ -22,7 +22,6 @@ async function main(): Promise<void> {
       value: found.value?.toString(),
       isSameVersion: found.version === stored.version,
       version: `${changed.version}`,
-      ringEpoch: `${changed.ringEpoch}`,
     }),
   );
 }

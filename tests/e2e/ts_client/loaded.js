@@ -9,6 +9,6 @@ const { CacheService } = grpc.loadPackageDefinition(definition).cacheservice.v1;
 const cache = new CacheService(address, grpc.credentials.createInsecure());
 cache.get({ key: "ts:user:1" }, (error, found) => {
   if (error) throw error;
-  console.log(JSON.stringify({ value: found.value.toString(), version: found.version, ringEpoch: found.ringEpoch }));
+  console.log(JSON.stringify({ value: found.value.toString(), version: found.version }));
   cache.close();
 });

@@ -8,7 +8,7 @@ from typing import Any
 
 from cacheservice.client.batching.batch import Batch, LeasedReadBatch
 from cacheservice.client.batching.batcher import Batcher
-from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.driver.v1 import driver_pb2 as pb
 
 TIMES = (1.0, 0.5)
 

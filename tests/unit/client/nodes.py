@@ -11,30 +11,31 @@ import grpc
 import pytest
 
 from cacheservice.client import Client
+from cacheservice.driver.v1 import driver_pb2
+from cacheservice.driver.v1.driver_pb2_grpc import add_DriverServiceServicer_to_server
 from cacheservice.errors import CacheServiceError
 from cacheservice.server.app import NodeServer
 from cacheservice.testing import LocalCluster
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.v1.cache_pb2_grpc import add_CacheServiceServicer_to_server
 from cacheservice.v1.cluster_pb2_grpc import add_ClusterServiceServicer_to_server
 from cacheservice.wire.status import to_status
 from tests.unit.client.scripted import Answer, Script, ScriptedNode, Teller
 from tests.waiting import until
 
 
-def hits(request: pb.ExchangeRequest) -> pb.ExchangeResponse:
+def hits(request: driver_pb2.ExchangeRequest) -> driver_pb2.ExchangeResponse:
     """Finds every key, with itself as its value."""
     keys = request.get.keys
     values = [key.encode() for key in keys]
-    columns = pb.GetResultColumns(outcomes=[pb.GET_OUTCOME_HIT] * len(keys), values=values)
-    return pb.ExchangeResponse(get=columns)
+    columns = driver_pb2.GetResultColumns(outcomes=[pb.GET_OUTCOME_HIT] * len(keys), values=values)
+    return driver_pb2.ExchangeResponse(get=columns)
 
 
 def refusing(error: CacheServiceError) -> Script:
-    return lambda _: pb.ExchangeResponse(refused=to_status(error))
+    return lambda _: driver_pb2.ExchangeResponse(refused=to_status(error))
 
 
-def silence(_: pb.ExchangeRequest) -> Answer:
+def silence(_: driver_pb2.ExchangeRequest) -> Answer:
     return None
 
 
@@ -48,7 +49,7 @@ def play_fixture(stack: AsyncExitStack) -> Play:
 
     async def start(script: Script, teller: Teller | None = None) -> tuple[ScriptedNode, str]:
         server, servicer = grpc.aio.server(), ScriptedNode(script)  # type: ignore[abstract]
-        add_CacheServiceServicer_to_server(servicer, server)
+        add_DriverServiceServicer_to_server(servicer, server)
         if teller is not None:
             add_ClusterServiceServicer_to_server(teller, server)
         port = server.add_insecure_port("127.0.0.1:0")
@@ -103,9 +104,9 @@ def timeout_for(script: Script) -> float:
     return 1 if script is silence else 20
 
 
-def served(request: pb.ExchangeRequest) -> pb.ExchangeResponse:
+def served(request: driver_pb2.ExchangeRequest) -> driver_pb2.ExchangeResponse:
     """Does writes, and finds every key."""
     if request.get.keys:
         return hits(request)
     ones = [1] * len(request.set.keys)
-    return pb.ExchangeResponse(set=pb.SetResultColumns(versions=ones, replicas=ones))
+    return driver_pb2.ExchangeResponse(set=driver_pb2.SetResultColumns(versions=ones, replicas=ones))

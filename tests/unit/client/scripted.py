@@ -8,12 +8,12 @@ from typing import Any
 
 import grpc
 
+from cacheservice.driver.v1 import driver_pb2 as pb
+from cacheservice.driver.v1.driver_pb2_grpc import DriverServiceServicer
 from cacheservice.errors import CacheServiceError
 from cacheservice.ring import Ring, RingMember
 from cacheservice.rpc.deadlines import CLOCK_HEADER, clock_ms
-from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import cluster_pb2
-from cacheservice.v1.cache_pb2_grpc import CacheServiceServicer
 from cacheservice.v1.cluster_pb2_grpc import ClusterServiceServicer
 from tests.unit.wire.flat_model import as_batch
 
@@ -21,7 +21,7 @@ Answer = pb.ExchangeResponse | list[pb.ExchangeResponse] | CacheServiceError | N
 Script = Callable[[pb.ExchangeRequest], Answer]
 
 
-class ScriptedNode(CacheServiceServicer):
+class ScriptedNode(DriverServiceServicer):
     """Answers each batch as its script says: with a response, with several, which have their batch_id, with
     nothing, or by ending the stream; and not before it may.
 

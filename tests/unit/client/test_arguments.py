@@ -13,8 +13,8 @@ import pytest
 
 from cacheservice.client import Client, JsonCodec, SyncClient
 from cacheservice.client.batching.batch import Operation
+from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.errors import InvalidArgument
-from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire import flat
 
 

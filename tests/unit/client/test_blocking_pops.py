@@ -10,11 +10,11 @@ import grpc
 import pytest
 
 from cacheservice.client import Client, SyncClient
+from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.errors import InvalidArgument, OutcomeUnknown, WrongKind
 from cacheservice.server.codecs import collections as codec
 from cacheservice.testing import LocalCluster
-from cacheservice.v1 import collections_pb2 as pb
-from cacheservice.v1.collections_pb2_grpc import CollectionServiceStub
+from tests.stubs import collection_stub
 from tests.unit.frontends.faults import cancel_calls_as_they_pop
 from tests.unit.frontends.resp.clients import until_blocked
 from tests.unit.server.internals import gateway_of
@@ -35,7 +35,7 @@ async def client(cluster: LocalCluster) -> AsyncIterator[Client]:
 @pytest.fixture
 async def stub(cluster: LocalCluster) -> AsyncIterator[Any]:
     async with grpc.aio.insecure_channel(cluster.addresses[0]) as channel:
-        yield CollectionServiceStub(channel)
+        yield collection_stub(channel)
 
 
 @pytest.mark.parametrize("is_async", [True, False])
@@ -49,7 +49,7 @@ async def test_waiters_of_all_clients_are_served_in_order(
     jobs, waiters = client.list("k"), []
     for start in (
         lambda: jobs.pop(timeout=None) if is_async else asyncio.to_thread(pop_blocking),
-        lambda: stub.ListPop(pb.ListPopRequest(key="k", wait_ms=600_000)),
+        lambda: stub.ListPop(pb.ListPopRequest(key="k", wait_seconds=600)),
     ):
         waiters.append(asyncio.ensure_future(start()))
         await until_blocked(cluster, len(waiters))
@@ -61,7 +61,7 @@ async def test_waiters_of_all_clients_are_served_in_order(
 async def test_a_blocking_pop_ends_at_its_timeout_or_an_error(client: Client, stub: Any) -> None:
     jobs = client.list("k")
     assert not await jobs.pop(timeout=0.01)
-    assert not (await stub.ListPop(pb.ListPopRequest(key="k", wait_ms=1))).elements
+    assert not (await stub.ListPop(pb.ListPopRequest(key="k", wait_seconds=0.001))).elements
     await jobs.push(b"a", b"b")
     assert (await jobs.pop(timeout=1e-9)).elements == [b"b"]
     assert not (await jobs.pop(timeout=None, if_version=1)).done
@@ -74,7 +74,7 @@ async def test_a_blocking_pop_ends_at_its_timeout_or_an_error(client: Client, st
     with pytest.raises(InvalidArgument):
         await jobs.pop(timeout=-1)
     with pytest.raises(InvalidArgument, match="0 in a batch"):
-        codec.operation(pb.CollectionOperation(list_pop=pb.ListPopRequest(key="k", wait_ms=1)))
+        codec.operation(pb.CollectionOperation(list_pop=pb.ListPopRequest(key="k", wait_seconds=0.001)))
 
 
 async def test_a_cancelled_wait_takes_nothing(cluster: LocalCluster, client: Client) -> None:
@@ -103,7 +103,7 @@ async def test_the_node_puts_back_what_it_took_for_a_cancelled_call(
     writes = cancel_calls_as_they_pop(monkeypatch)
     await client.list("k").push(b"a", b"b", b"c")
     with pytest.raises(grpc.aio.AioRpcError):
-        await stub.ListPop(pb.ListPopRequest(key="k", count=2, wait_ms=600_000))
+        await stub.ListPop(pb.ListPopRequest(key="k", count=2, wait_seconds=600))
     assert len((await (await writes.get())).elements) == 2
     await (await writes.get())
     assert await client.list("k").range() == [b"a", b"b", b"c"]

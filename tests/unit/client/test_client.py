@@ -13,6 +13,8 @@ import pytest
 import cacheservice
 from cacheservice import client
 from cacheservice.client import Client, Outcome, SetResult, SyncClient
+from cacheservice.driver.v1 import driver_pb2 as pb
+from cacheservice.driver.v1.driver_pb2_grpc import DriverServiceServicer, add_DriverServiceServicer_to_server
 from cacheservice.errors import (
     DeadlineExceeded,
     InvalidArgument,
@@ -25,8 +27,6 @@ from cacheservice.limits import MAX_BATCH
 from cacheservice.server.app import NodeServer
 from cacheservice.server.config import Settings
 from cacheservice.testing.local import TEST_SETTINGS
-from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.v1.cache_pb2_grpc import CacheServiceServicer, add_CacheServiceServicer_to_server
 from cacheservice.wire.status import STATUS_DETAILS_KEY, to_status
 from tests.unit.client.conftest import DIRECT, PROXY, Connect, Start, Way, in_ways
 from tests.unit.frontends.faults import go_away_twice
@@ -249,7 +249,7 @@ def unary_calls(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("cacheservice.client.commands.MAX_ON_STREAM", -1)
 
 
-class Silent(CacheServiceServicer):
+class Silent(DriverServiceServicer):
     """Takes calls, and never answers them."""
 
     calls = 0
@@ -267,7 +267,7 @@ class Silent(CacheServiceServicer):
 
 async def serve(stack: AsyncExitStack, servicer: Silent) -> tuple[Silent, str]:
     server = grpc.aio.server()
-    add_CacheServiceServicer_to_server(servicer, server)
+    add_DriverServiceServicer_to_server(servicer, server)
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
     stack.push_async_callback(server.stop, 0)

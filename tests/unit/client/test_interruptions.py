@@ -11,8 +11,8 @@ import pytest
 from cacheservice import Client, SyncClient, TopicMessage
 from cacheservice.client.sync.background import ThreadCall
 from cacheservice.client.sync.commands import BlockingCommands
+from cacheservice.driver.v1.driver_pb2 import GetRequest, LeaseOptions
 from cacheservice.errors import DeadlineExceeded, InvalidArgument
-from cacheservice.v1.cache_pb2 import GetRequest, LeaseOptions
 from tests.unit.client.conftest import Connect
 from tests.unit.client.internals import cut_subscription, has_batch_in_flight
 
@@ -107,7 +107,7 @@ async def test_an_interrupted_miss_releases_its_lease(address: str, cache: Clien
             blocking.get_or_load("a", load)
 
     await asyncio.to_thread(work)
-    read = await cache.nodes.at(address).cache.Get(GetRequest(key="a", lease=LeaseOptions()))
+    read = await cache.nodes.at(address).driver.Get(GetRequest(key="a", lease=LeaseOptions()))
     assert read.lease_token
 
 

@@ -8,11 +8,12 @@ from typing import Any
 import pytest
 
 from cacheservice import Client
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import CollectionTooLarge, InvalidArgument
 from cacheservice.limits import MAX_BATCH, MAX_WHOLE_READ
 from cacheservice.v1 import collections_pb2 as pb
-from cacheservice.v1.collections_pb2_grpc import CollectionServiceStub
 from tests.grpcio import error_of
+from tests.stubs import collection_stub
 from tests.unit.server.serving import address_of, channel_to, started
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("ignore_stalls")]
@@ -25,7 +26,7 @@ async def connected(stack: AsyncExitStack, **settings: Any) -> tuple[Client, Any
     """Returns a client of a new node, and a stub with gRPC's default limit of 4 MiB."""
     node = await started(stack, max_memory="256MiB", **settings)
     cache = await stack.enter_async_context(Client(address_of(node), timeout=60))
-    return cache, CollectionServiceStub(await channel_to(stack, node))
+    return cache, collection_stub(await channel_to(stack, node))
 
 
 async def not_called(_: str) -> None:
@@ -42,15 +43,15 @@ async def test_pages_fit_a_default_stub(stack: AsyncExitStack) -> None:
     await cache.sorted_set("board").add(dict.fromkeys(names, 1))
 
     for first, name in enumerate("abc"):
-        page = await stub.ListRange(pb.ListRangeRequest(key="list", first=first))
+        page = await stub.ListRange(driver_pb2.ListRangeRequest(key="list", first=first))
         assert (page.elements == [values[first]], page.has_more) == (True, first < 2)
-        page = await stub.HashGet(pb.HashGetRequest(key="hash", after=" ab"[first].strip(), limit=3))
+        page = await stub.HashGet(driver_pb2.HashGetRequest(key="hash", after=" ab"[first].strip(), limit=3))
         assert ([field.name for field in page.fields], page.next) == ([name], name.strip("c"))
     for call in (
-        stub.SetMembers(pb.SetMembersRequest(key="set")),
+        stub.SetMembers(driver_pb2.SetMembersRequest(key="set")),
         stub.SetCombine(pb.SetCombineRequest(keys=["set"], combination=pb.SET_COMBINATION_ANY)),
-        stub.SortedSetRange(pb.SortedSetRangeRequest(key="board")),
-        stub.SortedSetRange(pb.SortedSetRangeRequest(key="board", after="")),
+        stub.SortedSetRange(driver_pb2.SortedSetRangeRequest(key="board")),
+        stub.SortedSetRange(driver_pb2.SortedSetRangeRequest(key="board", after="")),
     ):
         page = await call
         assert (page.members == names[:680], page.has_more) == (True, True)

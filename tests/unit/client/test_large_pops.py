@@ -10,13 +10,14 @@ import grpc
 import pytest
 
 from cacheservice import Client
+from cacheservice.driver.v1 import driver_pb2
+from cacheservice.driver.v1 import driver_pb2 as pb
+from cacheservice.driver.v1.driver_pb2_grpc import DriverServiceStub
 from cacheservice.errors import AnswerTooLarge, InvalidArgument, TooFewReplicas
 from cacheservice.rpc.http2 import connection
-from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import collections_pb2 as typed
-from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
-from cacheservice.v1.collections_pb2_grpc import CollectionServiceStub
 from cacheservice.wire.status import from_status
+from tests.stubs import cache_stub, collection_stub
 from tests.unit.server.reports import key_on, ring_at
 from tests.unit.server.serving import address_of, channel_to, started, two_settled
 
@@ -54,9 +55,9 @@ async def test_a_batch_leaves_the_elements_that_do_not_fit_into_its_response(tag
         for key in keys:
             await cache.list(key).push(bytes(ELEMENT_BYTES))
             add = request.operations.operations.add
-            add().collection.list_range.CopyFrom(typed.ListRangeRequest(key=key))
-            add().collection.list_pop.CopyFrom(typed.ListPopRequest(key=key))
-        stub = CacheServiceStub(await channel_to(stack, first))
+            add().collection.list_range.CopyFrom(driver_pb2.ListRangeRequest(key=key))
+            add().collection.list_pop.CopyFrom(driver_pb2.ListPopRequest(key=key))
+        stub = cache_stub(await channel_to(stack, first))
         [response] = [each async for each in stub.Exchange(iter([request]))]
 
         assert response.ByteSize() <= LIMITS["max_message_bytes"]
@@ -73,16 +74,16 @@ async def test_a_node_without_memory_for_the_response_refuses_a_pop_before_it_re
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with AsyncExitStack() as stack:
-        stub = CollectionServiceStub(await channel_to(stack, await started(stack)))
+        stub = collection_stub(await channel_to(stack, await started(stack)))
         await stub.ListPush(typed.ListPushRequest(key="queue", elements=[b"job"]))
         has_room = iter([False, True])
         monkeypatch.setattr(connection.Stream, "has_room_for", lambda *_: next(has_room, False))
 
         with pytest.raises(grpc.aio.AioRpcError) as refused:
-            await stub.ListPop(typed.ListPopRequest(key="queue"))
+            await stub.ListPop(driver_pb2.ListPopRequest(key="queue"))
         assert refused.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
         # The memory runs out while this pop is in progress.
-        assert (await stub.ListPop(typed.ListPopRequest(key="queue"))).elements == [b"job"]
+        assert (await stub.ListPop(driver_pb2.ListPopRequest(key="queue"))).elements == [b"job"]
 
 
 @pytest.mark.slow
@@ -92,12 +93,12 @@ async def test_many_small_pops_through_another_node_are_executed_in_one_batch_an
         key = await key_on(second, "n2")
         jobs = [str(number).encode() for number in range(200)]
         channel = await channel_to(stack, first)
-        await CollectionServiceStub(channel).ListPush(typed.ListPushRequest(key=key, elements=jobs))
+        await collection_stub(channel).ListPush(typed.ListPushRequest(key=key, elements=jobs))
         request = pb.ExchangeRequest()
         for _ in jobs:
-            pop = typed.ListPopRequest(key=key, at_front=True)
+            pop = driver_pb2.ListPopRequest(key=key, at_front=True)
             request.operations.operations.add().collection.list_pop.CopyFrom(pop)
-        [response] = [each async for each in CacheServiceStub(channel).Exchange(iter([request]))]
+        [response] = [each async for each in DriverServiceStub(channel).Exchange(iter([request]))]
         popped = [list(result.collection.list_pop.elements) for result in response.operations.results]
         assert popped == [[job] for job in jobs]
 
@@ -119,14 +120,14 @@ async def default_channel(stack: AsyncExitStack, route: str) -> tuple[grpc.aio.C
 async def test_a_default_stub_pops_only_the_elements_that_it_can_receive(route: str) -> None:
     async with AsyncExitStack() as stack:
         channel, cache = await default_channel(stack, route)
-        stub, queue = CollectionServiceStub(channel), cache.list("{a}")
+        stub, queue = collection_stub(channel), cache.list("{a}")
         for at_front, expected in ((True, [0, 1, 2]), (False, [4, 3, 2])):
             await queue.push(*(bytes([number]) * 300_000 for number in range(5)))
-            popped = await stub.ListPop(typed.ListPopRequest(key="{a}", count=5, at_front=at_front))
+            popped = await stub.ListPop(driver_pb2.ListPopRequest(key="{a}", count=5, at_front=at_front))
             assert [element[0] for element in popped.elements] == expected
             assert popped.has_more
             for has_more in (True, False):
-                rest = await stub.ListPop(typed.ListPopRequest(key="{a}", count=5, max_bytes=599_999))
+                rest = await stub.ListPop(driver_pb2.ListPopRequest(key="{a}", count=5, max_bytes=599_999))
                 assert (len(rest.elements), rest.has_more) == (1, has_more)
 
 
@@ -143,8 +144,8 @@ async def test_a_batch_with_large_elements_loses_none_in_its_retries(route: str)
             request = pb.ExchangeRequest()
             for row in rows:
                 pop = request.operations.operations.add().collection.list_pop
-                pop.key, pop.terms.attempt.request_id = queues[row].key, 1 + row
-            [response] = [each async for each in CacheServiceStub(channel).Exchange(iter([request]))]
+                pop.key, pop.options.attempt.request_id = queues[row].key, 1 + row
+            [response] = [each async for each in DriverServiceStub(channel).Exchange(iter([request]))]
             assert all(isinstance(from_status(each.status), AnswerTooLarge) for each in response.errors)
             return [len(each.collection.list_pop.elements) for each in response.operations.results]
 
@@ -163,7 +164,7 @@ async def test_pops_of_a_long_list_share_a_batch() -> None:
         request = pb.ExchangeRequest()
         for _ in range(100):
             request.operations.operations.add().collection.list_pop.key = "{a}"
-        [response] = [each async for each in CacheServiceStub(channel).Exchange(iter([request]))]
+        [response] = [each async for each in DriverServiceStub(channel).Exchange(iter([request]))]
         assert not response.errors
 
 
@@ -187,7 +188,7 @@ async def test_an_element_too_large_for_a_default_stub_stays_in_the_list(route: 
         channel, cache = await default_channel(stack, route)
         await cache.list("{a}").push(bytes(5 * MEGABYTE))
         with pytest.raises(grpc.aio.AioRpcError, match="max_bytes must be at least 5000000"):
-            await CollectionServiceStub(channel).ListPop(typed.ListPopRequest(key="{a}"))
+            await collection_stub(channel).ListPop(driver_pb2.ListPopRequest(key="{a}"))
         assert list(map(len, (await cache.list("{a}").pop()).elements)) == [5 * MEGABYTE]
 
 
@@ -208,9 +209,9 @@ async def test_a_default_stub_can_receive_a_batch_with_popped_elements(route: st
             add().get.key = "{a}large"
         elif others == "member values":
             await cache.sorted_set("{a}feed").add({"large": 1})
-            feed = typed.SortedSetRangeRequest(key="{a}feed", values_under="{a}")
+            feed = driver_pb2.SortedSetRangeRequest(key="{a}feed", values_under="{a}")
             add().collection.sorted_set_range.CopyFrom(feed)
-        [response] = [each async for each in CacheServiceStub(channel).Exchange(iter([request]))]
+        [response] = [each async for each in DriverServiceStub(channel).Exchange(iter([request]))]
 
         assert {type(from_status(error.status)) for error in response.errors} == {AnswerTooLarge}
         popped = [len(each.collection.list_pop.elements) for each in response.operations.results[: len(keys)]]
@@ -246,14 +247,14 @@ async def test_long_errors_leave_room_for_popped_elements() -> None:
             add().collection.list_pop.key = key
         for _ in range(996):  # Error messages escape each of these characters with ten.
             add().set.CopyFrom(pb.SetRequest(key="\U000e0001" * 70, min_replicas=2))
-        [response] = [each async for each in CacheServiceStub(channel).Exchange(iter([request]))]
+        [response] = [each async for each in DriverServiceStub(channel).Exchange(iter([request]))]
         assert sum(len(each.collection.list_pop.elements) for each in response.operations.results) == 4
         assert {type(from_status(error.status)) for error in response.errors} == {TooFewReplicas}
 
 
 def pop_batch(max_bytes: int = 0) -> pb.ExchangeRequest:
     request = pb.ExchangeRequest(batch_id=1)
-    pop = typed.ListPopRequest(key="{a}", max_bytes=max_bytes)
+    pop = driver_pb2.ListPopRequest(key="{a}", max_bytes=max_bytes)
     request.operations.operations.add().collection.list_pop.CopyFrom(pop)
     return request
 
@@ -268,7 +269,7 @@ async def test_other_batches_do_not_break_a_default_stubs_stream_with_pops(route
         request = pop_batch()
         request.more.add(batch_id=2).get.keys.append("{a}large")
         request.more.add(batch_id=3).operations.operations.add().get.key = "{a}large"
-        found = {each.batch_id: each async for each in CacheServiceStub(channel).Exchange(iter([request]))}
+        found = {each.batch_id: each async for each in DriverServiceStub(channel).Exchange(iter([request]))}
 
         assert found[1].operations.results[0].collection.list_pop.elements == [b"job"]
         assert isinstance(from_status(found[2].refused), AnswerTooLarge)
@@ -282,7 +283,7 @@ async def test_a_pop_is_refused_after_a_response_that_may_have_broken_its_stream
         await cache.list("{a}").push(b"job")
         await cache.set("large", bytes(MEGABYTE))
         channel = grpc.aio.insecure_channel(address_of(server), [("grpc.max_receive_message_length", -1)])
-        stub = CacheServiceStub(await stack.enter_async_context(channel))
+        stub = cache_stub(await stack.enter_async_context(channel))
         read = pb.ExchangeRequest(get=pb.GetColumns(keys=["large"] * 5))
         batches = [read, pop_batch(), pop_batch(5 * MEGABYTE), read]
         before, refused, popped, after = [each async for each in stub.Exchange(iter(batches))]

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from cacheservice import Client, NearCache
+from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.ring import Ring, RingMember
 from cacheservice.testing import LocalCluster
-from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.admin_pb2 import StatsRequest
 from tests.unit.contracts.clients import Clients
 from tests.unit.server.internals import node_of
@@ -87,7 +87,7 @@ async def test_hits_spare_the_primary_and_are_refreshed_early(
     zones: Zones, options: dict[str, Any], by: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for is_batch in (False, True):
-        await zones.nodes[0].cache.Set(pb.SetRequest(key=KEY, value=b"1", ttl_seconds=900, load_seconds=50))
+        await zones.nodes[0].driver.Set(pb.SetRequest(key=KEY, value=b"1", ttl_seconds=900, load_seconds=50))
         read = await zones.reader(is_batch, 2, **options)
         await zones.until_served(read, 1, by)
         with monkeypatch.context() as patch:  # The draw is due, but that of the primary is not.

@@ -12,6 +12,8 @@ import pytest
 
 from cacheservice.client import Client, EntryInfo, Invalidated, SyncClient
 from cacheservice.client import scan as scan_module
+from cacheservice.driver.v1 import driver_pb2
+from cacheservice.driver.v1.driver_pb2_grpc import DriverServiceServicer, add_DriverServiceServicer_to_server
 from cacheservice.errors import InvalidArgument
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.cache_pb2_grpc import CacheServiceServicer, add_CacheServiceServicer_to_server
@@ -95,16 +97,19 @@ class OneNodeMissing(CacheServiceServicer):
     async def InvalidateTag(self, request: pb.InvalidateTagRequest, context: Any) -> pb.InvalidateTagResponse:  # noqa: N802
         return pb.InvalidateTagResponse(removed=3, unreachable=["n2"])
 
-    async def Scan(self, request: pb.ScanRequest, context: Any) -> pb.ScanResponse:  # noqa: N802
+
+class ScanWithoutNodes(DriverServiceServicer):
+    async def Scan(self, request: pb.ScanRequest, context: Any) -> driver_pb2.ScanResponse:  # noqa: N802
         if not request.page_token:
-            return pb.ScanResponse(entries=[pb.EntryInfo(key="a")], next_page_token="1")
+            return driver_pb2.ScanResponse(entries=[driver_pb2.EntryInfo(key="a")], next_page_token="1")
         if request.page_token == "1":
-            return pb.ScanResponse(next_page_token="2", unreachable=["n2"])
-        return pb.ScanResponse(entries=[pb.EntryInfo(key="b")], unreachable=["n2", "n3"])
+            return driver_pb2.ScanResponse(next_page_token="2", unreachable=["n2"])
+        return driver_pb2.ScanResponse(entries=[driver_pb2.EntryInfo(key="b")], unreachable=["n2", "n3"])
 
 
 async def test_nodes_that_gave_no_response_are_named(stack: AsyncExitStack) -> None:
     server = grpc.aio.server()
+    add_DriverServiceServicer_to_server(ScanWithoutNodes(), server)  # type: ignore[abstract]
     add_CacheServiceServicer_to_server(OneNodeMissing(), server)  # type: ignore[abstract]
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()

@@ -41,7 +41,7 @@ def test_while_nodes_differ_clients_and_nodes_find_the_same_owners() -> None:
             ring_epoch=view.ring.epoch,
             virtual_nodes=16,
             replication_factor=2,
-            members=map(gossip_codec.member_to_proto, members),
+            members=map(gossip_codec.described_member, members),
         )
     )
     for key in map(str, range(200)):

@@ -15,10 +15,10 @@ from pydantic import BaseModel
 from typing_extensions import TypedDict
 
 from cacheservice import Client, JsonCodec, MsgspecCodec, NearCache, PickleCodec, SyncClient, TopicMessage
+from cacheservice.driver.v1.driver_pb2 import GetRequest, SetRequest
 from cacheservice.errors import InvalidArgument, Unavailable
 from cacheservice.testing import LocalCluster
 from cacheservice.v1.admin_pb2 import StatsRequest
-from cacheservice.v1.cache_pb2 import GetRequest, SetRequest
 from tests.unit.client.conftest import Connect
 from tests.unit.client.origin import waiting_calls
 from tests.waiting import until

@@ -17,6 +17,7 @@ import pytest
 
 from cacheservice.client import Client, SyncClient
 from cacheservice.client.batching.operations import MAX_ON_STREAM
+from cacheservice.driver.v1.driver_pb2 import SetMembersResponse
 from cacheservice.errors import (
     CounterOverflow,
     DeadlineExceeded,
@@ -30,7 +31,6 @@ from cacheservice.errors import (
 )
 from cacheservice.node.operations import CollectionRead
 from cacheservice.store import store
-from cacheservice.v1.collections_pb2 import SetMembersResponse
 from tests.steady_time import SteadyTime
 from tests.unit.contracts.clients import Clients
 from tests.unit.node.collections.tiny import tiny_sizes

@@ -24,8 +24,8 @@ from cacheservice import SyncClient
 from cacheservice.client.loading.load import in_loader
 from cacheservice.contrib.django import CacheServiceCache
 from cacheservice.errors import DeadlineExceeded, Unavailable
-from cacheservice.v1.cache_pb2 import ExplainRequest
-from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
+from cacheservice.v1.explain_pb2 import ExplainRequest
+from cacheservice.v1.explain_pb2_grpc import ExplainServiceStub
 from tests.e2e.commands import run
 from tests.unit.contrib.conftest import NOBODY
 from tests.unit.contrib.django_cache import cache_at
@@ -34,7 +34,7 @@ from tests.unit.contrib.django_cache import cache_at
 def miss_cause(address: str, cache: CacheServiceCache, key: str) -> str:
     with grpc.insecure_channel(address) as channel:
         request = ExplainRequest(key=f"django:{cache.make_key(key)}")
-        return CacheServiceStub(channel).Explain(request).miss.cause
+        return ExplainServiceStub(channel).Explain(request).miss.cause
 
 
 @pytest.mark.slow

@@ -12,10 +12,10 @@ from cacheservice.node.operations import Transaction, TransactionResult, Undecla
 from cacheservice.node.shard import transactions
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.open_keyspace import OpenKeyspace
+from cacheservice.peer.v1 import peer_pb2
 from cacheservice.resp.transaction import build
 from cacheservice.server.codecs import encode, peer
 from cacheservice.server.codecs.decode import Bounds
-from cacheservice.v1 import peer_pb2
 from tests.unit.node.cluster import Cluster, key_owned_by
 
 pytestmark = pytest.mark.usefixtures("virtual_time")

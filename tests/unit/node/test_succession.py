@@ -24,9 +24,9 @@ from cacheservice.node.cluster.joining import foreign_nodes
 from cacheservice.node.cluster.ownership import Layout
 from cacheservice.node.cluster.succession import Survey, changes_nothing, choose_participants, successor
 from cacheservice.node.shard.namespaces import Guarantee
+from cacheservice.peer.v1.peer_pb2 import AgreeRequest
 from cacheservice.ring import Ring, RingMember
 from cacheservice.server.codecs import configuration as codec
-from cacheservice.v1.peer_pb2 import AgreeRequest
 
 VOLATILE, DURABLE, STRICT = Guarantee.VOLATILE, Guarantee.DURABLE, Guarantee.STRICT
 

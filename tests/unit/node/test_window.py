@@ -13,6 +13,7 @@ from typing import get_args
 
 import pytest
 
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import (
     AnswerTooLarge,
     CacheServiceError,
@@ -36,6 +37,7 @@ from cacheservice.node.operations import (
     RateLimit,
     Release,
     Renew,
+    Revoke,
     Set,
     Touch,
     Transaction,
@@ -98,12 +100,13 @@ OPERATIONS: dict[str, Callable[[int], Operation]] = {
     "get": lambda _: Get(VALUE),
     "release": lambda _: Release(VALUE, b""),
     "renew": lambda _: Renew(VALUE, b""),
+    "revoke": lambda number: Revoke(VALUE, 1 + number),
     "set": lambda _: Set(VALUE, b"", if_absent=True),
     "delete": lambda _: Delete(VALUE, if_version=1),
     "touch": lambda number: Touch(VALUE, 100_000 + number),
     "increment": lambda _: Increment(VALUE),
     "rate limit": lambda _: RateLimit(VALUE, 1, 1_000, 1),
-    "read collection": lambda _: decode(pb.HashGetRequest(key=HASH)),
+    "read collection": lambda _: decode(driver_pb2.HashGetRequest(key=HASH)),
     "write collection": lambda n: decode(pb.HashSetRequest(key=HASH, fields=[pb.HashField(name=str(n))])),
     **{text.split()[0]: partial(command, text) for text in COMMANDS},
 }

@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.node.operations import CollectionWritten, Get, GetResult, Increment, Set, SetResult, Touch
 from cacheservice.node.window import BUFFER_PART
 from cacheservice.server.codecs.collections import decode
@@ -35,7 +36,7 @@ async def test_the_rest_of_a_batch_follows_a_part_that_is_repeated(
 async def test_a_batch_with_a_pop_leaves_nothing_for_later_batches_to_overtake() -> None:
     cluster = await Cluster(buffer_bytes=BUFFER_PART).start()
     pushes = [decode(pb.ListPushRequest(key=KEY, elements=[b"x"])) for _ in range(2)]
-    results = await cluster.execute("n1", *pushes, decode(pb.ListPopRequest(key=KEY)))
+    results = await cluster.execute("n1", *pushes, decode(driver_pb2.ListPopRequest(key=KEY)))
     assert [type(each) for each in results] == [CollectionWritten] * 3
 
 

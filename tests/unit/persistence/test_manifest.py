@@ -98,3 +98,12 @@ async def test_a_confirmation_waits_for_records_that_are_being_written(tmp_path:
         assert journal.needs_sync(["key"])
         records.complete()
         assert not journal.needs_sync(["key"])
+
+
+def test_a_vote_with_the_earlier_field_numbers_is_refused(tmp_path: Path) -> None:
+    ManifestFile(tmp_path, "shop", "n1").update(vote=b"vote")
+    for path in tmp_path.iterdir():
+        path.write_bytes(b"cacheservice manifest 1\n" + path.read_bytes().partition(b"\n")[2])
+    found = ManifestFile(tmp_path, "shop", "n1")
+    assert not found.content.vote
+    assert [str(error) for error in found.unusable.values()] == ["it was written by another version"] * 2

@@ -10,9 +10,9 @@ from google.protobuf.message import DecodeError
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.errors import InvalidArgument
 from cacheservice.limits import MAX_BATCH, MAX_TAGS
-from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire.format import (
     CHECKED_BYTES,
     FIELDS_PER_STEP,

@@ -2,26 +2,33 @@
 
 from __future__ import annotations
 
-from importlib import import_module
-from pkgutil import iter_modules
 from typing import Any, NamedTuple
 
 from google.protobuf.descriptor import MethodDescriptor
 
-from cacheservice import v1
-from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.wire import flat
+from tests.stubs import FILES
 
 METHODS: dict[str, MethodDescriptor] = {
     f"{service.name}/{method.name}": method
-    for module in iter_modules(v1.__path__)
-    if module.name.endswith("_pb2")
-    for service in import_module(f"{v1.__name__}.{module.name}").DESCRIPTOR.services_by_name.values()
+    for file in FILES
+    for service in file.services_by_name.values()
     for method in service.methods
 }
+EXTENDED = {
+    rpc: extended
+    for rpc in METHODS
+    for public, driver in (
+        ("CacheService", "DriverService"),
+        ("CollectionService", "CollectionDriverService"),
+    )
+    if rpc.startswith(public) and (extended := rpc.replace(public, driver)) in METHODS
+}
+"""The driver's rpc for each public one that has one. Both need the same rights."""
 CLOSED = ("AdminService/", "PeerService/", "RegionService/")
 """Services that no application may call."""
-EXCHANGE = "CacheService/Exchange"
+EXCHANGE = "DriverService/Exchange"
 
 KEY = "a:secret"
 K = {"key": KEY}
@@ -45,7 +52,7 @@ def flat_probe(kind: int, needs: set[str], **fields: Any) -> Probe:
 
 CALLS = [
     Probe("CacheService/Get", K, READ),
-    Probe("CacheService/Get", {**K, "lease": {}}, BOTH),
+    Probe("DriverService/Get", {**K, "lease": {}}, BOTH),
     Probe("CacheService/GetOrLease", K, BOTH),
     Probe("CacheService/Set", K, WRITE),
     Probe("CacheService/Set", {**K, "if_absent": True}, WRITE),
@@ -59,7 +66,7 @@ CALLS = [
     Probe("CacheService/Increment", {**K, "delta": 2**63 - 1}, BOTH),
     Probe("CacheService/RateLimit", {**K, "limit": 9, "period_seconds": 86_400}, BOTH),
     Probe("CacheService/BatchGet", {"keys": [KEY]}, READ),
-    Probe("CacheService/BatchGet", {"keys": [KEY], "lease": {}}, BOTH),
+    Probe("DriverService/BatchGet", {"keys": [KEY], "lease": {}}, BOTH),
     Probe("CacheService/BatchSet", {"requests": [{**K, "if_absent": True}]}, WRITE),
     Probe("CacheService/BatchDelete", {"keys": [KEY]}, WRITE),
     Probe(EXCHANGE, {"get": {"keys": [KEY]}}, READ),
@@ -80,13 +87,14 @@ CALLS = [
     flat_probe(flat.HASH_GET, READ, value=b"yes"),
     flat_probe(flat.HASH_SET, BOTH, value=flat.write_fields([(b"yes", b"")]), second=1),
     Probe("CacheService/ReleaseLease", LEASE, BOTH),
-    Probe("CacheService/RenewLeases", {"leases": [LEASE]}, BOTH),
+    Probe("DriverService/RenewLeases", {"leases": [LEASE]}, BOTH),
+    Probe("DriverService/Revoke", {**K, "request_id": 7}, WRITE),
     Probe("CacheService/Watch", {}, READ),
     Probe("CacheService/InvalidateTag", {"tag": "a:tag"}, WRITE),
     Probe("CacheService/InvalidatePrefix", {"prefix": KEY}, WRITE),
     Probe("CacheService/Scan", {"prefix": "a:", "include_values": True}, READ),
-    Probe("CacheService/Explain", K, READ),
-    Probe("CacheService/Export", {"prefix": "a:", "columns": ["key", "value"]}, READ),
+    Probe("ExplainService/Explain", K, READ),
+    Probe("DriverService/Export", {"prefix": "a:", "columns": ["key", "value"]}, READ),
     Probe("CollectionService/SortedSetAdd", {**K, "members": [{"member": "yes"}], "rule": 1}, BOTH),
     Probe("CollectionService/SortedSetIncrement", {**K, "member": "yes"}, BOTH),
     Probe("CollectionService/SortedSetRemove", {**K, "scores": {"max": 1.5}}, BOTH),
@@ -109,3 +117,4 @@ CALLS = [
     Probe("ClusterService/Describe", {}, NONE),
     Probe("ClusterService/WatchTopology", {}, NONE),
 ]
+CALLS += [probe._replace(rpc=EXTENDED[probe.rpc]) for probe in CALLS if probe.rpc in EXTENDED]

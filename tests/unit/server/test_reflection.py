@@ -31,3 +31,16 @@ async def test_a_method_is_a_symbol_whose_file_has_comments(stack: AsyncExitStac
         "ReleaseLease" in comments[file.SERVICE_FIELD_NUMBER, 0, file.service[0].METHOD_FIELD_NUMBER, index]
     )
     assert [each.error_response.error_code for each in unknown] == [grpc.StatusCode.NOT_FOUND.value[0]] * 2
+
+
+async def test_only_the_services_of_applications_and_operators_are_listed(stack: AsyncExitStack) -> None:
+    requests = [
+        ServerReflectionRequest(list_services=""),
+        ServerReflectionRequest(file_containing_symbol="cacheservice.driver.v1.DriverService"),
+    ]
+    async with grpc.aio.insecure_channel(address_of(await started(stack))) as channel:
+        call = ServerReflectionStub(channel).ServerReflectionInfo(iter(requests))  # type: ignore[operator, arg-type]
+        listed, driver = [response async for response in call]
+    packages = {each.name.rpartition(".")[0] for each in listed.list_services_response.service}
+    assert packages == {"cacheservice.v1", "grpc.health.v1", "grpc.reflection.v1alpha"}
+    assert driver.HasField("file_descriptor_response")

@@ -10,6 +10,7 @@ from typing import Any
 
 import grpc
 import pytest
+from google.rpc.code_pb2 import UNIMPLEMENTED
 from grpc_health.v1.health_pb2 import HealthCheckResponse
 
 from cacheservice.clock import ManualClock
@@ -20,6 +21,7 @@ from cacheservice.server.peers import gossip as refusals
 from cacheservice.server.peers.gossip import Refusals
 from cacheservice.v1.cache_pb2 import GetRequest
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
+from cacheservice.wire.status import from_call
 from tests.certificates import Authority, settings_of
 from tests.grpcio import from_rpc_error
 from tests.unit.server.joins import NOBODY, joining, readiness, refused
@@ -114,6 +116,12 @@ def test_a_refusal_counts_until_it_is_withdrawn_or_expires() -> None:
     heard.failed("n1", serves)
     clock.advance(refusals.REMEMBERED_MS)
     assert not heard.by(["n1"])
+
+
+def test_a_seed_without_this_peer_service_refuses() -> None:
+    heard = Refusals(ManualClock())
+    heard.failed("n1", from_call(UNIMPLEMENTED, "there is no such method", b""))
+    assert "another version" in heard.by(["n1"])
 
 
 def test_refusals_have_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:

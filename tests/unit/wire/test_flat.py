@@ -8,7 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.driver.v1 import driver_pb2
+from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.v1 import collections_pb2
 from cacheservice.wire import flat
 from cacheservice.wire.flat import MAX_FLAT_BYTES, FlatRequest, FlatResponse
@@ -116,4 +117,4 @@ def test_the_kinds_are_those_of_the_contract() -> None:
 def test_each_operation_on_a_key_has_a_row_in_the_table() -> None:
     on_keys = set(pb.KeyOperation.DESCRIPTOR.fields_by_name) - {"renew", "collection"}
     assert {rpc.field for rpc in flat.KEY_RPCS.values()} == on_keys
-    assert set(flat.COLLECTION_RPCS) == set(collections_pb2.CollectionOperation.DESCRIPTOR.fields_by_number)
+    assert set(flat.COLLECTION_RPCS) == set(driver_pb2.CollectionOperation.DESCRIPTOR.fields_by_number)

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from cacheservice.v1 import peer_pb2
+from cacheservice.peer.v1 import peer_pb2
 from cacheservice.wire import flat
 from cacheservice.wire.flat import PEER_RESPONSE_TAG, FlatPeerRequest, FlatResponse
 from tests.unit.wire.flat_model import field_of

@@ -7,9 +7,9 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
+from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.node.operations import AwaitedLoad, GetOutcome, GetResult, Lease, LoadFailure
 from cacheservice.server.codecs import encode
-from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire.flat import read_only_key
 
 UINT64, TIMES = st.integers(0, 2**64 - 1), st.integers(0, 2**48)
@@ -27,12 +27,12 @@ RARE: list[dict[str, Any]] = [
 ]
 
 
-@given(USUAL, UINT64)
-def test_a_response_has_all_fields_of_its_result(usual: Any, epoch: int) -> None:
+@given(USUAL)
+def test_a_response_has_all_fields_of_its_result(usual: Any) -> None:
     for rare in [{}, *RARE]:
         result = GetResult(*usual, **rare)
-        response: Any = encode.get_in_parts(result, epoch)
-        assert (response if rare else pb.GetResponse.FromString(response)) == encode.get(result, epoch)
+        response: Any = encode.get_in_parts(result)
+        assert (response if rare else pb.GetResponse.FromString(response)) == encode.get(result)
 
 
 @given(st.text(), st.binary(max_size=6))

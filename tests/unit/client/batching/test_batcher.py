@@ -26,6 +26,7 @@ from cacheservice.client.batching.batch import (
 from cacheservice.client.batching.batcher import MIN_BATCH_KEYS, Batcher
 from cacheservice.client.batching.callers import Future, MultiKeyCaller, SingleKeyCallers
 from cacheservice.client.batching.operations import RpcOperation
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import InvalidArgument, NoOwnerReachable
 from cacheservice.limits import MAX_COMBINED, MAX_COMBINED_BYTES
 from cacheservice.v1 import cache_pb2 as pb
@@ -41,7 +42,7 @@ class NaiveNode:
 
     def do(self, batch: Batch) -> None:
         request = request_of(batch)
-        response = pb.ExchangeResponse(batch_id=1)
+        response = driver_pb2.ExchangeResponse(batch_id=1)
         match request.WhichOneof("batch"):
             case "get":
                 found = [self.values.get(key) for key in request.get.keys]
@@ -64,25 +65,27 @@ class NaiveNode:
                     response.operations.results.append(self.do_one(operation))
         assert batch.complete(response) == ([], [], {})
 
-    def do_one(self, operation: pb.KeyOperation) -> pb.KeyResult:
+    def do_one(self, operation: driver_pb2.KeyOperation) -> driver_pb2.KeyResult:
         """Reads, touches, which a value shows here, or adds to what is no number at first."""
         match operation.WhichOneof("operation"):
             case "get":
-                return pb.KeyResult(get=pb.GetResponse(value=self.values.get(operation.get.key, b"none")))
+                return driver_pb2.KeyResult(
+                    get=driver_pb2.GetResponse(value=self.values.get(operation.get.key, b"none"))
+                )
             case "touch":
                 key = operation.touch.key
                 outcome = pb.TOUCH_OUTCOME_TOUCHED if key in self.values else pb.TOUCH_OUTCOME_NOT_FOUND
                 if key in self.values:
                     self.values[key] += b"+"
-                return pb.KeyResult(touch=pb.TouchResponse(outcome=outcome))
+                return driver_pb2.KeyResult(touch=pb.TouchResponse(outcome=outcome))
             case _:
                 key = operation.increment.key
                 self.values[key] = self.values.get(key, b"") + b"1"
-                return pb.KeyResult(increment=pb.IncrementResponse(value=len(self.values[key])))
+                return driver_pb2.KeyResult(increment=pb.IncrementResponse(value=len(self.values[key])))
 
 
 OPERATIONS: dict[str, Callable[[str], RpcOperation]] = {
-    "lookup": lambda key: RpcOperation(key, pb.GetRequest(key=key)),
+    "lookup": lambda key: RpcOperation(key, driver_pb2.GetRequest(key=key)),
     "touch": lambda key: RpcOperation(key, pb.TouchRequest(key=key)),
     "incr": lambda key: RpcOperation(key, pb.IncrementRequest(key=key)),
 }
@@ -116,7 +119,7 @@ async def test_operations_on_one_key_are_done_in_their_order(
             case "remove":
                 expected.append((waiting.remove(key), model.values.pop(key, None) is not None))
             case "lookup" | "touch" | "incr":
-                operation, message = OPERATIONS[step](key), pb.KeyOperation()
+                operation, message = OPERATIONS[step](key), driver_pb2.KeyOperation()
                 operation.fill(message)
                 [(_, response)] = model.do_one(message).ListFields()
                 expected.append((waiting.execute(operation), response))
@@ -305,7 +308,9 @@ async def test_several_callers_keys_leave_together_and_come_back_apart() -> None
     [joined] = waiting.take(single_key=True, multi_key=True, in_flight=0, multi_key_in_flight=100)
     assert joined.keys == ["0a", "0b", "1a", "1b", "2a", "2b"]
     values = [key.encode() for key in joined.keys]
-    response = pb.ExchangeResponse(get=pb.GetResultColumns(outcomes=[pb.GET_OUTCOME_HIT] * 6, values=values))
+    response = driver_pb2.ExchangeResponse(
+        get=driver_pb2.GetResultColumns(outcomes=[pb.GET_OUTCOME_HIT] * 6, values=values)
+    )
     response.errors.add(index=2, status=to_status(NoOwnerReachable("lost")))
     response.errors.add(index=5, status=to_status(InvalidArgument("wrong")))
     elsewhere, again, _ = joined.complete(response)
@@ -314,8 +319,8 @@ async def test_several_callers_keys_leave_together_and_come_back_apart() -> None
     assert isinstance(callers[2].future.exception(), InvalidArgument)
     rest = joined.select(elsewhere)
     assert not rest.receiver.is_done
-    columns = pb.GetResultColumns(outcomes=[pb.GET_OUTCOME_MISS], values=[b""])
-    assert rest.complete(pb.ExchangeResponse(get=columns)) == ([], [], {})
+    columns = driver_pb2.GetResultColumns(outcomes=[pb.GET_OUTCOME_MISS], values=[b""])
+    assert rest.complete(driver_pb2.ExchangeResponse(get=columns)) == ([], [], {})
     assert callers[1].future.result() == {"1b": b"1b"}
     assert rest.receiver.is_done
     [last] = waiting.take(single_key=True, multi_key=True, in_flight=0, multi_key_in_flight=100)

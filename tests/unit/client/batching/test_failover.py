@@ -12,6 +12,7 @@ import pytest
 from cacheservice.client import Client
 from cacheservice.client.aio import reconnect
 from cacheservice.client.cluster.nodes import Nodes
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import (
     CacheServiceError,
     DeadlineExceeded,
@@ -54,7 +55,7 @@ from tests.unit.client.scripted import Answer, Script, ScriptedNode, Teller
 from tests.waiting import until
 
 
-def cut(_: pb.ExchangeRequest) -> Answer:
+def cut(_: driver_pb2.ExchangeRequest) -> Answer:
     return Unavailable("cut")
 
 
@@ -76,7 +77,7 @@ async def test_behind_the_only_address_there_may_be_another_node(play: Play, con
     """As behind that of a Service, whose node here has just been killed."""
     has_cut = False
 
-    def cut_once(request: pb.ExchangeRequest) -> Answer:
+    def cut_once(request: driver_pb2.ExchangeRequest) -> Answer:
         nonlocal has_cut
         if has_cut:
             return hits(request)
@@ -132,7 +133,7 @@ async def test_an_overloaded_node_is_not_made_up_for_by_another(play: Play, conn
 
 
 async def test_single_keys_that_found_no_owner_are_asked_for_elsewhere(play: Play, connect: Connect) -> None:
-    def half(request: pb.ExchangeRequest) -> pb.ExchangeResponse:
+    def half(request: driver_pb2.ExchangeRequest) -> driver_pb2.ExchangeResponse:
         response = hits(request)
         for row in range(0, len(request.get.keys), 2):
             response.errors.add(index=row, status=to_status(NoOwnerReachable("lost")))
@@ -190,9 +191,9 @@ async def test_a_node_that_comes_back_is_found_again(stack: AsyncExitStack, conn
                 await asyncio.sleep(0.01)
 
 
-def leasing(_: pb.ExchangeRequest) -> pb.ExchangeResponse:
+def leasing(_: driver_pb2.ExchangeRequest) -> driver_pb2.ExchangeResponse:
     """Has nothing, and lets the caller load it."""
-    response = pb.ExchangeResponse()
+    response = driver_pb2.ExchangeResponse()
     response.get.outcomes.append(pb.GET_OUTCOME_MISS)
     response.get.values.append(b"")
     response.get.leases.add(index=0, token=b"late")
@@ -443,7 +444,7 @@ async def test_silent_connections_cost_one_unary_call_together(
         relay.swallows = True
     with pytest.raises(OutcomeUnknown):
         await nodes.call(
-            lambda node, _: node.cache.Get(pb.GetRequest(key="k"), timeout=0.01), idempotent=False
+            lambda node, _: node.driver.Get(driver_pb2.GetRequest(key="k"), timeout=0.01), idempotent=False
         )
     assert all(connection and not connection.accepts_calls for connection in connections)
 

@@ -14,10 +14,10 @@ import pytest
 from cacheservice.client import Client, SyncClient
 from cacheservice.client.batching.operations import MAX_ON_STREAM, Get
 from cacheservice.client.sync.multiplexer import call_of
+from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.errors import NotReady, OutcomeUnknown, Unavailable
 from cacheservice.testing.relay import Relay
 from cacheservice.util.address import split_address
-from cacheservice.v1 import cache_pb2 as pb
 from tests.unit.client.batching.answers import cut, does, failing
 from tests.unit.client.batching.delays import (
     Call,

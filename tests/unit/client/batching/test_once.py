@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from cacheservice.client import Client, SyncClient
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import (
     NoOwnerReachable,
     NotReady,
@@ -75,7 +76,7 @@ async def test_a_possibly_executed_write_fails_over_as_a_retry(two: Any, name: s
     assert await ONCE[name](cache)
     [retry] = other.requests
     assert retry.attempt.request_id
-    assert retry.attempt.retry_window_ms
+    assert retry.attempt.retry_window_seconds
 
 
 @pytest.mark.parametrize("is_blocking", [False, True])
@@ -122,17 +123,17 @@ async def test_a_new_stream_for_new_credentials_waits_for_what_is_in_flight(
     """The first request is answered only after the second one was refused."""
     first: list[int] = []
 
-    def answer(request: pb.ExchangeRequest) -> Answer:
+    def answer(request: driver_pb2.ExchangeRequest) -> Answer:
         if request.HasField("operations"):
             first.append(request.batch_id)
             return None
         if node.streams == 1 and len(first) == 1:
             refused = to_status(Unauthenticated("an old token"))
-            done = pb.ExchangeResponse(batch_id=first[0])
+            done = driver_pb2.ExchangeResponse(batch_id=first[0])
             done.operations.results.append(RESULTS["increment"])
             first.clear()
-            return [pb.ExchangeResponse(batch_id=request.batch_id, refused=refused), done]
-        found = pb.ExchangeResponse()
+            return [driver_pb2.ExchangeResponse(batch_id=request.batch_id, refused=refused), done]
+        found = driver_pb2.ExchangeResponse()
         found.get.outcomes.append(pb.GET_OUTCOME_HIT)
         found.get.values.append(b"v")
         return found

@@ -13,6 +13,8 @@ import pytest
 
 from cacheservice.client import Client, JsonCodec, NearCache, SetResult
 from cacheservice.client.batching.operations import MAX_ON_STREAM
+from cacheservice.driver.v1 import driver_pb2
+from cacheservice.driver.v1.driver_pb2_grpc import add_DriverServiceServicer_to_server
 from cacheservice.errors import (
     CacheServiceError,
     DeadlineExceeded,
@@ -23,7 +25,6 @@ from cacheservice.errors import (
 )
 from cacheservice.limits import MAX_KEY_BYTES
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.v1.cache_pb2_grpc import add_CacheServiceServicer_to_server
 from cacheservice.wire.status import to_status
 from tests.steady_time import SteadyTime
 from tests.unit.client.conftest import Start
@@ -34,20 +35,24 @@ KEYS = ["a", "b", "lost:1", "lost:2"]
 Connect = Callable[..., Any]
 
 
-def answering(error: CacheServiceError) -> Callable[[pb.ExchangeRequest], pb.ExchangeResponse]:
+def answering(
+    error: CacheServiceError,
+) -> Callable[[driver_pb2.ExchangeRequest], driver_pb2.ExchangeResponse]:
     """A node that has the keys of others' the value of, but for those that are lost."""
 
-    def answer(request: pb.ExchangeRequest) -> pb.ExchangeResponse:
+    def answer(request: driver_pb2.ExchangeRequest) -> driver_pb2.ExchangeResponse:
         keys = request.get.keys
-        columns = pb.GetResultColumns(outcomes=[pb.GET_OUTCOME_HIT] * len(keys), values=[b"v"] * len(keys))
+        columns = driver_pb2.GetResultColumns(
+            outcomes=[pb.GET_OUTCOME_HIT] * len(keys), values=[b"v"] * len(keys)
+        )
         if not request.get.values_only:
             columns.versions[:], columns.ttl_ms[:] = [1] * len(keys), [60_000] * len(keys)
         errors = [
-            pb.ExchangeError(index=row, status=to_status(error))
+            driver_pb2.ExchangeError(index=row, status=to_status(error))
             for row, key in enumerate(keys)
             if key.startswith("lost")
         ]
-        return pb.ExchangeResponse(get=columns, errors=errors)
+        return driver_pb2.ExchangeResponse(get=columns, errors=errors)
 
     return answer
 
@@ -56,7 +61,7 @@ def answering(error: CacheServiceError) -> Callable[[pb.ExchangeRequest], pb.Exc
 def connect(stack: AsyncExitStack) -> Connect:
     async def to_node(error: CacheServiceError, **options: Any) -> Client:
         server = grpc.aio.server()
-        add_CacheServiceServicer_to_server(ScriptedNode(answering(error)), server)  # type: ignore[abstract]
+        add_DriverServiceServicer_to_server(ScriptedNode(answering(error)), server)  # type: ignore[abstract]
         port = server.add_insecure_port("127.0.0.1:0")
         await server.start()
         stack.push_async_callback(server.stop, 0)
@@ -149,15 +154,15 @@ async def test_large_values_share_the_timeout_of_their_call(
     left: list[float] = []
 
     class Slow(ScriptedNode):
-        async def Set(self, request: Any, context: Any) -> pb.SetResponse:  # noqa: N802
+        async def Set(self, request: Any, context: Any) -> driver_pb2.SetResponse:  # noqa: N802
             left.append(context.time_remaining())
             steady_time.advance(100)
             if len(left) >= 3:
                 await asyncio.Event().wait()
-            return pb.SetResponse(outcome=pb.SET_OUTCOME_STORED, version=1, replicas=1)
+            return driver_pb2.SetResponse(outcome=pb.SET_OUTCOME_STORED, version=1, replicas=1)
 
     server = grpc.aio.server(options=[("grpc.max_receive_message_length", -1)])
-    add_CacheServiceServicer_to_server(Slow(lambda _: None), server)  # type: ignore[abstract]
+    add_DriverServiceServicer_to_server(Slow(lambda _: None), server)  # type: ignore[abstract]
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
     stack.push_async_callback(server.stop, 0)

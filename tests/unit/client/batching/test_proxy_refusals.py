@@ -15,6 +15,7 @@ from cacheservice.rpc.http2.headers import trailers
 from cacheservice.rpc.http2.receiver import NULL_RECEIVER, Receiver
 from cacheservice.rpc.server import call_status
 from cacheservice.v1.cache_pb2 import IncrementRequest
+from cacheservice.wire.status import EXCHANGE
 from tests.unit.frontends.faults import handlers_of, refused_stream
 from tests.unit.server.serving import address_of, started
 
@@ -23,6 +24,9 @@ Refuse = Callable[[Stream], None]
 
 def not_ready(stream: Stream) -> None:
     stream.finish(trailers(call_status(NotReady("this node is about to stop"))))
+
+
+PATHS = {"Exchange": EXCHANGE, "Increment": "/cacheservice.v1.CacheService/Increment"}
 
 
 class RefusingTwice:
@@ -42,12 +46,12 @@ class RefusingTwice:
 
 
 @pytest.mark.parametrize("refuse", [not_ready, refused_stream])
-@pytest.mark.parametrize("method", ["Exchange", "Increment"])
+@pytest.mark.parametrize("method", PATHS)
 async def test_an_increment_refused_by_a_proxy_is_sent_again(
     stack: AsyncExitStack, method: str, refuse: Refuse
 ) -> None:
     server = await started(stack)
-    handlers, path = handlers_of(server), f"/cacheservice.v1.CacheService/{method}"
+    handlers, path = handlers_of(server), PATHS[method]
     handlers[path] = refusing = RefusingTwice(handlers[path], refuse)
     async with Client(address_of(server), routing="proxy", timeout=20) as cache:
         if method == "Exchange":

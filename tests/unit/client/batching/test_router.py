@@ -14,10 +14,10 @@ import pytest
 from cacheservice.client import Client
 from cacheservice.client.batching import node_stream as stream
 from cacheservice.client.batching.batcher import MAX_WAITING, MIN_BATCH_KEYS
+from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.errors import AnswerTooLarge, DeadlineExceeded, Overloaded, ResourceExhausted, Unavailable
 from cacheservice.limits import MAX_COMBINED_BYTES
 from cacheservice.server.app import NodeServer
-from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.admin_pb2 import StatsRequest
 from cacheservice.v1.cluster_pb2 import MEMBER_STATE_ALIVE
 from cacheservice.wire.status import to_status

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from cacheservice.client import Client, Outcome
-from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.driver.v1 import driver_pb2 as pb
 
 
 async def set_absent(cache: Client, key: str) -> pb.SetResponse:
     request = pb.SetRequest(key=key, absent=True, ttl_seconds=60)
     return await cache.nodes.call(
-        lambda node, timeout: node.cache.Set(request, timeout=timeout), idempotent=True
+        lambda node, timeout: node.driver.Set(request, timeout=timeout), idempotent=True
     )
 
 

@@ -6,6 +6,7 @@ import asyncio
 from typing import Any
 
 from cacheservice.client.batching.batch import LeasedMultiKeyCaller, LeasedRead, LeasedReadBatch
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import Unavailable
 from cacheservice.limits import MAX_COMBINED
 from cacheservice.v1 import cache_pb2 as pb
@@ -22,13 +23,15 @@ class Returns:
         self.leases.append((key, token))
 
 
-def answer(*tokens: bytes, outcome: pb.GetOutcome.ValueType = pb.GET_OUTCOME_MISS) -> pb.ExchangeResponse:
+def answer(
+    *tokens: bytes, outcome: pb.GetOutcome.ValueType = pb.GET_OUTCOME_MISS
+) -> driver_pb2.ExchangeResponse:
     """Of a row for each token, which is empty where somebody else has the lease."""
-    columns = pb.GetResultColumns(outcomes=[outcome] * len(tokens), values=[b"old"] * len(tokens))
+    columns = driver_pb2.GetResultColumns(outcomes=[outcome] * len(tokens), values=[b"old"] * len(tokens))
     for index, token in enumerate(tokens):
         if token:
             columns.leases.add(index=index, token=token)
-    return pb.ExchangeResponse(get=columns)
+    return driver_pb2.ExchangeResponse(get=columns)
 
 
 async def test_one_of_the_callers_that_share_a_row_gets_the_lease() -> None:

@@ -17,16 +17,19 @@ from asgiref.sync import sync_to_async
 
 from cacheservice import Client, SyncClient
 from cacheservice.client.client import ClientHost
+from cacheservice.driver.v1 import driver_pb2
+from cacheservice.driver.v1.driver_pb2_grpc import DriverServiceStub
 from cacheservice.errors import OriginBusy
 from cacheservice.explain.key import describe_key
 from cacheservice.explain.loads import concurrent_loads
 from cacheservice.origin import AT_LIMIT, BRAKING, WINDOW_LOADS
 from cacheservice.testing import LocalCluster
-from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.v1 import explain_pb2
 from cacheservice.v1.admin_pb2 import StatsRequest, StatusRequest
 from cacheservice.v1.admin_pb2_grpc import AdminServiceStub
-from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
+from cacheservice.v1.explain_pb2_grpc import ExplainServiceStub
 from tests.steady_time import SteadyTime
+from tests.stubs import cache_stub
 from tests.unit.client.conftest import Connect
 from tests.unit.client.origin import Origin
 from tests.unit.server.serving import channel_to
@@ -93,7 +96,7 @@ async def test_operators_are_told_of_the_brake(
 ) -> None:
     server = braked.servers["n1"]
     channel = await channel_to(stack, server)
-    explained = await CacheServiceStub(channel).Explain(pb.ExplainRequest(key="post:1"))
+    explained = await ExplainServiceStub(channel).Explain(explain_pb2.ExplainRequest(key="post:1"))
     assert "keep failing slowly, so the brake lets only 1 run" in describe_key(explained)["state"]
     assert "cacheservice_load_braking 1" in (await fetch(server.http_port, "/metrics")).text
     steady_time.advance(1)
@@ -137,10 +140,10 @@ async def test_a_batch_runs_whole_if_one_of_its_primaries_admits_it(
     connect: Connect, stack: AsyncExitStack, caller: str
 ) -> None:
     cluster = await stack.enter_async_context(LocalCluster(2, max_loads_per_second=0.001))
-    stub: Any = CacheServiceStub(await channel_to(stack, cluster.servers["n1"]))
+    stub = cache_stub(await channel_to(stack, cluster.servers["n1"]))
 
     async def leases(keys: list[str]) -> int:
-        found = await stub.BatchGet(pb.BatchGetRequest(keys=keys, lease=pb.LeaseOptions()))
+        found = await stub.BatchGet(driver_pb2.BatchGetRequest(keys=keys, lease=driver_pb2.LeaseOptions()))
         return sum(bool(each.response.lease_token) for each in found.results)
 
     assert await leases(["post:takes the turn of one node"]) == 1
@@ -157,9 +160,11 @@ async def test_a_batch_runs_whole_if_one_of_its_primaries_admits_it(
 
 async def test_a_stubs_batch_that_has_waited_gets_all_its_leases(stack: AsyncExitStack) -> None:
     cluster = await stack.enter_async_context(LocalCluster(2, max_loads_per_second=20))
-    stub: Any = CacheServiceStub(await channel_to(stack, cluster.servers["n1"]))
+    stub = cache_stub(await channel_to(stack, cluster.servers["n1"]))
     for page in "ab":
-        request = pb.BatchGetRequest(keys=[key + page for key in PAGE], lease=pb.LeaseOptions(wait_ms=500))
+        request = driver_pb2.BatchGetRequest(
+            keys=[key + page for key in PAGE], lease=driver_pb2.LeaseOptions(wait_ms=500)
+        )
         found = await stub.BatchGet(request, timeout=20)
         assert all(each.response.lease_token for each in found.results)
 
@@ -187,7 +192,9 @@ async def test_operators_are_told_of_the_setting(
     admin = AdminServiceStub(channel)
     for _ in range(5):
         for key in PAGE[:10]:
-            await CacheServiceStub(channel).Get(pb.GetRequest(key=key, lease=pb.LeaseOptions()))
+            await DriverServiceStub(channel).Get(
+                driver_pb2.GetRequest(key=key, lease=driver_pb2.LeaseOptions())
+            )
         steady_time.advance(0.6)
         status = await admin.Status(StatusRequest())
     assert warning in status.warnings[0].reason
@@ -204,8 +211,8 @@ async def test_a_batch_across_namespaces_is_one_load(
     cache, origin = await connect(cluster.addresses, routing=routing), Origin()
     await cache.get_or_load("connects", Origin().load)
     await until(lambda: ClientHost(cache).known_topology().origins)
-    stub = CacheServiceStub(await channel_to(stack, cluster.servers["n1"]))
-    await stub.Get(pb.GetRequest(key="takes one node's place", lease=pb.LeaseOptions()))
+    stub = cache_stub(await channel_to(stack, cluster.servers["n1"]))
+    await stub.Get(driver_pb2.GetRequest(key="takes one node's place", lease=driver_pb2.LeaseOptions()))
     await cache.get_or_load_many([f"kind{number}:a" for number in range(30)], origin.load_many, wait=0)
     assert list(map(len, origin.calls)) == [30]
 

@@ -16,10 +16,10 @@ from cacheservice.client import Client, JsonCodec, NearCache, Outcome, SyncClien
 from cacheservice.client.batching.batch import ReadBatch, VersionedReadBatch
 from cacheservice.client.batching.callers import MultiKeyCaller
 from cacheservice.client.batching.router import Router
+from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.node.shard.sweeps import Sweeps
 from cacheservice.ring import Ring, RingMember
 from cacheservice.testing import LocalCluster, wait_until
-from cacheservice.v1 import cache_pb2 as pb
 from tests.unit.client.internals import peek_copy, remembered_changes, router_of, set_clock_ahead
 from tests.unit.client.leaving import TIMES, pending, request_of, taken
 from tests.unit.client.near_cache.cluster import DEADLINE_SECONDS, Cluster, Routing, copies_of, hears, until
@@ -162,7 +162,7 @@ async def test_an_absence_is_kept_but_no_stale_value(cluster: Cluster) -> None:
         while (await other.lookup("near:1")).outcome is not Outcome.STALE:
             await asyncio.sleep(0.01)
     absent = pb.SetRequest(key="near:2", absent=True, ttl_seconds=60)
-    await other.nodes.at(cluster.address("n1")).cache.Set(absent)
+    await other.nodes.at(cluster.address("n1")).driver.Set(absent)
     await hears(cache)
     for _ in range(2):
         assert await cache.get("near:1") == b"1"

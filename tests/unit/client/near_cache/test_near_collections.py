@@ -13,10 +13,10 @@ import pytest
 
 from cacheservice.client import Client, NearCache, SyncClient
 from cacheservice.client.near_cache.reads import read_collection
+from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.errors import WrongKind
 from cacheservice.limits import MAX_MEMBER_BYTES
-from cacheservice.v1 import collections_pb2 as pb
-from cacheservice.v1.collections_pb2_grpc import CollectionServiceStub
+from tests.stubs import collection_stub
 from tests.unit.client.internals import cached_requests, set_clock_ahead
 from tests.unit.client.near_cache.cluster import DEADLINE_SECONDS, Cluster, Routing, copies_of, until
 from tests.unit.client.near_cache.copies import live
@@ -209,7 +209,7 @@ async def test_the_primary_allows_a_copy_through_any_node_but_only_if_asked(
 ) -> None:
     await (await cluster.client()).list(KEY).push(b"a")
     for server in cluster.servers.values():
-        stub = CollectionServiceStub(await channel_to(stack, server))
+        stub = collection_stub(await channel_to(stack, server))
         for for_copy in (False, True):
             response = await stub.ListRange(pb.ListRangeRequest(key=KEY, for_copy=for_copy))
             assert response.elements == [b"a"]

@@ -18,7 +18,7 @@ from cacheservice.client.batching.batch import Versioned
 from cacheservice.client.near_cache import store as module
 from cacheservice.client.near_cache.store import COPY_BYTES, NearCacheStore, Ticket
 from cacheservice.client.near_cache.watch import LIVE_SECONDS, NearWatch, TrackedStream
-from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.driver.v1 import driver_pb2 as pb
 from tests.effort import examples
 from tests.unit.client.internals import remembered_changes
 from tests.unit.client.near_cache.copies import FOR_EVER, live

@@ -9,6 +9,8 @@ from typing import Any
 
 import grpc
 
+from cacheservice.driver.v1 import driver_pb2
+from cacheservice.driver.v1.driver_pb2_grpc import DriverServiceStub
 from cacheservice.node.operations import GetOutcome
 from cacheservice.node.shard.columns import Reads
 from cacheservice.rpc.builtin.calls import Methods
@@ -17,8 +19,8 @@ from cacheservice.rpc.http2.memory_budget import MemoryBudget
 from cacheservice.rpc.timing import QueueDelayEstimator
 from cacheservice.server.admission import Admission
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from cacheservice.wire.status import EXCHANGE
+from tests.stubs import cache_stub
 from tests.unit.frontends.grpc.scripted import cache_methods
 from tests.unit.server.serving import serving as serving_methods
 
@@ -26,13 +28,15 @@ MiB = 1024 * 1024
 HIT, MISS, STALE = pb.GET_OUTCOME_HIT, pb.GET_OUTCOME_MISS, pb.GET_OUTCOME_STALE
 
 
-def reads(number: int, *keys: str, **options: Any) -> pb.ExchangeRequest:
-    return pb.ExchangeRequest(batch_id=number, get=pb.GetColumns(keys=keys, **options))
+def reads(number: int, *keys: str, **options: Any) -> driver_pb2.ExchangeRequest:
+    return driver_pb2.ExchangeRequest(batch_id=number, get=driver_pb2.GetColumns(keys=keys, **options))
 
 
-async def exchange(channel: grpc.aio.Channel, *requests: pb.ExchangeRequest) -> list[pb.ExchangeResponse]:
+async def exchange(
+    channel: grpc.aio.Channel, *requests: driver_pb2.ExchangeRequest
+) -> list[driver_pb2.ExchangeResponse]:
     """Sends everything at once; the answers in the order of their batches."""
-    call: Any = CacheServiceStub(channel).Exchange()
+    call: Any = DriverServiceStub(channel).Exchange()
     for request in requests:
         await call.write(request)
     await call.done_writing()
@@ -84,4 +88,4 @@ async def serving(
     methods = Methods()
     methods.handlers[EXCHANGE] = Pipelines(arrivals).handler(cache_methods(batches, admission)[EXCHANGE])
     async with serving_methods(methods, buffers) as channel:
-        yield CacheServiceStub(channel)
+        yield cache_stub(channel)

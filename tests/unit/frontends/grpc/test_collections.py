@@ -11,13 +11,13 @@ from typing import Any
 import grpc
 import pytest
 
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import InvalidArgument, NotACounter, WrongKind
 from cacheservice.server.app import NodeServer
 from cacheservice.v1 import cache_pb2
 from cacheservice.v1 import collections_pb2 as pb
-from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
-from cacheservice.v1.collections_pb2_grpc import CollectionServiceStub
 from tests.grpcio import error_of
+from tests.stubs import cache_stub, collection_stub
 from tests.unit.server.internals import node_of
 from tests.unit.server.reports import key_on
 from tests.unit.server.serving import address_of, two_settled
@@ -34,8 +34,8 @@ class Cluster:
 
     def __init__(self, nodes: list[NodeServer], channel: grpc.aio.Channel) -> None:
         self.nodes = nodes
-        self.collections: Any = CollectionServiceStub(channel)
-        self.cache: Any = CacheServiceStub(channel)
+        self.collections = collection_stub(channel)
+        self.cache = cache_stub(channel)
 
     def held(self, key: str) -> set[bytes]:
         """What the nodes hold of the key, without times."""
@@ -68,7 +68,7 @@ def scored(**scores: float) -> list[pb.ScoredMember]:
 
 async def test_a_sorted_set_orders_members_by_score(cluster: Cluster, collections: Any, key: str) -> None:
     added = await collections.SortedSetAdd(pb.SortedSetAddRequest(key=key, members=scored(a=1, b=3, c=2)))
-    assert (added.added, added.changed, added.ring_epoch > 0) == (3, 0, True)
+    assert (added.added, added.changed) == (3, 0)
     state = added.state
     assert (state.outcome, state.size, state.replicas, state.version > 0) == (DONE, 3, 2, True)
     moved = await collections.SortedSetAdd(
@@ -79,19 +79,23 @@ async def test_a_sorted_set_orders_members_by_score(cluster: Cluster, collection
     assert (moved.added, moved.changed, moved.state.size) == (1, 1, 3)
     assert moved.state.version > state.version
 
-    newest = await collections.SortedSetRange(pb.SortedSetRangeRequest(key=key, highest_first=True, limit=2))
+    newest = await collections.SortedSetRange(
+        driver_pb2.SortedSetRangeRequest(key=key, highest_first=True, limit=2)
+    )
     assert (newest.members, newest.scores) == (["b", "d"], [4, 2])
     assert (newest.matching, newest.size, newest.version) == (3, 3, moved.state.version)
     ranks = pb.RankRange(first=1, count=1)
-    second = await collections.SortedSetRange(pb.SortedSetRangeRequest(key=key, ranks=ranks))
+    second = await collections.SortedSetRange(driver_pb2.SortedSetRangeRequest(key=key, ranks=ranks))
     assert (second.members, second.matching) == (["d"], 1)
     scores = pb.ScoreRange(min=2, max=4, excludes_max=True)
-    low = await collections.SortedSetRange(pb.SortedSetRangeRequest(key=key, scores=scores, offset=1))
+    low = await collections.SortedSetRange(driver_pb2.SortedSetRangeRequest(key=key, scores=scores, offset=1))
     assert (low.members, low.matching) == (["d"], 2)
 
     sums = await collections.SortedSetIncrement(pb.SortedSetIncrementRequest(key=key, member="c", delta=10))
     assert sums.score == 12
-    places = await collections.SortedSetScores(pb.SortedSetScoresRequest(key=key, members=["c", "x", "d"]))
+    places = await collections.SortedSetScores(
+        driver_pb2.SortedSetScoresRequest(key=key, members=["c", "x", "d"])
+    )
     assert [(place.found, place.score, place.rank) for place in places.scores] == [
         *((True, 12, 2), (False, 0, 0), (True, 2, 0)),
     ]
@@ -107,15 +111,15 @@ async def test_a_sorted_set_orders_members_by_score(cluster: Cluster, collection
     removed = await collections.SortedSetRemove(pb.SortedSetRemoveRequest(key=key, scores=pb.ScoreRange()))
     assert (removed.removed, removed.state.size, removed.state.version) == (1, 0, 0)
     assert cluster.held(key) == set()
-    assert (await collections.SortedSetRange(pb.SortedSetRangeRequest(key=key))).size == 0
+    assert (await collections.SortedSetRange(driver_pb2.SortedSetRangeRequest(key=key))).size == 0
 
 
 async def test_a_feed_comes_with_its_posts(cluster: Cluster, collections: Any, key: str) -> None:
     for post in ("a", "b", "c"):
-        await cluster.cache.Set(cache_pb2.SetRequest(key=f"post:{post}", value=post.encode() * 2))
+        await cluster.cache.Set(driver_pb2.SetRequest(key=f"post:{post}", value=post.encode() * 2))
     await collections.SetAdd(pb.SetAddRequest(key="post:d", members=["x"]))
     await collections.SortedSetAdd(pb.SortedSetAddRequest(key=key, members=scored(a=1, b=2, x=3, d=4)))
-    request = pb.SortedSetRangeRequest(key=key, highest_first=True, values_under="post:")
+    request = driver_pb2.SortedSetRangeRequest(key=key, highest_first=True, values_under="post:")
     feed = await collections.SortedSetRange(request)
     assert feed.members == ["d", "x", "b", "a"]
     assert (feed.values, feed.missing) == ([b"", b"", b"bb", b"aa"], [1])
@@ -138,10 +142,10 @@ async def test_a_hash_stores_fields_with_their_ttls(cluster: Cluster, collection
     anew = [pb.HashField(name="a", value=b"9"), pb.HashField(name="c", value=b"3")]
     written = await collections.HashSet(pb.HashSetRequest(key=key, fields=anew, if_absent=True))
     assert (written.added, written.state.size) == (1, 3)
-    found = await collections.HashGet(pb.HashGetRequest(key=key))
+    found = await collections.HashGet(driver_pb2.HashGetRequest(key=key))
     assert [(field.name, field.value) for field in found.fields] == [("a", b"1"), ("b", b"x"), ("c", b"3")]
     assert [field.ttl_seconds > 0 for field in found.fields] == [False, True, False]
-    some = await collections.HashGet(pb.HashGetRequest(key=key, names=["c", "x", "a"]))
+    some = await collections.HashGet(driver_pb2.HashGetRequest(key=key, names=["c", "x", "a"]))
     assert [field.name for field in some.fields] == ["c", "a"]
     total = await collections.HashIncrement(pb.HashIncrementRequest(key=key, name="a", delta=-5))
     assert total.value == -4
@@ -160,16 +164,20 @@ async def test_a_list_pushes_trims_and_pops_in_order(cluster: Cluster, collectio
         pb.ListPushRequest(key=key, elements=[b"1", b"2"], at_front=True, keep_newest=3)
     )
     assert pushed.state.size == 3
-    found = await collections.ListRange(pb.ListRangeRequest(key=key))
+    found = await collections.ListRange(driver_pb2.ListRangeRequest(key=key))
     assert (found.elements, found.size) == ([b"2", b"1", b"a"], 3)
-    assert (await collections.ListRange(pb.ListRangeRequest(key=key, first=-2, count=1))).elements == [b"1"]
-    assert (await collections.ListRange(pb.ListRangeRequest(key=key, first=-9, count=1))).elements == [b"2"]
+    assert (
+        await collections.ListRange(driver_pb2.ListRangeRequest(key=key, first=-2, count=1))
+    ).elements == [b"1"]
+    assert (
+        await collections.ListRange(driver_pb2.ListRangeRequest(key=key, first=-9, count=1))
+    ).elements == [b"2"]
     assert len(cluster.held(key)) == 1
-    popped = await collections.ListPop(pb.ListPopRequest(key=key, count=2))
+    popped = await collections.ListPop(driver_pb2.ListPopRequest(key=key, count=2))
     assert (popped.elements, popped.state.size) == ([b"a", b"1"], 1)
-    popped = await collections.ListPop(pb.ListPopRequest(key=key, at_front=True))
+    popped = await collections.ListPop(driver_pb2.ListPopRequest(key=key, at_front=True))
     assert (popped.elements, popped.state.version) == ([b"2"], 0)
-    assert (await collections.ListPop(pb.ListPopRequest(key=key))).elements == []
+    assert (await collections.ListPop(driver_pb2.ListPopRequest(key=key))).elements == []
 
 
 async def test_sets_are_queried_and_combined(cluster: Cluster, collections: Any, key: str) -> None:
@@ -177,11 +185,11 @@ async def test_sets_are_queried_and_combined(cluster: Cluster, collections: Any,
     added = await collections.SetAdd(pb.SetAddRequest(key=key, members=["c", "a", "b", "a"]))
     assert (added.added, added.state.size) == (3, 3)
     await collections.SetAdd(pb.SetAddRequest(key=other, members=["b", "d"]))
-    contains = await collections.SetContains(pb.SetContainsRequest(key=key, members=["b", "x"]))
+    contains = await collections.SetContains(driver_pb2.SetContainsRequest(key=key, members=["b", "x"]))
     assert (contains.found, contains.size) == ([True, False], 3)
-    page = await collections.SetMembers(pb.SetMembersRequest(key=key, after="a", limit=1))
+    page = await collections.SetMembers(driver_pb2.SetMembersRequest(key=key, after="a", limit=1))
     assert page.members == ["b"]
-    some = await collections.SetMembers(pb.SetMembersRequest(key=key, at_random=True, limit=2))
+    some = await collections.SetMembers(driver_pb2.SetMembersRequest(key=key, at_random=True, limit=2))
     assert len(set(some.members) & {"a", "b", "c"}) == 2
     for how, expected in ((pb.SET_COMBINATION_ANY, ["a", "b", "c", "d"]), (pb.SET_COMBINATION_ALL, ["b"])):
         combined = await collections.SetCombine(pb.SetCombineRequest(keys=[key, other], combination=how))
@@ -192,30 +200,30 @@ async def test_sets_are_queried_and_combined(cluster: Cluster, collections: Any,
 
 
 async def test_a_write_with_the_same_id_is_made_once(cluster: Cluster, collections: Any, key: str) -> None:
-    first = pb.CollectionTerms(request_id=b"first")
-    push = pb.ListPushRequest(key=key, elements=[b"a"], terms=first)
+    first = pb.CollectionOptions(idempotency_key=b"first")
+    push = pb.ListPushRequest(key=key, elements=[b"a"], options=first)
     done = await collections.ListPush(push)
     again = await collections.ListPush(push)
     assert again.state.outcome == pb.COLLECTION_OUTCOME_ALREADY_DONE
     assert (again.state.version, again.state.size, again.state.replicas) == (done.state.version, 1, 2)
-    popped = await collections.ListPop(pb.ListPopRequest(key=key))
+    popped = await collections.ListPop(driver_pb2.ListPopRequest(key=key))
     assert (popped.elements, popped.state.version) == ([b"a"], 0)
     again = await collections.ListPush(push)
     assert (again.state.outcome, again.state.size) == (pb.COLLECTION_OUTCOME_ALREADY_DONE, 0)
-    get = cache_pb2.GetRequest(key=key)
+    get = driver_pb2.GetRequest(key=key)
     assert (await cluster.cache.Get(get)).outcome == cache_pb2.GET_OUTCOME_MISS
     assert not (await cluster.cache.Scan(cache_pb2.ScanRequest(prefix=key))).entries
-    absent = cache_pb2.SetRequest(key=key, value=b"text", if_absent=True)
+    absent = driver_pb2.SetRequest(key=key, value=b"text", if_absent=True)
     assert (await cluster.cache.Set(absent)).outcome == cache_pb2.SET_OUTCOME_STORED
-    add = pb.SortedSetIncrementRequest(key=f"{key}:scores", member="a", delta=2, terms=first)
+    add = pb.SortedSetIncrementRequest(key=f"{key}:scores", member="a", delta=2, options=first)
     assert [(await collections.SortedSetIncrement(add)).score for _ in range(2)] == [2, 2]
 
 
 async def test_collection_writes_honour_conditions_and_ttls(
     cluster: Cluster, collections: Any, key: str
 ) -> None:
-    def adding(member: str, **terms: Any) -> pb.SetAddRequest:
-        return pb.SetAddRequest(key=key, members=[member], terms=pb.CollectionTerms(**terms))
+    def adding(member: str, **options: Any) -> pb.SetAddRequest:
+        return pb.SetAddRequest(key=key, members=[member], options=pb.CollectionOptions(**options))
 
     assert (await collections.SetAdd(adding("a", if_present=True))).state.outcome == CONFLICT
     made = (await collections.SetAdd(adding("a", if_version=0, ttl_seconds=60, tags=["t"]))).state
@@ -230,17 +238,17 @@ async def test_collection_writes_honour_conditions_and_ttls(
     [entry] = (await cluster.cache.Scan(cache_pb2.ScanRequest(prefix=key))).entries
     assert entry.ttl_seconds > 500
     assert (await cluster.cache.InvalidateTag(cache_pb2.InvalidateTagRequest(tag="t"))).removed == 1
-    assert (await collections.SetMembers(pb.SetMembersRequest(key=key))).size == 0
+    assert (await collections.SetMembers(driver_pb2.SetMembersRequest(key=key))).size == 0
 
 
 async def test_one_caller_loads_a_collection(cluster: Cluster, collections: Any, key: str) -> None:
-    get = cache_pb2.GetRequest(key=key, lease=cache_pb2.LeaseOptions())
+    get = driver_pb2.GetRequest(key=key, lease=driver_pb2.LeaseOptions())
     token = (await cluster.cache.Get(get)).lease_token
     assert token
     waiting = asyncio.ensure_future(
-        cluster.cache.Get(cache_pb2.GetRequest(key=key, lease=cache_pb2.LeaseOptions(wait_ms=20_000)))
+        cluster.cache.Get(driver_pb2.GetRequest(key=key, lease=driver_pb2.LeaseOptions(wait_ms=20_000)))
     )
-    fill = pb.SetAddRequest(key=key, members=["a"], terms=pb.CollectionTerms(lease_token=token))
+    fill = pb.SetAddRequest(key=key, members=["a"], options=pb.CollectionOptions(lease_token=token))
     assert (await collections.SetAdd(fill)).state.outcome == DONE
     assert isinstance(await error_of(waiting), WrongKind)
     late = await collections.SetAdd(fill)
@@ -250,33 +258,36 @@ async def test_one_caller_loads_a_collection(cluster: Cluster, collections: Any,
 async def test_an_operation_on_another_kind_names_the_kind_found(
     cluster: Cluster, collections: Any, key: str
 ) -> None:
-    await cluster.cache.Set(cache_pb2.SetRequest(key=key, value=b"text"))
+    await cluster.cache.Set(driver_pb2.SetRequest(key=key, value=b"text"))
     error = await error_of(collections.ListPush(pb.ListPushRequest(key=key, elements=[b"a"])))
     assert isinstance(error, WrongKind)
     assert error.metadata["found"] == "value"
-    await cluster.cache.Delete(cache_pb2.DeleteRequest(key=key))
+    await cluster.cache.Delete(driver_pb2.DeleteRequest(key=key))
     await collections.ListPush(pb.ListPushRequest(key=key, elements=[b"a"]))
     for call in (
-        collections.SetContains(pb.SetContainsRequest(key=key, members=["a"])),
-        cluster.cache.Get(cache_pb2.GetRequest(key=key)),
+        collections.SetContains(driver_pb2.SetContainsRequest(key=key, members=["a"])),
+        cluster.cache.Get(driver_pb2.GetRequest(key=key)),
         cluster.cache.Increment(cache_pb2.IncrementRequest(key=key)),
     ):
         error = await error_of(call)
         assert isinstance(error, WrongKind)
         assert error.metadata["found"] == "list"
-    batch = await cluster.cache.BatchGet(cache_pb2.BatchGetRequest(keys=[key, "absent"]))
+    batch = await cluster.cache.BatchGet(driver_pb2.BatchGetRequest(keys=[key, "absent"]))
     assert [result.HasField("error") for result in batch.results] == [True, False]
-    assert (await cluster.cache.Set(cache_pb2.SetRequest(key=key, value=b"text"))).replicas == 2
+    assert (await cluster.cache.Set(driver_pb2.SetRequest(key=key, value=b"text"))).replicas == 2
     assert cluster.held(key) == {b"text"}
 
 
 REFUSED: dict[str, tuple[str, Any]] = {
     "members": ("SortedSetAdd", pb.SortedSetAddRequest(key="k", members=scored(a=1) * 10_001)),
-    "count": ("ListRange", pb.ListRangeRequest(key="k", count=10_001, unlimited=True)),
-    "unlimited": ("SortedSetRange", pb.SortedSetRangeRequest(key="k", unlimited=True, values_under="")),
+    "count": ("ListRange", driver_pb2.ListRangeRequest(key="k", count=10_001, unlimited=True)),
+    "unlimited": (
+        "SortedSetRange",
+        driver_pb2.SortedSetRangeRequest(key="k", unlimited=True, values_under=""),
+    ),
     "members ": ("SortedSetAdd", pb.SortedSetAddRequest(key="k", members=scored(a=nan))),
     "members  ": ("SetAdd", pb.SetAddRequest(key="k", members=[""])),
-    "members   ": ("SetContains", pb.SetContainsRequest(key="k", members=["x" * 3_073])),
+    "members   ": ("SetContains", driver_pb2.SetContainsRequest(key="k", members=["x" * 3_073])),
     "rule": ("SortedSetAdd", pb.SortedSetAddRequest(key="k", members=scored(a=1), rule=UNKNOWN)),
     "keep_lowest": (
         "SortedSetAdd",
@@ -284,21 +295,21 @@ REFUSED: dict[str, tuple[str, Any]] = {
     ),
     "key": ("SetAdd", pb.SetAddRequest(members=["a"])),
     "which": ("SortedSetRemove", pb.SortedSetRemoveRequest(key="k")),
-    "limit": ("SortedSetRange", pb.SortedSetRangeRequest(key="k", limit=10_001)),
+    "limit": ("SortedSetRange", driver_pb2.SortedSetRangeRequest(key="k", limit=10_001)),
     "delta": ("SortedSetIncrement", pb.SortedSetIncrementRequest(key="k", member="a", delta=nan)),
-    "after": ("SetMembers", pb.SetMembersRequest(key="k", after="a", at_random=True)),
-    "after ": ("SortedSetRange", pb.SortedSetRangeRequest(key="k", after="", highest_first=True)),
-    "names": ("HashGet", pb.HashGetRequest(key="k", names=["a"], limit=1)),
+    "after": ("SetMembers", driver_pb2.SetMembersRequest(key="k", after="a", at_random=True)),
+    "after ": ("SortedSetRange", driver_pb2.SortedSetRangeRequest(key="k", after="", highest_first=True)),
+    "names": ("HashGet", driver_pb2.HashGetRequest(key="k", names=["a"], limit=1)),
     "limit ": ("SortedSetRemove", pb.SortedSetRemoveRequest(key="k", members=pb.Names(), limit=1)),
     "keys": ("SetCombine", pb.SetCombineRequest(keys=["a", "b"], combination=pb.SET_COMBINATION_ALL)),
     "combination": ("SetCombine", pb.SetCombineRequest(keys=["a"])),
-    "terms.request_id": (
+    "options.idempotency_key": (
         "SetAdd",
-        pb.SetAddRequest(key="k", members=["a"], terms=pb.CollectionTerms(request_id=bytes(65))),
+        pb.SetAddRequest(key="k", members=["a"], options=pb.CollectionOptions(idempotency_key=bytes(65))),
     ),
-    "terms.ttl_seconds": (
+    "options.ttl_seconds": (
         "SetAdd",
-        pb.SetAddRequest(key="k", members=["a"], terms=pb.CollectionTerms(ttl_seconds=inf)),
+        pb.SetAddRequest(key="k", members=["a"], options=pb.CollectionOptions(ttl_seconds=inf)),
     ),
 }
 
@@ -317,9 +328,9 @@ async def test_a_response_tells_whether_its_limit_has_cut_it(collections: Any, l
     await collections.ListPush(pb.ListPushRequest(key="jobs", elements=[b"a", b"b", b"c"]))
     await collections.SetAdd(pb.SetAddRequest(key="group", members=["a", "b"]))
     for call in (
-        collections.SortedSetRange(pb.SortedSetRangeRequest(key="board", offset=1, limit=limit)),
-        collections.ListRange(pb.ListRangeRequest(key="jobs", first=1, count=limit)),
-        collections.SetMembers(pb.SetMembersRequest(key="group", limit=limit)),
+        collections.SortedSetRange(driver_pb2.SortedSetRangeRequest(key="board", offset=1, limit=limit)),
+        collections.ListRange(driver_pb2.ListRangeRequest(key="jobs", first=1, count=limit)),
+        collections.SetMembers(driver_pb2.SetMembersRequest(key="group", limit=limit)),
         collections.SetCombine(
             pb.SetCombineRequest(keys=["group"], combination=pb.SET_COMBINATION_ANY, limit=limit)
         ),

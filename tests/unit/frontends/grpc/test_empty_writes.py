@@ -4,19 +4,23 @@ from __future__ import annotations
 
 import pytest
 
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
+from tests.stubs import cache_stub
 from tests.unit.server.conftest import StartNode
 
 pytestmark = pytest.mark.usefixtures("transport")
 
 
 async def test_empty_batches_of_writes_have_empty_results(start_node: StartNode) -> None:
-    stub = CacheServiceStub(await start_node())
-    assert not (await stub.BatchSet(pb.BatchSetRequest())).results
+    stub = cache_stub(await start_node())
+    assert not (await stub.BatchSet(driver_pb2.BatchSetRequest())).results
     assert not (await stub.BatchDelete(pb.BatchDeleteRequest())).results
 
-    batches = [pb.ExchangeRequest(set=pb.SetColumns()), pb.ExchangeRequest(delete=pb.DeleteColumns())]
+    batches = [
+        driver_pb2.ExchangeRequest(set=driver_pb2.SetColumns()),
+        driver_pb2.ExchangeRequest(delete=driver_pb2.DeleteColumns()),
+    ]
     responses = [response async for response in stub.Exchange(iter(batches))]
     assert [(each.HasField("set"), each.HasField("delete")) for each in responses] == [
         (True, False),

@@ -8,6 +8,8 @@ from typing import Any
 import grpc
 import pytest
 
+from cacheservice.driver.v1 import driver_pb2
+from cacheservice.driver.v1.driver_pb2_grpc import DriverServiceStub
 from cacheservice.errors import AnswerTooLarge, EntryTooLarge, InvalidArgument, NotReady, Overloaded
 from cacheservice.limits import MAX_BATCH
 from cacheservice.node.deferred import Deferred
@@ -18,22 +20,22 @@ from cacheservice.server.admission import Admission
 from cacheservice.server.app import NodeServer
 from cacheservice.server.config import Settings
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from cacheservice.wire.status import from_status
 from tests.grpcio import from_rpc_error
+from tests.stubs import cache_stub
 from tests.unit.frontends.grpc.exchanges import HIT, MISS, STALE, MiB, SlowBatches, exchange, reads, serving
 from tests.unit.server.conftest import StartNode
 
 pytestmark = pytest.mark.usefixtures("transport")
 
 
-def writes(number: int, entries: dict[str, bytes], **columns: Any) -> pb.ExchangeRequest:
-    set_ = pb.SetColumns(keys=list(entries), values=list(entries.values()), **columns)
-    return pb.ExchangeRequest(batch_id=number, set=set_)
+def writes(number: int, entries: dict[str, bytes], **columns: Any) -> driver_pb2.ExchangeRequest:
+    set_ = driver_pb2.SetColumns(keys=list(entries), values=list(entries.values()), **columns)
+    return driver_pb2.ExchangeRequest(batch_id=number, set=set_)
 
 
-def removals(number: int, *keys: str) -> pb.ExchangeRequest:
-    return pb.ExchangeRequest(batch_id=number, delete=pb.DeleteColumns(keys=keys))
+def removals(number: int, *keys: str) -> driver_pb2.ExchangeRequest:
+    return driver_pb2.ExchangeRequest(batch_id=number, delete=driver_pb2.DeleteColumns(keys=keys))
 
 
 async def test_batches_are_done_in_the_order_in_which_they_were_sent(start_node: StartNode) -> None:
@@ -58,8 +60,10 @@ async def test_batches_are_done_in_the_order_in_which_they_were_sent(start_node:
     assert first.ring_epoch > 0
 
 
-def carrying(first: pb.ExchangeRequest, *more: pb.ExchangeRequest, **options: Any) -> pb.ExchangeRequest:
-    message = pb.ExchangeRequest(more=more, **options)
+def carrying(
+    first: driver_pb2.ExchangeRequest, *more: driver_pb2.ExchangeRequest, **options: Any
+) -> driver_pb2.ExchangeRequest:
+    message = driver_pb2.ExchangeRequest(more=more, **options)
     message.MergeFrom(first)
     return message
 
@@ -93,7 +97,7 @@ async def test_only_the_values_when_no_more_is_asked_for(start_node: StartNode) 
     _, found = await exchange(
         await start_node(), writes(1, {"a": b"1"}, ttl_ms=[60_000]), reads(2, "a", "b", values_only=True)
     )
-    assert found.get == pb.GetResultColumns(outcomes=[HIT, MISS], values=[b"1", b""])
+    assert found.get == driver_pb2.GetResultColumns(outcomes=[HIT, MISS], values=[b"1", b""])
 
 
 @pytest.mark.parametrize("ttl_ms", [[1, 60_000], [60_000], []])
@@ -145,16 +149,19 @@ async def test_an_entry_that_the_store_could_never_hold(start_node: StartNode) -
 @pytest.mark.parametrize(
     ("request_", "field"),
     [
-        (pb.ExchangeRequest(batch_id=7), "batch"),
+        (driver_pb2.ExchangeRequest(batch_id=7), "batch"),
         (reads(7), "keys"),
         (reads(7, *(["k"] * (MAX_BATCH + 1))), "keys"),
-        (pb.ExchangeRequest(batch_id=7, set=pb.SetColumns(keys=["a", "b"], values=[b"1"])), "values"),
+        (
+            driver_pb2.ExchangeRequest(batch_id=7, set=driver_pb2.SetColumns(keys=["a", "b"], values=[b"1"])),
+            "values",
+        ),
         (writes(7, {"a": b"1", "b": b"2", "c": b"3"}, ttl_ms=[1, 2]), "ttl_ms"),
         (writes(7, {"a": b"1"}, stale_ms=[1, 2]), "stale_ms"),
     ],
 )
 async def test_a_batch_that_makes_no_sense_is_refused_and_the_stream_goes_on(
-    start_node: StartNode, request_: pb.ExchangeRequest, field: str
+    start_node: StartNode, request_: driver_pb2.ExchangeRequest, field: str
 ) -> None:
     refused, found = await exchange(await start_node(), request_, reads(8, "a"))
     error = from_status(refused.refused)
@@ -177,7 +184,7 @@ async def test_values_beyond_one_message_are_left_for_another_batch(start_node: 
 
 async def test_a_malformed_message_ends_the_stream_with_a_status(start_node: StartNode) -> None:
     channel = await start_node()
-    method: Any = channel.stream_stream("/cacheservice.v1.CacheService/Exchange")
+    method: Any = channel.stream_stream("/cacheservice.driver.v1.DriverService/Exchange")
     call: Any = method()
     await call.write(b"\xff\xff\xff")
     with pytest.raises(grpc.aio.AioRpcError) as caught:
@@ -230,7 +237,7 @@ async def test_the_node_reads_no_further_than_its_bound() -> None:
 @pytest.mark.slow
 async def test_a_caller_that_takes_no_answers_stops_its_own_stream_alone(start_node: StartNode) -> None:
     channel = await start_node(max_memory=64 * MiB)
-    cache = CacheServiceStub(channel)
+    cache = cache_stub(channel)
     value = bytes(MiB)
     await exchange(channel, writes(1, {"a": value}))
     lazy: Any = cache.Exchange()
@@ -272,7 +279,7 @@ async def test_a_node_that_stops_answers_what_it_has_read_and_ends_the_stream() 
     address = await server.start()
     await server.join()
     async with grpc.aio.insecure_channel(address) as channel:
-        call: Any = CacheServiceStub(channel).Exchange()
+        call: Any = DriverServiceStub(channel).Exchange()
         await call.write(writes(1, {"a": b"1"}))
         assert (await call.read()).batch_id == 1
         async with asyncio.timeout(10):

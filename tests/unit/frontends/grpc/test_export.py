@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 
 from cacheservice.client import Client, SyncClient
+from cacheservice.driver.v1.driver_pb2 import ExportRequest
 from cacheservice.errors import InvalidArgument
 from cacheservice.keys import to_text
 from cacheservice.node.export.columns import COLUMNS
+from cacheservice.peer.v1.peer_pb2 import ExportCursor
 from cacheservice.store import Entry, pack
-from cacheservice.v1.cache_pb2 import ExportRequest
-from cacheservice.v1.peer_pb2 import ExportCursor
 from tests.unit.server.internals import node_of
 from tests.unit.server.reports import ring_at
 from tests.unit.server.serving import address_of, started, two_settled

@@ -10,16 +10,18 @@ import grpc
 import pytest
 from google.protobuf.message import Message
 
+from cacheservice.driver.v1 import driver_pb2
+from cacheservice.driver.v1.driver_pb2_grpc import DriverServiceStub
 from cacheservice.errors import InvalidArgument
 from cacheservice.limits import MAX_BATCH, MAX_KEY_BYTES, MAX_MEMBER_BYTES, MAX_TTL_SECONDS
 from cacheservice.testing import LocalCluster
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import collections_pb2 as collections
-from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from cacheservice.wire import flat
 from cacheservice.wire.flat import MAX_FLAT_BYTES
 from cacheservice.wire.format import CHECKED_BYTES
 from cacheservice.wire.status import from_status
+from tests.stubs import cache_stub
 from tests.unit.frontends.grpc.exchanges import exchange
 from tests.unit.server.conftest import StartNode
 from tests.unit.server.serving import channel_to
@@ -33,27 +35,27 @@ LARGE = bytes(MAX_FLAT_BYTES)
 MAX_VALUE_BYTES = 2 * MAX_FLAT_BYTES
 
 
-def step(kind: Any, key: str = "k", **fields: Any) -> pb.FlatRequest:
-    return pb.FlatRequest(kind=kind, key=key, **fields)
+def step(kind: Any, key: str = "k", **fields: Any) -> driver_pb2.FlatRequest:
+    return driver_pb2.FlatRequest(kind=kind, key=key, **fields)
 
 
-def rpc(request: Any) -> pb.FlatRequest:
+def rpc(request: Any) -> driver_pb2.FlatRequest:
     row = flat.RPC_BY_REQUEST[type(request)]
     return step(row.kind, request.key, first=row.number, value=request.SerializeToString())
 
 
-def hash_get(name: str, key: str = "h") -> pb.FlatRequest:
+def hash_get(name: str, key: str = "h") -> driver_pb2.FlatRequest:
     return step(flat.HASH_GET, key, value=name.encode())
 
 
-def hash_set(*fields: tuple[str, bytes], key: str = "h", **numbers: int) -> pb.FlatRequest:
+def hash_set(*fields: tuple[str, bytes], key: str = "h", **numbers: int) -> driver_pb2.FlatRequest:
     request = collections.HashSetRequest(
         fields=[collections.HashField(name=name, value=value) for name, value in fields]
     )
     return step(flat.HASH_SET, key, value=request.SerializeToString(), **numbers)
 
 
-WHOLE_HASH = rpc(collections.HashGetRequest(key="h", for_copy=True))
+WHOLE_HASH = rpc(driver_pb2.HashGetRequest(key="h", for_copy=True))
 HASHES = [
     hash_get("a"),
     hash_set(),
@@ -90,28 +92,28 @@ SUCCESSES = [
     step(flat.INCREMENT, "n", first=-5, second=2, ttl_ms=DAY_MS),
     step(flat.INCREMENT, "n", first=3, third=1),
     *2 * [step(flat.RATE_LIMIT, "r", first=1, second=3, third=2, ttl_ms=DAY_MS)],
-    rpc(pb.SetRequest(key="k", value=b"tagged", tags=["t"], if_present=True)),
-    rpc(pb.GetRequest(key="k")),
+    rpc(driver_pb2.SetRequest(key="k", value=b"tagged", tags=["t"], if_present=True)),
+    rpc(driver_pb2.GetRequest(key="k")),
     rpc(pb.TouchRequest(key="k", ttl_seconds=DAY_MS / 1_000)),
-    rpc(pb.DeleteRequest(key="k", if_version=1)),
+    rpc(driver_pb2.DeleteRequest(key="k", if_version=1)),
     rpc(pb.IncrementRequest(key="n", delta=2)),
     rpc(pb.RateLimitRequest(key="other", limit=2, period_seconds=DAY_MS / 1_000)),
-    rpc(pb.ReleaseLeaseRequest(key="k", lease_token=b"unknown")),
-    rpc(pb.SetRequest(key="k", absent=True)),
+    rpc(driver_pb2.ReleaseLeaseRequest(key="k", lease_token=b"unknown")),
+    rpc(driver_pb2.SetRequest(key="k", absent=True)),
     *READS,
     rpc(collections.ListPushRequest(key="list", elements=[b"a", b"b", b"c"])),
-    rpc(collections.ListPopRequest(key="list")),
-    rpc(collections.ListRangeRequest(key="list")),
+    rpc(driver_pb2.ListPopRequest(key="list")),
+    rpc(driver_pb2.ListRangeRequest(key="list")),
     *HASHES,
 ]
 IN_THE_FORM_OF_BATCHES = [
     *2 * [step(flat.GET_OR_LEASE)],
     step(flat.SET, value=LARGE),
     *READS,
-    rpc(pb.GetRequest(key="k")),
+    rpc(driver_pb2.GetRequest(key="k")),
     rpc(collections.ListPushRequest(key="list", elements=[b"a", LARGE])),
-    rpc(collections.ListRangeRequest(key="list")),
-    rpc(collections.ListPopRequest(key="list")),
+    rpc(driver_pb2.ListRangeRequest(key="list")),
+    rpc(driver_pb2.ListPopRequest(key="list")),
     hash_set(("a", LARGE)),
     hash_get("a"),
 ]
@@ -134,10 +136,10 @@ ERRORS = [
     step(flat.INCREMENT, "n", first=2**63 - 1, second=1),
     step(flat.INCREMENT, "text", first=1),
     step(flat.RATE_LIMIT, "text", first=1, second=1, third=1, ttl_ms=1),
-    rpc(pb.SetRequest(key="k", min_replicas=9)),
-    rpc(pb.GetRequest(key="k", lease=pb.LeaseOptions(wait_ms=1))),
+    rpc(driver_pb2.SetRequest(key="k", min_replicas=9)),
+    rpc(driver_pb2.GetRequest(key="k", lease=driver_pb2.LeaseOptions(wait_ms=1))),
     rpc(collections.ListPushRequest(key="text", elements=[b"a"])),
-    rpc(collections.ListRangeRequest(key="k", count=2**31)),
+    rpc(driver_pb2.ListRangeRequest(key="k", count=2**31)),
     *(hash_get("a", key) for key in ("", "text")),
     *(hash_set(("a", b""), key=key) for key in ("", "text")),
     *(hash_get("n" * size) for size in (0, MAX_MEMBER_BYTES + 1)),
@@ -170,7 +172,7 @@ def comparable(message: Message) -> dict[str, Any]:
     return {name: value for name, value in fields.items() if value}
 
 
-def outcome_of(response: pb.ExchangeResponse) -> object:
+def outcome_of(response: driver_pb2.ExchangeResponse) -> object:
     """Returns the class of the error, or else the result."""
     if response.HasField("refused") or response.errors:
         return type(from_status(response.errors[0].status if response.errors else response.refused))
@@ -178,27 +180,27 @@ def outcome_of(response: pb.ExchangeResponse) -> object:
 
 
 async def compare(
-    start_node: StartNode, steps: list[pb.FlatRequest], *, is_canonical: bool
-) -> list[pb.ExchangeResponse]:
+    start_node: StartNode, steps: list[driver_pb2.FlatRequest], *, is_canonical: bool
+) -> list[driver_pb2.ExchangeResponse]:
     """Sends the steps to one node, and their batches to another. Returns the responses of the first."""
 
-    async def ask(call: Any, request: pb.ExchangeRequest) -> pb.ExchangeResponse:
+    async def ask(call: Any, request: driver_pb2.ExchangeRequest) -> driver_pb2.ExchangeResponse:
         await call.write(request)
-        response: pb.ExchangeResponse = await call.read()
+        response: driver_pb2.ExchangeResponse = await call.read()
         return response
 
     flats, batches = calls = [
-        CacheServiceStub(await start_node(max_value_bytes=MAX_VALUE_BYTES)).Exchange() for _ in range(2)
+        cache_stub(await start_node(max_value_bytes=MAX_VALUE_BYTES)).Exchange() for _ in range(2)
     ]
     for call in calls:
         await ask(call, as_batch(step(flat.SET, "text", value=b"text")))
     responses = []
     for number, each in enumerate(steps, 1):
-        request = pb.FlatRequest(batch_id=number, request_id=number, timeout_ms=10_000)
+        request = driver_pb2.FlatRequest(batch_id=number, request_id=number, timeout_ms=10_000)
         request.MergeFrom(each)
         if is_canonical:
-            request = pb.ExchangeRequest.FromString(flat.request_from_proto(request).serialize()).flat
-        response = await ask(flats, pb.ExchangeRequest(flat=request))
+            request = driver_pb2.ExchangeRequest.FromString(flat.request_from_proto(request).serialize()).flat
+        response = await ask(flats, driver_pb2.ExchangeRequest(flat=request))
         responses.append(response)
         if response.HasField("flat"):
             response = as_batch_response(request, response.flat)
@@ -207,7 +209,7 @@ async def compare(
             found = expected.operations.results[0].collection.hash_get
             found.size = found.version = 0  # The flat response has only the value.
         assert outcome_of(response) == outcome_of(expected), number
-        lookup = as_batch(rpc(pb.GetRequest(key=request.key)))
+        lookup = as_batch(rpc(driver_pb2.GetRequest(key=request.key)))
         assert outcome_of(await ask(flats, lookup)) == outcome_of(await ask(batches, lookup)), number
     for call in calls:
         call.cancel()
@@ -220,7 +222,7 @@ each_encoding = pytest.mark.parametrize("is_canonical", [True, False], ids=["all
 @pytest.mark.slow
 @each_encoding
 async def test_a_success_is_a_flat_response(start_node: StartNode, is_canonical: bool) -> None:
-    assert {each.kind for each in SUCCESSES} == set(pb.FlatKind.values()[1:])
+    assert {each.kind for each in SUCCESSES} == set(driver_pb2.FlatKind.values()[1:])
     responses = await compare(start_node, SUCCESSES, is_canonical=is_canonical)
     assert all(response.HasField("flat") for response in responses)
 
@@ -245,7 +247,7 @@ async def test_forwarded_and_strict_keys_give_the_same_results(stack: AsyncExitS
     assert all(response.HasField("flat") for response in responses)
     for kind in (flat.INCREMENT, flat.SET):  # The write fails, because it has the id of the increment.
         request = step(kind, keys[0], request_id=10_000, timeout_ms=10_000)
-        [response] = await exchange(channels[0], pb.ExchangeRequest(flat=request))
+        [response] = await exchange(channels[0], driver_pb2.ExchangeRequest(flat=request))
     assert (outcome_of(response), response.set.versions[:]) == (InvalidArgument, [0])
 
 
@@ -262,7 +264,7 @@ async def test_both_attempts_of_a_hash_set_have_one_result(
     start_node: StartNode, added: int, is_flat_first: bool
 ) -> None:
     write = hash_set(*[(str(name), b"") for name in range(added)], request_id=7, timeout_ms=10_000)
-    attempts, channel = [pb.ExchangeRequest(flat=write), as_batch(write)], await start_node()
+    attempts, channel = [driver_pb2.ExchangeRequest(flat=write), as_batch(write)], await start_node()
     for attempt in attempts if is_flat_first else attempts[::-1]:
         [response] = await exchange(channel, attempt)
         if response.HasField("flat"):
@@ -277,7 +279,7 @@ async def test_errors_are_those_of_batches(start_node: StartNode, is_canonical: 
 
 
 async def test_what_no_batch_can_express_is_refused(start_node: StartNode) -> None:
-    get = rpc(pb.GetRequest(key="k"))
+    get = rpc(driver_pb2.GetRequest(key="k"))
     invalid = [
         ("kind", step(0)),
         ("kind", step(99)),
@@ -287,7 +289,7 @@ async def test_what_no_batch_can_express_is_refused(start_node: StartNode) -> No
         ("limit", step(flat.RATE_LIMIT, first=2**32, second=1, ttl_ms=1)),
         ("burst", step(flat.RATE_LIMIT, first=1, second=2**32, ttl_ms=1)),
         ("cost", step(flat.RATE_LIMIT, first=1, second=1, third=-1, ttl_ms=1)),
-        ("first", step(flat.KEY_RPC, first=pb.KeyOperation.RENEW_FIELD_NUMBER)),
+        ("first", step(flat.KEY_RPC, first=driver_pb2.KeyOperation.RENEW_FIELD_NUMBER)),
         ("first", step(flat.COLLECTION_RPC, first=-1)),
         ("request", step(flat.KEY_RPC, first=get.first, value=b"\xff")),
         ("key", step(flat.KEY_RPC, "another", first=get.first, value=get.value)),
@@ -300,7 +302,9 @@ async def test_what_no_batch_can_express_is_refused(start_node: StartNode) -> No
         ("if_absent", hash_set(second=2)),
         ("renews", hash_set(third=-1)),
     ]
-    responses = await exchange(await start_node(), *(pb.ExchangeRequest(flat=each) for _, each in invalid))
+    responses = await exchange(
+        await start_node(), *(driver_pb2.ExchangeRequest(flat=each) for _, each in invalid)
+    )
     errors = [from_status(response.refused) for response in responses]
     assert {type(error) for error in errors} == {InvalidArgument}
     assert [error.metadata["field"] for error in errors] == [field for field, _ in invalid]
@@ -312,19 +316,21 @@ async def test_a_first_attempt_that_arrives_after_its_retry_changes_nothing(
 ) -> None:
     first = step(kind, value=b"1", first=1, batch_id=3, request_id=7, timeout_ms=10_000)
     retry, later = as_batch(first), as_batch(step(flat.SET, value=b"100", batch_id=2))
-    retry.batch_id, retry.attempt.retry_window_ms = 1, 1
+    retry.batch_id, retry.attempt.retry_window_seconds = 1, 0.001
     read = as_batch(step(flat.GET, batch_id=4))
     channel = await start_node()
-    for request in (retry, later, pb.ExchangeRequest(flat=first), read):
+    for request in (retry, later, driver_pb2.ExchangeRequest(flat=first), read):
         [response] = await exchange(channel, request)
     assert response.get.values == [b"100"]
 
 
 async def test_a_miss_with_a_lease_is_flat_for_a_client_that_asks(start_node: StartNode) -> None:
     channel = await start_node()
-    request = pb.ExchangeRequest(flat=step(flat.GET_OR_LEASE, "k", first=1))
+    request = driver_pb2.ExchangeRequest(flat=step(flat.GET_OR_LEASE, "k", first=1))
     [loader], [waiter] = await exchange(channel, request), await exchange(channel, request)
     assert (loader.flat.outcome, loader.flat.first) == (pb.GET_OUTCOME_MISS, 10_000)
     assert loader.flat.version == waiter.get.tickets[0].ticket
-    stored = await CacheServiceStub(channel).Set(pb.SetRequest(key="k", lease_token=loader.flat.value))
+    stored = await DriverServiceStub(channel).Set(
+        driver_pb2.SetRequest(key="k", lease_token=loader.flat.value)
+    )
     assert stored.outcome == pb.SET_OUTCOME_STORED

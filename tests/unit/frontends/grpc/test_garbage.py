@@ -13,10 +13,11 @@ from typing import Any
 import grpc
 import pytest
 
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.server.app import NodeServer
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
+from tests.stubs import cache_stub
 from tests.unit.client.nodes import cluster
 from tests.unit.server.internals import node_of
 from tests.unit.server.serving import address_of, settled
@@ -55,21 +56,21 @@ async def server(stack: AsyncExitStack) -> NodeServer:
 @pytest.fixture
 async def cache(stack: AsyncExitStack, server: NodeServer) -> Any:
     channel = await stack.enter_async_context(grpc.aio.insecure_channel(address_of(server)))
-    return CacheServiceStub(channel)
+    return cache_stub(channel)
 
 
 @pytest.mark.slow
 async def test_operations_that_their_owner_refuses(cache: Any) -> None:
     with no_frames_in_cycles():
         for key in KEYS:
-            await cache.Set(pb.SetRequest(key=key, value=b"no number"))
+            await cache.Set(driver_pb2.SetRequest(key=key, value=b"no number"))
             with pytest.raises(grpc.aio.AioRpcError, match="FAILED_PRECONDITION"):
                 await cache.Increment(pb.IncrementRequest(key=key, delta=1))
 
 
 @pytest.mark.parametrize("batch", [{"operations": {"operations": [{"set": {}}]}}, {"get": {"keys": [""]}}])
 async def test_invalid_rows_of_a_batch(cache: Any, batch: dict[str, Any]) -> None:
-    request = pb.ExchangeRequest(batch_id=1, **batch)
+    request = driver_pb2.ExchangeRequest(batch_id=1, **batch)
     with no_frames_in_cycles():
         [response] = [each async for each in cache.Exchange([request])]
     assert "key must be" in str(response)
@@ -79,8 +80,10 @@ async def test_invalid_rows_of_a_batch(cache: Any, batch: dict[str, Any]) -> Non
 @pytest.mark.parametrize(
     "write",
     [
-        lambda cache, key: cache.Set(pb.SetRequest(key=key)),
-        lambda cache, key: cache.BatchSet(pb.BatchSetRequest(requests=[pb.SetRequest(key=key)])),
+        lambda cache, key: cache.Set(driver_pb2.SetRequest(key=key)),
+        lambda cache, key: cache.BatchSet(
+            driver_pb2.BatchSetRequest(requests=[driver_pb2.SetRequest(key=key)])
+        ),
     ],
     ids=["single", "batch"],
 )

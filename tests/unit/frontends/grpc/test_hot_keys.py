@@ -37,7 +37,6 @@ async def test_the_keys_that_are_served_most_are_listed(start_node: StartNode) -
     response = await AdminServiceStub(channel).HotKeys(HotKeysRequest())
     assert [hot.key for hot in response.keys] == ["a", "b"]
     assert response.keys[0].operations_per_second > response.keys[1].operations_per_second > 0
-    assert response.ring_epoch == (await topology(channel)).ring_epoch
     assert [hot.key for hot in await hot_keys(channel, 1)] == ["a"]
 
 

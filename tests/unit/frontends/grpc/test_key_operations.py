@@ -10,6 +10,7 @@ from typing import Any
 import grpc
 import pytest
 
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import InvalidArgument, NotACounter, Overloaded
 from cacheservice.limits import MAX_COMBINED
 from cacheservice.node.cluster.peers import RequestBudget
@@ -27,6 +28,7 @@ from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.admin_pb2 import StatsRequest
 from cacheservice.v1.admin_pb2_grpc import AdminServiceStub
 from cacheservice.wire.status import from_status
+from tests.stubs import cache_stub
 from tests.unit.frontends.grpc.exchanges import MiB, exchange, reads, serving
 from tests.unit.server.conftest import StartNode
 from tests.unit.server.serving import channel_to, two_settled
@@ -34,31 +36,31 @@ from tests.unit.server.serving import channel_to, two_settled
 pytestmark = pytest.mark.usefixtures("transport")
 
 
-def operations(number: int, *items: pb.KeyOperation) -> pb.ExchangeRequest:
-    return pb.ExchangeRequest(batch_id=number, operations=pb.KeyOperations(operations=items))
+def operations(number: int, *items: driver_pb2.KeyOperation) -> driver_pb2.ExchangeRequest:
+    return driver_pb2.ExchangeRequest(batch_id=number, operations=driver_pb2.KeyOperations(operations=items))
 
 
-def get(key: str, **options: Any) -> pb.KeyOperation:
-    return pb.KeyOperation(get=pb.GetRequest(key=key, **options))
+def get(key: str, **options: Any) -> driver_pb2.KeyOperation:
+    return driver_pb2.KeyOperation(get=driver_pb2.GetRequest(key=key, **options))
 
 
-def set_(key: str, value: bytes = b"", **options: Any) -> pb.KeyOperation:
-    return pb.KeyOperation(set=pb.SetRequest(key=key, value=value, **options))
+def set_(key: str, value: bytes = b"", **options: Any) -> driver_pb2.KeyOperation:
+    return driver_pb2.KeyOperation(set=driver_pb2.SetRequest(key=key, value=value, **options))
 
 
-def increment(key: str, delta: int = 1) -> pb.KeyOperation:
-    return pb.KeyOperation(increment=pb.IncrementRequest(key=key, delta=delta))
+def increment(key: str, delta: int = 1) -> driver_pb2.KeyOperation:
+    return driver_pb2.KeyOperation(increment=pb.IncrementRequest(key=key, delta=delta))
 
 
-def touch(key: str, ttl_seconds: float = 60) -> pb.KeyOperation:
-    return pb.KeyOperation(touch=pb.TouchRequest(key=key, ttl_seconds=ttl_seconds))
+def touch(key: str, ttl_seconds: float = 60) -> driver_pb2.KeyOperation:
+    return driver_pb2.KeyOperation(touch=pb.TouchRequest(key=key, ttl_seconds=ttl_seconds))
 
 
-def delete(key: str, **options: Any) -> pb.KeyOperation:
-    return pb.KeyOperation(delete=pb.DeleteRequest(key=key, **options))
+def delete(key: str, **options: Any) -> driver_pb2.KeyOperation:
+    return driver_pb2.KeyOperation(delete=driver_pb2.DeleteRequest(key=key, **options))
 
 
-async def only(channel: grpc.aio.Channel, *items: pb.KeyOperation) -> list[pb.KeyResult]:
+async def only(channel: grpc.aio.Channel, *items: driver_pb2.KeyOperation) -> list[driver_pb2.KeyResult]:
     """The results of a batch without errors."""
     [answer] = await exchange(channel, operations(1, *items))
     assert not answer.HasField("refused")
@@ -86,7 +88,7 @@ async def test_operations_on_one_key_run_in_order(start_node: StartNode) -> None
     assert done[0].set.outcome == pb.SET_OUTCOME_STORED
     assert (done[1].increment.value, done[2].get.value) == (7, b"7")
     assert done[2].get.version == done[1].increment.version > done[0].set.version
-    assert done[3].set.reason == pb.NOT_STORED_REASON_CONDITION
+    assert done[3].set.reason == driver_pb2.NOT_STORED_REASON_CONDITION
     assert done[4].touch.outcome == pb.TOUCH_OUTCOME_TOUCHED
     assert [done[row].delete.outcome for row in (5, 6)] == [
         pb.DELETE_OUTCOME_CONFLICT,
@@ -100,15 +102,15 @@ async def test_operations_on_one_key_run_in_order(start_node: StartNode) -> None
 
 async def test_a_lease_is_given_kept_and_given_back(start_node: StartNode) -> None:
     channel = await start_node()
-    [read, other] = await only(channel, *(get("a", lease=pb.LeaseOptions()) for _ in range(2)))
+    [read, other] = await only(channel, *(get("a", lease=driver_pb2.LeaseOptions()) for _ in range(2)))
     token = read.get.lease_token
     assert token
     assert not other.get.lease_token
     kept, given_back, lost = await only(
         channel,
-        pb.KeyOperation(renew=pb.HeldLease(key="a", lease_token=token)),
-        pb.KeyOperation(release=pb.ReleaseLeaseRequest(key="a", lease_token=token)),
-        pb.KeyOperation(renew=pb.HeldLease(key="a", lease_token=token)),
+        driver_pb2.KeyOperation(renew=driver_pb2.HeldLease(key="a", lease_token=token)),
+        driver_pb2.KeyOperation(release=driver_pb2.ReleaseLeaseRequest(key="a", lease_token=token)),
+        driver_pb2.KeyOperation(renew=driver_pb2.HeldLease(key="a", lease_token=token)),
     )
     assert (kept.renewed, lost.renewed) == (True, False)
     assert given_back.release.outcome == pb.RELEASE_LEASE_OUTCOME_RELEASED
@@ -135,10 +137,10 @@ async def test_each_operation_has_its_own_error(start_node: StartNode) -> None:
             increment("text"),
             touch("a", float("nan")),
             delete("a", if_version=0),
-            get("a", lease=pb.LeaseOptions(wait_ms=1)),
+            get("a", lease=driver_pb2.LeaseOptions(wait_ms=1)),
             set_("a", tags=[""]),
             set_("a", min_replicas=9),
-            pb.KeyOperation(),
+            driver_pb2.KeyOperation(),
             increment("n"),
         ),
     )
@@ -218,3 +220,22 @@ async def test_executed_writes_are_reported_even_without_memory_for_values() -> 
     assert [error.index for error in answer.errors] == [1]
     assert isinstance(from_status(answer.errors[0].status), Overloaded)
     assert [result.increment.value for result in answer.operations.results] == [1, 0, 1]
+
+
+async def test_a_revocation_stops_a_late_write_and_undoes_no_earlier_one(stack: AsyncExitStack) -> None:
+    for number, server in enumerate(await two_settled(stack)):  # One of them forwards.
+        cache = cache_stub(await channel_to(stack, server))
+        early, late = (
+            pb.IncrementRequest(key="k", delta=1, attempt=pb.Attempt(request_id=first + number))
+            for first in (10, 20)
+        )
+        await cache.Increment(early)
+        for write in (early, late, late):
+            await cache.Revoke(driver_pb2.RevokeRequest(key="k", request_id=write.attempt.request_id))
+        with pytest.raises(grpc.aio.AioRpcError, match="the id of a revoked write"):
+            await cache.Increment(late)
+        assert int((await cache.Get(driver_pb2.GetRequest(key="k"))).value) == number + 1
+    with pytest.raises(grpc.aio.AioRpcError, match="request_id must be"):
+        await cache.Revoke(driver_pb2.RevokeRequest(key="k"))
+    with pytest.raises(grpc.aio.AioRpcError, match=r"attempt\.timeout_seconds must be"):
+        await cache.Touch(pb.TouchRequest(key="k", attempt=pb.Attempt(request_id=1, timeout_seconds=-1)))

@@ -12,7 +12,9 @@ import pytest
 
 from cacheservice.client import Client
 from cacheservice.clock import SystemClock
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import InvalidArgument, NamespaceFull, WrongKind
+from cacheservice.peer.v1.peer_pb2 import ExportCursor
 from cacheservice.server.app import NodeServer
 from cacheservice.tools.backups import Backup, BackupReader, Restore
 from cacheservice.tools.importers.copier import Copier
@@ -20,7 +22,6 @@ from cacheservice.tools.importers.packing import packed_hash, packed_list, packe
 from cacheservice.tools.importers.tally import KeyTally
 from cacheservice.tools.importers.uploads import each_of, upload
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.v1.peer_pb2 import ExportCursor
 from tests.unit.server.internals import drop_export_pins, pinned_keys
 from tests.unit.server.serving import address_of, started, two_settled
 from tests.unit.server.telemetry.fetching import samples_of
@@ -49,7 +50,7 @@ async def fill(cache: Client) -> None:
         "a:set": packed_set(NAMES[::2] + NAMES),
         "a:sorted": packed_sorted_set((name, sign * float(name)) for sign in (1, -1) for name in NAMES),
     }.items():
-        await upload(cache, pb.SetRequest(key=key, tags=["t"], ttl_seconds=600), each_of(pieces), 0)
+        await upload(cache, driver_pb2.SetRequest(key=key, tags=["t"], ttl_seconds=600), each_of(pieces), 0)
 
 
 async def rows_of(cache: Client) -> dict[str, Any]:
@@ -87,11 +88,11 @@ async def test_each_step_of_an_upload_may_be_repeated_and_none_left_out() -> Non
         cache = await client_of(stack, servers[0])
         pieces = list(packed_list(NAMES))
 
-        async def step(number: int, value: bytes, server: NodeServer) -> pb.SetResponse:
-            request = pb.SetRequest(key="k", value=value, collection=True, if_absent=True)
-            request.upload.CopyFrom(pb.Upload(id=bytes(16), pieces=number, commit=not value))
+        async def step(number: int, value: bytes, server: NodeServer) -> driver_pb2.SetResponse:
+            request = driver_pb2.SetRequest(key="k", value=value, collection=True, if_absent=True)
+            request.upload.CopyFrom(driver_pb2.Upload(id=bytes(16), pieces=number, commit=not value))
             return await cache.nodes.call(
-                lambda node, timeout: node.cache.Set(request, timeout=timeout),
+                lambda node, timeout: node.driver.Set(request, timeout=timeout),
                 idempotent=True,
                 first=address_of(server),
             )
@@ -100,9 +101,9 @@ async def test_each_step_of_an_upload_may_be_repeated_and_none_left_out() -> Non
             for ahead in (piece, b""):
                 assert (
                     await step(number + 1, ahead, servers[0])
-                ).reason == pb.NOT_STORED_REASON_UPLOAD_UNKNOWN
+                ).reason == driver_pb2.NOT_STORED_REASON_UPLOAD_UNKNOWN
             for server in servers:
-                assert (await step(number, piece, server)).reason == pb.NOT_STORED_REASON_STAGED
+                assert (await step(number, piece, server)).reason == driver_pb2.NOT_STORED_REASON_STAGED
         assert await cache.list("k").range() == []
         first, again = [await step(len(pieces), b"", server) for server in servers]
         assert (first.outcome, again.outcome) == (pb.SET_OUTCOME_STORED,) * 2
@@ -118,10 +119,10 @@ async def test_a_refused_upload_leaves_nothing() -> None:
         [piece] = packed_set([b"a"])
         for error, pieces in (WrongKind, [piece, *packed_list([b"a"])]), (InvalidArgument, [piece[:-1]]):
             with pytest.raises(error):
-                await upload(cache, pb.SetRequest(key="k"), each_of(pieces), 0)
-        refused = await upload(cache, pb.SetRequest(key="k", if_absent=True), each_of([piece]), 0)
+                await upload(cache, driver_pb2.SetRequest(key="k"), each_of(pieces), 0)
+        refused = await upload(cache, driver_pb2.SetRequest(key="k", if_absent=True), each_of([piece]), 0)
         assert refused is not None
-        assert refused.reason == pb.NOT_STORED_REASON_CONDITION
+        assert refused.reason == driver_pb2.NOT_STORED_REASON_CONDITION
         assert await cache.get("k") == b"old"
         assert (await samples_of(server.http_port))["cacheservice_collection_staged_bytes", frozenset()] == 0
 
@@ -133,9 +134,9 @@ async def test_an_unconditional_upload_that_can_never_fit_removes_an_evictable_v
         cache = await client_of(stack, server)
         for elements, announced in ([b"a"], 1 << 20), (NAMES * 3, 0), ([bytes(100_000)], 0):
             for request, left in (
-                (pb.SetRequest(key="page:a"), None),
-                (pb.SetRequest(key="page:a", if_present=True), b"old"),
-                (pb.SetRequest(key="job:a"), b"old"),
+                (driver_pb2.SetRequest(key="page:a"), None),
+                (driver_pb2.SetRequest(key="page:a", if_present=True), b"old"),
+                (driver_pb2.SetRequest(key="job:a"), b"old"),
             ):
                 await cache.set(request.key, b"old")
                 with pytest.raises((NamespaceFull, InvalidArgument)):

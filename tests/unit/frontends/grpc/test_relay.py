@@ -11,7 +11,6 @@ from cacheservice.cli.connecting import AllNodes
 from cacheservice.client import Client
 from cacheservice.v1 import admin_pb2 as pb
 from cacheservice.v1.admin_pb2_grpc import AdminServiceStub
-from tests.unit.server.reports import ring_at
 from tests.unit.server.serving import address_of, channel_to, two_settled
 
 pytestmark = pytest.mark.usefixtures("transport")
@@ -22,7 +21,7 @@ async def test_the_named_member_answers_or_refuses(stack: AsyncExitStack) -> Non
     admin = AdminServiceStub(await channel_to(stack, first))
     for node_id in ("n1", "n2"):
         answer = await admin.Relay(pb.RelayRequest(node_id=node_id, stats=pb.StatsRequest()))
-        assert (answer.stats.node_id, answer.ring_epoch) == (node_id, (await ring_at(first)).epoch)
+        assert answer.stats.node_id == node_id
     for request, code, words in (
         (pb.RelayRequest(node_id="n2"), "INVALID_ARGUMENT", "request"),
         (pb.RelayRequest(node_id="n2", big_keys=pb.BigKeysRequest(limit=1_001)), "INVALID_ARGUMENT", "limit"),

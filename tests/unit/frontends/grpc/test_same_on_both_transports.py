@@ -48,7 +48,7 @@ def outcome(channel: grpc.Channel, request: Any, ending: bytes, timeout: Any, me
     try:
         response, call = method.with_call(request.SerializeToString() + ending, timeout, metadata)
         fields = {
-            field.name: field.name in ("version", "ttl_seconds", "ring_epoch") or value
+            field.name: field.name in ("version", "ttl_seconds") or value
             for field, value in response.ListFields()
             if field.name != "age_seconds"
         }

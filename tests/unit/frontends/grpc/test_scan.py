@@ -10,11 +10,13 @@ from typing import Any
 import grpc
 import pytest
 
+from cacheservice.driver.v1 import driver_pb2
+from cacheservice.driver.v1.driver_pb2_grpc import DriverServiceStub
 from cacheservice.v1 import admin_pb2, cluster_pb2
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.admin_pb2_grpc import AdminServiceStub
-from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from cacheservice.v1.cluster_pb2_grpc import ClusterServiceStub
+from tests.stubs import cache_stub
 from tests.unit.server.conftest import StartNode
 
 pytestmark = pytest.mark.usefixtures("transport")
@@ -50,14 +52,16 @@ async def two(start_node: StartNode) -> tuple[list[grpc.aio.Channel], str]:
         return all([[m.state for m in await members(node)] == [alive] * 2 for node in (first, second)])
 
     await until(know_each_other)
-    requests = [pb.SetRequest(key=key, value=b"v") for key in KEYS]
-    await CacheServiceStub(first).BatchSet(pb.BatchSetRequest(requests=requests))
+    requests = [driver_pb2.SetRequest(key=key, value=b"v") for key in KEYS]
+    await DriverServiceStub(first).BatchSet(driver_pb2.BatchSetRequest(requests=requests))
     return [first, second], member.address
 
 
-async def page(channel: grpc.aio.Channel, token: str, seen: Counter[str], size: int) -> pb.ScanResponse:
+async def page(
+    channel: grpc.aio.Channel, token: str, seen: Counter[str], size: int
+) -> driver_pb2.ScanResponse:
     request = pb.ScanRequest(page_size=size, page_token=token)
-    answer: pb.ScanResponse = await CacheServiceStub(channel).Scan(request)
+    answer: driver_pb2.ScanResponse = await DriverServiceStub(channel).Scan(request)
     seen.update(entry.key for entry in answer.entries)
     return answer
 
@@ -114,9 +118,11 @@ async def test_a_token_of_no_scan_is_refused(start_node: StartNode, token: str) 
 async def test_patterns_find_entries_and_running_loads_on_all_nodes(
     two: tuple[list[grpc.aio.Channel], str],
 ) -> None:
-    stub = CacheServiceStub(two[0][0])
+    stub = cache_stub(two[0][0])
     loading = [f"item:loading{number}" for number in range(20)]
-    await stub.BatchGet(pb.BatchGetRequest(keys=[*loading, "other:loading"], lease=pb.LeaseOptions()))
+    await stub.BatchGet(
+        driver_pb2.BatchGetRequest(keys=[*loading, "other:loading"], lease=driver_pb2.LeaseOptions())
+    )
     request, found = pb.ScanRequest(prefix="item:", patterns=["*7", "*load*"], page_size=5), set[str]()
     while request.page_token or not found:
         response = await stub.Scan(request)

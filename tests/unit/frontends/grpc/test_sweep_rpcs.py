@@ -8,13 +8,14 @@ from typing import Any
 import grpc
 import pytest
 
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import ClusterIdMismatch, InvalidArgument
 from cacheservice.v1 import admin_pb2, cluster_pb2
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.admin_pb2_grpc import AdminServiceStub
-from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from cacheservice.v1.cluster_pb2_grpc import ClusterServiceStub
 from tests.grpcio import error_of
+from tests.stubs import cache_stub
 from tests.unit.server.conftest import StartNode
 
 pytestmark = pytest.mark.usefixtures("transport")
@@ -27,34 +28,34 @@ async def channel(start_node: StartNode) -> grpc.aio.Channel:
 
 @pytest.fixture
 def cache(channel: grpc.aio.Channel) -> Any:
-    return CacheServiceStub(channel)
+    return cache_stub(channel)
 
 
 async def fill(cache: Any, count: int, value: bytes = b"v", **fields: Any) -> None:
     keys = [f"item:{number}" for number in range(count)]
-    requests = [pb.SetRequest(key=key, value=value, **fields) for key in keys]
-    await cache.BatchSet(pb.BatchSetRequest(requests=requests))
+    requests = [driver_pb2.SetRequest(key=key, value=value, **fields) for key in keys]
+    await cache.BatchSet(driver_pb2.BatchSetRequest(requests=requests))
 
 
 async def test_a_tag_takes_its_entries_with_it(cache: Any) -> None:
     await fill(cache, 20, tags=["red", "round"])
-    await cache.Set(pb.SetRequest(key="other", value=b"v", tags=["green"]))
+    await cache.Set(driver_pb2.SetRequest(key="other", value=b"v", tags=["green"]))
     assert (await cache.InvalidateTag(pb.InvalidateTagRequest(tag="round"))).removed == 20
     assert (await cache.InvalidateTag(pb.InvalidateTagRequest(tag="red"))).removed == 0
-    assert (await cache.Get(pb.GetRequest(key="item:3"))).outcome == pb.GET_OUTCOME_MISS
-    assert (await cache.Get(pb.GetRequest(key="other"))).outcome == pb.GET_OUTCOME_HIT
+    assert (await cache.Get(driver_pb2.GetRequest(key="item:3"))).outcome == pb.GET_OUTCOME_MISS
+    assert (await cache.Get(driver_pb2.GetRequest(key="other"))).outcome == pb.GET_OUTCOME_HIT
 
 
 async def test_a_prefix_takes_its_entries_with_it(cache: Any) -> None:
     await fill(cache, 20)
     answer = await cache.InvalidatePrefix(pb.InvalidatePrefixRequest(prefix="item:1"))
-    assert (answer.removed, answer.ring_epoch > 0) == (11, True)
-    assert (await cache.Get(pb.GetRequest(key="item:2"))).outcome == pb.GET_OUTCOME_HIT
+    assert answer.removed == 11
+    assert (await cache.Get(driver_pb2.GetRequest(key="item:2"))).outcome == pb.GET_OUTCOME_HIT
 
 
 async def test_pages_of_a_scan_hold_each_entry_once(cache: Any) -> None:
     await fill(cache, 250, ttl_seconds=60, stale_seconds=5, load_seconds=0.5, tags=["t"])
-    await cache.Set(pb.SetRequest(key="other", value=b"v"))
+    await cache.Set(driver_pb2.SetRequest(key="other", value=b"v"))
     keys: list[str] = []
     token = ""
     while True:
@@ -78,9 +79,9 @@ async def test_a_scan_sends_values_when_asked_in_small_pages(
     start_node: StartNode, message_mib: int, most: int
 ) -> None:
     limits = {"max_message_bytes": message_mib << 20, "max_value_bytes": 1 << 19}
-    cache: Any = CacheServiceStub(await start_node(**limits))
+    cache = cache_stub(await start_node(**limits))
     for number in range(4):
-        await cache.Set(pb.SetRequest(key=f"k{number}", value=bytes(300_000)))
+        await cache.Set(driver_pb2.SetRequest(key=f"k{number}", value=bytes(300_000)))
     pages: list[list[int]] = []
     token = ""
     while not pages or token:
@@ -138,10 +139,12 @@ async def several(start_node: StartNode) -> list[grpc.aio.Channel]:
 
 @pytest.mark.slow
 async def test_invalidations_and_scans_reach_all_nodes(several: list[grpc.aio.Channel]) -> None:
-    caches: list[Any] = list(map(CacheServiceStub, several))
+    caches: list[Any] = list(map(cache_stub, several))
     await fill(caches[0], 60, tags=["t"])
     await caches[0].BatchSet(
-        pb.BatchSetRequest(requests=[pb.SetRequest(key=f"other:{n}", value=b"v") for n in range(40)])
+        driver_pb2.BatchSetRequest(
+            requests=[driver_pb2.SetRequest(key=f"other:{n}", value=b"v") for n in range(40)]
+        )
     )
     keys: list[str] = []
     token = ""
@@ -156,13 +159,13 @@ async def test_invalidations_and_scans_reach_all_nodes(several: list[grpc.aio.Ch
     assert (await caches[2].InvalidatePrefix(pb.InvalidatePrefixRequest(prefix="item:1"))).removed == 11
     assert (await caches[1].InvalidateTag(pb.InvalidateTagRequest(tags=["s", "t", "t"]))).removed == 49
     for cache in caches:
-        found = await cache.BatchGet(pb.BatchGetRequest(keys=[f"item:{n}" for n in range(60)]))
+        found = await cache.BatchGet(driver_pb2.BatchGetRequest(keys=[f"item:{n}" for n in range(60)]))
         assert {result.response.outcome for result in found.results} == {pb.GET_OUTCOME_MISS}
 
 
 @pytest.mark.slow
 async def test_flush_empties_all_nodes_if_the_cluster_is_named(several: list[grpc.aio.Channel]) -> None:
-    cache: Any = CacheServiceStub(several[0])
+    cache = cache_stub(several[0])
     admin: Any = AdminServiceStub(several[1])
     await fill(cache, 30)
     assert isinstance(await error_of(admin.Flush(admin_pb2.FlushRequest())), ClusterIdMismatch)
@@ -175,7 +178,7 @@ async def test_flush_empties_all_nodes_if_the_cluster_is_named(several: list[grp
 
 @pytest.mark.slow
 async def test_a_drained_node_leaves_its_entries_with_the_others(several: list[grpc.aio.Channel]) -> None:
-    caches: list[Any] = list(map(CacheServiceStub, several))
+    caches: list[Any] = list(map(cache_stub, several))
     await fill(caches[0], 300)
     drained = await AdminServiceStub(several[2]).Drain(admin_pb2.DrainRequest(deadline_seconds=20))
     assert drained.handed_off > 0
@@ -185,7 +188,7 @@ async def test_a_drained_node_leaves_its_entries_with_the_others(several: list[g
     for channel in several[:2]:
         assert (await AdminServiceStub(channel).Stats(admin_pb2.StatsRequest())).entries == 300
     for cache in caches:
-        found = await cache.BatchGet(pb.BatchGetRequest(keys=[f"item:{n}" for n in range(300)]))
+        found = await cache.BatchGet(driver_pb2.BatchGetRequest(keys=[f"item:{n}" for n in range(300)]))
         assert {result.response.outcome for result in found.results} == {pb.GET_OUTCOME_HIT}
 
 
@@ -199,15 +202,15 @@ async def test_a_deadline_to_drain_has_bounds(channel: grpc.aio.Channel) -> None
 
 async def test_stats_tell_of_parts_namespaces_and_other_amounts_of_memory(start_node: StartNode) -> None:
     channel = await start_node(policy="adaptive", namespaces={"item": {"share": 0.25, "policy": "lfu"}})
-    cache: Any = CacheServiceStub(channel)
+    cache = cache_stub(channel)
     admin: Any = AdminServiceStub(channel)
     await fill(cache, 30, tags=["t"])
-    await cache.Set(pb.SetRequest(key="bare", value=b"v"))
-    await cache.Get(pb.GetRequest(key="bare"))
-    await cache.Get(pb.GetRequest(key="missing"))
-    await cache.Delete(pb.DeleteRequest(key="item:1"))
+    await cache.Set(driver_pb2.SetRequest(key="bare", value=b"v"))
+    await cache.Get(driver_pb2.GetRequest(key="bare"))
+    await cache.Get(driver_pb2.GetRequest(key="missing"))
+    await cache.Delete(driver_pb2.DeleteRequest(key="item:1"))
     await cache.InvalidateTag(pb.InvalidateTagRequest(tag="t"))
-    await cache.Set(pb.SetRequest(key="item:1", value=b"v"))
+    await cache.Set(driver_pb2.SetRequest(key="item:1", value=b"v"))
     stats = await admin.Stats(admin_pb2.StatsRequest())
     shared, item = stats.parts
     assert (shared.namespace, shared.policy, shared.hits, shared.misses) == ("", "adaptive", 1, 1)

@@ -60,7 +60,6 @@ class Caller:
 
     async def publish(self, topic: str, value: bytes) -> int:
         response = await self._stub.Publish(pb.PublishRequest(topic=topic, value=value))
-        assert response.ring_epoch
         return int(response.subscribers)
 
     async def subscribe(self, topic: str, *seen: pb.TopicPosition) -> Subscription:

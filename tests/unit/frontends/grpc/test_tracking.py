@@ -6,9 +6,9 @@ from contextlib import AsyncExitStack
 from types import SimpleNamespace
 from typing import Any
 
+from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.frontends.grpc.tracking import MAX_QUEUED_BYTES, StreamTracking
 from cacheservice.server.gateway import Caller
-from cacheservice.v1 import cache_pb2 as pb
 from tests.unit.frontends.faults import flood_with_reports
 from tests.unit.server.internals import gateway_of
 from tests.unit.server.serving import started

@@ -13,12 +13,12 @@ import pytest
 from google.protobuf.message import Message
 
 from cacheservice.frontends.grpc.cache import MAX_PAUSED, ROWS_PER_STEP
+from cacheservice.peer.v1.peer_pb2 import PeerServiceExchangeResponse
 from cacheservice.rpc.http2.connection import Connection
 from cacheservice.rpc.http2.headers import request_head, status_of, timeout_header
 from cacheservice.server.app import NodeServer
 from cacheservice.server.peers.channels import OpenStream, PeerStream
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.v1.peer_pb2 import PeerServiceExchangeResponse
 from cacheservice.wire.format import FIELDS_PER_STEP, MAX_MESSAGE_FIELDS
 from tests.unit.frontends.faults import accept_without_socket
 from tests.unit.rpc.both_ends import MAX_MESSAGE_BYTES, Heard, joining

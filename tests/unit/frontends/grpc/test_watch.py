@@ -11,6 +11,7 @@ from typing import Any
 import grpc
 import pytest
 
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import CacheServiceError, InvalidArgument, NotReady, Overloaded
 from cacheservice.node.shard import events as events_module
 from cacheservice.ring import Ring, RingMember
@@ -20,9 +21,9 @@ from cacheservice.util.remote_clock import RemoteClock
 from cacheservice.v1 import admin_pb2, cluster_pb2
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.admin_pb2_grpc import AdminServiceStub
-from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from cacheservice.v1.cluster_pb2_grpc import ClusterServiceStub
 from tests.grpcio import from_rpc_error
+from tests.stubs import cache_stub
 from tests.unit.server.internals import (
     has_dropped_events,
     limit_watch_backlog,
@@ -52,13 +53,15 @@ class Nodes:
         await self.cluster.wait_converged()
 
     def cache(self, node_id: str) -> Any:
-        return CacheServiceStub(self.channels[node_id])
+        return cache_stub(self.channels[node_id])
 
     async def set(self, node_id: str, key: str, **fields: Any) -> int:
-        return int((await self.cache(node_id).Set(pb.SetRequest(key=key, value=b"v", **fields))).version)
+        return int(
+            (await self.cache(node_id).Set(driver_pb2.SetRequest(key=key, value=b"v", **fields))).version
+        )
 
     def watch(self, node_id: str, *prefixes: str, this_node_only: bool = True) -> Watch:
-        request = pb.WatchRequest(prefixes=prefixes, this_node_only=this_node_only)
+        request = driver_pb2.WatchRequest(prefixes=prefixes, this_node_only=this_node_only)
         return Watch(self.cache(node_id).Watch(request))
 
     def watchers(self, node_id: str) -> int:
@@ -70,16 +73,16 @@ class Watch:
 
     def __init__(self, call: Any) -> None:
         self.call = call
-        self.seen: list[pb.WatchResponse] = []
+        self.seen: list[driver_pb2.WatchResponse] = []
 
-    async def next(self) -> pb.WatchResponse:
+    async def next(self) -> driver_pb2.WatchResponse:
         async with asyncio.timeout(DEADLINE_SECONDS):
             message = await self.call.read()
         assert message is not grpc.aio.EOF
         self.seen.append(message)
         return message  # type: ignore[no-any-return]
 
-    async def until(self, condition: Callable[[pb.WatchResponse], bool]) -> pb.WatchResponse:
+    async def until(self, condition: Callable[[driver_pb2.WatchResponse], bool]) -> driver_pb2.WatchResponse:
         while True:
             message = await self.next()
             if condition(message):
@@ -93,7 +96,7 @@ class Watch:
             if message.HasField("heartbeat"):
                 missing.discard(message.node)
 
-    async def key(self, key: str, node: str = "") -> pb.WatchResponse:
+    async def key(self, key: str, node: str = "") -> driver_pb2.WatchResponse:
         return await self.until(
             lambda message: message.invalidation.key == key and message.node in (node, node or message.node)
         )
@@ -120,7 +123,7 @@ async def test_a_stream_begins_with_a_heartbeat_and_has_all_that_follows(nodes: 
     assert (first.node, first.sequence, first.moment_ms > 0) == ("n1", 0, True)
     await nodes.set("n1", "other")
     written = await nodes.set("n1", "user:1", tags=["t"])
-    removed = (await nodes.cache("n1").Delete(pb.DeleteRequest(key="user:1"))).version
+    removed = (await nodes.cache("n1").Delete(driver_pb2.DeleteRequest(key="user:1"))).version
     await nodes.cache("n1").InvalidateTag(pb.InvalidateTagRequest(tag="t"))
     await nodes.cache("n1").InvalidatePrefix(pb.InvalidatePrefixRequest(prefix="user:7"))
     await AdminServiceStub(nodes.channels["n1"]).Flush(admin_pb2.FlushRequest(cluster_id="cacheservice"))
@@ -134,7 +137,7 @@ async def test_a_stream_begins_with_a_heartbeat_and_has_all_that_follows(nodes: 
     assert [message.invalidation.prefix for message in events[3:]] == ["user:7", ""]
     assert all(message.invalidation.version > removed for message in events[2:])
     topology = await ClusterServiceStub(nodes.channels["n1"]).Describe(cluster_pb2.DescribeRequest())
-    assert {message.ring_epoch for message in watch.seen} == {topology.ring_epoch}
+    assert {message.ring_epoch for message in watch.seen} == {topology.topology.ring_epoch}
     moments = [message.moment_ms for message in watch.seen]
     assert moments == sorted(moments)
 
@@ -144,13 +147,15 @@ async def test_an_invalidation_is_told_when_nothing_old_can_be_read_any_longer(n
     await nodes.start("n1")
     keys = [f"user:{number}" for number in range(5_000)]
     for start in range(0, len(keys), 500):
-        requests = [pb.SetRequest(key=key, value=b"v", tags=["t"]) for key in keys[start : start + 500]]
-        await nodes.cache("n1").BatchSet(pb.BatchSetRequest(requests=requests))
+        requests = [
+            driver_pb2.SetRequest(key=key, value=b"v", tags=["t"]) for key in keys[start : start + 500]
+        ]
+        await nodes.cache("n1").BatchSet(driver_pb2.BatchSetRequest(requests=requests))
     watch = nodes.watch("n1", "elsewhere:")
     await watch.next()
     call = nodes.cache("n1").InvalidateTag(pb.InvalidateTagRequest(tag="t"))
     await watch.until(lambda message: message.invalidation.tag == "t")
-    found = await nodes.cache("n1").BatchGet(pb.BatchGetRequest(keys=keys))
+    found = await nodes.cache("n1").BatchGet(driver_pb2.BatchGetRequest(keys=keys))
     assert {result.response.outcome for result in found.results} == {pb.GET_OUTCOME_MISS}
     assert (await call).removed == len(keys)
 
@@ -239,8 +244,8 @@ async def test_a_slow_reader_is_told_how_much_it_has_missed(nodes: Nodes, stack:
     limit_watch_backlog(nodes.servers["n1"], 50)
     while not has_dropped_events(nodes.servers["n1"]):
         keys = [f"k{written + number}{padding}" for number in range(200)]
-        requests = [pb.SetRequest(key=key, value=b"v") for key in keys]
-        await nodes.cache("n1").BatchSet(pb.BatchSetRequest(requests=requests))
+        requests = [driver_pb2.SetRequest(key=key, value=b"v") for key in keys]
+        await nodes.cache("n1").BatchSet(driver_pb2.BatchSetRequest(requests=requests))
         written += len(keys)
         last = keys[-1]
     total = 0

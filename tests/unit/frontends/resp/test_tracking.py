@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 
 from cacheservice.client import Client
+from cacheservice.driver.v1.driver_pb2 import WatchRequest, WatchResponse
 from cacheservice.frontends.resp import tracking
 from cacheservice.server.tracking import feed as change_feed
-from cacheservice.v1.cache_pb2 import WatchRequest, WatchResponse
 from tests.unit.frontends.resp.clients import RedisClient, RedisCluster, redis_cluster
 from tests.unit.server.internals import announce_drain, node_of
 from tests.unit.server.reports import usage_of

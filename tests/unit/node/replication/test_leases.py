@@ -29,7 +29,7 @@ from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.tasks import resolve
 from cacheservice.server.codecs.collections import decode
 from cacheservice.store import value_start
-from cacheservice.v1.collections_pb2 import CollectionTerms, SetAddRequest
+from cacheservice.v1.collections_pb2 import CollectionOptions, SetAddRequest
 from tests.unit.node.cluster import TIMEOUT_MS, Cluster, key_owned_by
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
@@ -243,7 +243,7 @@ async def test_a_slow_load_loses_against_a_write_on_the_other_half(cluster: Clus
     await asyncio.sleep(3)
     write: Operation = Set(KEY, b"old", lease_token=token)
     if kind == "elements":
-        write = decode(SetAddRequest(key=KEY, members=["old"], terms=CollectionTerms(lease_token=token)))
+        write = decode(SetAddRequest(key=KEY, members=["old"], options=CollectionOptions(lease_token=token)))
     elif kind == "whole collection":
         await cluster.one("n2", decode(SetAddRequest(key=f"{{{KEY}}}", members=["old"])))
         packed = cluster.nodes["n2"].shard.store.peek(f"{{{KEY}}}", 0)

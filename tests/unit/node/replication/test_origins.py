@@ -40,7 +40,9 @@ KEY, OTHER = "a:{k}", "a:{k}2"
 WINNER, LOSER = RING.owners(KEY, 2)
 LOSERS = RING.owners(KEY, 3)[1:]
 VALUE = Set(KEY, b"1000000", tags=("t",))
-LIST = codec.decode(pb.ListPushRequest(key=KEY, elements=[b"1000000"], terms=pb.CollectionTerms(tags=["t"])))
+LIST = codec.decode(
+    pb.ListPushRequest(key=KEY, elements=[b"1000000"], options=pb.CollectionOptions(tags=["t"]))
+)
 EDITS: dict[str, tuple[Operation, Operation]] = {
     "touch": (VALUE, Touch(KEY, 60_000)),
     "increment": (VALUE, Increment(KEY)),

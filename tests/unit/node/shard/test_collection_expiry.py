@@ -20,9 +20,9 @@ from cacheservice.v1 import collections_pb2 as pb
 from tests.unit.node.shard.plain import Fixture
 
 
-def write(node: Fixture, name: str, field_ttl: float = 0, **terms: Any) -> None:
+def write(node: Fixture, name: str, field_ttl: float = 0, **options: Any) -> None:
     field = pb.HashField(name=name, ttl_seconds=field_ttl)
-    node.do(codec.decode(pb.HashSetRequest(key="k", fields=[field], terms=pb.CollectionTerms(**terms))))
+    node.do(codec.decode(pb.HashSetRequest(key="k", fields=[field], options=pb.CollectionOptions(**options))))
 
 
 def assert_lives_for(node: Fixture, seconds: int) -> None:

@@ -142,7 +142,7 @@ def test_deletions_let_two_loads_run_at_most(at: Fixture) -> None:
 
 def test_a_collection_write_that_stores_nothing_ends_its_lease(at: Fixture) -> None:
     request = SetRemoveRequest(key="a", members=["m"])
-    request.terms.lease_token = at.token()
+    request.options.lease_token = at.token()
     at.do(codec.decode(request))
     assert at.read().lease
 

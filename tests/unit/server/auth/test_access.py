@@ -14,18 +14,20 @@ from grpc import StatusCode
 
 from cacheservice.client import Client, NearCache
 from cacheservice.client.values.results import Lookup
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import Overloaded, PermissionDenied, ResourceExhausted, Unauthenticated
 from cacheservice.limits import MAX_BATCH
 from cacheservice.membership import State
 from cacheservice.node.cluster import flushes
 from cacheservice.node.export import exporter
 from cacheservice.node.shard import events as events_module
+from cacheservice.peer.v1 import peer_pb2
 from cacheservice.rpc.channel import node_connector
 from cacheservice.rpc.http2.calls import CallFailed
 from cacheservice.server.auth import access
 from cacheservice.util.certificates import Certificates, Tls
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.v1 import cluster_pb2, peer_pb2
+from cacheservice.v1 import cluster_pb2
 from cacheservice.wire.status import EXCHANGE, PEER_EXCHANGE, from_call
 from tests.certificates import NAME, Authority, settings_of
 from tests.unit.server.auth.access import RULES, Start, authority, hashed, identity, rules, start, write
@@ -69,8 +71,8 @@ async def test_an_application_watches_what_it_may_read(start: Start, identity: C
         Client(address_of(server), tls=identity("anna.test"), timeout=20) as anna,
         Client(address_of(server), tls=identity("token of web"), timeout=20) as web,
     ):
-        stub = web.nodes.at(address_of(server)).cache
-        watch = stub.Watch(pb.WatchRequest())
+        stub = web.nodes.at(address_of(server)).driver
+        watch = stub.Watch(driver_pb2.WatchRequest())
         keys: list[str] = []
         async for event in watch:
             if not keys:
@@ -120,15 +122,15 @@ async def test_one_application_leaves_places_for_other_watchers(
         Client(address, tls=identity("shop.test"), timeout=20) as shop,
         Client(address, tls=identity("token of web"), timeout=20) as web,
     ):
-        watches = [shop.nodes.at(address).cache.Watch(pb.WatchRequest()) for _ in range(3)]
+        watches = [shop.nodes.at(address).driver.Watch(driver_pb2.WatchRequest()) for _ in range(3)]
         events = [await anext(aiter(watch)) for watch in watches[:2]]
         with pytest.raises(CallFailed, match="shop has used up its share of this node's memory for watchers"):
             await anext(aiter(watches[2]))
-        watches.append(web.nodes.at(address).cache.Watch(pb.WatchRequest()))
+        watches.append(web.nodes.at(address).driver.Watch(driver_pb2.WatchRequest()))
         events.append(await anext(aiter(watches[3])))
         watches.pop(0).cancel()
         while True:
-            watches.append(shop.nodes.at(address).cache.Watch(pb.WatchRequest()))
+            watches.append(shop.nodes.at(address).driver.Watch(driver_pb2.WatchRequest()))
             with suppress(CallFailed):
                 events.append(await anext(aiter(watches[-1])))
                 break
@@ -147,7 +149,7 @@ async def test_a_watch_of_all_nodes_is_charged_to_its_caller_on_each(
     await settled(one, two)
     here, there = (server._access.budgets.by_resource["watchers"].held for server in (one, two))
     async with Client(address_of(one), tls=identity("shop.test"), timeout=20) as shop:
-        watch = shop.nodes.at(address_of(one)).cache.Watch(pb.WatchRequest(caller="web"))
+        watch = shop.nodes.at(address_of(one)).driver.Watch(driver_pb2.WatchRequest(caller="web"))
         await anext(aiter(watch))
         await until(lambda: there)
         assert here == there == {"shop": events_module.WATCHER_BYTES}
@@ -182,7 +184,7 @@ async def test_an_application_takes_only_its_own_flushes_and_exports_on_any_node
         await anna.set_many({f"cart:{number}": b"" for number in range(50)})
         for cache, server in product((shop, anna), (one, two)):  # One of the nodes forwards the page.
             request = pb.ScanRequest(prefix="cart:", page_size=1)
-            await cache.nodes.at(address_of(server)).cache.Scan(request)
+            await cache.nodes.at(address_of(server)).driver.Scan(request)
         indexes = [name.account for server in (one, two) for name in server._node.exporter._indexes]
         assert sorted(indexes) == ["", "shop"]
 
@@ -213,7 +215,7 @@ async def test_a_watcher_does_not_learn_names_of_tags_that_it_may_not_read(
         Client(address_of(server), tls=identity("anna.test"), timeout=20) as anna,
         Client(address_of(server), tls=identity("token of web"), timeout=20) as web,
     ):
-        watch = web.nodes.at(address_of(server)).cache.Watch(pb.WatchRequest())
+        watch = web.nodes.at(address_of(server)).driver.Watch(driver_pb2.WatchRequest())
         tags: list[str] = []
         async for event in watch:
             if event.HasField("heartbeat") and not tags:
@@ -252,8 +254,8 @@ async def test_streams_end_with_the_rights_to_them(
         Client(address, tls=identity("token of web"), timeout=20) as web,
     ):
         ends = [
-            asyncio.create_task(end_of(shop.nodes.at(address).cache.Watch(pb.WatchRequest()))),
-            asyncio.create_task(end_of(web.nodes.at(address).cache.Watch(pb.WatchRequest()))),
+            asyncio.create_task(end_of(shop.nodes.at(address).driver.Watch(driver_pb2.WatchRequest()))),
+            asyncio.create_task(end_of(web.nodes.at(address).driver.Watch(driver_pb2.WatchRequest()))),
             asyncio.create_task(
                 end_of(web.nodes.at(address).cluster.WatchTopology(cluster_pb2.WatchTopologyRequest()))
             ),
@@ -281,10 +283,14 @@ async def test_batches_that_are_too_large_are_not_judged_by_key(
     connector = node_connector(1_000_000, Certificates(identity("shop.test")))
     call = await connector.open(address_of(server), EXCHANGE, answers.put_nowait, lambda: None, 20)
     keys = ["user:1"] * (MAX_BATCH + 1)
-    for batch in ({"get": pb.GetColumns(keys=keys)}, {"delete": pb.DeleteColumns(keys=keys)}, {}):
-        call.stream.send(pb.ExchangeRequest(**batch).SerializeToString())
+    for batch in (
+        {"get": driver_pb2.GetColumns(keys=keys)},
+        {"delete": driver_pb2.DeleteColumns(keys=keys)},
+        {},
+    ):
+        call.stream.send(driver_pb2.ExchangeRequest(**batch).SerializeToString())
         async with asyncio.timeout(20):
-            answer = pb.ExchangeResponse.FromString(await answers.get())
+            answer = driver_pb2.ExchangeResponse.FromString(await answers.get())
         assert answer.refused.code == StatusCode.INVALID_ARGUMENT.value[0]
     await call.close()
     assert not server._access.refused
@@ -299,7 +305,7 @@ async def test_forged_page_tokens_do_not_keep_the_node_busy(
         for names in ("a" * 30 + "!", "a," * 10_000_000):
             request = pb.ScanRequest(prefix="product:", page_token=f"1:a::{names}")
             with pytest.raises(CallFailed, match="page_token"):
-                await web.nodes.at(address_of(server)).cache.Scan(request, timeout=20)
+                await web.nodes.at(address_of(server)).driver.Scan(request, timeout=20)
 
 
 @pytest.mark.slow
@@ -341,7 +347,7 @@ async def test_new_rules_and_new_tokens_cost_no_calls(
 async def read_once(cache: Client, key: str) -> None:
     """`Client.get` would repeat a refused read until its timeout."""
     try:
-        await cache.nodes.at(cache.nodes.addresses[0]).cache.Get(pb.GetRequest(key=key))
+        await cache.nodes.at(cache.nodes.addresses[0]).driver.Get(driver_pb2.GetRequest(key=key))
     except CallFailed as failure:
         raise from_call(*failure.status) from None
 

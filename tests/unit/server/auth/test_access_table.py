@@ -18,6 +18,7 @@ from cacheservice.util.certificates import Certificates, Tls
 from tests.certificates import NAME
 from tests.grpcio import open_channel
 from tests.unit.server.auth.access import Start, authority, identity, rules, start
+from tests.unit.server.probes import EXTENDED
 from tests.unit.server.serving import address_of
 
 __all__ = ["authority", "identity", "rules", "start"]
@@ -34,7 +35,7 @@ LEASE = {**CART, "lease_token": bytes(16)}
 TABLE: list[tuple[str, dict[str, Any], set[str]]] = [
     ("CacheService/Get", {"key": "product:1"}, KNOWN),
     ("CacheService/Get", {"key": "user:1"}, OPERATORS),
-    ("CacheService/Get", {"key": "product:1", "lease": {}}, OPERATORS),
+    ("DriverService/Get", {"key": "product:1", "lease": {}}, OPERATORS),
     ("CacheService/Set", CART, SHOP),
     ("CacheService/Set", {"key": "product:1"}, OPERATORS),
     ("CacheService/Touch", CART, SHOP),
@@ -44,12 +45,14 @@ TABLE: list[tuple[str, dict[str, Any], set[str]]] = [
     ("CacheService/BatchGet", {"keys": ["cart:1"]}, SHOP),
     ("CacheService/BatchSet", {"requests": [CART]}, SHOP),
     ("CacheService/BatchDelete", {"keys": ["cart:1"]}, SHOP),
-    ("CacheService/Exchange", {"get": {"keys": ["product:1"]}}, KNOWN),
-    ("CacheService/Exchange", {"delete": {"keys": ["product:1"]}}, OPERATORS),
+    ("DriverService/Exchange", {"get": {"keys": ["product:1"]}}, KNOWN),
+    ("DriverService/Exchange", {"delete": {"keys": ["product:1"]}}, OPERATORS),
     ("CacheService/GetOrLease", {"key": "cart:loaded", "lease_seconds": 0.1}, SHOP),
     ("CacheService/GetOrLease", {"key": "product:loaded", "lease_seconds": 0.1}, OPERATORS),
     ("CacheService/ReleaseLease", LEASE, SHOP),
-    ("CacheService/RenewLeases", {"leases": [LEASE]}, SHOP),
+    ("DriverService/RenewLeases", {"leases": [LEASE]}, SHOP),
+    ("DriverService/Revoke", {**CART, "request_id": 7}, SHOP),
+    ("DriverService/Revoke", {"key": "product:1", "request_id": 7}, OPERATORS),
     ("CacheService/Watch", {"prefixes": ["cart:"]}, SHOP),
     ("CacheService/InvalidatePrefix", {"prefix": "product:1"}, SHOP),
     ("CacheService/InvalidatePrefix", {"prefix": "product"}, OPERATORS),
@@ -57,10 +60,10 @@ TABLE: list[tuple[str, dict[str, Any], set[str]]] = [
     ("CacheService/InvalidateTag", {"tags": ["product:1", "user:1"]}, OPERATORS),
     ("CacheService/Scan", {"prefix": "product:"}, KNOWN),
     ("CacheService/Scan", {}, OPERATORS),
-    ("CacheService/Export", {"prefix": "product:"}, KNOWN),
-    ("CacheService/Export", {}, OPERATORS),
-    ("CacheService/Explain", {"key": "product:1"}, KNOWN),
-    ("CacheService/Explain", {"key": "user:1"}, OPERATORS),
+    ("DriverService/Export", {"prefix": "product:"}, KNOWN),
+    ("DriverService/Export", {}, OPERATORS),
+    ("ExplainService/Explain", {"key": "product:1"}, KNOWN),
+    ("ExplainService/Explain", {"key": "user:1"}, OPERATORS),
     ("CollectionService/SortedSetAdd", {"key": "cart:z", "members": [{"member": "a"}]}, SHOP),
     ("CollectionService/SortedSetIncrement", {"key": "cart:z", "member": "a", "delta": 1}, SHOP),
     ("CollectionService/SortedSetRemove", {"key": "cart:z", "members": {"names": ["a"]}}, SHOP),
@@ -105,13 +108,14 @@ TABLE: list[tuple[str, dict[str, Any], set[str]]] = [
     ("AdminService/Drain", {}, OPERATORS),
 ]
 """An rpc, a request, and who may make it."""
+TABLE[:0] = [(EXTENDED[rpc], fields, allowed) for rpc, fields, allowed in TABLE if rpc in EXTENDED]
 IF_ALLOWED = {
     "RegionService/Synchronize": StatusCode.FAILED_PRECONDITION,
     "PeerService/Gossip": StatusCode.INVALID_ARGUMENT,
     "AdminService/Snapshot": StatusCode.FAILED_PRECONDITION,
 }
 """The status where it is not OK: the request has no sender, and the node no disk or regions."""
-BY_KEY = tuple(f"CacheService/{name}" for name in ("Batch", "Exchange", "RenewLeases"))
+BY_KEY = ("CacheService/Batch", "DriverService/Batch", "DriverService/Exchange", "DriverService/RenewLeases")
 """These succeed, with a result for each key."""
 
 
@@ -151,6 +155,6 @@ async def test_each_caller_may_do_what_the_file_says(
                 assert status == StatusCode.UNAUTHENTICATED, rpc
             elif name in REGIONS or not rpc.startswith(BY_KEY):
                 assert status == StatusCode.PERMISSION_DENIED, rpc
-            elif rpc != "CacheService/RenewLeases":  # That one says only that the lease was not renewed.
+            elif rpc != "DriverService/RenewLeases":  # That one says only that the lease was not renewed.
                 assert b"PERMISSION_DENIED" in answer, rpc
             assert bool(server._access.refused) == (name not in allowed), rpc

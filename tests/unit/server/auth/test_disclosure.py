@@ -16,12 +16,13 @@ from google.protobuf.json_format import MessageToDict
 from google.protobuf.message_factory import GetMessageClass
 from google.rpc import status_pb2
 
+from cacheservice.driver.v1 import driver_pb2
+from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.node import operations as ops
 from cacheservice.node.shard import writing
 from cacheservice.server.app import NodeServer
 from cacheservice.server.codecs import collections as codec
 from cacheservice.util.certificates import Certificates, Tls
-from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import collections_pb2 as typed
 from cacheservice.wire import flat
 from cacheservice.wire.status import from_status
@@ -62,7 +63,7 @@ def in_batches(probe: Probe) -> Iterator[Probe]:
         yield flat_probe(
             rpc.kind, probe.needs, key=probe.fields.get("key", KEY), first=rpc.number, value=value
         )
-    for holder in (pb.KeyOperation.DESCRIPTOR, typed.CollectionOperation.DESCRIPTOR):
+    for holder in (pb.KeyOperation.DESCRIPTOR, driver_pb2.CollectionOperation.DESCRIPTOR):
         for field in holder.fields:
             if field.message_type == request_type:
                 one = {field.name: probe.fields}
@@ -92,7 +93,7 @@ def secrets(word: str, number: int) -> list[ops.Operation]:
 WORLDS = (secrets("yes", 1), secrets("not", 2))
 AFTERWARDS = Probe("CacheService/Set", {**K, "if_absent": True}, WRITE)
 """Tells whether the key has an entry, and its version: an operation could leak through either."""
-TIMES = ("age_seconds", "age_ms", "idle_seconds", "moment_ms", "complete_ms", "clock_ms")
+TIMES = ("age_seconds", "age_ms", "moment_ms", "complete_ms", "clock_ms")
 
 
 class Callers:
@@ -180,7 +181,7 @@ def test_every_rpc_and_every_operation_is_classified() -> None:
     operations = [batch["operations"]["operations"][0] for batch in batches if "operations" in batch]
     assert {kind for each in operations for kind in each} == set(pb.KeyOperation.DESCRIPTOR.fields_by_name)
     of_collections = {kind for each in operations for kind in each.get("collection", ())}
-    assert of_collections == set(typed.CollectionOperation.DESCRIPTOR.fields_by_name)
+    assert of_collections == set(driver_pb2.CollectionOperation.DESCRIPTOR.fields_by_name)
 
 
 @pytest.mark.slow
@@ -207,7 +208,13 @@ async def test_the_probes_find_the_value_with_the_right_to_read(callers: Callers
         if "read" in probe.needs and not await callers.can_tell_apart("both", probe)
     ]
     # Only readers get leases, and the first response of a stream has no event yet.
-    assert needless == [EXCHANGE, "CacheService/RenewLeases", "CacheService/Watch", "TopicService/Subscribe"]
+    assert needless == [
+        EXCHANGE,
+        "DriverService/RenewLeases",
+        "CacheService/Watch",
+        "TopicService/Subscribe",
+        "DriverService/Watch",
+    ]
 
 
 @pytest.mark.slow
@@ -225,11 +232,11 @@ async def test_a_reader_changes_nothing_and_makes_nobody_wait(callers: Callers) 
 
 async def test_only_a_reader_of_all_keys_learns_how_well_a_value_compresses(callers: Callers) -> None:
     Compressing(callers.server).fill()
-    get = Probe("CacheService/Get", {"key": "a:1"}, READ)
-    for probe in (get, *in_batches(get), Probe("CacheService/BatchGet", {"keys": ["a:1"]}, READ)):
+    get = Probe("DriverService/Get", {"key": "a:1"}, READ)
+    for probe in (get, *in_batches(get), Probe("DriverService/BatchGet", {"keys": ["a:1"]}, READ)):
         assert "held_bytes" in str(await callers.ask("all", probe))
         assert "held_bytes" not in str(await callers.ask("reader", probe))
-    scan = Probe("CacheService/Scan", {"prefix": "a:"}, READ)
+    scan = Probe("DriverService/Scan", {"prefix": "a:"}, READ)
     for caller in ("all", "reader"):
         entries = (await callers.ask(caller, scan))["entries"]
         assert {entry["held_bytes"] == entry["value_bytes"] for entry in entries} == {caller == "reader"}

@@ -13,12 +13,12 @@ import pytest
 from cacheservice.client import Client
 from cacheservice.errors import NodeIdMismatch
 from cacheservice.node.cluster.transport import PeerUnreachable
+from cacheservice.peer.v1 import peer_pb2
 from cacheservice.rpc.channel import node_connector
 from cacheservice.rpc.http2.calls import ConnectFailed
 from cacheservice.server.auth.rules import Rules
 from cacheservice.server.peers.requests import PeerHeaders
 from cacheservice.util.certificates import Certificates, Tls
-from cacheservice.v1 import peer_pb2
 from cacheservice.wire.flat import PEER_GET, FlatPeerRequest
 from cacheservice.wire.status import PEER_EXCHANGE
 from tests.certificates import NAME, Authority, settings_of

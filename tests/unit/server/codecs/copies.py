@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from cacheservice.node.operations import Change
+from cacheservice.peer.v1 import peer_pb2
 from cacheservice.server.codecs import replication
 from cacheservice.server.codecs.decode import Bounds
-from cacheservice.v1 import peer_pb2
 
 
 def copies_of(changes: Sequence[Change], now: int = 0) -> peer_pb2.Copies:

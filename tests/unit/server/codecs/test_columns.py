@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
+from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.server.codecs.columns import with_reads
-from cacheservice.v1 import cache_pb2 as pb
 
 VALUES = st.one_of(
     st.lists(st.binary(max_size=300)),

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from cacheservice.client.batching.operations import HashGet, HashSet
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.v1 import collections_pb2 as pb
 from cacheservice.wire.flat import FlatRequest, hash_request, read_request
 
@@ -31,13 +32,13 @@ def test_a_flat_write_of_a_hash_carries_all_but_the_listed_fields() -> None:
     write.expire(3, True)
     expected = pb.HashSetRequest(key="k", if_absent=True)
     expected.fields.add(name="name", value=b"value", ttl_seconds=2)
-    expected.terms.ttl_seconds, expected.terms.renews = 3, True
+    expected.options.ttl_seconds, expected.options.renews = 3, True
     assert received(write) == expected
-    left_out = ("tags", "if_version", "request_id", "lease_token", "if_present", "attempt")
-    assert set(unset_fields(expected)) == {f"terms.{name}" for name in left_out}
+    left_out = ("tags", "if_version", "idempotency_key", "lease_token", "if_present", "attempt")
+    assert set(unset_fields(expected)) == {f"options.{name}" for name in left_out}
 
 
 def test_a_flat_read_of_a_hash_carries_all_but_the_listed_fields() -> None:
-    expected = pb.HashGetRequest(key="k", names=["name"])
+    expected = driver_pb2.HashGetRequest(key="k", names=["name"])
     assert received(HashGet("k", "name")) == expected
     assert set(unset_fields(expected)) == {"after", "limit", "for_copy", "in_loader"}

@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 from cacheservice.errors import InvalidArgument
 from cacheservice.membership import Member, Phase, State
 from cacheservice.membership.messages import Message, Ping, Rumour, Sync
+from cacheservice.peer.v1 import peer_pb2
 from cacheservice.server.codecs import gossip as gossip_codec
-from cacheservice.v1 import cluster_pb2, peer_pb2
 
 NAMES = st.text(max_size=20)
 COUNTERS = st.integers(0, 2**62)
@@ -38,7 +38,7 @@ MEMBERS = st.builds(
 @given(MEMBERS)
 def test_members_round_trip(member: Member) -> None:
     wire = gossip_codec.member_to_proto(member).SerializeToString()
-    assert gossip_codec.member_from_proto(cluster_pb2.Member.FromString(wire)) == member
+    assert gossip_codec.member_from_proto(peer_pb2.Member.FromString(wire)) == member
 
 
 @given(st.lists(MEMBERS, max_size=3), st.lists(MEMBERS, max_size=3), st.integers(0, 2**64 - 1))

@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from cacheservice.errors import InvalidArgument
 from cacheservice.node.operations import Change
 from cacheservice.node.outbox_records import REMOVAL, TAG, OutboxRecord
+from cacheservice.peer.v1.peer_pb2 import Copies, OutboxRecords, OutboxRecordShape
 from cacheservice.server.codecs import outbox_records, replication
 from cacheservice.server.codecs.decode import Bounds
-from cacheservice.v1.peer_pb2 import Copies, OutboxRecords, OutboxRecordShape
 
 NUMBER = st.integers(0, 2**63 - 1)
 PATH = st.sampled_from([("eu",), ("us", "eu")])

@@ -6,8 +6,8 @@ import pytest
 
 from cacheservice.errors import InvalidArgument
 from cacheservice.node.shard.tombstones import FLUSHED_KINDS, RangeKind, RangeTombstone
+from cacheservice.peer.v1 import peer_pb2
 from cacheservice.server.codecs.peer import range_tombstone_from_proto, range_tombstone_to_proto
-from cacheservice.v1 import peer_pb2
 
 ENCODED = {
     RangeKind.TAG: ("a", "0a0161 1807"),

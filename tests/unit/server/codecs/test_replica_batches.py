@@ -17,11 +17,11 @@ from cacheservice.node.collections.stored import NO_IDS
 from cacheservice.node.collections.tree import encode_row
 from cacheservice.node.operations import UNRESOLVED, Change, GroupMark
 from cacheservice.node.shard.entry_block import EntryBlock, keys_and_versions
+from cacheservice.peer.v1 import peer_pb2
 from cacheservice.server.codecs import replication
 from cacheservice.server.codecs.decode import MAX_VERSION, Bounds
 from cacheservice.store import Entry, Packed, pack, unpack
 from cacheservice.store.entry import FLAGS, LAYOUT, MAX_DURATION_MS
-from cacheservice.v1 import peer_pb2
 from tests.unit.server.codecs.copies import copies_of
 from tests.unit.store.entries import entry_with
 

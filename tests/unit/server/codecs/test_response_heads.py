@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from itertools import product
 
+from cacheservice.driver.v1.driver_pb2 import ExchangeResponse
+from cacheservice.peer.v1.peer_pb2 import PeerServiceExchangeResponse
 from cacheservice.rpc.deadlines import clock_ms
 from cacheservice.server.codecs.exchange import ResponseHeads
-from cacheservice.v1.cache_pb2 import ExchangeResponse
-from cacheservice.v1.peer_pb2 import PeerServiceExchangeResponse
 
 NUMBERS = (0, 1, 127, 128, 2**63, 2**64 - 1)
 

@@ -23,6 +23,7 @@ from cacheservice.client.batching.batch import LeasedRead
 from cacheservice.client.commands import _lookup
 from cacheservice.client.export import SyncExport
 from cacheservice.clock import ManualClock
+from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.errors import FailedPrecondition, InvalidArgument
 from cacheservice.membership import OLDEST_PROTOCOL, Member
 from cacheservice.node import operations as ops
@@ -41,6 +42,7 @@ from cacheservice.node.shard.columns import Reads
 from cacheservice.node.shard.completions import pack_result, unpack_result
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.shard import Shard
+from cacheservice.peer.v1 import peer_pb2
 from cacheservice.resp.keys import entry_in, payload_of
 from cacheservice.server.codecs import (
     columns,
@@ -60,8 +62,6 @@ from cacheservice.server.codecs import (
 from cacheservice.store import Entry, Packed, Store, pack, unpack
 from cacheservice.store.entry import LAYOUT
 from cacheservice.tools.listed_entries import write_of
-from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.v1 import peer_pb2
 from cacheservice.wire.flat import RPC_BY_REQUEST, read_request
 from tests.unit.server.codecs.copies import copies_of
 from tests.unit.server.codecs.fields import fields, filled, plain, variants
@@ -84,6 +84,7 @@ OPERATIONS: list[tuple[Make, Make]] = [
     (partial(ops.RateLimit, "k", 5, 1_000, 9), partial(ops.RateLimitResult, True, 1, 5, 9)),
     (partial(ops.Release, "k", b"token"), partial(ops.ReleaseResult, True)),
     (partial(ops.Renew, "k", b"token"), partial(ops.RenewResult, True)),
+    (partial(ops.Revoke, "k", 7), partial(ops.RevokeResult)),
 ]
 each_operation = pytest.mark.parametrize(
     ("operation", "result"), OPERATIONS, ids=lambda make: make.func.__name__
@@ -221,7 +222,7 @@ def test_a_request_keeps_its_id_and_has_its_key_checked(operation: Make) -> None
     encode.fill_operation(message, operation())
     [(field, request)] = message.ListFields()
     if isinstance(operation(), ops.Write):
-        request.attempt.request_id = 7
+        getattr(request, "attempt", request).request_id = 7
         assert fields(decode.key_operation(field.name, request, BOUNDS))["request_id"] == 7
     request.key = ""
     with pytest.raises(InvalidArgument):
@@ -459,7 +460,8 @@ def test_the_client_keeps_each_argument_and_result_of_a_write_alone_and_in_a_bat
 def test_the_client_retries_a_request_as_the_node_allows() -> None:
     rpcs = {rpc.request_type.DESCRIPTOR: rpc for rpc in RPC_BY_REQUEST.values()}
     for probe in CALLS:
-        if rpc := rpcs.get(METHODS[probe.rpc].input_type):
+        # A revocation has a batch of its own, because it must not wait for earlier writes.
+        if (rpc := rpcs.get(METHODS[probe.rpc].input_type)) and rpc.method != "Revoke":
             request = rpc.request_type(**probe.fields)
             operation = client.RpcOperation(KEY, request)
             arrived = sent_flat(operation)

@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
+from cacheservice.peer.v1 import peer_pb2
 from cacheservice.rpc.deadlines import ServerClock
 from cacheservice.server.peers.requests import PeerRequest, RequestBatcher
-from cacheservice.v1 import peer_pb2
 from tests.unit.server.codecs.copies import changes_in
 
 

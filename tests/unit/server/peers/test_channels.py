@@ -17,6 +17,8 @@ from cacheservice.clock import SystemClock
 from cacheservice.node.cluster.configuration import Message
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import TO_LOAD, Change, Get, Set
+from cacheservice.peer.v1 import peer_pb2
+from cacheservice.peer.v1.peer_pb2_grpc import PeerServiceServicer, add_PeerServiceServicer_to_server
 from cacheservice.rpc.deadlines import CLOCK_HEADER, clock_ms
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.server.peers import requests
@@ -25,8 +27,6 @@ from cacheservice.server.peers.dispatcher import AGREEMENT, KEPT_STREAMS, LARGE_
 from cacheservice.server.peers.requests import CustomRequest
 from cacheservice.server.peers.transport import GrpcTransport
 from cacheservice.store import Entry
-from cacheservice.v1 import peer_pb2
-from cacheservice.v1.peer_pb2_grpc import PeerServiceServicer, add_PeerServiceServicer_to_server
 from tests.loop_time import let_pass
 from tests.unit.server.codecs.copies import changes_in
 from tests.waiting import until

@@ -26,13 +26,13 @@ from cacheservice.node.operations import (
     Touch,
 )
 from cacheservice.node.shard.columns import Reads
+from cacheservice.peer.v1.peer_pb2 import PeerServiceExchangeResponse
 from cacheservice.rpc.deadlines import clock_ms
 from cacheservice.server.app import NodeServer
 from cacheservice.server.codecs.decode import MAX_AGE_MS
 from cacheservice.server.codecs.peer_rows import write_operations
 from cacheservice.server.peers.dispatcher import ForwardRequest, Route
 from cacheservice.store import Entry, Packed, unpack
-from cacheservice.v1.peer_pb2 import PeerServiceExchangeResponse
 from cacheservice.wire.flat import MAX_FLAT_BYTES, PEER_COPY, PEER_GET, FlatPeerRequest
 from tests.unit.server.serving import two_settled
 

@@ -11,16 +11,16 @@ import pytest
 
 from cacheservice.errors import ProtocolMismatch
 from cacheservice.membership import OLDEST_PROTOCOL, PROTOCOL, Member
-from cacheservice.server.codecs import gossip as gossip_codec
-from cacheservice.server.peers.requests import PeerHeaders
-from cacheservice.v1 import peer_pb2
-from cacheservice.v1.cluster_pb2 import DescribeRequest
-from cacheservice.v1.cluster_pb2_grpc import ClusterServiceStub
-from cacheservice.v1.peer_pb2_grpc import (
+from cacheservice.peer.v1 import peer_pb2
+from cacheservice.peer.v1.peer_pb2_grpc import (
     PeerServiceServicer,
     PeerServiceStub,
     add_PeerServiceServicer_to_server,
 )
+from cacheservice.server.codecs import gossip as gossip_codec
+from cacheservice.server.peers.requests import PeerHeaders
+from cacheservice.v1.cluster_pb2 import DescribeRequest
+from cacheservice.v1.cluster_pb2_grpc import ClusterServiceStub
 from tests.grpcio import from_rpc_error
 from tests.unit.server.conftest import StartNode
 
@@ -94,7 +94,7 @@ async def test_a_data_request_from_a_node_with_another_ring_has_views_exchanged(
     await introduce(channel, listener)
     peer: Any = PeerServiceStub(channel)
     cluster: Any = ClusterServiceStub(channel)
-    epoch = (await cluster.Describe(DescribeRequest())).ring_epoch
+    epoch = (await cluster.Describe(DescribeRequest())).topology.ring_epoch
 
     async def replicate(ring_epoch: int) -> None:
         request = PeerHeaders("cacheservice", "n2").envelope("n1")

@@ -12,20 +12,22 @@ import grpc
 import pytest
 
 from cacheservice.clock import SystemClock
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import ClusterIdMismatch, NodeIdMismatch, ProtocolMismatch
 from cacheservice.membership import OLDEST_PROTOCOL, PROTOCOL
 from cacheservice.node.cluster.configuration import Message, Step
 from cacheservice.node.cluster.transport import OfferKind, PeerUnreachable
 from cacheservice.node.operations import Get
 from cacheservice.node.regions.messages import Action, Request
+from cacheservice.peer.v1 import peer_pb2
+from cacheservice.peer.v1.peer_pb2_grpc import PeerServiceStub
 from cacheservice.server.app import NodeServer
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.server.peers.channels import PeerChannels
 from cacheservice.server.peers.dispatcher import STREAMS
 from cacheservice.server.peers.requests import PeerHeaders
 from cacheservice.server.peers.transport import GrpcTransport
-from cacheservice.v1 import cache_pb2, peer_pb2
-from cacheservice.v1.peer_pb2_grpc import PeerServiceStub
+from cacheservice.v1 import cache_pb2
 from cacheservice.wire.flat import PEER_GET, FlatPeerRequest
 from cacheservice.wire.status import from_status
 from tests.grpcio import from_rpc_error
@@ -156,7 +158,7 @@ async def test_the_transport_sends_every_call_with_the_present_header(
         "forward": lambda: transport.forward("n1", [Get("k")], hops_left=0, **patient),
         "owned": lambda: transport.read("n1", ["k"], values_only=False, **patient),
         "scan": lambda: transport.scan("n1", cache_pb2.ScanRequest(), **patient),
-        "export": lambda: transport.export("n1", cache_pb2.ExportRequest(), **patient),
+        "export": lambda: transport.export("n1", driver_pb2.ExportRequest(), **patient),
         "replicate": lambda: transport.replicate("n1", [], term=1, **patient),
         "reading": lambda: transport.next_version("n1", **patient),
         "invalidate": lambda: transport.invalidate("n1", [], **patient),

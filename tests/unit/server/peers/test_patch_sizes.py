@@ -8,11 +8,11 @@ from cacheservice.clock import SystemClock
 from cacheservice.limits import MAX_COMBINED_BYTES
 from cacheservice.node.collections.edit import Patch
 from cacheservice.node.operations import Change
+from cacheservice.peer.v1.peer_pb2 import PeerServiceExchangeRequest
 from cacheservice.rpc.deadlines import ServerClock
 from cacheservice.server.peers.dispatcher import ReplicateRequest, Route
 from cacheservice.server.peers.requests import PeerHeaders, RequestBatcher
 from cacheservice.store.entry import Entry, pack
-from cacheservice.v1.peer_pb2 import PeerServiceExchangeRequest
 from tests.unit.server.codecs.copies import changes_in
 
 

@@ -11,6 +11,7 @@ import pytest
 from cacheservice.errors import ClusterIdMismatch
 from cacheservice.limits import MAX_COMBINED, MAX_COMBINED_BYTES
 from cacheservice.node.operations import Change
+from cacheservice.peer.v1 import peer_pb2
 from cacheservice.rpc.http2.calls import CallFailed, ConnectFailed
 from cacheservice.rpc.http2.headers import UNAVAILABLE, CallStatus
 from cacheservice.rpc.traces import TRACES
@@ -18,7 +19,6 @@ from cacheservice.server.peers import channels as peer_stream
 from cacheservice.server.peers import requests as requests
 from cacheservice.server.peers.channels import PeerStream, PeerStreams
 from cacheservice.server.peers.requests import CustomRequest, PeerRequest, RequestBatcher, StreamEnded
-from cacheservice.v1 import peer_pb2
 from cacheservice.wire.status import to_status
 from tests.loop_time import let_pass
 from tests.unit.server.codecs.copies import changes_in, copies_of

@@ -12,13 +12,13 @@ from cacheservice.clock import ManualClock
 from cacheservice.errors import CacheServiceError, NotReady, Unavailable
 from cacheservice.node.collections.edit import Patch
 from cacheservice.node.operations import Change
+from cacheservice.peer.v1 import peer_pb2
 from cacheservice.server.codecs import replication
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.server.codecs.replication import ReplicaDecompressor
 from cacheservice.server.peers.dispatcher import LARGE_BYTES, ReplicateRequest, Route
 from cacheservice.server.peers.requests import PeerHeaders, RequestBatcher
 from cacheservice.store import Dictionary, Entry, pack
-from cacheservice.v1 import peer_pb2
 from cacheservice.wire.flat import MAX_FLAT_BYTES
 from cacheservice.wire.status import to_status
 from tests.unit.server.peers.changes import CHANGES, MiB, held_change

@@ -7,16 +7,17 @@ from typing import Any
 
 import pytest
 
+from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import Postponed
 from cacheservice.limits import BYTES_PER_TURN
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Delete, Get, Operation
+from cacheservice.peer.v1 import peer_pb2
 from cacheservice.resp.transaction import build
 from cacheservice.rpc.deadlines import ServerClock
 from cacheservice.server.peers.dispatcher import ForwardRequest, Route
 from cacheservice.server.peers.requests import TARGET_RESPONSE_BYTES, PeerHeaders, RequestBatcher
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.v1 import peer_pb2
 from tests.loop_time import let_pass
 
 
@@ -58,7 +59,7 @@ class Peer:
         response = peer_pb2.PeerServiceExchangeResponse(request_id=request.request_id)
         for row in range(len(request.forward.operations)):
             response.forward.results.add(
-                get=pb.GetResponse(outcome=pb.GET_OUTCOME_HIT, value=value, version=row)
+                get=driver_pb2.GetResponse(outcome=pb.GET_OUTCOME_HIT, value=value, version=row)
             )
         self._batcher.receive(response.SerializeToString())
 

@@ -12,6 +12,8 @@ import grpc
 import pytest
 
 from cacheservice.client import Client
+from cacheservice.driver.v1 import driver_pb2
+from cacheservice.peer.v1 import peer_pb2
 from cacheservice.ring import Ring, RingMember
 from cacheservice.rpc.server import PendingResponse
 from cacheservice.server.app import NodeServer
@@ -26,12 +28,10 @@ from cacheservice.server.telemetry.slow_calls import (
 )
 from cacheservice.telemetry.latency import LOAD, OWNERS, REPLICAS, CallWaits
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.v1 import peer_pb2
 from cacheservice.v1.admin_pb2 import SlowCall, StatsRequest
 from cacheservice.v1.admin_pb2_grpc import AdminServiceStub
-from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from cacheservice.v1.collections_pb2 import SetAddRequest
-from cacheservice.v1.collections_pb2_grpc import CollectionServiceStub
+from tests.stubs import cache_stub, collection_stub
 from tests.unit.rpc.handlers import builtin_of
 from tests.unit.server.serving import address_of, settled, started
 from tests.waiting import until
@@ -108,11 +108,13 @@ def test_a_slow_call_records_only_the_namespace_of_its_key() -> None:
 @pytest.mark.parametrize(
     "request_",
     [
-        pb.GetRequest(key="a:1"),
-        pb.BatchGetRequest(keys=["a:1", "b:1"]),
-        pb.BatchSetRequest(requests=[pb.SetRequest(key="a:1"), pb.SetRequest(key="b:1")]),
+        driver_pb2.GetRequest(key="a:1"),
+        driver_pb2.BatchGetRequest(keys=["a:1", "b:1"]),
+        driver_pb2.BatchSetRequest(
+            requests=[driver_pb2.SetRequest(key="a:1"), driver_pb2.SetRequest(key="b:1")]
+        ),
         pb.BatchDeleteRequest(keys=["a:1"]),
-        pb.RenewLeasesRequest(leases=[pb.HeldLease(key="a:1")]),
+        driver_pb2.RenewLeasesRequest(leases=[driver_pb2.HeldLease(key="a:1")]),
         pb.InvalidatePrefixRequest(prefix="a:1"),
         pb.ScanRequest(prefix="a:1"),
     ],
@@ -123,22 +125,32 @@ def test_a_key_is_found_in_all_requests_that_have_one(request_: Any) -> None:
 
 
 def test_requests_of_streams_are_described_with_what_they_ask_for() -> None:
-    batch = pb.ExchangeRequest(set=pb.SetColumns(keys=["a:1", "b:1"]))
-    assert describe_batch("shop", batch) == ("cacheservice.v1.CacheService/Exchange set", "a:1", "shop")
-    assert describe_batch("", pb.ExchangeRequest())[1] == ""
-    touch = pb.KeyOperation(touch=pb.TouchRequest(key="a:1"))
-    single = pb.ExchangeRequest(operations=pb.KeyOperations(operations=[touch]))
-    assert describe_batch("", single)[:2] == ("cacheservice.v1.CacheService/Exchange operations", "a:1")
-    for nothing in (pb.KeyOperations(), pb.KeyOperations(operations=[pb.KeyOperation()])):
-        assert describe_batch("", pb.ExchangeRequest(operations=nothing))[1] == ""
+    batch = driver_pb2.ExchangeRequest(set=driver_pb2.SetColumns(keys=["a:1", "b:1"]))
+    assert describe_batch("shop", batch) == (
+        "cacheservice.driver.v1.DriverService/Exchange set",
+        "a:1",
+        "shop",
+    )
+    assert describe_batch("", driver_pb2.ExchangeRequest())[1] == ""
+    touch = driver_pb2.KeyOperation(touch=pb.TouchRequest(key="a:1"))
+    single = driver_pb2.ExchangeRequest(operations=driver_pb2.KeyOperations(operations=[touch]))
+    assert describe_batch("", single)[:2] == (
+        "cacheservice.driver.v1.DriverService/Exchange operations",
+        "a:1",
+    )
+    for nothing in (
+        driver_pb2.KeyOperations(),
+        driver_pb2.KeyOperations(operations=[driver_pb2.KeyOperation()]),
+    ):
+        assert describe_batch("", driver_pb2.ExchangeRequest(operations=nothing))[1] == ""
     request = peer_pb2.PeerServiceExchangeRequest
     header = peer_pb2.PeerHeader(caller="shop")
-    operation = peer_pb2.Operation(get=pb.GetRequest(key="a:1"))
+    operation = peer_pb2.Operation(get=driver_pb2.GetRequest(key="a:1"))
     for asked, kind in (
         (request(header=header, owned=peer_pb2.OwnedRequest(batch=batch)), "owned"),
         (request(header=header, forward=peer_pb2.ForwardRequest(operations=[operation])), "forward"),
     ):
-        method = f"cacheservice.v1.PeerService/Exchange {kind}"
+        method = f"cacheservice.peer.v1.PeerService/Exchange {kind}"
         assert describe_peer_request(asked) == (method, "a:1", "shop")
     for forward in (peer_pb2.ForwardRequest(), peer_pb2.ForwardRequest(operations=[peer_pb2.Operation()])):
         assert describe_peer_request(request(forward=forward))[1] == ""
@@ -173,10 +185,12 @@ def slow(monkeypatch: pytest.MonkeyPatch) -> Callable[[str], None]:
     return of_kind
 
 
-async def told(channel: grpc.aio.Channel, method: str, service: str = "CacheService") -> list[SlowCall]:
+async def told(
+    channel: grpc.aio.Channel, method: str, service: str = "driver.v1.DriverService"
+) -> list[SlowCall]:
     """What the node says of slow calls of that method by the shop. Any other call may be late, too."""
     stats = await AdminServiceStub(channel).Stats(StatsRequest())
-    ours = (f"cacheservice.v1.{service}/{method}", "user", "shop")
+    ours = (f"cacheservice.{service}/{method}", "user", "shop")
     calls = [call for call in stats.slow_calls if (call.method, call.namespace, call.caller) == ours]
     for call in calls:
         assert call.seconds == pytest.approx(sum(part.seconds for part in call.spent))
@@ -192,11 +206,13 @@ def spent(calls: list[SlowCall], reason: str) -> float:
 async def test_a_write_waits_for_a_slow_replica(stack: AsyncExitStack, slow: Callable[[str], None]) -> None:
     slow("replicate")
     _, channel = await two_nodes(stack)
-    cache: Any = CacheServiceStub(channel)
-    await cache.Set(pb.SetRequest(key=OWN, value=b"v"))
+    cache = cache_stub(channel)
+    await cache.Set(driver_pb2.SetRequest(key=OWN, value=b"v"))
     assert spent(await told(channel, "Set"), "replicas") >= AT_LEAST
     call = cache.Exchange()
-    await call.write(pb.ExchangeRequest(batch_id=1, set=pb.SetColumns(keys=[OWN], values=[b"v"])))
+    await call.write(
+        driver_pb2.ExchangeRequest(batch_id=1, set=driver_pb2.SetColumns(keys=[OWN], values=[b"v"]))
+    )
     await call.read()
     assert spent(await told(channel, "Exchange set"), "replicas") >= AT_LEAST
 
@@ -207,12 +223,14 @@ async def test_a_forwarded_read_waits_for_the_owner(
 ) -> None:
     slow(kind)
     _, channel = await two_nodes(stack)
-    cache: Any = CacheServiceStub(channel)
+    cache = cache_stub(channel)
     if method == "Get":
-        await cache.Get(pb.GetRequest(key=OTHERS, in_loader=True))  # `slow` does not delay flat messages.
+        await cache.Get(
+            driver_pb2.GetRequest(key=OTHERS, in_loader=True)
+        )  # `slow` does not delay flat messages.
     else:
         call = cache.Exchange()
-        await call.write(pb.ExchangeRequest(batch_id=1, get=pb.GetColumns(keys=[OTHERS])))
+        await call.write(driver_pb2.ExchangeRequest(batch_id=1, get=driver_pb2.GetColumns(keys=[OTHERS])))
         await call.read()
     assert spent(await told(channel, method), "owners") >= AT_LEAST
 
@@ -224,11 +242,12 @@ async def test_a_batch_waits_until_those_before_it_are_answered(
     monkeypatch.setattr("cacheservice.rpc.builtin.pipelines.MAX_IN_FLIGHT", at_work)
     slow("owned")
     _, channel = await two_nodes(stack)
-    cache: Any = CacheServiceStub(channel)
+    cache = cache_stub(channel)
     call = cache.Exchange()
-    last = pb.ExchangeRequest(batch_id=at_work, delete=pb.DeleteColumns(keys=[OWN]))
+    last = driver_pb2.ExchangeRequest(batch_id=at_work, delete=driver_pb2.DeleteColumns(keys=[OWN]))
     first, *others = (
-        pb.ExchangeRequest(batch_id=number, get=pb.GetColumns(keys=[OTHERS])) for number in range(at_work)
+        driver_pb2.ExchangeRequest(batch_id=number, get=driver_pb2.GetColumns(keys=[OTHERS]))
+        for number in range(at_work)
     )
     first.more.extend([*others, last])
     await call.write(first)
@@ -242,9 +261,9 @@ async def test_a_call_for_a_collection_has_its_reason(
 ) -> None:
     slow("replicate")
     node, channel = await two_nodes(stack)
-    collections: Any = CollectionServiceStub(channel)
+    collections = collection_stub(channel)
     await collections.SetAdd(SetAddRequest(key=OWN, members=["a"]))
-    assert spent(await told(channel, "SetAdd", "CollectionService"), "replicas") > 0
+    assert spent(await told(channel, "SetAdd", "v1.CollectionService"), "replicas") > 0
     assert any(node._telemetry.slow_calls.counts)
 
 
@@ -253,9 +272,9 @@ async def test_a_unary_call_waits_for_its_turn(
 ) -> None:
     monkeypatch.setattr("cacheservice.server.app.START_SECONDS", 600.0)
     node, channel = await two_nodes(stack)
-    cache: Any = CacheServiceStub(channel)
+    cache = cache_stub(channel)
     node._server.hold(600)
-    call = cache.Get(pb.GetRequest(key=OWN))
+    call = cache.Get(driver_pb2.GetRequest(key=OWN))
     await until(lambda: builtin_of(node)._methods._queue._queues)
     await asyncio.sleep(LATE)
     node._server.release()
@@ -273,18 +292,18 @@ async def test_a_reader_waits_for_what_another_one_loads(stack: AsyncExitStack) 
         return b"v"
 
     for method in ("Get", "Exchange get"):
-        cache: Any = CacheServiceStub(channel)
-        await cache.Delete(pb.DeleteRequest(key=OWN))
-        lease = pb.LeaseOptions(wait_ms=20_000)
+        cache = cache_stub(channel)
+        await cache.Delete(driver_pb2.DeleteRequest(key=OWN))
+        lease = driver_pb2.LeaseOptions(wait_ms=20_000)
         async with Client(address_of(node), timeout=20) as client:
             loading = asyncio.create_task(client.get_or_load(OWN, load))
             await until(lambda: node._node.shard.leases.held)
             if method == "Get":
-                await cache.Get(pb.GetRequest(key=OWN, lease=lease))
+                await cache.Get(driver_pb2.GetRequest(key=OWN, lease=lease))
             else:
                 call = cache.Exchange()
-                columns = pb.GetColumns(keys=[OWN], lease=lease)
-                await call.write(pb.ExchangeRequest(batch_id=1, timeout_ms=20_000, get=columns))
+                columns = driver_pb2.GetColumns(keys=[OWN], lease=lease)
+                await call.write(driver_pb2.ExchangeRequest(batch_id=1, timeout_ms=20_000, get=columns))
                 await call.read()
             await loading
         assert spent(await told(channel, method), "load") >= AT_LEAST

@@ -19,11 +19,12 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 from cacheservice.cli.log import TextFormatter
 from cacheservice.client import Client
+from cacheservice.driver.v1.driver_pb2 import ExchangeRequest, GetColumns, GetRequest, SetRequest
+from cacheservice.driver.v1.driver_pb2_grpc import DriverServiceStub
 from cacheservice.limits import MAX_TRACES
 from cacheservice.server.telemetry import tracing
 from cacheservice.telemetry.otel import traceparent_of_call, untraced_context
-from cacheservice.v1.cache_pb2 import ExchangeRequest, GetColumns, GetRequest, SetRequest
-from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
+from tests.stubs import cache_stub
 from tests.unit.client.application import Application, application_fixture, identity  # noqa: F401
 from tests.unit.server.serving import address_of, settled, started
 from tests.unit.server.telemetry.collector import Collector, collector_fixture  # noqa: F401
@@ -50,7 +51,7 @@ async def one_node() -> AsyncIterator[Any]:
     """The stub of a node, which has pushed its spans once it has stopped."""
     async with AsyncExitStack() as stack:
         server = await started(stack)
-        yield CacheServiceStub(await stack.enter_async_context(grpc.aio.insecure_channel(address_of(server))))
+        yield cache_stub(await stack.enter_async_context(grpc.aio.insecure_channel(address_of(server))))
 
 
 def named(spans: list[Span], name: str, trace: int) -> list[Span]:
@@ -67,7 +68,7 @@ async def test_a_forwarded_write_is_one_trace_from_the_caller_to_the_replica(col
     async with AsyncExitStack() as stack:
         addresses = await three_nodes(stack)
         async with grpc.aio.insecure_channel(addresses[0]) as channel:
-            stub: Any = CacheServiceStub(channel)
+            stub = cache_stub(channel)
             for number in range(1, 30):
                 await stub.Set(SetRequest(key=f"k{number}", value=b"v"), metadata=traceparent(number))
     spans = collector.spans()
@@ -76,7 +77,7 @@ async def test_a_forwarded_write_is_one_trace_from_the_caller_to_the_replica(col
     assert forwarded
     for trace_id in forwarded:
         trace = int.from_bytes(trace_id)
-        served = only(spans["n1"], "CacheService/Set", trace)
+        served = only(spans["n1"], "DriverService/Set", trace)
         assert served.parent_span_id == bytes.fromhex(CALLER)
         owner, replica = ("n2", "n3") if not named(spans["n2"], "replicate", trace) else ("n3", "n2")
         forward = only(spans[owner], "", trace)
@@ -105,12 +106,12 @@ async def test_a_forwarded_write_of_the_python_client_is_one_trace_too(
             node, span = children[parent]
             assert span.trace_id.hex() in traceparent_of(call)
             nodes.add(node)
-            names.append(span.name.removeprefix("cacheservice.v1."))
+            names.append(span.name.rpartition(".v1.")[2])
             parent = span.span_id
         if len(nodes) == 3:
             chains.add(tuple(names))
     assert chains == {
-        ("CacheService/Exchange set", "PeerService/Exchange forward", "PeerService/Exchange replicate")
+        ("DriverService/Exchange set", "PeerService/Exchange forward", "PeerService/Exchange replicate")
     }
 
 
@@ -151,7 +152,7 @@ async def test_batches_belong_to_the_calls_in_them(
     served = defaultdict(set)
     for span in chain.from_iterable(collector.spans().values()):
         if span.parent_span_id in calls:
-            served[calls[span.parent_span_id]].add(span.name.removeprefix("cacheservice.v1.CacheService/"))
+            served[calls[span.parent_span_id]].add(span.name.rpartition("/")[2])
     assert served == {
         "set": {"Exchange set"},
         "get": {"Exchange get"},
@@ -196,7 +197,7 @@ async def test_a_trace_contains_only_the_work_of_its_own_call(
             return b"v"
 
         await cache.get_or_load("k", load)
-    names = {span.name.removeprefix("cacheservice.v1.CacheService/") for span in collector.spans()["n1"]}
+    names = {span.name.rpartition("/")[2] for span in collector.spans()["n1"]}
     assert names == {"Exchange get", "Exchange operations"}
     [call] = application.spans()
     assert contexts == ["", traceparent_of(call)]
@@ -255,7 +256,7 @@ async def test_a_batch_of_many_traced_calls_has_few_spans(
         async with Client(address_of(server), timeout=20) as cache:
             await asyncio.gather(*(cache.get(f"k{number}") for number in range(200)))
             async with grpc.aio.insecure_channel(address_of(server)) as channel:
-                call = CacheServiceStub(channel).Exchange()
+                call = DriverServiceStub(channel).Exchange()
                 traces = [value for number in range(1, 41) for _, value in traceparent(number)]
                 await call.write(ExchangeRequest(batch_id=1, get=GetColumns(keys=["k"]), traceparents=traces))
                 await call.read()

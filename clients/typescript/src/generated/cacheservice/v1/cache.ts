@@ -7,11 +7,9 @@ import {
   type CallOptions,
   type ChannelCredentials,
   Client,
-  type ClientDuplexStream,
   type ClientOptions,
   type ClientReadableStream,
   type ClientUnaryCall,
-  type handleBidiStreamingCall,
   type handleServerStreamingCall,
   type handleUnaryCall,
   makeGenericClientConstructor,
@@ -20,16 +18,6 @@ import {
   type UntypedServiceImplementation,
 } from "@grpc/grpc-js";
 import { Status } from "../../google/rpc/status.js";
-import { Attempt, CollectionOperation, CollectionResult } from "./collections.js";
-
-export enum AwaitedLoad {
-  UNSPECIFIED = 0,
-  VALUE = 1,
-  COLLECTION = 2,
-  NOT_CACHEABLE = 3,
-  FAILED = 4,
-  UNRECOGNIZED = -1,
-}
 
 export enum ReadPreference {
   UNSPECIFIED = 0,
@@ -60,24 +48,6 @@ export enum NotStoredReason {
   LEASE_VOID = 2,
   LEASE_UNKNOWN = 3,
   NO_TTL = 4,
-  STAGED = 40,
-  UPLOAD_UNKNOWN = 41,
-  UNRECOGNIZED = -1,
-}
-
-export enum ReleaseLeaseOutcome {
-  UNSPECIFIED = 0,
-  RELEASED = 1,
-  UNKNOWN = 2,
-  UNRECOGNIZED = -1,
-}
-
-export enum DeleteCause {
-  UNSPECIFIED = 0,
-  TOO_LARGE = 1,
-  UNSTORED_WRITE = 2,
-  UNDECODABLE = 3,
-  FOUND_STALE = 4,
   UNRECOGNIZED = -1,
 }
 
@@ -96,52 +66,18 @@ export enum TouchOutcome {
   UNRECOGNIZED = -1,
 }
 
-export enum FlatKind {
+export enum ReleaseLeaseOutcome {
   UNSPECIFIED = 0,
-  GET = 1,
-  GET_NEAREST = 2,
-  GET_OR_LEASE = 3,
-  SET = 4,
-  SET_IF_ABSENT = 5,
-  DELETE = 6,
-  TOUCH = 7,
-  INCREMENT = 8,
-  RATE_LIMIT = 9,
-  KEY_RPC = 10,
-  COLLECTION_RPC = 11,
-  HASH_GET = 12,
-  HASH_SET = 13,
+  RELEASED = 1,
+  UNKNOWN = 2,
   UNRECOGNIZED = -1,
-}
-
-export interface LeaseOptions {
-  waitMs: number;
-  sparesOrigin: boolean;
-  shortFirst: boolean;
-  verifies: boolean;
-  exclusive: boolean;
-  queryId: number;
-  joinsQuery: boolean;
-  unbraked: boolean;
-  refreshDue: boolean;
-  tokenless: boolean;
-}
-
-export interface LoadFailure {
-  error: string;
-  retryAfterMs: number;
-  mayWait: boolean;
-  queueStands: boolean;
 }
 
 export interface GetRequest {
   key: string;
-  lease?: LeaseOptions | undefined;
   knownVersion?: bigint | undefined;
   readPreference: ReadPreference;
-  ticket: bigint;
   inLoader: boolean;
-  leaseSeconds: number;
 }
 
 export interface GetResponse {
@@ -150,32 +86,9 @@ export interface GetResponse {
   version: bigint;
   ttlSeconds: number;
   ageSeconds: number;
-  leaseToken: Buffer;
-  leaseMs: number;
-  recentlyChanged: boolean;
-  verify: boolean;
-  ticket: bigint;
-  awaitedLoad: AwaitedLoad;
-  loadFailure: LoadFailure | undefined;
   servedBy: string;
   hops: number;
   fromReplica: boolean;
-  heldBytes: number;
-  refreshMs: bigint;
-  ringEpoch: bigint;
-}
-
-export interface GetOrLeaseRequest {
-  key: string;
-  inLoader: boolean;
-  leaseSeconds: number;
-}
-
-export interface GetOrLeaseResponse {
-  outcome: GetOutcome;
-  value: Buffer;
-  leaseToken: Buffer;
-  recentlyChanged: boolean;
 }
 
 export interface SetRequest {
@@ -192,17 +105,8 @@ export interface SetRequest {
   minReplicas: number;
   staleIfErrorSeconds: number;
   absent: boolean;
-  collection: boolean;
   exactTtl: boolean;
-  upload: Upload | undefined;
   attempt: Attempt | undefined;
-}
-
-export interface Upload {
-  id: Buffer;
-  pieces: number;
-  commit: boolean;
-  contentsBytes: bigint;
 }
 
 export interface SetResponse {
@@ -210,59 +114,17 @@ export interface SetResponse {
   version: bigint;
   replicas: number;
   reason: NotStoredReason;
-  ringEpoch: bigint;
-}
-
-export interface ReleaseLeaseRequest {
-  key: string;
-  leaseToken: Buffer;
-  error: string;
-  verification: Verification | undefined;
-  tooLarge: boolean;
-  notCacheable: string;
-  tags: string[];
-  waitedMs: number;
-  stillLoading: boolean;
-}
-
-export interface Verification {
-  differs: boolean;
-  digest: bigint;
-}
-
-export interface ReleaseLeaseResponse {
-  outcome: ReleaseLeaseOutcome;
-  fallback: GetResponse | undefined;
-  staleVersion: bigint;
-  staleAgeSeconds: number;
-  ringEpoch: bigint;
-}
-
-export interface HeldLease {
-  key: string;
-  leaseToken: Buffer;
-}
-
-export interface RenewLeasesRequest {
-  leases: HeldLease[];
-}
-
-export interface RenewLeasesResponse {
-  renewed: boolean[];
-  ringEpoch: bigint;
 }
 
 export interface DeleteRequest {
   key: string;
   ifVersion?: bigint | undefined;
-  cause: DeleteCause;
   attempt: Attempt | undefined;
 }
 
 export interface DeleteResponse {
   outcome: DeleteOutcome;
   version: bigint;
-  ringEpoch: bigint;
 }
 
 export interface TouchRequest {
@@ -274,7 +136,32 @@ export interface TouchRequest {
 export interface TouchResponse {
   outcome: TouchOutcome;
   version: bigint;
-  ringEpoch: bigint;
+}
+
+export interface GetOrLeaseRequest {
+  key: string;
+  inLoader: boolean;
+  leaseSeconds: number;
+}
+
+export interface GetOrLeaseResponse {
+  outcome: GetOutcome;
+  value: Buffer;
+  leaseToken: Buffer;
+  recentlyChanged: boolean;
+}
+
+export interface ReleaseLeaseRequest {
+  key: string;
+  leaseToken: Buffer;
+  error: string;
+  notCacheable: string;
+  tags: string[];
+}
+
+export interface ReleaseLeaseResponse {
+  outcome: ReleaseLeaseOutcome;
+  fallback: GetResponse | undefined;
 }
 
 export interface IncrementRequest {
@@ -290,7 +177,6 @@ export interface IncrementResponse {
   value: bigint;
   version: bigint;
   notFound: boolean;
-  ringEpoch: bigint;
 }
 
 export interface RateLimitRequest {
@@ -308,15 +194,16 @@ export interface RateLimitResponse {
   retryAfterSeconds: number;
   resetAfterSeconds: number;
   version: bigint;
-  ringEpoch: bigint;
 }
 
 export interface BatchGetRequest {
   keys: string[];
   readPreference: ReadPreference;
-  lease?: LeaseOptions | undefined;
-  tickets: bigint[];
   inLoader: boolean;
+}
+
+export interface BatchGetResponse {
+  results: GetResult[];
 }
 
 export interface GetResult {
@@ -324,13 +211,12 @@ export interface GetResult {
   error?: Status | undefined;
 }
 
-export interface BatchGetResponse {
-  results: GetResult[];
-  ringEpoch: bigint;
-}
-
 export interface BatchSetRequest {
   requests: SetRequest[];
+}
+
+export interface BatchSetResponse {
+  results: SetResult[];
 }
 
 export interface SetResult {
@@ -338,13 +224,12 @@ export interface SetResult {
   error?: Status | undefined;
 }
 
-export interface BatchSetResponse {
-  results: SetResult[];
-  ringEpoch: bigint;
-}
-
 export interface BatchDeleteRequest {
   keys: string[];
+}
+
+export interface BatchDeleteResponse {
+  results: DeleteResult[];
 }
 
 export interface DeleteResult {
@@ -352,204 +237,66 @@ export interface DeleteResult {
   error?: Status | undefined;
 }
 
-export interface BatchDeleteResponse {
-  results: DeleteResult[];
-  ringEpoch: bigint;
+export interface InvalidateTagRequest {
+  tag: string;
+  tags: string[];
+  overSeconds: number;
 }
 
-export interface GetColumns {
-  keys: string[];
-  valuesOnly: boolean;
-  readPreference: ReadPreference;
-  lease?: LeaseOptions | undefined;
-  inLoader: boolean;
+export interface InvalidateTagResponse {
+  removed: bigint;
+  unreachable: string[];
 }
 
-export interface SetColumns {
-  keys: string[];
-  values: Buffer[];
-  ttlMs: bigint[];
-  staleMs: bigint[];
+export interface InvalidatePrefixRequest {
+  prefix: string;
+  overSeconds: number;
 }
 
-export interface CompressedValues {
-  positions: number[];
-  dictionaries: Dictionary[];
+export interface InvalidatePrefixResponse {
+  removed: bigint;
+  unreachable: string[];
 }
 
-export interface DeleteColumns {
-  keys: string[];
+export interface ScanRequest {
+  prefix: string;
+  pageSize: number;
+  pageToken: string;
+  includeValues: boolean;
+  patterns: string[];
+  readOnly: boolean;
 }
 
-export interface KeyOperation {
-  get?: GetRequest | undefined;
-  set?: SetRequest | undefined;
-  delete?: DeleteRequest | undefined;
-  touch?: TouchRequest | undefined;
-  increment?: IncrementRequest | undefined;
-  release?: ReleaseLeaseRequest | undefined;
-  renew?: HeldLease | undefined;
-  collection?: CollectionOperation | undefined;
-  rateLimit?: RateLimitRequest | undefined;
+export interface ScanResponse {
+  entries: EntryInfo[];
+  nextPageToken: string;
+  unreachable: string[];
 }
 
-export interface KeyOperations {
-  operations: KeyOperation[];
-}
-
-export interface FlatRequest {
-  batchId?: bigint | undefined;
-  timeoutMs?: number | undefined;
-  deadlineMs?: bigint | undefined;
-  requestId?: bigint | undefined;
-  kind?: FlatKind | undefined;
-  ttlMs?: bigint | undefined;
-  first?: bigint | undefined;
-  second?: bigint | undefined;
-  third?: bigint | undefined;
-  key?: string | undefined;
-  value?: Buffer | undefined;
-}
-
-export interface FlatResponse {
-  batchId?: bigint | undefined;
-  ringEpoch?: bigint | undefined;
-  clockMs?: bigint | undefined;
-  outcome?: number | undefined;
-  version?: bigint | undefined;
-  first?: bigint | undefined;
-  second?: bigint | undefined;
-  third?: bigint | undefined;
-  value?: Buffer | undefined;
-}
-
-export interface ExchangeRequest {
-  batchId: bigint;
-  timeoutMs: number;
-  get?: GetColumns | undefined;
-  set?: SetColumns | undefined;
-  delete?: DeleteColumns | undefined;
-  operations?: KeyOperations | undefined;
-  flat?: FlatRequest | undefined;
-  track?: TrackRequest | undefined;
-  more: ExchangeRequest[];
-  traceparents: string[];
-  deadlineMs: bigint;
-  attempt: Attempt | undefined;
-  requestOffsets: number[];
-}
-
-export interface GetResultColumns {
-  outcomes: GetOutcome[];
-  values: Buffer[];
-  versions: bigint[];
-  ttlMs: bigint[];
-  fromReplica: boolean[];
-  leases: LeaseAt[];
-  loadFailures: LoadFailureAt[];
-  tickets: TicketAt[];
-  refreshMs: bigint[];
-}
-
-export interface Dictionary {
-  number: number;
-  data: Buffer;
-  namespace: string;
-  id: bigint;
-  generation: bigint;
-}
-
-export interface LeaseAt {
-  index: number;
-  token: Buffer;
-  leaseMs: number;
-  recentlyChanged: boolean;
-  verify: boolean;
-}
-
-export interface TicketAt {
-  index: number;
-  ticket: bigint;
-}
-
-export interface LoadFailureAt {
-  index: number;
-  failure: LoadFailure | undefined;
-}
-
-export interface SetResultColumns {
-  versions: bigint[];
-  replicas: number[];
-}
-
-export interface DeleteResultColumns {
-  outcomes: DeleteOutcome[];
-  versions: bigint[];
-}
-
-export interface KeyResult {
-  get?: GetResponse | undefined;
-  set?: SetResponse | undefined;
-  delete?: DeleteResponse | undefined;
-  touch?: TouchResponse | undefined;
-  increment?: IncrementResponse | undefined;
-  release?: ReleaseLeaseResponse | undefined;
-  renewed?: boolean | undefined;
-  collection?: CollectionResult | undefined;
-  rateLimit?: RateLimitResponse | undefined;
-}
-
-export interface KeyResults {
-  results: KeyResult[];
-}
-
-export interface ExchangeError {
-  index: number;
-  status: Status | undefined;
-}
-
-export interface ExchangeResponse {
-  batchId: bigint;
-  ringEpoch: bigint;
-  get?: GetResultColumns | undefined;
-  set?: SetResultColumns | undefined;
-  delete?: DeleteResultColumns | undefined;
-  operations?: KeyResults | undefined;
-  flat?: FlatResponse | undefined;
-  track?: TrackResponse | undefined;
-  errors: ExchangeError[];
-  refused: Status | undefined;
-  changes: Changes | undefined;
-  clockMs: bigint;
-}
-
-export interface TrackRequest {
-  prefixes: string[];
-  thisNodeOnly: boolean;
-}
-
-export interface TrackResponse {
-  strictNamespaces: { [key: string]: boolean };
-}
-
-export interface TrackResponse_StrictNamespacesEntry {
+export interface EntryInfo {
   key: string;
-  value: boolean;
-}
-
-export interface Changes {
-  keys: string[];
-  all: boolean;
-  momentMs: bigint;
-  completeMs: bigint;
+  valueBytes: bigint;
+  version: bigint;
+  ttlSeconds: number;
+  ageSeconds: number;
+  tags: string[];
+  value?: Buffer | undefined;
+  absent: boolean;
+  expiredSeconds: number;
+  collection: string;
 }
 
 export interface WatchRequest {
   prefixes: string[];
   thisNodeOnly: boolean;
-  caller: string;
-  byKey: boolean;
-  heartbeatsOnly: boolean;
+}
+
+export interface WatchResponse {
+  node: string;
+  sequence: bigint;
+  invalidation?: Invalidation | undefined;
+  heartbeat?: Heartbeat | undefined;
+  gap?: Gap | undefined;
 }
 
 export interface Invalidation {
@@ -566,439 +313,14 @@ export interface Gap {
   lost: bigint;
 }
 
-export interface WatchResponse {
-  node: string;
-  sequence: bigint;
-  invalidation?: Invalidation | undefined;
-  heartbeat?: Heartbeat | undefined;
-  gap?: Gap | undefined;
-  momentMs: bigint;
-  strictNamespaces: { [key: string]: boolean };
-  unconfirmedMs: number;
-  term: bigint;
-  ringEpoch: bigint;
+export interface Attempt {
+  requestId: bigint;
+  retryWindowSeconds: number;
+  timeoutSeconds: number;
 }
-
-export interface WatchResponse_StrictNamespacesEntry {
-  key: string;
-  value: boolean;
-}
-
-export interface InvalidateTagRequest {
-  tag: string;
-  tags: string[];
-  overSeconds: number;
-}
-
-export interface InvalidateTagResponse {
-  removed: bigint;
-  unreachable: string[];
-  ringEpoch: bigint;
-}
-
-export interface InvalidatePrefixRequest {
-  prefix: string;
-  overSeconds: number;
-}
-
-export interface InvalidatePrefixResponse {
-  removed: bigint;
-  unreachable: string[];
-  ringEpoch: bigint;
-}
-
-export interface ScanRequest {
-  prefix: string;
-  pageSize: number;
-  pageToken: string;
-  includeValues: boolean;
-  patterns: string[];
-  readOnly: boolean;
-}
-
-export interface EntryInfo {
-  key: string;
-  valueBytes: bigint;
-  version: bigint;
-  ttlSeconds: number;
-  ageSeconds: number;
-  idleSeconds: number;
-  staleSeconds: number;
-  loadSeconds: number;
-  tags: string[];
-  value?: Buffer | undefined;
-  piecesToken: string;
-  piece: Piece | undefined;
-  staleIfErrorSeconds: number;
-  absent: boolean;
-  expiredSeconds: number;
-  collection: string;
-  heldBytes: bigint;
-  elementCount: number;
-}
-
-export interface ScanResponse {
-  entries: EntryInfo[];
-  nextPageToken: string;
-  unreachable: string[];
-  ringEpoch: bigint;
-}
-
-export interface Piece {
-  firstElement: bigint;
-  last: boolean;
-  contentsBytes: bigint;
-}
-
-export interface ExportRequest {
-  prefix: string;
-  columns: string[];
-  kinds: string[];
-  partition: number;
-  partitionCount: number;
-  allowPartial: boolean;
-  pageToken: Buffer;
-}
-
-export interface ExportColumn {
-  name: string;
-  data: Buffer;
-  offsets: Buffer;
-  listOffsets: Buffer;
-}
-
-export interface ExportResponse {
-  rows: number;
-  columns: ExportColumn[];
-  nextPageToken: Buffer;
-  nextNodeId: string;
-  incomplete: boolean;
-  piece: Piece | undefined;
-  ringEpoch: bigint;
-}
-
-export interface ExplainRequest {
-  key: string;
-  thisNodeOnly: boolean;
-}
-
-export interface ExplainResponse {
-  nodeId: string;
-  owners: string[];
-  namespace: string;
-  rules: { [key: string]: string };
-  entry: ExplainedEntry | undefined;
-  miss: ExplainedMiss | undefined;
-  loads: ExplainedLoads | undefined;
-  ringEpoch: bigint;
-}
-
-export interface ExplainResponse_RulesEntry {
-  key: string;
-  value: string;
-}
-
-export interface ExplainedEntry {
-  kind: string;
-  version: bigint;
-  ageSeconds: number;
-  valueBytes: bigint;
-  tags: string[];
-  ttlSeconds?: number | undefined;
-}
-
-export interface ExplainedLoads {
-  runningSeconds: number[];
-  leaseExpired: boolean;
-  endedSecondsAgo?: number | undefined;
-  failures: bigint;
-  reason: string;
-  pausedSeconds: number;
-  brakeLimit: number;
-}
-
-export interface ExplainedMiss {
-  cause: string;
-  secondsAgo?: number | undefined;
-  pattern: string;
-  caller: string;
-}
-
-function createBaseLeaseOptions(): LeaseOptions {
-  return {
-    waitMs: 0,
-    sparesOrigin: false,
-    shortFirst: false,
-    verifies: false,
-    exclusive: false,
-    queryId: 0,
-    joinsQuery: false,
-    unbraked: false,
-    refreshDue: false,
-    tokenless: false,
-  };
-}
-
-export const LeaseOptions: MessageFns<LeaseOptions> = {
-  encode(message: LeaseOptions, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.waitMs !== 0) {
-      writer.uint32(8).uint32(message.waitMs);
-    }
-    if (message.sparesOrigin !== false) {
-      writer.uint32(16).bool(message.sparesOrigin);
-    }
-    if (message.shortFirst !== false) {
-      writer.uint32(24).bool(message.shortFirst);
-    }
-    if (message.verifies !== false) {
-      writer.uint32(32).bool(message.verifies);
-    }
-    if (message.exclusive !== false) {
-      writer.uint32(40).bool(message.exclusive);
-    }
-    if (message.queryId !== 0) {
-      writer.uint32(53).fixed32(message.queryId);
-    }
-    if (message.joinsQuery !== false) {
-      writer.uint32(56).bool(message.joinsQuery);
-    }
-    if (message.unbraked !== false) {
-      writer.uint32(64).bool(message.unbraked);
-    }
-    if (message.refreshDue !== false) {
-      writer.uint32(72).bool(message.refreshDue);
-    }
-    if (message.tokenless !== false) {
-      writer.uint32(80).bool(message.tokenless);
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): LeaseOptions {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseLeaseOptions();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 8) {
-              break;
-            }
-
-            message.waitMs = reader.uint32();
-            continue;
-          }
-          case 2: {
-            if (tag !== 16) {
-              break;
-            }
-
-            message.sparesOrigin = reader.bool();
-            continue;
-          }
-          case 3: {
-            if (tag !== 24) {
-              break;
-            }
-
-            message.shortFirst = reader.bool();
-            continue;
-          }
-          case 4: {
-            if (tag !== 32) {
-              break;
-            }
-
-            message.verifies = reader.bool();
-            continue;
-          }
-          case 5: {
-            if (tag !== 40) {
-              break;
-            }
-
-            message.exclusive = reader.bool();
-            continue;
-          }
-          case 6: {
-            if (tag !== 53) {
-              break;
-            }
-
-            message.queryId = reader.fixed32();
-            continue;
-          }
-          case 7: {
-            if (tag !== 56) {
-              break;
-            }
-
-            message.joinsQuery = reader.bool();
-            continue;
-          }
-          case 8: {
-            if (tag !== 64) {
-              break;
-            }
-
-            message.unbraked = reader.bool();
-            continue;
-          }
-          case 9: {
-            if (tag !== 72) {
-              break;
-            }
-
-            message.refreshDue = reader.bool();
-            continue;
-          }
-          case 10: {
-            if (tag !== 80) {
-              break;
-            }
-
-            message.tokenless = reader.bool();
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<LeaseOptions>): LeaseOptions {
-    return LeaseOptions.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<LeaseOptions>): LeaseOptions {
-    const message = createBaseLeaseOptions();
-    message.waitMs = object.waitMs ?? 0;
-    message.sparesOrigin = object.sparesOrigin ?? false;
-    message.shortFirst = object.shortFirst ?? false;
-    message.verifies = object.verifies ?? false;
-    message.exclusive = object.exclusive ?? false;
-    message.queryId = object.queryId ?? 0;
-    message.joinsQuery = object.joinsQuery ?? false;
-    message.unbraked = object.unbraked ?? false;
-    message.refreshDue = object.refreshDue ?? false;
-    message.tokenless = object.tokenless ?? false;
-    return message;
-  },
-};
-
-function createBaseLoadFailure(): LoadFailure {
-  return { error: "", retryAfterMs: 0, mayWait: false, queueStands: false };
-}
-
-export const LoadFailure: MessageFns<LoadFailure> = {
-  encode(message: LoadFailure, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.error !== "") {
-      writer.uint32(10).string(message.error);
-    }
-    if (message.retryAfterMs !== 0) {
-      writer.uint32(16).uint32(message.retryAfterMs);
-    }
-    if (message.mayWait !== false) {
-      writer.uint32(24).bool(message.mayWait);
-    }
-    if (message.queueStands !== false) {
-      writer.uint32(32).bool(message.queueStands);
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): LoadFailure {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseLoadFailure();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 10) {
-              break;
-            }
-
-            message.error = reader.string();
-            continue;
-          }
-          case 2: {
-            if (tag !== 16) {
-              break;
-            }
-
-            message.retryAfterMs = reader.uint32();
-            continue;
-          }
-          case 3: {
-            if (tag !== 24) {
-              break;
-            }
-
-            message.mayWait = reader.bool();
-            continue;
-          }
-          case 4: {
-            if (tag !== 32) {
-              break;
-            }
-
-            message.queueStands = reader.bool();
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<LoadFailure>): LoadFailure {
-    return LoadFailure.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<LoadFailure>): LoadFailure {
-    const message = createBaseLoadFailure();
-    message.error = object.error ?? "";
-    message.retryAfterMs = object.retryAfterMs ?? 0;
-    message.mayWait = object.mayWait ?? false;
-    message.queueStands = object.queueStands ?? false;
-    return message;
-  },
-};
 
 function createBaseGetRequest(): GetRequest {
-  return {
-    key: "",
-    lease: undefined,
-    knownVersion: undefined,
-    readPreference: 0,
-    ticket: 0n,
-    inLoader: false,
-    leaseSeconds: 0,
-  };
+  return { key: "", knownVersion: undefined, readPreference: 0, inLoader: false };
 }
 
 export const GetRequest: MessageFns<GetRequest> = {
@@ -1006,29 +328,17 @@ export const GetRequest: MessageFns<GetRequest> = {
     if (message.key !== "") {
       writer.uint32(10).string(message.key);
     }
-    if (message.lease !== undefined) {
-      LeaseOptions.encode(message.lease, writer.uint32(18).fork()).join();
-    }
     if (message.knownVersion !== undefined) {
       if (BigInt.asUintN(64, message.knownVersion) !== message.knownVersion) {
         throw new globalThis.Error("value provided for field message.knownVersion of type uint64 too large");
       }
-      writer.uint32(24).uint64(message.knownVersion);
+      writer.uint32(16).uint64(message.knownVersion);
     }
     if (message.readPreference !== 0) {
-      writer.uint32(32).int32(message.readPreference);
-    }
-    if (message.ticket !== 0n) {
-      if (BigInt.asUintN(64, message.ticket) !== message.ticket) {
-        throw new globalThis.Error("value provided for field message.ticket of type fixed64 too large");
-      }
-      writer.uint32(41).fixed64(message.ticket);
+      writer.uint32(24).int32(message.readPreference);
     }
     if (message.inLoader !== false) {
-      writer.uint32(48).bool(message.inLoader);
-    }
-    if (message.leaseSeconds !== 0) {
-      writer.uint32(57).double(message.leaseSeconds);
+      writer.uint32(32).bool(message.inLoader);
     }
     return writer;
   },
@@ -1055,11 +365,11 @@ export const GetRequest: MessageFns<GetRequest> = {
             continue;
           }
           case 2: {
-            if (tag !== 18) {
+            if (tag !== 16) {
               break;
             }
 
-            message.lease = LeaseOptions.decode(reader, reader.uint32());
+            message.knownVersion = reader.uint64() as bigint;
             continue;
           }
           case 3: {
@@ -1067,7 +377,7 @@ export const GetRequest: MessageFns<GetRequest> = {
               break;
             }
 
-            message.knownVersion = reader.uint64() as bigint;
+            message.readPreference = reader.int32() as any;
             continue;
           }
           case 4: {
@@ -1075,31 +385,7 @@ export const GetRequest: MessageFns<GetRequest> = {
               break;
             }
 
-            message.readPreference = reader.int32() as any;
-            continue;
-          }
-          case 5: {
-            if (tag !== 41) {
-              break;
-            }
-
-            message.ticket = reader.fixed64() as bigint;
-            continue;
-          }
-          case 6: {
-            if (tag !== 48) {
-              break;
-            }
-
             message.inLoader = reader.bool();
-            continue;
-          }
-          case 7: {
-            if (tag !== 57) {
-              break;
-            }
-
-            message.leaseSeconds = reader.double();
             continue;
           }
         }
@@ -1120,16 +406,11 @@ export const GetRequest: MessageFns<GetRequest> = {
   fromPartial(object: DeepPartial<GetRequest>): GetRequest {
     const message = createBaseGetRequest();
     message.key = object.key ?? "";
-    message.lease = (object.lease !== undefined && object.lease !== null)
-      ? LeaseOptions.fromPartial(object.lease)
-      : undefined;
     message.knownVersion = (object.knownVersion !== undefined && object.knownVersion !== null)
       ? BigInt(object.knownVersion)
       : undefined;
     message.readPreference = object.readPreference ?? 0;
-    message.ticket = (object.ticket !== undefined && object.ticket !== null) ? BigInt(object.ticket) : 0n;
     message.inLoader = object.inLoader ?? false;
-    message.leaseSeconds = object.leaseSeconds ?? 0;
     return message;
   },
 };
@@ -1141,19 +422,9 @@ function createBaseGetResponse(): GetResponse {
     version: 0n,
     ttlSeconds: 0,
     ageSeconds: 0,
-    leaseToken: Buffer.alloc(0),
-    leaseMs: 0,
-    recentlyChanged: false,
-    verify: false,
-    ticket: 0n,
-    awaitedLoad: 0,
-    loadFailure: undefined,
     servedBy: "",
     hops: 0,
     fromReplica: false,
-    heldBytes: 0,
-    refreshMs: 0n,
-    ringEpoch: 0n,
   };
 }
 
@@ -1177,53 +448,14 @@ export const GetResponse: MessageFns<GetResponse> = {
     if (message.ageSeconds !== 0) {
       writer.uint32(41).double(message.ageSeconds);
     }
-    if (message.leaseToken.length !== 0) {
-      writer.uint32(50).bytes(message.leaseToken);
-    }
-    if (message.leaseMs !== 0) {
-      writer.uint32(80).uint32(message.leaseMs);
-    }
-    if (message.recentlyChanged !== false) {
-      writer.uint32(112).bool(message.recentlyChanged);
-    }
-    if (message.verify !== false) {
-      writer.uint32(128).bool(message.verify);
-    }
-    if (message.ticket !== 0n) {
-      if (BigInt.asUintN(64, message.ticket) !== message.ticket) {
-        throw new globalThis.Error("value provided for field message.ticket of type fixed64 too large");
-      }
-      writer.uint32(137).fixed64(message.ticket);
-    }
-    if (message.awaitedLoad !== 0) {
-      writer.uint32(144).int32(message.awaitedLoad);
-    }
-    if (message.loadFailure !== undefined) {
-      LoadFailure.encode(message.loadFailure, writer.uint32(90).fork()).join();
-    }
     if (message.servedBy !== "") {
-      writer.uint32(58).string(message.servedBy);
+      writer.uint32(50).string(message.servedBy);
     }
     if (message.hops !== 0) {
-      writer.uint32(64).uint32(message.hops);
+      writer.uint32(56).uint32(message.hops);
     }
     if (message.fromReplica !== false) {
-      writer.uint32(72).bool(message.fromReplica);
-    }
-    if (message.heldBytes !== 0) {
-      writer.uint32(104).uint32(message.heldBytes);
-    }
-    if (message.refreshMs !== 0n) {
-      if (BigInt.asUintN(64, message.refreshMs) !== message.refreshMs) {
-        throw new globalThis.Error("value provided for field message.refreshMs of type uint64 too large");
-      }
-      writer.uint32(152).uint64(message.refreshMs);
-    }
-    if (message.ringEpoch !== 0n) {
-      if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
-        throw new globalThis.Error("value provided for field message.ringEpoch of type fixed64 too large");
-      }
-      writer.uint32(121).fixed64(message.ringEpoch);
+      writer.uint32(64).bool(message.fromReplica);
     }
     return writer;
   },
@@ -1286,63 +518,15 @@ export const GetResponse: MessageFns<GetResponse> = {
               break;
             }
 
-            message.leaseToken = Buffer.from(reader.bytes());
-            continue;
-          }
-          case 10: {
-            if (tag !== 80) {
-              break;
-            }
-
-            message.leaseMs = reader.uint32();
-            continue;
-          }
-          case 14: {
-            if (tag !== 112) {
-              break;
-            }
-
-            message.recentlyChanged = reader.bool();
-            continue;
-          }
-          case 16: {
-            if (tag !== 128) {
-              break;
-            }
-
-            message.verify = reader.bool();
-            continue;
-          }
-          case 17: {
-            if (tag !== 137) {
-              break;
-            }
-
-            message.ticket = reader.fixed64() as bigint;
-            continue;
-          }
-          case 18: {
-            if (tag !== 144) {
-              break;
-            }
-
-            message.awaitedLoad = reader.int32() as any;
-            continue;
-          }
-          case 11: {
-            if (tag !== 90) {
-              break;
-            }
-
-            message.loadFailure = LoadFailure.decode(reader, reader.uint32());
+            message.servedBy = reader.string();
             continue;
           }
           case 7: {
-            if (tag !== 58) {
+            if (tag !== 56) {
               break;
             }
 
-            message.servedBy = reader.string();
+            message.hops = reader.uint32();
             continue;
           }
           case 8: {
@@ -1350,39 +534,7 @@ export const GetResponse: MessageFns<GetResponse> = {
               break;
             }
 
-            message.hops = reader.uint32();
-            continue;
-          }
-          case 9: {
-            if (tag !== 72) {
-              break;
-            }
-
             message.fromReplica = reader.bool();
-            continue;
-          }
-          case 13: {
-            if (tag !== 104) {
-              break;
-            }
-
-            message.heldBytes = reader.uint32();
-            continue;
-          }
-          case 19: {
-            if (tag !== 152) {
-              break;
-            }
-
-            message.refreshMs = reader.uint64() as bigint;
-            continue;
-          }
-          case 15: {
-            if (tag !== 121) {
-              break;
-            }
-
-            message.ringEpoch = reader.fixed64() as bigint;
             continue;
           }
         }
@@ -1407,21 +559,656 @@ export const GetResponse: MessageFns<GetResponse> = {
     message.version = (object.version !== undefined && object.version !== null) ? BigInt(object.version) : 0n;
     message.ttlSeconds = object.ttlSeconds ?? 0;
     message.ageSeconds = object.ageSeconds ?? 0;
-    message.leaseToken = object.leaseToken ?? Buffer.alloc(0);
-    message.leaseMs = object.leaseMs ?? 0;
-    message.recentlyChanged = object.recentlyChanged ?? false;
-    message.verify = object.verify ?? false;
-    message.ticket = (object.ticket !== undefined && object.ticket !== null) ? BigInt(object.ticket) : 0n;
-    message.awaitedLoad = object.awaitedLoad ?? 0;
-    message.loadFailure = (object.loadFailure !== undefined && object.loadFailure !== null)
-      ? LoadFailure.fromPartial(object.loadFailure)
-      : undefined;
     message.servedBy = object.servedBy ?? "";
     message.hops = object.hops ?? 0;
     message.fromReplica = object.fromReplica ?? false;
-    message.heldBytes = object.heldBytes ?? 0;
-    message.refreshMs = (object.refreshMs !== undefined && object.refreshMs !== null) ? BigInt(object.refreshMs) : 0n;
-    message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
+    return message;
+  },
+};
+
+function createBaseSetRequest(): SetRequest {
+  return {
+    key: "",
+    value: Buffer.alloc(0),
+    ttlSeconds: 0,
+    staleSeconds: 0,
+    loadSeconds: 0,
+    tags: [],
+    ifAbsent: undefined,
+    ifPresent: undefined,
+    ifVersion: undefined,
+    leaseToken: Buffer.alloc(0),
+    minReplicas: 0,
+    staleIfErrorSeconds: 0,
+    absent: false,
+    exactTtl: false,
+    attempt: undefined,
+  };
+}
+
+export const SetRequest: MessageFns<SetRequest> = {
+  encode(message: SetRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.key !== "") {
+      writer.uint32(10).string(message.key);
+    }
+    if (message.value.length !== 0) {
+      writer.uint32(18).bytes(message.value);
+    }
+    if (message.ttlSeconds !== 0) {
+      writer.uint32(25).double(message.ttlSeconds);
+    }
+    if (message.staleSeconds !== 0) {
+      writer.uint32(33).double(message.staleSeconds);
+    }
+    if (message.loadSeconds !== 0) {
+      writer.uint32(41).double(message.loadSeconds);
+    }
+    for (const v of message.tags) {
+      writer.uint32(50).string(v!);
+    }
+    if (message.ifAbsent !== undefined) {
+      writer.uint32(56).bool(message.ifAbsent);
+    }
+    if (message.ifPresent !== undefined) {
+      writer.uint32(64).bool(message.ifPresent);
+    }
+    if (message.ifVersion !== undefined) {
+      if (BigInt.asUintN(64, message.ifVersion) !== message.ifVersion) {
+        throw new globalThis.Error("value provided for field message.ifVersion of type uint64 too large");
+      }
+      writer.uint32(72).uint64(message.ifVersion);
+    }
+    if (message.leaseToken.length !== 0) {
+      writer.uint32(82).bytes(message.leaseToken);
+    }
+    if (message.minReplicas !== 0) {
+      writer.uint32(88).uint32(message.minReplicas);
+    }
+    if (message.staleIfErrorSeconds !== 0) {
+      writer.uint32(97).double(message.staleIfErrorSeconds);
+    }
+    if (message.absent !== false) {
+      writer.uint32(104).bool(message.absent);
+    }
+    if (message.exactTtl !== false) {
+      writer.uint32(112).bool(message.exactTtl);
+    }
+    if (message.attempt !== undefined) {
+      Attempt.encode(message.attempt, writer.uint32(122).fork()).join();
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): SetRequest {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseSetRequest();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.key = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.value = Buffer.from(reader.bytes());
+            continue;
+          }
+          case 3: {
+            if (tag !== 25) {
+              break;
+            }
+
+            message.ttlSeconds = reader.double();
+            continue;
+          }
+          case 4: {
+            if (tag !== 33) {
+              break;
+            }
+
+            message.staleSeconds = reader.double();
+            continue;
+          }
+          case 5: {
+            if (tag !== 41) {
+              break;
+            }
+
+            message.loadSeconds = reader.double();
+            continue;
+          }
+          case 6: {
+            if (tag !== 50) {
+              break;
+            }
+
+            message.tags.push(reader.string());
+            continue;
+          }
+          case 7: {
+            if (tag !== 56) {
+              break;
+            }
+
+            message.ifAbsent = reader.bool();
+            continue;
+          }
+          case 8: {
+            if (tag !== 64) {
+              break;
+            }
+
+            message.ifPresent = reader.bool();
+            continue;
+          }
+          case 9: {
+            if (tag !== 72) {
+              break;
+            }
+
+            message.ifVersion = reader.uint64() as bigint;
+            continue;
+          }
+          case 10: {
+            if (tag !== 82) {
+              break;
+            }
+
+            message.leaseToken = Buffer.from(reader.bytes());
+            continue;
+          }
+          case 11: {
+            if (tag !== 88) {
+              break;
+            }
+
+            message.minReplicas = reader.uint32();
+            continue;
+          }
+          case 12: {
+            if (tag !== 97) {
+              break;
+            }
+
+            message.staleIfErrorSeconds = reader.double();
+            continue;
+          }
+          case 13: {
+            if (tag !== 104) {
+              break;
+            }
+
+            message.absent = reader.bool();
+            continue;
+          }
+          case 14: {
+            if (tag !== 112) {
+              break;
+            }
+
+            message.exactTtl = reader.bool();
+            continue;
+          }
+          case 15: {
+            if (tag !== 122) {
+              break;
+            }
+
+            message.attempt = Attempt.decode(reader, reader.uint32());
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<SetRequest>): SetRequest {
+    return SetRequest.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<SetRequest>): SetRequest {
+    const message = createBaseSetRequest();
+    message.key = object.key ?? "";
+    message.value = object.value ?? Buffer.alloc(0);
+    message.ttlSeconds = object.ttlSeconds ?? 0;
+    message.staleSeconds = object.staleSeconds ?? 0;
+    message.loadSeconds = object.loadSeconds ?? 0;
+    message.tags = object.tags?.map((e) => e) || [];
+    message.ifAbsent = object.ifAbsent ?? undefined;
+    message.ifPresent = object.ifPresent ?? undefined;
+    message.ifVersion = (object.ifVersion !== undefined && object.ifVersion !== null)
+      ? BigInt(object.ifVersion)
+      : undefined;
+    message.leaseToken = object.leaseToken ?? Buffer.alloc(0);
+    message.minReplicas = object.minReplicas ?? 0;
+    message.staleIfErrorSeconds = object.staleIfErrorSeconds ?? 0;
+    message.absent = object.absent ?? false;
+    message.exactTtl = object.exactTtl ?? false;
+    message.attempt = (object.attempt !== undefined && object.attempt !== null)
+      ? Attempt.fromPartial(object.attempt)
+      : undefined;
+    return message;
+  },
+};
+
+function createBaseSetResponse(): SetResponse {
+  return { outcome: 0, version: 0n, replicas: 0, reason: 0 };
+}
+
+export const SetResponse: MessageFns<SetResponse> = {
+  encode(message: SetResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.outcome !== 0) {
+      writer.uint32(8).int32(message.outcome);
+    }
+    if (message.version !== 0n) {
+      if (BigInt.asUintN(64, message.version) !== message.version) {
+        throw new globalThis.Error("value provided for field message.version of type uint64 too large");
+      }
+      writer.uint32(16).uint64(message.version);
+    }
+    if (message.replicas !== 0) {
+      writer.uint32(24).uint32(message.replicas);
+    }
+    if (message.reason !== 0) {
+      writer.uint32(32).int32(message.reason);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): SetResponse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseSetResponse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.outcome = reader.int32() as any;
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.version = reader.uint64() as bigint;
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.replicas = reader.uint32();
+            continue;
+          }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.reason = reader.int32() as any;
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<SetResponse>): SetResponse {
+    return SetResponse.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<SetResponse>): SetResponse {
+    const message = createBaseSetResponse();
+    message.outcome = object.outcome ?? 0;
+    message.version = (object.version !== undefined && object.version !== null) ? BigInt(object.version) : 0n;
+    message.replicas = object.replicas ?? 0;
+    message.reason = object.reason ?? 0;
+    return message;
+  },
+};
+
+function createBaseDeleteRequest(): DeleteRequest {
+  return { key: "", ifVersion: undefined, attempt: undefined };
+}
+
+export const DeleteRequest: MessageFns<DeleteRequest> = {
+  encode(message: DeleteRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.key !== "") {
+      writer.uint32(10).string(message.key);
+    }
+    if (message.ifVersion !== undefined) {
+      if (BigInt.asUintN(64, message.ifVersion) !== message.ifVersion) {
+        throw new globalThis.Error("value provided for field message.ifVersion of type uint64 too large");
+      }
+      writer.uint32(16).uint64(message.ifVersion);
+    }
+    if (message.attempt !== undefined) {
+      Attempt.encode(message.attempt, writer.uint32(26).fork()).join();
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): DeleteRequest {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseDeleteRequest();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.key = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.ifVersion = reader.uint64() as bigint;
+            continue;
+          }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.attempt = Attempt.decode(reader, reader.uint32());
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<DeleteRequest>): DeleteRequest {
+    return DeleteRequest.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<DeleteRequest>): DeleteRequest {
+    const message = createBaseDeleteRequest();
+    message.key = object.key ?? "";
+    message.ifVersion = (object.ifVersion !== undefined && object.ifVersion !== null)
+      ? BigInt(object.ifVersion)
+      : undefined;
+    message.attempt = (object.attempt !== undefined && object.attempt !== null)
+      ? Attempt.fromPartial(object.attempt)
+      : undefined;
+    return message;
+  },
+};
+
+function createBaseDeleteResponse(): DeleteResponse {
+  return { outcome: 0, version: 0n };
+}
+
+export const DeleteResponse: MessageFns<DeleteResponse> = {
+  encode(message: DeleteResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.outcome !== 0) {
+      writer.uint32(8).int32(message.outcome);
+    }
+    if (message.version !== 0n) {
+      if (BigInt.asUintN(64, message.version) !== message.version) {
+        throw new globalThis.Error("value provided for field message.version of type uint64 too large");
+      }
+      writer.uint32(16).uint64(message.version);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): DeleteResponse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseDeleteResponse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.outcome = reader.int32() as any;
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.version = reader.uint64() as bigint;
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<DeleteResponse>): DeleteResponse {
+    return DeleteResponse.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<DeleteResponse>): DeleteResponse {
+    const message = createBaseDeleteResponse();
+    message.outcome = object.outcome ?? 0;
+    message.version = (object.version !== undefined && object.version !== null) ? BigInt(object.version) : 0n;
+    return message;
+  },
+};
+
+function createBaseTouchRequest(): TouchRequest {
+  return { key: "", ttlSeconds: 0, attempt: undefined };
+}
+
+export const TouchRequest: MessageFns<TouchRequest> = {
+  encode(message: TouchRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.key !== "") {
+      writer.uint32(10).string(message.key);
+    }
+    if (message.ttlSeconds !== 0) {
+      writer.uint32(17).double(message.ttlSeconds);
+    }
+    if (message.attempt !== undefined) {
+      Attempt.encode(message.attempt, writer.uint32(26).fork()).join();
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): TouchRequest {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseTouchRequest();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.key = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 17) {
+              break;
+            }
+
+            message.ttlSeconds = reader.double();
+            continue;
+          }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.attempt = Attempt.decode(reader, reader.uint32());
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<TouchRequest>): TouchRequest {
+    return TouchRequest.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<TouchRequest>): TouchRequest {
+    const message = createBaseTouchRequest();
+    message.key = object.key ?? "";
+    message.ttlSeconds = object.ttlSeconds ?? 0;
+    message.attempt = (object.attempt !== undefined && object.attempt !== null)
+      ? Attempt.fromPartial(object.attempt)
+      : undefined;
+    return message;
+  },
+};
+
+function createBaseTouchResponse(): TouchResponse {
+  return { outcome: 0, version: 0n };
+}
+
+export const TouchResponse: MessageFns<TouchResponse> = {
+  encode(message: TouchResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.outcome !== 0) {
+      writer.uint32(8).int32(message.outcome);
+    }
+    if (message.version !== 0n) {
+      if (BigInt.asUintN(64, message.version) !== message.version) {
+        throw new globalThis.Error("value provided for field message.version of type uint64 too large");
+      }
+      writer.uint32(16).uint64(message.version);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): TouchResponse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseTouchResponse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.outcome = reader.int32() as any;
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.version = reader.uint64() as bigint;
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<TouchResponse>): TouchResponse {
+    return TouchResponse.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<TouchResponse>): TouchResponse {
+    const message = createBaseTouchResponse();
+    message.outcome = object.outcome ?? 0;
+    message.version = (object.version !== undefined && object.version !== null) ? BigInt(object.version) : 0n;
     return message;
   },
 };
@@ -1596,497 +1383,8 @@ export const GetOrLeaseResponse: MessageFns<GetOrLeaseResponse> = {
   },
 };
 
-function createBaseSetRequest(): SetRequest {
-  return {
-    key: "",
-    value: Buffer.alloc(0),
-    ttlSeconds: 0,
-    staleSeconds: 0,
-    loadSeconds: 0,
-    tags: [],
-    ifAbsent: undefined,
-    ifPresent: undefined,
-    ifVersion: undefined,
-    leaseToken: Buffer.alloc(0),
-    minReplicas: 0,
-    staleIfErrorSeconds: 0,
-    absent: false,
-    collection: false,
-    exactTtl: false,
-    upload: undefined,
-    attempt: undefined,
-  };
-}
-
-export const SetRequest: MessageFns<SetRequest> = {
-  encode(message: SetRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.key !== "") {
-      writer.uint32(10).string(message.key);
-    }
-    if (message.value.length !== 0) {
-      writer.uint32(18).bytes(message.value);
-    }
-    if (message.ttlSeconds !== 0) {
-      writer.uint32(25).double(message.ttlSeconds);
-    }
-    if (message.staleSeconds !== 0) {
-      writer.uint32(33).double(message.staleSeconds);
-    }
-    if (message.loadSeconds !== 0) {
-      writer.uint32(41).double(message.loadSeconds);
-    }
-    for (const v of message.tags) {
-      writer.uint32(50).string(v!);
-    }
-    if (message.ifAbsent !== undefined) {
-      writer.uint32(56).bool(message.ifAbsent);
-    }
-    if (message.ifPresent !== undefined) {
-      writer.uint32(64).bool(message.ifPresent);
-    }
-    if (message.ifVersion !== undefined) {
-      if (BigInt.asUintN(64, message.ifVersion) !== message.ifVersion) {
-        throw new globalThis.Error("value provided for field message.ifVersion of type uint64 too large");
-      }
-      writer.uint32(72).uint64(message.ifVersion);
-    }
-    if (message.leaseToken.length !== 0) {
-      writer.uint32(82).bytes(message.leaseToken);
-    }
-    if (message.minReplicas !== 0) {
-      writer.uint32(88).uint32(message.minReplicas);
-    }
-    if (message.staleIfErrorSeconds !== 0) {
-      writer.uint32(97).double(message.staleIfErrorSeconds);
-    }
-    if (message.absent !== false) {
-      writer.uint32(104).bool(message.absent);
-    }
-    if (message.collection !== false) {
-      writer.uint32(112).bool(message.collection);
-    }
-    if (message.exactTtl !== false) {
-      writer.uint32(160).bool(message.exactTtl);
-    }
-    if (message.upload !== undefined) {
-      Upload.encode(message.upload, writer.uint32(322).fork()).join();
-    }
-    if (message.attempt !== undefined) {
-      Attempt.encode(message.attempt, writer.uint32(122).fork()).join();
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): SetRequest {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseSetRequest();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 10) {
-              break;
-            }
-
-            message.key = reader.string();
-            continue;
-          }
-          case 2: {
-            if (tag !== 18) {
-              break;
-            }
-
-            message.value = Buffer.from(reader.bytes());
-            continue;
-          }
-          case 3: {
-            if (tag !== 25) {
-              break;
-            }
-
-            message.ttlSeconds = reader.double();
-            continue;
-          }
-          case 4: {
-            if (tag !== 33) {
-              break;
-            }
-
-            message.staleSeconds = reader.double();
-            continue;
-          }
-          case 5: {
-            if (tag !== 41) {
-              break;
-            }
-
-            message.loadSeconds = reader.double();
-            continue;
-          }
-          case 6: {
-            if (tag !== 50) {
-              break;
-            }
-
-            message.tags.push(reader.string());
-            continue;
-          }
-          case 7: {
-            if (tag !== 56) {
-              break;
-            }
-
-            message.ifAbsent = reader.bool();
-            continue;
-          }
-          case 8: {
-            if (tag !== 64) {
-              break;
-            }
-
-            message.ifPresent = reader.bool();
-            continue;
-          }
-          case 9: {
-            if (tag !== 72) {
-              break;
-            }
-
-            message.ifVersion = reader.uint64() as bigint;
-            continue;
-          }
-          case 10: {
-            if (tag !== 82) {
-              break;
-            }
-
-            message.leaseToken = Buffer.from(reader.bytes());
-            continue;
-          }
-          case 11: {
-            if (tag !== 88) {
-              break;
-            }
-
-            message.minReplicas = reader.uint32();
-            continue;
-          }
-          case 12: {
-            if (tag !== 97) {
-              break;
-            }
-
-            message.staleIfErrorSeconds = reader.double();
-            continue;
-          }
-          case 13: {
-            if (tag !== 104) {
-              break;
-            }
-
-            message.absent = reader.bool();
-            continue;
-          }
-          case 14: {
-            if (tag !== 112) {
-              break;
-            }
-
-            message.collection = reader.bool();
-            continue;
-          }
-          case 20: {
-            if (tag !== 160) {
-              break;
-            }
-
-            message.exactTtl = reader.bool();
-            continue;
-          }
-          case 40: {
-            if (tag !== 322) {
-              break;
-            }
-
-            message.upload = Upload.decode(reader, reader.uint32());
-            continue;
-          }
-          case 15: {
-            if (tag !== 122) {
-              break;
-            }
-
-            message.attempt = Attempt.decode(reader, reader.uint32());
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<SetRequest>): SetRequest {
-    return SetRequest.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<SetRequest>): SetRequest {
-    const message = createBaseSetRequest();
-    message.key = object.key ?? "";
-    message.value = object.value ?? Buffer.alloc(0);
-    message.ttlSeconds = object.ttlSeconds ?? 0;
-    message.staleSeconds = object.staleSeconds ?? 0;
-    message.loadSeconds = object.loadSeconds ?? 0;
-    message.tags = object.tags?.map((e) => e) || [];
-    message.ifAbsent = object.ifAbsent ?? undefined;
-    message.ifPresent = object.ifPresent ?? undefined;
-    message.ifVersion = (object.ifVersion !== undefined && object.ifVersion !== null)
-      ? BigInt(object.ifVersion)
-      : undefined;
-    message.leaseToken = object.leaseToken ?? Buffer.alloc(0);
-    message.minReplicas = object.minReplicas ?? 0;
-    message.staleIfErrorSeconds = object.staleIfErrorSeconds ?? 0;
-    message.absent = object.absent ?? false;
-    message.collection = object.collection ?? false;
-    message.exactTtl = object.exactTtl ?? false;
-    message.upload = (object.upload !== undefined && object.upload !== null)
-      ? Upload.fromPartial(object.upload)
-      : undefined;
-    message.attempt = (object.attempt !== undefined && object.attempt !== null)
-      ? Attempt.fromPartial(object.attempt)
-      : undefined;
-    return message;
-  },
-};
-
-function createBaseUpload(): Upload {
-  return { id: Buffer.alloc(0), pieces: 0, commit: false, contentsBytes: 0n };
-}
-
-export const Upload: MessageFns<Upload> = {
-  encode(message: Upload, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.id.length !== 0) {
-      writer.uint32(10).bytes(message.id);
-    }
-    if (message.pieces !== 0) {
-      writer.uint32(16).uint32(message.pieces);
-    }
-    if (message.commit !== false) {
-      writer.uint32(24).bool(message.commit);
-    }
-    if (message.contentsBytes !== 0n) {
-      if (BigInt.asUintN(64, message.contentsBytes) !== message.contentsBytes) {
-        throw new globalThis.Error("value provided for field message.contentsBytes of type uint64 too large");
-      }
-      writer.uint32(32).uint64(message.contentsBytes);
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): Upload {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseUpload();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 10) {
-              break;
-            }
-
-            message.id = Buffer.from(reader.bytes());
-            continue;
-          }
-          case 2: {
-            if (tag !== 16) {
-              break;
-            }
-
-            message.pieces = reader.uint32();
-            continue;
-          }
-          case 3: {
-            if (tag !== 24) {
-              break;
-            }
-
-            message.commit = reader.bool();
-            continue;
-          }
-          case 4: {
-            if (tag !== 32) {
-              break;
-            }
-
-            message.contentsBytes = reader.uint64() as bigint;
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<Upload>): Upload {
-    return Upload.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<Upload>): Upload {
-    const message = createBaseUpload();
-    message.id = object.id ?? Buffer.alloc(0);
-    message.pieces = object.pieces ?? 0;
-    message.commit = object.commit ?? false;
-    message.contentsBytes = (object.contentsBytes !== undefined && object.contentsBytes !== null)
-      ? BigInt(object.contentsBytes)
-      : 0n;
-    return message;
-  },
-};
-
-function createBaseSetResponse(): SetResponse {
-  return { outcome: 0, version: 0n, replicas: 0, reason: 0, ringEpoch: 0n };
-}
-
-export const SetResponse: MessageFns<SetResponse> = {
-  encode(message: SetResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.outcome !== 0) {
-      writer.uint32(8).int32(message.outcome);
-    }
-    if (message.version !== 0n) {
-      if (BigInt.asUintN(64, message.version) !== message.version) {
-        throw new globalThis.Error("value provided for field message.version of type uint64 too large");
-      }
-      writer.uint32(16).uint64(message.version);
-    }
-    if (message.replicas !== 0) {
-      writer.uint32(24).uint32(message.replicas);
-    }
-    if (message.reason !== 0) {
-      writer.uint32(32).int32(message.reason);
-    }
-    if (message.ringEpoch !== 0n) {
-      if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
-        throw new globalThis.Error("value provided for field message.ringEpoch of type fixed64 too large");
-      }
-      writer.uint32(121).fixed64(message.ringEpoch);
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): SetResponse {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseSetResponse();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 8) {
-              break;
-            }
-
-            message.outcome = reader.int32() as any;
-            continue;
-          }
-          case 2: {
-            if (tag !== 16) {
-              break;
-            }
-
-            message.version = reader.uint64() as bigint;
-            continue;
-          }
-          case 3: {
-            if (tag !== 24) {
-              break;
-            }
-
-            message.replicas = reader.uint32();
-            continue;
-          }
-          case 4: {
-            if (tag !== 32) {
-              break;
-            }
-
-            message.reason = reader.int32() as any;
-            continue;
-          }
-          case 15: {
-            if (tag !== 121) {
-              break;
-            }
-
-            message.ringEpoch = reader.fixed64() as bigint;
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<SetResponse>): SetResponse {
-    return SetResponse.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<SetResponse>): SetResponse {
-    const message = createBaseSetResponse();
-    message.outcome = object.outcome ?? 0;
-    message.version = (object.version !== undefined && object.version !== null) ? BigInt(object.version) : 0n;
-    message.replicas = object.replicas ?? 0;
-    message.reason = object.reason ?? 0;
-    message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
-    return message;
-  },
-};
-
 function createBaseReleaseLeaseRequest(): ReleaseLeaseRequest {
-  return {
-    key: "",
-    leaseToken: Buffer.alloc(0),
-    error: "",
-    verification: undefined,
-    tooLarge: false,
-    notCacheable: "",
-    tags: [],
-    waitedMs: 0,
-    stillLoading: false,
-  };
+  return { key: "", leaseToken: Buffer.alloc(0), error: "", notCacheable: "", tags: [] };
 }
 
 export const ReleaseLeaseRequest: MessageFns<ReleaseLeaseRequest> = {
@@ -2100,23 +1398,11 @@ export const ReleaseLeaseRequest: MessageFns<ReleaseLeaseRequest> = {
     if (message.error !== "") {
       writer.uint32(26).string(message.error);
     }
-    if (message.verification !== undefined) {
-      Verification.encode(message.verification, writer.uint32(34).fork()).join();
-    }
-    if (message.tooLarge !== false) {
-      writer.uint32(40).bool(message.tooLarge);
-    }
     if (message.notCacheable !== "") {
-      writer.uint32(50).string(message.notCacheable);
+      writer.uint32(34).string(message.notCacheable);
     }
     for (const v of message.tags) {
-      writer.uint32(58).string(v!);
-    }
-    if (message.waitedMs !== 0) {
-      writer.uint32(64).uint32(message.waitedMs);
-    }
-    if (message.stillLoading !== false) {
-      writer.uint32(72).bool(message.stillLoading);
+      writer.uint32(42).string(v!);
     }
     return writer;
   },
@@ -2163,47 +1449,15 @@ export const ReleaseLeaseRequest: MessageFns<ReleaseLeaseRequest> = {
               break;
             }
 
-            message.verification = Verification.decode(reader, reader.uint32());
-            continue;
-          }
-          case 5: {
-            if (tag !== 40) {
-              break;
-            }
-
-            message.tooLarge = reader.bool();
-            continue;
-          }
-          case 6: {
-            if (tag !== 50) {
-              break;
-            }
-
             message.notCacheable = reader.string();
             continue;
           }
-          case 7: {
-            if (tag !== 58) {
+          case 5: {
+            if (tag !== 42) {
               break;
             }
 
             message.tags.push(reader.string());
-            continue;
-          }
-          case 8: {
-            if (tag !== 64) {
-              break;
-            }
-
-            message.waitedMs = reader.uint32();
-            continue;
-          }
-          case 9: {
-            if (tag !== 72) {
-              break;
-            }
-
-            message.stillLoading = reader.bool();
             continue;
           }
         }
@@ -2226,90 +1480,14 @@ export const ReleaseLeaseRequest: MessageFns<ReleaseLeaseRequest> = {
     message.key = object.key ?? "";
     message.leaseToken = object.leaseToken ?? Buffer.alloc(0);
     message.error = object.error ?? "";
-    message.verification = (object.verification !== undefined && object.verification !== null)
-      ? Verification.fromPartial(object.verification)
-      : undefined;
-    message.tooLarge = object.tooLarge ?? false;
     message.notCacheable = object.notCacheable ?? "";
     message.tags = object.tags?.map((e) => e) || [];
-    message.waitedMs = object.waitedMs ?? 0;
-    message.stillLoading = object.stillLoading ?? false;
-    return message;
-  },
-};
-
-function createBaseVerification(): Verification {
-  return { differs: false, digest: 0n };
-}
-
-export const Verification: MessageFns<Verification> = {
-  encode(message: Verification, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.differs !== false) {
-      writer.uint32(8).bool(message.differs);
-    }
-    if (message.digest !== 0n) {
-      if (BigInt.asUintN(64, message.digest) !== message.digest) {
-        throw new globalThis.Error("value provided for field message.digest of type fixed64 too large");
-      }
-      writer.uint32(17).fixed64(message.digest);
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): Verification {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseVerification();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 8) {
-              break;
-            }
-
-            message.differs = reader.bool();
-            continue;
-          }
-          case 2: {
-            if (tag !== 17) {
-              break;
-            }
-
-            message.digest = reader.fixed64() as bigint;
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<Verification>): Verification {
-    return Verification.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<Verification>): Verification {
-    const message = createBaseVerification();
-    message.differs = object.differs ?? false;
-    message.digest = (object.digest !== undefined && object.digest !== null) ? BigInt(object.digest) : 0n;
     return message;
   },
 };
 
 function createBaseReleaseLeaseResponse(): ReleaseLeaseResponse {
-  return { outcome: 0, fallback: undefined, staleVersion: 0n, staleAgeSeconds: 0, ringEpoch: 0n };
+  return { outcome: 0, fallback: undefined };
 }
 
 export const ReleaseLeaseResponse: MessageFns<ReleaseLeaseResponse> = {
@@ -2319,21 +1497,6 @@ export const ReleaseLeaseResponse: MessageFns<ReleaseLeaseResponse> = {
     }
     if (message.fallback !== undefined) {
       GetResponse.encode(message.fallback, writer.uint32(18).fork()).join();
-    }
-    if (message.staleVersion !== 0n) {
-      if (BigInt.asUintN(64, message.staleVersion) !== message.staleVersion) {
-        throw new globalThis.Error("value provided for field message.staleVersion of type uint64 too large");
-      }
-      writer.uint32(24).uint64(message.staleVersion);
-    }
-    if (message.staleAgeSeconds !== 0) {
-      writer.uint32(33).double(message.staleAgeSeconds);
-    }
-    if (message.ringEpoch !== 0n) {
-      if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
-        throw new globalThis.Error("value provided for field message.ringEpoch of type fixed64 too large");
-      }
-      writer.uint32(121).fixed64(message.ringEpoch);
     }
     return writer;
   },
@@ -2367,30 +1530,6 @@ export const ReleaseLeaseResponse: MessageFns<ReleaseLeaseResponse> = {
             message.fallback = GetResponse.decode(reader, reader.uint32());
             continue;
           }
-          case 3: {
-            if (tag !== 24) {
-              break;
-            }
-
-            message.staleVersion = reader.uint64() as bigint;
-            continue;
-          }
-          case 4: {
-            if (tag !== 33) {
-              break;
-            }
-
-            message.staleAgeSeconds = reader.double();
-            continue;
-          }
-          case 15: {
-            if (tag !== 121) {
-              break;
-            }
-
-            message.ringEpoch = reader.fixed64() as bigint;
-            continue;
-          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2412,566 +1551,6 @@ export const ReleaseLeaseResponse: MessageFns<ReleaseLeaseResponse> = {
     message.fallback = (object.fallback !== undefined && object.fallback !== null)
       ? GetResponse.fromPartial(object.fallback)
       : undefined;
-    message.staleVersion = (object.staleVersion !== undefined && object.staleVersion !== null)
-      ? BigInt(object.staleVersion)
-      : 0n;
-    message.staleAgeSeconds = object.staleAgeSeconds ?? 0;
-    message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
-    return message;
-  },
-};
-
-function createBaseHeldLease(): HeldLease {
-  return { key: "", leaseToken: Buffer.alloc(0) };
-}
-
-export const HeldLease: MessageFns<HeldLease> = {
-  encode(message: HeldLease, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.key !== "") {
-      writer.uint32(10).string(message.key);
-    }
-    if (message.leaseToken.length !== 0) {
-      writer.uint32(18).bytes(message.leaseToken);
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): HeldLease {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseHeldLease();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 10) {
-              break;
-            }
-
-            message.key = reader.string();
-            continue;
-          }
-          case 2: {
-            if (tag !== 18) {
-              break;
-            }
-
-            message.leaseToken = Buffer.from(reader.bytes());
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<HeldLease>): HeldLease {
-    return HeldLease.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<HeldLease>): HeldLease {
-    const message = createBaseHeldLease();
-    message.key = object.key ?? "";
-    message.leaseToken = object.leaseToken ?? Buffer.alloc(0);
-    return message;
-  },
-};
-
-function createBaseRenewLeasesRequest(): RenewLeasesRequest {
-  return { leases: [] };
-}
-
-export const RenewLeasesRequest: MessageFns<RenewLeasesRequest> = {
-  encode(message: RenewLeasesRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    for (const v of message.leases) {
-      HeldLease.encode(v!, writer.uint32(10).fork()).join();
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): RenewLeasesRequest {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseRenewLeasesRequest();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 10) {
-              break;
-            }
-
-            message.leases.push(HeldLease.decode(reader, reader.uint32()));
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<RenewLeasesRequest>): RenewLeasesRequest {
-    return RenewLeasesRequest.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<RenewLeasesRequest>): RenewLeasesRequest {
-    const message = createBaseRenewLeasesRequest();
-    message.leases = object.leases?.map((e) => HeldLease.fromPartial(e)) || [];
-    return message;
-  },
-};
-
-function createBaseRenewLeasesResponse(): RenewLeasesResponse {
-  return { renewed: [], ringEpoch: 0n };
-}
-
-export const RenewLeasesResponse: MessageFns<RenewLeasesResponse> = {
-  encode(message: RenewLeasesResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.renewed.length !== 0) {
-      writer.uint32(10).fork();
-      for (const v of message.renewed) {
-        writer.bool(v);
-      }
-      writer.join();
-    }
-    if (message.ringEpoch !== 0n) {
-      if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
-        throw new globalThis.Error("value provided for field message.ringEpoch of type fixed64 too large");
-      }
-      writer.uint32(121).fixed64(message.ringEpoch);
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): RenewLeasesResponse {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseRenewLeasesResponse();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag === 8) {
-              message.renewed.push(reader.bool());
-
-              continue;
-            }
-
-            if (tag === 10) {
-              const end2 = reader.uint32() + reader.pos;
-              while (reader.pos < end2) {
-                message.renewed.push(reader.bool());
-              }
-
-              continue;
-            }
-
-            break;
-          }
-          case 15: {
-            if (tag !== 121) {
-              break;
-            }
-
-            message.ringEpoch = reader.fixed64() as bigint;
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<RenewLeasesResponse>): RenewLeasesResponse {
-    return RenewLeasesResponse.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<RenewLeasesResponse>): RenewLeasesResponse {
-    const message = createBaseRenewLeasesResponse();
-    message.renewed = object.renewed?.map((e) => e) || [];
-    message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
-    return message;
-  },
-};
-
-function createBaseDeleteRequest(): DeleteRequest {
-  return { key: "", ifVersion: undefined, cause: 0, attempt: undefined };
-}
-
-export const DeleteRequest: MessageFns<DeleteRequest> = {
-  encode(message: DeleteRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.key !== "") {
-      writer.uint32(10).string(message.key);
-    }
-    if (message.ifVersion !== undefined) {
-      if (BigInt.asUintN(64, message.ifVersion) !== message.ifVersion) {
-        throw new globalThis.Error("value provided for field message.ifVersion of type uint64 too large");
-      }
-      writer.uint32(16).uint64(message.ifVersion);
-    }
-    if (message.cause !== 0) {
-      writer.uint32(24).int32(message.cause);
-    }
-    if (message.attempt !== undefined) {
-      Attempt.encode(message.attempt, writer.uint32(122).fork()).join();
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): DeleteRequest {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseDeleteRequest();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 10) {
-              break;
-            }
-
-            message.key = reader.string();
-            continue;
-          }
-          case 2: {
-            if (tag !== 16) {
-              break;
-            }
-
-            message.ifVersion = reader.uint64() as bigint;
-            continue;
-          }
-          case 3: {
-            if (tag !== 24) {
-              break;
-            }
-
-            message.cause = reader.int32() as any;
-            continue;
-          }
-          case 15: {
-            if (tag !== 122) {
-              break;
-            }
-
-            message.attempt = Attempt.decode(reader, reader.uint32());
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<DeleteRequest>): DeleteRequest {
-    return DeleteRequest.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<DeleteRequest>): DeleteRequest {
-    const message = createBaseDeleteRequest();
-    message.key = object.key ?? "";
-    message.ifVersion = (object.ifVersion !== undefined && object.ifVersion !== null)
-      ? BigInt(object.ifVersion)
-      : undefined;
-    message.cause = object.cause ?? 0;
-    message.attempt = (object.attempt !== undefined && object.attempt !== null)
-      ? Attempt.fromPartial(object.attempt)
-      : undefined;
-    return message;
-  },
-};
-
-function createBaseDeleteResponse(): DeleteResponse {
-  return { outcome: 0, version: 0n, ringEpoch: 0n };
-}
-
-export const DeleteResponse: MessageFns<DeleteResponse> = {
-  encode(message: DeleteResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.outcome !== 0) {
-      writer.uint32(8).int32(message.outcome);
-    }
-    if (message.version !== 0n) {
-      if (BigInt.asUintN(64, message.version) !== message.version) {
-        throw new globalThis.Error("value provided for field message.version of type uint64 too large");
-      }
-      writer.uint32(16).uint64(message.version);
-    }
-    if (message.ringEpoch !== 0n) {
-      if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
-        throw new globalThis.Error("value provided for field message.ringEpoch of type fixed64 too large");
-      }
-      writer.uint32(121).fixed64(message.ringEpoch);
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): DeleteResponse {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseDeleteResponse();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 8) {
-              break;
-            }
-
-            message.outcome = reader.int32() as any;
-            continue;
-          }
-          case 2: {
-            if (tag !== 16) {
-              break;
-            }
-
-            message.version = reader.uint64() as bigint;
-            continue;
-          }
-          case 15: {
-            if (tag !== 121) {
-              break;
-            }
-
-            message.ringEpoch = reader.fixed64() as bigint;
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<DeleteResponse>): DeleteResponse {
-    return DeleteResponse.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<DeleteResponse>): DeleteResponse {
-    const message = createBaseDeleteResponse();
-    message.outcome = object.outcome ?? 0;
-    message.version = (object.version !== undefined && object.version !== null) ? BigInt(object.version) : 0n;
-    message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
-    return message;
-  },
-};
-
-function createBaseTouchRequest(): TouchRequest {
-  return { key: "", ttlSeconds: 0, attempt: undefined };
-}
-
-export const TouchRequest: MessageFns<TouchRequest> = {
-  encode(message: TouchRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.key !== "") {
-      writer.uint32(10).string(message.key);
-    }
-    if (message.ttlSeconds !== 0) {
-      writer.uint32(17).double(message.ttlSeconds);
-    }
-    if (message.attempt !== undefined) {
-      Attempt.encode(message.attempt, writer.uint32(122).fork()).join();
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): TouchRequest {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseTouchRequest();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 10) {
-              break;
-            }
-
-            message.key = reader.string();
-            continue;
-          }
-          case 2: {
-            if (tag !== 17) {
-              break;
-            }
-
-            message.ttlSeconds = reader.double();
-            continue;
-          }
-          case 15: {
-            if (tag !== 122) {
-              break;
-            }
-
-            message.attempt = Attempt.decode(reader, reader.uint32());
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<TouchRequest>): TouchRequest {
-    return TouchRequest.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<TouchRequest>): TouchRequest {
-    const message = createBaseTouchRequest();
-    message.key = object.key ?? "";
-    message.ttlSeconds = object.ttlSeconds ?? 0;
-    message.attempt = (object.attempt !== undefined && object.attempt !== null)
-      ? Attempt.fromPartial(object.attempt)
-      : undefined;
-    return message;
-  },
-};
-
-function createBaseTouchResponse(): TouchResponse {
-  return { outcome: 0, version: 0n, ringEpoch: 0n };
-}
-
-export const TouchResponse: MessageFns<TouchResponse> = {
-  encode(message: TouchResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.outcome !== 0) {
-      writer.uint32(8).int32(message.outcome);
-    }
-    if (message.version !== 0n) {
-      if (BigInt.asUintN(64, message.version) !== message.version) {
-        throw new globalThis.Error("value provided for field message.version of type uint64 too large");
-      }
-      writer.uint32(16).uint64(message.version);
-    }
-    if (message.ringEpoch !== 0n) {
-      if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
-        throw new globalThis.Error("value provided for field message.ringEpoch of type fixed64 too large");
-      }
-      writer.uint32(121).fixed64(message.ringEpoch);
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): TouchResponse {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseTouchResponse();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 8) {
-              break;
-            }
-
-            message.outcome = reader.int32() as any;
-            continue;
-          }
-          case 2: {
-            if (tag !== 16) {
-              break;
-            }
-
-            message.version = reader.uint64() as bigint;
-            continue;
-          }
-          case 15: {
-            if (tag !== 121) {
-              break;
-            }
-
-            message.ringEpoch = reader.fixed64() as bigint;
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<TouchResponse>): TouchResponse {
-    return TouchResponse.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<TouchResponse>): TouchResponse {
-    const message = createBaseTouchResponse();
-    message.outcome = object.outcome ?? 0;
-    message.version = (object.version !== undefined && object.version !== null) ? BigInt(object.version) : 0n;
-    message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
     return message;
   },
 };
@@ -3004,7 +1583,7 @@ export const IncrementRequest: MessageFns<IncrementRequest> = {
       writer.uint32(40).bool(message.ifPresent);
     }
     if (message.attempt !== undefined) {
-      Attempt.encode(message.attempt, writer.uint32(122).fork()).join();
+      Attempt.encode(message.attempt, writer.uint32(50).fork()).join();
     }
     return writer;
   },
@@ -3062,8 +1641,8 @@ export const IncrementRequest: MessageFns<IncrementRequest> = {
             message.ifPresent = reader.bool();
             continue;
           }
-          case 15: {
-            if (tag !== 122) {
+          case 6: {
+            if (tag !== 50) {
               break;
             }
 
@@ -3100,7 +1679,7 @@ export const IncrementRequest: MessageFns<IncrementRequest> = {
 };
 
 function createBaseIncrementResponse(): IncrementResponse {
-  return { value: 0n, version: 0n, notFound: false, ringEpoch: 0n };
+  return { value: 0n, version: 0n, notFound: false };
 }
 
 export const IncrementResponse: MessageFns<IncrementResponse> = {
@@ -3119,12 +1698,6 @@ export const IncrementResponse: MessageFns<IncrementResponse> = {
     }
     if (message.notFound !== false) {
       writer.uint32(24).bool(message.notFound);
-    }
-    if (message.ringEpoch !== 0n) {
-      if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
-        throw new globalThis.Error("value provided for field message.ringEpoch of type fixed64 too large");
-      }
-      writer.uint32(121).fixed64(message.ringEpoch);
     }
     return writer;
   },
@@ -3166,14 +1739,6 @@ export const IncrementResponse: MessageFns<IncrementResponse> = {
             message.notFound = reader.bool();
             continue;
           }
-          case 15: {
-            if (tag !== 121) {
-              break;
-            }
-
-            message.ringEpoch = reader.fixed64() as bigint;
-            continue;
-          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -3194,7 +1759,6 @@ export const IncrementResponse: MessageFns<IncrementResponse> = {
     message.value = (object.value !== undefined && object.value !== null) ? BigInt(object.value) : 0n;
     message.version = (object.version !== undefined && object.version !== null) ? BigInt(object.version) : 0n;
     message.notFound = object.notFound ?? false;
-    message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
     return message;
   },
 };
@@ -3221,7 +1785,7 @@ export const RateLimitRequest: MessageFns<RateLimitRequest> = {
       writer.uint32(40).uint32(message.cost);
     }
     if (message.attempt !== undefined) {
-      Attempt.encode(message.attempt, writer.uint32(122).fork()).join();
+      Attempt.encode(message.attempt, writer.uint32(50).fork()).join();
     }
     return writer;
   },
@@ -3279,8 +1843,8 @@ export const RateLimitRequest: MessageFns<RateLimitRequest> = {
             message.cost = reader.uint32();
             continue;
           }
-          case 15: {
-            if (tag !== 122) {
+          case 6: {
+            if (tag !== 50) {
               break;
             }
 
@@ -3317,7 +1881,7 @@ export const RateLimitRequest: MessageFns<RateLimitRequest> = {
 };
 
 function createBaseRateLimitResponse(): RateLimitResponse {
-  return { allowed: false, remaining: 0, retryAfterSeconds: 0, resetAfterSeconds: 0, version: 0n, ringEpoch: 0n };
+  return { allowed: false, remaining: 0, retryAfterSeconds: 0, resetAfterSeconds: 0, version: 0n };
 }
 
 export const RateLimitResponse: MessageFns<RateLimitResponse> = {
@@ -3339,12 +1903,6 @@ export const RateLimitResponse: MessageFns<RateLimitResponse> = {
         throw new globalThis.Error("value provided for field message.version of type uint64 too large");
       }
       writer.uint32(40).uint64(message.version);
-    }
-    if (message.ringEpoch !== 0n) {
-      if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
-        throw new globalThis.Error("value provided for field message.ringEpoch of type fixed64 too large");
-      }
-      writer.uint32(121).fixed64(message.ringEpoch);
     }
     return writer;
   },
@@ -3402,14 +1960,6 @@ export const RateLimitResponse: MessageFns<RateLimitResponse> = {
             message.version = reader.uint64() as bigint;
             continue;
           }
-          case 15: {
-            if (tag !== 121) {
-              break;
-            }
-
-            message.ringEpoch = reader.fixed64() as bigint;
-            continue;
-          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -3432,13 +1982,12 @@ export const RateLimitResponse: MessageFns<RateLimitResponse> = {
     message.retryAfterSeconds = object.retryAfterSeconds ?? 0;
     message.resetAfterSeconds = object.resetAfterSeconds ?? 0;
     message.version = (object.version !== undefined && object.version !== null) ? BigInt(object.version) : 0n;
-    message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
     return message;
   },
 };
 
 function createBaseBatchGetRequest(): BatchGetRequest {
-  return { keys: [], readPreference: 0, lease: undefined, tickets: [], inLoader: false };
+  return { keys: [], readPreference: 0, inLoader: false };
 }
 
 export const BatchGetRequest: MessageFns<BatchGetRequest> = {
@@ -3449,21 +1998,8 @@ export const BatchGetRequest: MessageFns<BatchGetRequest> = {
     if (message.readPreference !== 0) {
       writer.uint32(16).int32(message.readPreference);
     }
-    if (message.lease !== undefined) {
-      LeaseOptions.encode(message.lease, writer.uint32(26).fork()).join();
-    }
-    if (message.tickets.length !== 0) {
-      writer.uint32(34).fork();
-      for (const v of message.tickets) {
-        if (BigInt.asUintN(64, v) !== v) {
-          throw new globalThis.Error("a value provided in array field tickets of type fixed64 is too large");
-        }
-        writer.fixed64(v);
-      }
-      writer.join();
-    }
     if (message.inLoader !== false) {
-      writer.uint32(40).bool(message.inLoader);
+      writer.uint32(24).bool(message.inLoader);
     }
     return writer;
   },
@@ -3498,33 +2034,7 @@ export const BatchGetRequest: MessageFns<BatchGetRequest> = {
             continue;
           }
           case 3: {
-            if (tag !== 26) {
-              break;
-            }
-
-            message.lease = LeaseOptions.decode(reader, reader.uint32());
-            continue;
-          }
-          case 4: {
-            if (tag === 33) {
-              message.tickets.push(reader.fixed64() as bigint);
-
-              continue;
-            }
-
-            if (tag === 34) {
-              const end2 = reader.uint32() + reader.pos;
-              while (reader.pos < end2) {
-                message.tickets.push(reader.fixed64() as bigint);
-              }
-
-              continue;
-            }
-
-            break;
-          }
-          case 5: {
-            if (tag !== 40) {
+            if (tag !== 24) {
               break;
             }
 
@@ -3550,11 +2060,62 @@ export const BatchGetRequest: MessageFns<BatchGetRequest> = {
     const message = createBaseBatchGetRequest();
     message.keys = object.keys?.map((e) => e) || [];
     message.readPreference = object.readPreference ?? 0;
-    message.lease = (object.lease !== undefined && object.lease !== null)
-      ? LeaseOptions.fromPartial(object.lease)
-      : undefined;
-    message.tickets = object.tickets?.map((e) => BigInt(e)) || [];
     message.inLoader = object.inLoader ?? false;
+    return message;
+  },
+};
+
+function createBaseBatchGetResponse(): BatchGetResponse {
+  return { results: [] };
+}
+
+export const BatchGetResponse: MessageFns<BatchGetResponse> = {
+  encode(message: BatchGetResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    for (const v of message.results) {
+      GetResult.encode(v!, writer.uint32(10).fork()).join();
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): BatchGetResponse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseBatchGetResponse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.results.push(GetResult.decode(reader, reader.uint32()));
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<BatchGetResponse>): BatchGetResponse {
+    return BatchGetResponse.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<BatchGetResponse>): BatchGetResponse {
+    const message = createBaseBatchGetResponse();
+    message.results = object.results?.map((e) => GetResult.fromPartial(e)) || [];
     return message;
   },
 };
@@ -3630,76 +2191,6 @@ export const GetResult: MessageFns<GetResult> = {
   },
 };
 
-function createBaseBatchGetResponse(): BatchGetResponse {
-  return { results: [], ringEpoch: 0n };
-}
-
-export const BatchGetResponse: MessageFns<BatchGetResponse> = {
-  encode(message: BatchGetResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    for (const v of message.results) {
-      GetResult.encode(v!, writer.uint32(10).fork()).join();
-    }
-    if (message.ringEpoch !== 0n) {
-      if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
-        throw new globalThis.Error("value provided for field message.ringEpoch of type fixed64 too large");
-      }
-      writer.uint32(121).fixed64(message.ringEpoch);
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): BatchGetResponse {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseBatchGetResponse();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 10) {
-              break;
-            }
-
-            message.results.push(GetResult.decode(reader, reader.uint32()));
-            continue;
-          }
-          case 15: {
-            if (tag !== 121) {
-              break;
-            }
-
-            message.ringEpoch = reader.fixed64() as bigint;
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<BatchGetResponse>): BatchGetResponse {
-    return BatchGetResponse.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<BatchGetResponse>): BatchGetResponse {
-    const message = createBaseBatchGetResponse();
-    message.results = object.results?.map((e) => GetResult.fromPartial(e)) || [];
-    message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
-    return message;
-  },
-};
-
 function createBaseBatchSetRequest(): BatchSetRequest {
   return { requests: [] };
 }
@@ -3751,6 +2242,61 @@ export const BatchSetRequest: MessageFns<BatchSetRequest> = {
   fromPartial(object: DeepPartial<BatchSetRequest>): BatchSetRequest {
     const message = createBaseBatchSetRequest();
     message.requests = object.requests?.map((e) => SetRequest.fromPartial(e)) || [];
+    return message;
+  },
+};
+
+function createBaseBatchSetResponse(): BatchSetResponse {
+  return { results: [] };
+}
+
+export const BatchSetResponse: MessageFns<BatchSetResponse> = {
+  encode(message: BatchSetResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    for (const v of message.results) {
+      SetResult.encode(v!, writer.uint32(10).fork()).join();
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): BatchSetResponse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseBatchSetResponse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.results.push(SetResult.decode(reader, reader.uint32()));
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<BatchSetResponse>): BatchSetResponse {
+    return BatchSetResponse.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<BatchSetResponse>): BatchSetResponse {
+    const message = createBaseBatchSetResponse();
+    message.results = object.results?.map((e) => SetResult.fromPartial(e)) || [];
     return message;
   },
 };
@@ -3826,76 +2372,6 @@ export const SetResult: MessageFns<SetResult> = {
   },
 };
 
-function createBaseBatchSetResponse(): BatchSetResponse {
-  return { results: [], ringEpoch: 0n };
-}
-
-export const BatchSetResponse: MessageFns<BatchSetResponse> = {
-  encode(message: BatchSetResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    for (const v of message.results) {
-      SetResult.encode(v!, writer.uint32(10).fork()).join();
-    }
-    if (message.ringEpoch !== 0n) {
-      if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
-        throw new globalThis.Error("value provided for field message.ringEpoch of type fixed64 too large");
-      }
-      writer.uint32(121).fixed64(message.ringEpoch);
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): BatchSetResponse {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseBatchSetResponse();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 10) {
-              break;
-            }
-
-            message.results.push(SetResult.decode(reader, reader.uint32()));
-            continue;
-          }
-          case 15: {
-            if (tag !== 121) {
-              break;
-            }
-
-            message.ringEpoch = reader.fixed64() as bigint;
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<BatchSetResponse>): BatchSetResponse {
-    return BatchSetResponse.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<BatchSetResponse>): BatchSetResponse {
-    const message = createBaseBatchSetResponse();
-    message.results = object.results?.map((e) => SetResult.fromPartial(e)) || [];
-    message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
-    return message;
-  },
-};
-
 function createBaseBatchDeleteRequest(): BatchDeleteRequest {
   return { keys: [] };
 }
@@ -3947,6 +2423,61 @@ export const BatchDeleteRequest: MessageFns<BatchDeleteRequest> = {
   fromPartial(object: DeepPartial<BatchDeleteRequest>): BatchDeleteRequest {
     const message = createBaseBatchDeleteRequest();
     message.keys = object.keys?.map((e) => e) || [];
+    return message;
+  },
+};
+
+function createBaseBatchDeleteResponse(): BatchDeleteResponse {
+  return { results: [] };
+}
+
+export const BatchDeleteResponse: MessageFns<BatchDeleteResponse> = {
+  encode(message: BatchDeleteResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    for (const v of message.results) {
+      DeleteResult.encode(v!, writer.uint32(10).fork()).join();
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): BatchDeleteResponse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseBatchDeleteResponse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.results.push(DeleteResult.decode(reader, reader.uint32()));
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<BatchDeleteResponse>): BatchDeleteResponse {
+    return BatchDeleteResponse.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<BatchDeleteResponse>): BatchDeleteResponse {
+    const message = createBaseBatchDeleteResponse();
+    message.results = object.results?.map((e) => DeleteResult.fromPartial(e)) || [];
     return message;
   },
 };
@@ -4022,25 +2553,25 @@ export const DeleteResult: MessageFns<DeleteResult> = {
   },
 };
 
-function createBaseBatchDeleteResponse(): BatchDeleteResponse {
-  return { results: [], ringEpoch: 0n };
+function createBaseInvalidateTagRequest(): InvalidateTagRequest {
+  return { tag: "", tags: [], overSeconds: 0 };
 }
 
-export const BatchDeleteResponse: MessageFns<BatchDeleteResponse> = {
-  encode(message: BatchDeleteResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    for (const v of message.results) {
-      DeleteResult.encode(v!, writer.uint32(10).fork()).join();
+export const InvalidateTagRequest: MessageFns<InvalidateTagRequest> = {
+  encode(message: InvalidateTagRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.tag !== "") {
+      writer.uint32(10).string(message.tag);
     }
-    if (message.ringEpoch !== 0n) {
-      if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
-        throw new globalThis.Error("value provided for field message.ringEpoch of type fixed64 too large");
-      }
-      writer.uint32(121).fixed64(message.ringEpoch);
+    for (const v of message.tags) {
+      writer.uint32(18).string(v!);
+    }
+    if (message.overSeconds !== 0) {
+      writer.uint32(25).double(message.overSeconds);
     }
     return writer;
   },
 
-  decode(input: BinaryReader | Uint8Array, length?: number): BatchDeleteResponse {
+  decode(input: BinaryReader | Uint8Array, length?: number): InvalidateTagRequest {
     const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
     const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
     if (previousRecursionDepth >= 100) {
@@ -4049,7 +2580,7 @@ export const BatchDeleteResponse: MessageFns<BatchDeleteResponse> = {
     (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
     try {
       const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseBatchDeleteResponse();
+      const message = createBaseInvalidateTagRequest();
       while (reader.pos < end) {
         const tag = reader.uint32();
         switch (tag >>> 3) {
@@ -4058,199 +2589,7 @@ export const BatchDeleteResponse: MessageFns<BatchDeleteResponse> = {
               break;
             }
 
-            message.results.push(DeleteResult.decode(reader, reader.uint32()));
-            continue;
-          }
-          case 15: {
-            if (tag !== 121) {
-              break;
-            }
-
-            message.ringEpoch = reader.fixed64() as bigint;
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<BatchDeleteResponse>): BatchDeleteResponse {
-    return BatchDeleteResponse.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<BatchDeleteResponse>): BatchDeleteResponse {
-    const message = createBaseBatchDeleteResponse();
-    message.results = object.results?.map((e) => DeleteResult.fromPartial(e)) || [];
-    message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
-    return message;
-  },
-};
-
-function createBaseGetColumns(): GetColumns {
-  return { keys: [], valuesOnly: false, readPreference: 0, lease: undefined, inLoader: false };
-}
-
-export const GetColumns: MessageFns<GetColumns> = {
-  encode(message: GetColumns, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    for (const v of message.keys) {
-      writer.uint32(10).string(v!);
-    }
-    if (message.valuesOnly !== false) {
-      writer.uint32(16).bool(message.valuesOnly);
-    }
-    if (message.readPreference !== 0) {
-      writer.uint32(24).int32(message.readPreference);
-    }
-    if (message.lease !== undefined) {
-      LeaseOptions.encode(message.lease, writer.uint32(34).fork()).join();
-    }
-    if (message.inLoader !== false) {
-      writer.uint32(40).bool(message.inLoader);
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): GetColumns {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseGetColumns();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 10) {
-              break;
-            }
-
-            message.keys.push(reader.string());
-            continue;
-          }
-          case 2: {
-            if (tag !== 16) {
-              break;
-            }
-
-            message.valuesOnly = reader.bool();
-            continue;
-          }
-          case 3: {
-            if (tag !== 24) {
-              break;
-            }
-
-            message.readPreference = reader.int32() as any;
-            continue;
-          }
-          case 4: {
-            if (tag !== 34) {
-              break;
-            }
-
-            message.lease = LeaseOptions.decode(reader, reader.uint32());
-            continue;
-          }
-          case 5: {
-            if (tag !== 40) {
-              break;
-            }
-
-            message.inLoader = reader.bool();
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<GetColumns>): GetColumns {
-    return GetColumns.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<GetColumns>): GetColumns {
-    const message = createBaseGetColumns();
-    message.keys = object.keys?.map((e) => e) || [];
-    message.valuesOnly = object.valuesOnly ?? false;
-    message.readPreference = object.readPreference ?? 0;
-    message.lease = (object.lease !== undefined && object.lease !== null)
-      ? LeaseOptions.fromPartial(object.lease)
-      : undefined;
-    message.inLoader = object.inLoader ?? false;
-    return message;
-  },
-};
-
-function createBaseSetColumns(): SetColumns {
-  return { keys: [], values: [], ttlMs: [], staleMs: [] };
-}
-
-export const SetColumns: MessageFns<SetColumns> = {
-  encode(message: SetColumns, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    for (const v of message.keys) {
-      writer.uint32(10).string(v!);
-    }
-    for (const v of message.values) {
-      writer.uint32(18).bytes(v!);
-    }
-    if (message.ttlMs.length !== 0) {
-      writer.uint32(26).fork();
-      for (const v of message.ttlMs) {
-        if (BigInt.asUintN(64, v) !== v) {
-          throw new globalThis.Error("a value provided in array field ttlMs of type uint64 is too large");
-        }
-        writer.uint64(v);
-      }
-      writer.join();
-    }
-    if (message.staleMs.length !== 0) {
-      writer.uint32(34).fork();
-      for (const v of message.staleMs) {
-        if (BigInt.asUintN(64, v) !== v) {
-          throw new globalThis.Error("a value provided in array field staleMs of type uint64 is too large");
-        }
-        writer.uint64(v);
-      }
-      writer.join();
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): SetColumns {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseSetColumns();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 10) {
-              break;
-            }
-
-            message.keys.push(reader.string());
+            message.tag = reader.string();
             continue;
           }
           case 2: {
@@ -4258,538 +2597,7 @@ export const SetColumns: MessageFns<SetColumns> = {
               break;
             }
 
-            message.values.push(Buffer.from(reader.bytes()));
-            continue;
-          }
-          case 3: {
-            if (tag === 24) {
-              message.ttlMs.push(reader.uint64() as bigint);
-
-              continue;
-            }
-
-            if (tag === 26) {
-              const end2 = reader.uint32() + reader.pos;
-              while (reader.pos < end2) {
-                message.ttlMs.push(reader.uint64() as bigint);
-              }
-
-              continue;
-            }
-
-            break;
-          }
-          case 4: {
-            if (tag === 32) {
-              message.staleMs.push(reader.uint64() as bigint);
-
-              continue;
-            }
-
-            if (tag === 34) {
-              const end2 = reader.uint32() + reader.pos;
-              while (reader.pos < end2) {
-                message.staleMs.push(reader.uint64() as bigint);
-              }
-
-              continue;
-            }
-
-            break;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<SetColumns>): SetColumns {
-    return SetColumns.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<SetColumns>): SetColumns {
-    const message = createBaseSetColumns();
-    message.keys = object.keys?.map((e) => e) || [];
-    message.values = object.values?.map((e) => e) || [];
-    message.ttlMs = object.ttlMs?.map((e) => BigInt(e)) || [];
-    message.staleMs = object.staleMs?.map((e) => BigInt(e)) || [];
-    return message;
-  },
-};
-
-function createBaseCompressedValues(): CompressedValues {
-  return { positions: [], dictionaries: [] };
-}
-
-export const CompressedValues: MessageFns<CompressedValues> = {
-  encode(message: CompressedValues, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.positions.length !== 0) {
-      writer.uint32(10).fork();
-      for (const v of message.positions) {
-        writer.uint32(v);
-      }
-      writer.join();
-    }
-    for (const v of message.dictionaries) {
-      Dictionary.encode(v!, writer.uint32(18).fork()).join();
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): CompressedValues {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseCompressedValues();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag === 8) {
-              message.positions.push(reader.uint32());
-
-              continue;
-            }
-
-            if (tag === 10) {
-              const end2 = reader.uint32() + reader.pos;
-              while (reader.pos < end2) {
-                message.positions.push(reader.uint32());
-              }
-
-              continue;
-            }
-
-            break;
-          }
-          case 2: {
-            if (tag !== 18) {
-              break;
-            }
-
-            message.dictionaries.push(Dictionary.decode(reader, reader.uint32()));
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<CompressedValues>): CompressedValues {
-    return CompressedValues.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<CompressedValues>): CompressedValues {
-    const message = createBaseCompressedValues();
-    message.positions = object.positions?.map((e) => e) || [];
-    message.dictionaries = object.dictionaries?.map((e) => Dictionary.fromPartial(e)) || [];
-    return message;
-  },
-};
-
-function createBaseDeleteColumns(): DeleteColumns {
-  return { keys: [] };
-}
-
-export const DeleteColumns: MessageFns<DeleteColumns> = {
-  encode(message: DeleteColumns, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    for (const v of message.keys) {
-      writer.uint32(10).string(v!);
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): DeleteColumns {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseDeleteColumns();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 10) {
-              break;
-            }
-
-            message.keys.push(reader.string());
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<DeleteColumns>): DeleteColumns {
-    return DeleteColumns.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<DeleteColumns>): DeleteColumns {
-    const message = createBaseDeleteColumns();
-    message.keys = object.keys?.map((e) => e) || [];
-    return message;
-  },
-};
-
-function createBaseKeyOperation(): KeyOperation {
-  return {
-    get: undefined,
-    set: undefined,
-    delete: undefined,
-    touch: undefined,
-    increment: undefined,
-    release: undefined,
-    renew: undefined,
-    collection: undefined,
-    rateLimit: undefined,
-  };
-}
-
-export const KeyOperation: MessageFns<KeyOperation> = {
-  encode(message: KeyOperation, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.get !== undefined) {
-      GetRequest.encode(message.get, writer.uint32(10).fork()).join();
-    }
-    if (message.set !== undefined) {
-      SetRequest.encode(message.set, writer.uint32(18).fork()).join();
-    }
-    if (message.delete !== undefined) {
-      DeleteRequest.encode(message.delete, writer.uint32(26).fork()).join();
-    }
-    if (message.touch !== undefined) {
-      TouchRequest.encode(message.touch, writer.uint32(34).fork()).join();
-    }
-    if (message.increment !== undefined) {
-      IncrementRequest.encode(message.increment, writer.uint32(42).fork()).join();
-    }
-    if (message.release !== undefined) {
-      ReleaseLeaseRequest.encode(message.release, writer.uint32(50).fork()).join();
-    }
-    if (message.renew !== undefined) {
-      HeldLease.encode(message.renew, writer.uint32(58).fork()).join();
-    }
-    if (message.collection !== undefined) {
-      CollectionOperation.encode(message.collection, writer.uint32(66).fork()).join();
-    }
-    if (message.rateLimit !== undefined) {
-      RateLimitRequest.encode(message.rateLimit, writer.uint32(74).fork()).join();
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): KeyOperation {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseKeyOperation();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 10) {
-              break;
-            }
-
-            message.get = GetRequest.decode(reader, reader.uint32());
-            continue;
-          }
-          case 2: {
-            if (tag !== 18) {
-              break;
-            }
-
-            message.set = SetRequest.decode(reader, reader.uint32());
-            continue;
-          }
-          case 3: {
-            if (tag !== 26) {
-              break;
-            }
-
-            message.delete = DeleteRequest.decode(reader, reader.uint32());
-            continue;
-          }
-          case 4: {
-            if (tag !== 34) {
-              break;
-            }
-
-            message.touch = TouchRequest.decode(reader, reader.uint32());
-            continue;
-          }
-          case 5: {
-            if (tag !== 42) {
-              break;
-            }
-
-            message.increment = IncrementRequest.decode(reader, reader.uint32());
-            continue;
-          }
-          case 6: {
-            if (tag !== 50) {
-              break;
-            }
-
-            message.release = ReleaseLeaseRequest.decode(reader, reader.uint32());
-            continue;
-          }
-          case 7: {
-            if (tag !== 58) {
-              break;
-            }
-
-            message.renew = HeldLease.decode(reader, reader.uint32());
-            continue;
-          }
-          case 8: {
-            if (tag !== 66) {
-              break;
-            }
-
-            message.collection = CollectionOperation.decode(reader, reader.uint32());
-            continue;
-          }
-          case 9: {
-            if (tag !== 74) {
-              break;
-            }
-
-            message.rateLimit = RateLimitRequest.decode(reader, reader.uint32());
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<KeyOperation>): KeyOperation {
-    return KeyOperation.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<KeyOperation>): KeyOperation {
-    const message = createBaseKeyOperation();
-    message.get = (object.get !== undefined && object.get !== null) ? GetRequest.fromPartial(object.get) : undefined;
-    message.set = (object.set !== undefined && object.set !== null) ? SetRequest.fromPartial(object.set) : undefined;
-    message.delete = (object.delete !== undefined && object.delete !== null)
-      ? DeleteRequest.fromPartial(object.delete)
-      : undefined;
-    message.touch = (object.touch !== undefined && object.touch !== null)
-      ? TouchRequest.fromPartial(object.touch)
-      : undefined;
-    message.increment = (object.increment !== undefined && object.increment !== null)
-      ? IncrementRequest.fromPartial(object.increment)
-      : undefined;
-    message.release = (object.release !== undefined && object.release !== null)
-      ? ReleaseLeaseRequest.fromPartial(object.release)
-      : undefined;
-    message.renew = (object.renew !== undefined && object.renew !== null)
-      ? HeldLease.fromPartial(object.renew)
-      : undefined;
-    message.collection = (object.collection !== undefined && object.collection !== null)
-      ? CollectionOperation.fromPartial(object.collection)
-      : undefined;
-    message.rateLimit = (object.rateLimit !== undefined && object.rateLimit !== null)
-      ? RateLimitRequest.fromPartial(object.rateLimit)
-      : undefined;
-    return message;
-  },
-};
-
-function createBaseKeyOperations(): KeyOperations {
-  return { operations: [] };
-}
-
-export const KeyOperations: MessageFns<KeyOperations> = {
-  encode(message: KeyOperations, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    for (const v of message.operations) {
-      KeyOperation.encode(v!, writer.uint32(10).fork()).join();
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): KeyOperations {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseKeyOperations();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 10) {
-              break;
-            }
-
-            message.operations.push(KeyOperation.decode(reader, reader.uint32()));
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<KeyOperations>): KeyOperations {
-    return KeyOperations.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<KeyOperations>): KeyOperations {
-    const message = createBaseKeyOperations();
-    message.operations = object.operations?.map((e) => KeyOperation.fromPartial(e)) || [];
-    return message;
-  },
-};
-
-function createBaseFlatRequest(): FlatRequest {
-  return {
-    batchId: undefined,
-    timeoutMs: undefined,
-    deadlineMs: undefined,
-    requestId: undefined,
-    kind: undefined,
-    ttlMs: undefined,
-    first: undefined,
-    second: undefined,
-    third: undefined,
-    key: undefined,
-    value: undefined,
-  };
-}
-
-export const FlatRequest: MessageFns<FlatRequest> = {
-  encode(message: FlatRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.batchId !== undefined) {
-      if (BigInt.asUintN(64, message.batchId) !== message.batchId) {
-        throw new globalThis.Error("value provided for field message.batchId of type fixed64 too large");
-      }
-      writer.uint32(9).fixed64(message.batchId);
-    }
-    if (message.timeoutMs !== undefined) {
-      writer.uint32(21).fixed32(message.timeoutMs);
-    }
-    if (message.deadlineMs !== undefined) {
-      if (BigInt.asUintN(64, message.deadlineMs) !== message.deadlineMs) {
-        throw new globalThis.Error("value provided for field message.deadlineMs of type fixed64 too large");
-      }
-      writer.uint32(25).fixed64(message.deadlineMs);
-    }
-    if (message.requestId !== undefined) {
-      if (BigInt.asUintN(64, message.requestId) !== message.requestId) {
-        throw new globalThis.Error("value provided for field message.requestId of type fixed64 too large");
-      }
-      writer.uint32(33).fixed64(message.requestId);
-    }
-    if (message.kind !== undefined) {
-      writer.uint32(40).int32(message.kind);
-    }
-    if (message.ttlMs !== undefined) {
-      if (BigInt.asUintN(64, message.ttlMs) !== message.ttlMs) {
-        throw new globalThis.Error("value provided for field message.ttlMs of type fixed64 too large");
-      }
-      writer.uint32(49).fixed64(message.ttlMs);
-    }
-    if (message.first !== undefined) {
-      if (BigInt.asIntN(64, message.first) !== message.first) {
-        throw new globalThis.Error("value provided for field message.first of type sfixed64 too large");
-      }
-      writer.uint32(57).sfixed64(message.first);
-    }
-    if (message.second !== undefined) {
-      if (BigInt.asIntN(64, message.second) !== message.second) {
-        throw new globalThis.Error("value provided for field message.second of type sfixed64 too large");
-      }
-      writer.uint32(65).sfixed64(message.second);
-    }
-    if (message.third !== undefined) {
-      if (BigInt.asIntN(64, message.third) !== message.third) {
-        throw new globalThis.Error("value provided for field message.third of type sfixed64 too large");
-      }
-      writer.uint32(73).sfixed64(message.third);
-    }
-    if (message.key !== undefined) {
-      writer.uint32(82).string(message.key);
-    }
-    if (message.value !== undefined) {
-      writer.uint32(90).bytes(message.value);
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): FlatRequest {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseFlatRequest();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 9) {
-              break;
-            }
-
-            message.batchId = reader.fixed64() as bigint;
-            continue;
-          }
-          case 2: {
-            if (tag !== 21) {
-              break;
-            }
-
-            message.timeoutMs = reader.fixed32();
+            message.tags.push(reader.string());
             continue;
           }
           case 3: {
@@ -4797,71 +2605,7 @@ export const FlatRequest: MessageFns<FlatRequest> = {
               break;
             }
 
-            message.deadlineMs = reader.fixed64() as bigint;
-            continue;
-          }
-          case 4: {
-            if (tag !== 33) {
-              break;
-            }
-
-            message.requestId = reader.fixed64() as bigint;
-            continue;
-          }
-          case 5: {
-            if (tag !== 40) {
-              break;
-            }
-
-            message.kind = reader.int32() as any;
-            continue;
-          }
-          case 6: {
-            if (tag !== 49) {
-              break;
-            }
-
-            message.ttlMs = reader.fixed64() as bigint;
-            continue;
-          }
-          case 7: {
-            if (tag !== 57) {
-              break;
-            }
-
-            message.first = reader.sfixed64() as bigint;
-            continue;
-          }
-          case 8: {
-            if (tag !== 65) {
-              break;
-            }
-
-            message.second = reader.sfixed64() as bigint;
-            continue;
-          }
-          case 9: {
-            if (tag !== 73) {
-              break;
-            }
-
-            message.third = reader.sfixed64() as bigint;
-            continue;
-          }
-          case 10: {
-            if (tag !== 82) {
-              break;
-            }
-
-            message.key = reader.string();
-            continue;
-          }
-          case 11: {
-            if (tag !== 90) {
-              break;
-            }
-
-            message.value = Buffer.from(reader.bytes());
+            message.overSeconds = reader.double();
             continue;
           }
         }
@@ -4876,98 +2620,37 @@ export const FlatRequest: MessageFns<FlatRequest> = {
     }
   },
 
-  create(base?: DeepPartial<FlatRequest>): FlatRequest {
-    return FlatRequest.fromPartial(base ?? {});
+  create(base?: DeepPartial<InvalidateTagRequest>): InvalidateTagRequest {
+    return InvalidateTagRequest.fromPartial(base ?? {});
   },
-  fromPartial(object: DeepPartial<FlatRequest>): FlatRequest {
-    const message = createBaseFlatRequest();
-    message.batchId = (object.batchId !== undefined && object.batchId !== null) ? BigInt(object.batchId) : undefined;
-    message.timeoutMs = object.timeoutMs ?? undefined;
-    message.deadlineMs = (object.deadlineMs !== undefined && object.deadlineMs !== null)
-      ? BigInt(object.deadlineMs)
-      : undefined;
-    message.requestId = (object.requestId !== undefined && object.requestId !== null)
-      ? BigInt(object.requestId)
-      : undefined;
-    message.kind = object.kind ?? undefined;
-    message.ttlMs = (object.ttlMs !== undefined && object.ttlMs !== null) ? BigInt(object.ttlMs) : undefined;
-    message.first = (object.first !== undefined && object.first !== null) ? BigInt(object.first) : undefined;
-    message.second = (object.second !== undefined && object.second !== null) ? BigInt(object.second) : undefined;
-    message.third = (object.third !== undefined && object.third !== null) ? BigInt(object.third) : undefined;
-    message.key = object.key ?? undefined;
-    message.value = object.value ?? undefined;
+  fromPartial(object: DeepPartial<InvalidateTagRequest>): InvalidateTagRequest {
+    const message = createBaseInvalidateTagRequest();
+    message.tag = object.tag ?? "";
+    message.tags = object.tags?.map((e) => e) || [];
+    message.overSeconds = object.overSeconds ?? 0;
     return message;
   },
 };
 
-function createBaseFlatResponse(): FlatResponse {
-  return {
-    batchId: undefined,
-    ringEpoch: undefined,
-    clockMs: undefined,
-    outcome: undefined,
-    version: undefined,
-    first: undefined,
-    second: undefined,
-    third: undefined,
-    value: undefined,
-  };
+function createBaseInvalidateTagResponse(): InvalidateTagResponse {
+  return { removed: 0n, unreachable: [] };
 }
 
-export const FlatResponse: MessageFns<FlatResponse> = {
-  encode(message: FlatResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.batchId !== undefined) {
-      if (BigInt.asUintN(64, message.batchId) !== message.batchId) {
-        throw new globalThis.Error("value provided for field message.batchId of type fixed64 too large");
+export const InvalidateTagResponse: MessageFns<InvalidateTagResponse> = {
+  encode(message: InvalidateTagResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.removed !== 0n) {
+      if (BigInt.asUintN(64, message.removed) !== message.removed) {
+        throw new globalThis.Error("value provided for field message.removed of type uint64 too large");
       }
-      writer.uint32(9).fixed64(message.batchId);
+      writer.uint32(8).uint64(message.removed);
     }
-    if (message.ringEpoch !== undefined) {
-      if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
-        throw new globalThis.Error("value provided for field message.ringEpoch of type fixed64 too large");
-      }
-      writer.uint32(17).fixed64(message.ringEpoch);
-    }
-    if (message.clockMs !== undefined) {
-      if (BigInt.asUintN(64, message.clockMs) !== message.clockMs) {
-        throw new globalThis.Error("value provided for field message.clockMs of type fixed64 too large");
-      }
-      writer.uint32(25).fixed64(message.clockMs);
-    }
-    if (message.outcome !== undefined) {
-      writer.uint32(37).fixed32(message.outcome);
-    }
-    if (message.version !== undefined) {
-      if (BigInt.asUintN(64, message.version) !== message.version) {
-        throw new globalThis.Error("value provided for field message.version of type fixed64 too large");
-      }
-      writer.uint32(41).fixed64(message.version);
-    }
-    if (message.first !== undefined) {
-      if (BigInt.asIntN(64, message.first) !== message.first) {
-        throw new globalThis.Error("value provided for field message.first of type sfixed64 too large");
-      }
-      writer.uint32(49).sfixed64(message.first);
-    }
-    if (message.second !== undefined) {
-      if (BigInt.asIntN(64, message.second) !== message.second) {
-        throw new globalThis.Error("value provided for field message.second of type sfixed64 too large");
-      }
-      writer.uint32(57).sfixed64(message.second);
-    }
-    if (message.third !== undefined) {
-      if (BigInt.asIntN(64, message.third) !== message.third) {
-        throw new globalThis.Error("value provided for field message.third of type sfixed64 too large");
-      }
-      writer.uint32(65).sfixed64(message.third);
-    }
-    if (message.value !== undefined) {
-      writer.uint32(74).bytes(message.value);
+    for (const v of message.unreachable) {
+      writer.uint32(18).string(v!);
     }
     return writer;
   },
 
-  decode(input: BinaryReader | Uint8Array, length?: number): FlatResponse {
+  decode(input: BinaryReader | Uint8Array, length?: number): InvalidateTagResponse {
     const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
     const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
     if (previousRecursionDepth >= 100) {
@@ -4976,16 +2659,83 @@ export const FlatResponse: MessageFns<FlatResponse> = {
     (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
     try {
       const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseFlatResponse();
+      const message = createBaseInvalidateTagResponse();
       while (reader.pos < end) {
         const tag = reader.uint32();
         switch (tag >>> 3) {
           case 1: {
-            if (tag !== 9) {
+            if (tag !== 8) {
               break;
             }
 
-            message.batchId = reader.fixed64() as bigint;
+            message.removed = reader.uint64() as bigint;
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.unreachable.push(reader.string());
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<InvalidateTagResponse>): InvalidateTagResponse {
+    return InvalidateTagResponse.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<InvalidateTagResponse>): InvalidateTagResponse {
+    const message = createBaseInvalidateTagResponse();
+    message.removed = (object.removed !== undefined && object.removed !== null) ? BigInt(object.removed) : 0n;
+    message.unreachable = object.unreachable?.map((e) => e) || [];
+    return message;
+  },
+};
+
+function createBaseInvalidatePrefixRequest(): InvalidatePrefixRequest {
+  return { prefix: "", overSeconds: 0 };
+}
+
+export const InvalidatePrefixRequest: MessageFns<InvalidatePrefixRequest> = {
+  encode(message: InvalidatePrefixRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.prefix !== "") {
+      writer.uint32(10).string(message.prefix);
+    }
+    if (message.overSeconds !== 0) {
+      writer.uint32(17).double(message.overSeconds);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): InvalidatePrefixRequest {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseInvalidatePrefixRequest();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.prefix = reader.string();
             continue;
           }
           case 2: {
@@ -4993,23 +2743,395 @@ export const FlatResponse: MessageFns<FlatResponse> = {
               break;
             }
 
-            message.ringEpoch = reader.fixed64() as bigint;
+            message.overSeconds = reader.double();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<InvalidatePrefixRequest>): InvalidatePrefixRequest {
+    return InvalidatePrefixRequest.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<InvalidatePrefixRequest>): InvalidatePrefixRequest {
+    const message = createBaseInvalidatePrefixRequest();
+    message.prefix = object.prefix ?? "";
+    message.overSeconds = object.overSeconds ?? 0;
+    return message;
+  },
+};
+
+function createBaseInvalidatePrefixResponse(): InvalidatePrefixResponse {
+  return { removed: 0n, unreachable: [] };
+}
+
+export const InvalidatePrefixResponse: MessageFns<InvalidatePrefixResponse> = {
+  encode(message: InvalidatePrefixResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.removed !== 0n) {
+      if (BigInt.asUintN(64, message.removed) !== message.removed) {
+        throw new globalThis.Error("value provided for field message.removed of type uint64 too large");
+      }
+      writer.uint32(8).uint64(message.removed);
+    }
+    for (const v of message.unreachable) {
+      writer.uint32(18).string(v!);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): InvalidatePrefixResponse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseInvalidatePrefixResponse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.removed = reader.uint64() as bigint;
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.unreachable.push(reader.string());
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<InvalidatePrefixResponse>): InvalidatePrefixResponse {
+    return InvalidatePrefixResponse.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<InvalidatePrefixResponse>): InvalidatePrefixResponse {
+    const message = createBaseInvalidatePrefixResponse();
+    message.removed = (object.removed !== undefined && object.removed !== null) ? BigInt(object.removed) : 0n;
+    message.unreachable = object.unreachable?.map((e) => e) || [];
+    return message;
+  },
+};
+
+function createBaseScanRequest(): ScanRequest {
+  return { prefix: "", pageSize: 0, pageToken: "", includeValues: false, patterns: [], readOnly: false };
+}
+
+export const ScanRequest: MessageFns<ScanRequest> = {
+  encode(message: ScanRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.prefix !== "") {
+      writer.uint32(10).string(message.prefix);
+    }
+    if (message.pageSize !== 0) {
+      writer.uint32(16).uint32(message.pageSize);
+    }
+    if (message.pageToken !== "") {
+      writer.uint32(26).string(message.pageToken);
+    }
+    if (message.includeValues !== false) {
+      writer.uint32(32).bool(message.includeValues);
+    }
+    for (const v of message.patterns) {
+      writer.uint32(42).string(v!);
+    }
+    if (message.readOnly !== false) {
+      writer.uint32(48).bool(message.readOnly);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): ScanRequest {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseScanRequest();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.prefix = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.pageSize = reader.uint32();
             continue;
           }
           case 3: {
-            if (tag !== 25) {
+            if (tag !== 26) {
               break;
             }
 
-            message.clockMs = reader.fixed64() as bigint;
+            message.pageToken = reader.string();
             continue;
           }
           case 4: {
-            if (tag !== 37) {
+            if (tag !== 32) {
               break;
             }
 
-            message.outcome = reader.fixed32();
+            message.includeValues = reader.bool();
+            continue;
+          }
+          case 5: {
+            if (tag !== 42) {
+              break;
+            }
+
+            message.patterns.push(reader.string());
+            continue;
+          }
+          case 6: {
+            if (tag !== 48) {
+              break;
+            }
+
+            message.readOnly = reader.bool();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<ScanRequest>): ScanRequest {
+    return ScanRequest.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<ScanRequest>): ScanRequest {
+    const message = createBaseScanRequest();
+    message.prefix = object.prefix ?? "";
+    message.pageSize = object.pageSize ?? 0;
+    message.pageToken = object.pageToken ?? "";
+    message.includeValues = object.includeValues ?? false;
+    message.patterns = object.patterns?.map((e) => e) || [];
+    message.readOnly = object.readOnly ?? false;
+    return message;
+  },
+};
+
+function createBaseScanResponse(): ScanResponse {
+  return { entries: [], nextPageToken: "", unreachable: [] };
+}
+
+export const ScanResponse: MessageFns<ScanResponse> = {
+  encode(message: ScanResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    for (const v of message.entries) {
+      EntryInfo.encode(v!, writer.uint32(10).fork()).join();
+    }
+    if (message.nextPageToken !== "") {
+      writer.uint32(18).string(message.nextPageToken);
+    }
+    for (const v of message.unreachable) {
+      writer.uint32(26).string(v!);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): ScanResponse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseScanResponse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.entries.push(EntryInfo.decode(reader, reader.uint32()));
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.nextPageToken = reader.string();
+            continue;
+          }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.unreachable.push(reader.string());
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<ScanResponse>): ScanResponse {
+    return ScanResponse.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<ScanResponse>): ScanResponse {
+    const message = createBaseScanResponse();
+    message.entries = object.entries?.map((e) => EntryInfo.fromPartial(e)) || [];
+    message.nextPageToken = object.nextPageToken ?? "";
+    message.unreachable = object.unreachable?.map((e) => e) || [];
+    return message;
+  },
+};
+
+function createBaseEntryInfo(): EntryInfo {
+  return {
+    key: "",
+    valueBytes: 0n,
+    version: 0n,
+    ttlSeconds: 0,
+    ageSeconds: 0,
+    tags: [],
+    value: undefined,
+    absent: false,
+    expiredSeconds: 0,
+    collection: "",
+  };
+}
+
+export const EntryInfo: MessageFns<EntryInfo> = {
+  encode(message: EntryInfo, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.key !== "") {
+      writer.uint32(10).string(message.key);
+    }
+    if (message.valueBytes !== 0n) {
+      if (BigInt.asUintN(64, message.valueBytes) !== message.valueBytes) {
+        throw new globalThis.Error("value provided for field message.valueBytes of type uint64 too large");
+      }
+      writer.uint32(16).uint64(message.valueBytes);
+    }
+    if (message.version !== 0n) {
+      if (BigInt.asUintN(64, message.version) !== message.version) {
+        throw new globalThis.Error("value provided for field message.version of type uint64 too large");
+      }
+      writer.uint32(24).uint64(message.version);
+    }
+    if (message.ttlSeconds !== 0) {
+      writer.uint32(33).double(message.ttlSeconds);
+    }
+    if (message.ageSeconds !== 0) {
+      writer.uint32(41).double(message.ageSeconds);
+    }
+    for (const v of message.tags) {
+      writer.uint32(50).string(v!);
+    }
+    if (message.value !== undefined) {
+      writer.uint32(58).bytes(message.value);
+    }
+    if (message.absent !== false) {
+      writer.uint32(64).bool(message.absent);
+    }
+    if (message.expiredSeconds !== 0) {
+      writer.uint32(73).double(message.expiredSeconds);
+    }
+    if (message.collection !== "") {
+      writer.uint32(82).string(message.collection);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): EntryInfo {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseEntryInfo();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.key = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.valueBytes = reader.uint64() as bigint;
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.version = reader.uint64() as bigint;
+            continue;
+          }
+          case 4: {
+            if (tag !== 33) {
+              break;
+            }
+
+            message.ttlSeconds = reader.double();
             continue;
           }
           case 5: {
@@ -5017,1212 +3139,23 @@ export const FlatResponse: MessageFns<FlatResponse> = {
               break;
             }
 
-            message.version = reader.fixed64() as bigint;
+            message.ageSeconds = reader.double();
             continue;
           }
           case 6: {
-            if (tag !== 49) {
+            if (tag !== 50) {
               break;
             }
 
-            message.first = reader.sfixed64() as bigint;
+            message.tags.push(reader.string());
             continue;
           }
           case 7: {
-            if (tag !== 57) {
-              break;
-            }
-
-            message.second = reader.sfixed64() as bigint;
-            continue;
-          }
-          case 8: {
-            if (tag !== 65) {
-              break;
-            }
-
-            message.third = reader.sfixed64() as bigint;
-            continue;
-          }
-          case 9: {
-            if (tag !== 74) {
+            if (tag !== 58) {
               break;
             }
 
             message.value = Buffer.from(reader.bytes());
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<FlatResponse>): FlatResponse {
-    return FlatResponse.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<FlatResponse>): FlatResponse {
-    const message = createBaseFlatResponse();
-    message.batchId = (object.batchId !== undefined && object.batchId !== null) ? BigInt(object.batchId) : undefined;
-    message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null)
-      ? BigInt(object.ringEpoch)
-      : undefined;
-    message.clockMs = (object.clockMs !== undefined && object.clockMs !== null) ? BigInt(object.clockMs) : undefined;
-    message.outcome = object.outcome ?? undefined;
-    message.version = (object.version !== undefined && object.version !== null) ? BigInt(object.version) : undefined;
-    message.first = (object.first !== undefined && object.first !== null) ? BigInt(object.first) : undefined;
-    message.second = (object.second !== undefined && object.second !== null) ? BigInt(object.second) : undefined;
-    message.third = (object.third !== undefined && object.third !== null) ? BigInt(object.third) : undefined;
-    message.value = object.value ?? undefined;
-    return message;
-  },
-};
-
-function createBaseExchangeRequest(): ExchangeRequest {
-  return {
-    batchId: 0n,
-    timeoutMs: 0,
-    get: undefined,
-    set: undefined,
-    delete: undefined,
-    operations: undefined,
-    flat: undefined,
-    track: undefined,
-    more: [],
-    traceparents: [],
-    deadlineMs: 0n,
-    attempt: undefined,
-    requestOffsets: [],
-  };
-}
-
-export const ExchangeRequest: MessageFns<ExchangeRequest> = {
-  encode(message: ExchangeRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.batchId !== 0n) {
-      if (BigInt.asUintN(64, message.batchId) !== message.batchId) {
-        throw new globalThis.Error("value provided for field message.batchId of type uint64 too large");
-      }
-      writer.uint32(8).uint64(message.batchId);
-    }
-    if (message.timeoutMs !== 0) {
-      writer.uint32(16).uint32(message.timeoutMs);
-    }
-    if (message.get !== undefined) {
-      GetColumns.encode(message.get, writer.uint32(26).fork()).join();
-    }
-    if (message.set !== undefined) {
-      SetColumns.encode(message.set, writer.uint32(34).fork()).join();
-    }
-    if (message.delete !== undefined) {
-      DeleteColumns.encode(message.delete, writer.uint32(42).fork()).join();
-    }
-    if (message.operations !== undefined) {
-      KeyOperations.encode(message.operations, writer.uint32(74).fork()).join();
-    }
-    if (message.flat !== undefined) {
-      FlatRequest.encode(message.flat, writer.uint32(122).fork()).join();
-    }
-    if (message.track !== undefined) {
-      TrackRequest.encode(message.track, writer.uint32(130).fork()).join();
-    }
-    for (const v of message.more) {
-      ExchangeRequest.encode(v!, writer.uint32(50).fork()).join();
-    }
-    for (const v of message.traceparents) {
-      writer.uint32(66).string(v!);
-    }
-    if (message.deadlineMs !== 0n) {
-      if (BigInt.asUintN(64, message.deadlineMs) !== message.deadlineMs) {
-        throw new globalThis.Error("value provided for field message.deadlineMs of type uint64 too large");
-      }
-      writer.uint32(96).uint64(message.deadlineMs);
-    }
-    if (message.attempt !== undefined) {
-      Attempt.encode(message.attempt, writer.uint32(106).fork()).join();
-    }
-    if (message.requestOffsets.length !== 0) {
-      writer.uint32(114).fork();
-      for (const v of message.requestOffsets) {
-        writer.uint32(v);
-      }
-      writer.join();
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): ExchangeRequest {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseExchangeRequest();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 8) {
-              break;
-            }
-
-            message.batchId = reader.uint64() as bigint;
-            continue;
-          }
-          case 2: {
-            if (tag !== 16) {
-              break;
-            }
-
-            message.timeoutMs = reader.uint32();
-            continue;
-          }
-          case 3: {
-            if (tag !== 26) {
-              break;
-            }
-
-            message.get = GetColumns.decode(reader, reader.uint32());
-            continue;
-          }
-          case 4: {
-            if (tag !== 34) {
-              break;
-            }
-
-            message.set = SetColumns.decode(reader, reader.uint32());
-            continue;
-          }
-          case 5: {
-            if (tag !== 42) {
-              break;
-            }
-
-            message.delete = DeleteColumns.decode(reader, reader.uint32());
-            continue;
-          }
-          case 9: {
-            if (tag !== 74) {
-              break;
-            }
-
-            message.operations = KeyOperations.decode(reader, reader.uint32());
-            continue;
-          }
-          case 15: {
-            if (tag !== 122) {
-              break;
-            }
-
-            message.flat = FlatRequest.decode(reader, reader.uint32());
-            continue;
-          }
-          case 16: {
-            if (tag !== 130) {
-              break;
-            }
-
-            message.track = TrackRequest.decode(reader, reader.uint32());
-            continue;
-          }
-          case 6: {
-            if (tag !== 50) {
-              break;
-            }
-
-            message.more.push(ExchangeRequest.decode(reader, reader.uint32()));
-            continue;
-          }
-          case 8: {
-            if (tag !== 66) {
-              break;
-            }
-
-            message.traceparents.push(reader.string());
-            continue;
-          }
-          case 12: {
-            if (tag !== 96) {
-              break;
-            }
-
-            message.deadlineMs = reader.uint64() as bigint;
-            continue;
-          }
-          case 13: {
-            if (tag !== 106) {
-              break;
-            }
-
-            message.attempt = Attempt.decode(reader, reader.uint32());
-            continue;
-          }
-          case 14: {
-            if (tag === 112) {
-              message.requestOffsets.push(reader.uint32());
-
-              continue;
-            }
-
-            if (tag === 114) {
-              const end2 = reader.uint32() + reader.pos;
-              while (reader.pos < end2) {
-                message.requestOffsets.push(reader.uint32());
-              }
-
-              continue;
-            }
-
-            break;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<ExchangeRequest>): ExchangeRequest {
-    return ExchangeRequest.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<ExchangeRequest>): ExchangeRequest {
-    const message = createBaseExchangeRequest();
-    message.batchId = (object.batchId !== undefined && object.batchId !== null) ? BigInt(object.batchId) : 0n;
-    message.timeoutMs = object.timeoutMs ?? 0;
-    message.get = (object.get !== undefined && object.get !== null) ? GetColumns.fromPartial(object.get) : undefined;
-    message.set = (object.set !== undefined && object.set !== null) ? SetColumns.fromPartial(object.set) : undefined;
-    message.delete = (object.delete !== undefined && object.delete !== null)
-      ? DeleteColumns.fromPartial(object.delete)
-      : undefined;
-    message.operations = (object.operations !== undefined && object.operations !== null)
-      ? KeyOperations.fromPartial(object.operations)
-      : undefined;
-    message.flat = (object.flat !== undefined && object.flat !== null)
-      ? FlatRequest.fromPartial(object.flat)
-      : undefined;
-    message.track = (object.track !== undefined && object.track !== null)
-      ? TrackRequest.fromPartial(object.track)
-      : undefined;
-    message.more = object.more?.map((e) => ExchangeRequest.fromPartial(e)) || [];
-    message.traceparents = object.traceparents?.map((e) => e) || [];
-    message.deadlineMs = (object.deadlineMs !== undefined && object.deadlineMs !== null)
-      ? BigInt(object.deadlineMs)
-      : 0n;
-    message.attempt = (object.attempt !== undefined && object.attempt !== null)
-      ? Attempt.fromPartial(object.attempt)
-      : undefined;
-    message.requestOffsets = object.requestOffsets?.map((e) => e) || [];
-    return message;
-  },
-};
-
-function createBaseGetResultColumns(): GetResultColumns {
-  return {
-    outcomes: [],
-    values: [],
-    versions: [],
-    ttlMs: [],
-    fromReplica: [],
-    leases: [],
-    loadFailures: [],
-    tickets: [],
-    refreshMs: [],
-  };
-}
-
-export const GetResultColumns: MessageFns<GetResultColumns> = {
-  encode(message: GetResultColumns, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.outcomes.length !== 0) {
-      writer.uint32(10).fork();
-      for (const v of message.outcomes) {
-        writer.int32(v);
-      }
-      writer.join();
-    }
-    for (const v of message.values) {
-      writer.uint32(18).bytes(v!);
-    }
-    if (message.versions.length !== 0) {
-      writer.uint32(26).fork();
-      for (const v of message.versions) {
-        if (BigInt.asUintN(64, v) !== v) {
-          throw new globalThis.Error("a value provided in array field versions of type uint64 is too large");
-        }
-        writer.uint64(v);
-      }
-      writer.join();
-    }
-    if (message.ttlMs.length !== 0) {
-      writer.uint32(34).fork();
-      for (const v of message.ttlMs) {
-        if (BigInt.asUintN(64, v) !== v) {
-          throw new globalThis.Error("a value provided in array field ttlMs of type uint64 is too large");
-        }
-        writer.uint64(v);
-      }
-      writer.join();
-    }
-    if (message.fromReplica.length !== 0) {
-      writer.uint32(42).fork();
-      for (const v of message.fromReplica) {
-        writer.bool(v);
-      }
-      writer.join();
-    }
-    for (const v of message.leases) {
-      LeaseAt.encode(v!, writer.uint32(50).fork()).join();
-    }
-    for (const v of message.loadFailures) {
-      LoadFailureAt.encode(v!, writer.uint32(58).fork()).join();
-    }
-    for (const v of message.tickets) {
-      TicketAt.encode(v!, writer.uint32(90).fork()).join();
-    }
-    if (message.refreshMs.length !== 0) {
-      writer.uint32(98).fork();
-      for (const v of message.refreshMs) {
-        if (BigInt.asUintN(64, v) !== v) {
-          throw new globalThis.Error("a value provided in array field refreshMs of type uint64 is too large");
-        }
-        writer.uint64(v);
-      }
-      writer.join();
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): GetResultColumns {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseGetResultColumns();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag === 8) {
-              message.outcomes.push(reader.int32() as any);
-
-              continue;
-            }
-
-            if (tag === 10) {
-              const end2 = reader.uint32() + reader.pos;
-              while (reader.pos < end2) {
-                message.outcomes.push(reader.int32() as any);
-              }
-
-              continue;
-            }
-
-            break;
-          }
-          case 2: {
-            if (tag !== 18) {
-              break;
-            }
-
-            message.values.push(Buffer.from(reader.bytes()));
-            continue;
-          }
-          case 3: {
-            if (tag === 24) {
-              message.versions.push(reader.uint64() as bigint);
-
-              continue;
-            }
-
-            if (tag === 26) {
-              const end2 = reader.uint32() + reader.pos;
-              while (reader.pos < end2) {
-                message.versions.push(reader.uint64() as bigint);
-              }
-
-              continue;
-            }
-
-            break;
-          }
-          case 4: {
-            if (tag === 32) {
-              message.ttlMs.push(reader.uint64() as bigint);
-
-              continue;
-            }
-
-            if (tag === 34) {
-              const end2 = reader.uint32() + reader.pos;
-              while (reader.pos < end2) {
-                message.ttlMs.push(reader.uint64() as bigint);
-              }
-
-              continue;
-            }
-
-            break;
-          }
-          case 5: {
-            if (tag === 40) {
-              message.fromReplica.push(reader.bool());
-
-              continue;
-            }
-
-            if (tag === 42) {
-              const end2 = reader.uint32() + reader.pos;
-              while (reader.pos < end2) {
-                message.fromReplica.push(reader.bool());
-              }
-
-              continue;
-            }
-
-            break;
-          }
-          case 6: {
-            if (tag !== 50) {
-              break;
-            }
-
-            message.leases.push(LeaseAt.decode(reader, reader.uint32()));
-            continue;
-          }
-          case 7: {
-            if (tag !== 58) {
-              break;
-            }
-
-            message.loadFailures.push(LoadFailureAt.decode(reader, reader.uint32()));
-            continue;
-          }
-          case 11: {
-            if (tag !== 90) {
-              break;
-            }
-
-            message.tickets.push(TicketAt.decode(reader, reader.uint32()));
-            continue;
-          }
-          case 12: {
-            if (tag === 96) {
-              message.refreshMs.push(reader.uint64() as bigint);
-
-              continue;
-            }
-
-            if (tag === 98) {
-              const end2 = reader.uint32() + reader.pos;
-              while (reader.pos < end2) {
-                message.refreshMs.push(reader.uint64() as bigint);
-              }
-
-              continue;
-            }
-
-            break;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<GetResultColumns>): GetResultColumns {
-    return GetResultColumns.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<GetResultColumns>): GetResultColumns {
-    const message = createBaseGetResultColumns();
-    message.outcomes = object.outcomes?.map((e) => e) || [];
-    message.values = object.values?.map((e) => e) || [];
-    message.versions = object.versions?.map((e) => BigInt(e)) || [];
-    message.ttlMs = object.ttlMs?.map((e) => BigInt(e)) || [];
-    message.fromReplica = object.fromReplica?.map((e) => e) || [];
-    message.leases = object.leases?.map((e) => LeaseAt.fromPartial(e)) || [];
-    message.loadFailures = object.loadFailures?.map((e) => LoadFailureAt.fromPartial(e)) || [];
-    message.tickets = object.tickets?.map((e) => TicketAt.fromPartial(e)) || [];
-    message.refreshMs = object.refreshMs?.map((e) => BigInt(e)) || [];
-    return message;
-  },
-};
-
-function createBaseDictionary(): Dictionary {
-  return { number: 0, data: Buffer.alloc(0), namespace: "", id: 0n, generation: 0n };
-}
-
-export const Dictionary: MessageFns<Dictionary> = {
-  encode(message: Dictionary, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.number !== 0) {
-      writer.uint32(8).uint32(message.number);
-    }
-    if (message.data.length !== 0) {
-      writer.uint32(18).bytes(message.data);
-    }
-    if (message.namespace !== "") {
-      writer.uint32(26).string(message.namespace);
-    }
-    if (message.id !== 0n) {
-      if (BigInt.asUintN(64, message.id) !== message.id) {
-        throw new globalThis.Error("value provided for field message.id of type fixed64 too large");
-      }
-      writer.uint32(33).fixed64(message.id);
-    }
-    if (message.generation !== 0n) {
-      if (BigInt.asUintN(64, message.generation) !== message.generation) {
-        throw new globalThis.Error("value provided for field message.generation of type uint64 too large");
-      }
-      writer.uint32(40).uint64(message.generation);
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): Dictionary {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseDictionary();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 8) {
-              break;
-            }
-
-            message.number = reader.uint32();
-            continue;
-          }
-          case 2: {
-            if (tag !== 18) {
-              break;
-            }
-
-            message.data = Buffer.from(reader.bytes());
-            continue;
-          }
-          case 3: {
-            if (tag !== 26) {
-              break;
-            }
-
-            message.namespace = reader.string();
-            continue;
-          }
-          case 4: {
-            if (tag !== 33) {
-              break;
-            }
-
-            message.id = reader.fixed64() as bigint;
-            continue;
-          }
-          case 5: {
-            if (tag !== 40) {
-              break;
-            }
-
-            message.generation = reader.uint64() as bigint;
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<Dictionary>): Dictionary {
-    return Dictionary.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<Dictionary>): Dictionary {
-    const message = createBaseDictionary();
-    message.number = object.number ?? 0;
-    message.data = object.data ?? Buffer.alloc(0);
-    message.namespace = object.namespace ?? "";
-    message.id = (object.id !== undefined && object.id !== null) ? BigInt(object.id) : 0n;
-    message.generation = (object.generation !== undefined && object.generation !== null)
-      ? BigInt(object.generation)
-      : 0n;
-    return message;
-  },
-};
-
-function createBaseLeaseAt(): LeaseAt {
-  return { index: 0, token: Buffer.alloc(0), leaseMs: 0, recentlyChanged: false, verify: false };
-}
-
-export const LeaseAt: MessageFns<LeaseAt> = {
-  encode(message: LeaseAt, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.index !== 0) {
-      writer.uint32(8).uint32(message.index);
-    }
-    if (message.token.length !== 0) {
-      writer.uint32(18).bytes(message.token);
-    }
-    if (message.leaseMs !== 0) {
-      writer.uint32(24).uint32(message.leaseMs);
-    }
-    if (message.recentlyChanged !== false) {
-      writer.uint32(32).bool(message.recentlyChanged);
-    }
-    if (message.verify !== false) {
-      writer.uint32(40).bool(message.verify);
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): LeaseAt {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseLeaseAt();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 8) {
-              break;
-            }
-
-            message.index = reader.uint32();
-            continue;
-          }
-          case 2: {
-            if (tag !== 18) {
-              break;
-            }
-
-            message.token = Buffer.from(reader.bytes());
-            continue;
-          }
-          case 3: {
-            if (tag !== 24) {
-              break;
-            }
-
-            message.leaseMs = reader.uint32();
-            continue;
-          }
-          case 4: {
-            if (tag !== 32) {
-              break;
-            }
-
-            message.recentlyChanged = reader.bool();
-            continue;
-          }
-          case 5: {
-            if (tag !== 40) {
-              break;
-            }
-
-            message.verify = reader.bool();
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<LeaseAt>): LeaseAt {
-    return LeaseAt.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<LeaseAt>): LeaseAt {
-    const message = createBaseLeaseAt();
-    message.index = object.index ?? 0;
-    message.token = object.token ?? Buffer.alloc(0);
-    message.leaseMs = object.leaseMs ?? 0;
-    message.recentlyChanged = object.recentlyChanged ?? false;
-    message.verify = object.verify ?? false;
-    return message;
-  },
-};
-
-function createBaseTicketAt(): TicketAt {
-  return { index: 0, ticket: 0n };
-}
-
-export const TicketAt: MessageFns<TicketAt> = {
-  encode(message: TicketAt, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.index !== 0) {
-      writer.uint32(8).uint32(message.index);
-    }
-    if (message.ticket !== 0n) {
-      if (BigInt.asUintN(64, message.ticket) !== message.ticket) {
-        throw new globalThis.Error("value provided for field message.ticket of type fixed64 too large");
-      }
-      writer.uint32(17).fixed64(message.ticket);
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): TicketAt {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseTicketAt();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 8) {
-              break;
-            }
-
-            message.index = reader.uint32();
-            continue;
-          }
-          case 2: {
-            if (tag !== 17) {
-              break;
-            }
-
-            message.ticket = reader.fixed64() as bigint;
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<TicketAt>): TicketAt {
-    return TicketAt.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<TicketAt>): TicketAt {
-    const message = createBaseTicketAt();
-    message.index = object.index ?? 0;
-    message.ticket = (object.ticket !== undefined && object.ticket !== null) ? BigInt(object.ticket) : 0n;
-    return message;
-  },
-};
-
-function createBaseLoadFailureAt(): LoadFailureAt {
-  return { index: 0, failure: undefined };
-}
-
-export const LoadFailureAt: MessageFns<LoadFailureAt> = {
-  encode(message: LoadFailureAt, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.index !== 0) {
-      writer.uint32(8).uint32(message.index);
-    }
-    if (message.failure !== undefined) {
-      LoadFailure.encode(message.failure, writer.uint32(18).fork()).join();
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): LoadFailureAt {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseLoadFailureAt();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 8) {
-              break;
-            }
-
-            message.index = reader.uint32();
-            continue;
-          }
-          case 2: {
-            if (tag !== 18) {
-              break;
-            }
-
-            message.failure = LoadFailure.decode(reader, reader.uint32());
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<LoadFailureAt>): LoadFailureAt {
-    return LoadFailureAt.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<LoadFailureAt>): LoadFailureAt {
-    const message = createBaseLoadFailureAt();
-    message.index = object.index ?? 0;
-    message.failure = (object.failure !== undefined && object.failure !== null)
-      ? LoadFailure.fromPartial(object.failure)
-      : undefined;
-    return message;
-  },
-};
-
-function createBaseSetResultColumns(): SetResultColumns {
-  return { versions: [], replicas: [] };
-}
-
-export const SetResultColumns: MessageFns<SetResultColumns> = {
-  encode(message: SetResultColumns, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.versions.length !== 0) {
-      writer.uint32(10).fork();
-      for (const v of message.versions) {
-        if (BigInt.asUintN(64, v) !== v) {
-          throw new globalThis.Error("a value provided in array field versions of type uint64 is too large");
-        }
-        writer.uint64(v);
-      }
-      writer.join();
-    }
-    if (message.replicas.length !== 0) {
-      writer.uint32(18).fork();
-      for (const v of message.replicas) {
-        writer.uint32(v);
-      }
-      writer.join();
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): SetResultColumns {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseSetResultColumns();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag === 8) {
-              message.versions.push(reader.uint64() as bigint);
-
-              continue;
-            }
-
-            if (tag === 10) {
-              const end2 = reader.uint32() + reader.pos;
-              while (reader.pos < end2) {
-                message.versions.push(reader.uint64() as bigint);
-              }
-
-              continue;
-            }
-
-            break;
-          }
-          case 2: {
-            if (tag === 16) {
-              message.replicas.push(reader.uint32());
-
-              continue;
-            }
-
-            if (tag === 18) {
-              const end2 = reader.uint32() + reader.pos;
-              while (reader.pos < end2) {
-                message.replicas.push(reader.uint32());
-              }
-
-              continue;
-            }
-
-            break;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<SetResultColumns>): SetResultColumns {
-    return SetResultColumns.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<SetResultColumns>): SetResultColumns {
-    const message = createBaseSetResultColumns();
-    message.versions = object.versions?.map((e) => BigInt(e)) || [];
-    message.replicas = object.replicas?.map((e) => e) || [];
-    return message;
-  },
-};
-
-function createBaseDeleteResultColumns(): DeleteResultColumns {
-  return { outcomes: [], versions: [] };
-}
-
-export const DeleteResultColumns: MessageFns<DeleteResultColumns> = {
-  encode(message: DeleteResultColumns, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.outcomes.length !== 0) {
-      writer.uint32(10).fork();
-      for (const v of message.outcomes) {
-        writer.int32(v);
-      }
-      writer.join();
-    }
-    if (message.versions.length !== 0) {
-      writer.uint32(18).fork();
-      for (const v of message.versions) {
-        if (BigInt.asUintN(64, v) !== v) {
-          throw new globalThis.Error("a value provided in array field versions of type uint64 is too large");
-        }
-        writer.uint64(v);
-      }
-      writer.join();
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): DeleteResultColumns {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseDeleteResultColumns();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag === 8) {
-              message.outcomes.push(reader.int32() as any);
-
-              continue;
-            }
-
-            if (tag === 10) {
-              const end2 = reader.uint32() + reader.pos;
-              while (reader.pos < end2) {
-                message.outcomes.push(reader.int32() as any);
-              }
-
-              continue;
-            }
-
-            break;
-          }
-          case 2: {
-            if (tag === 16) {
-              message.versions.push(reader.uint64() as bigint);
-
-              continue;
-            }
-
-            if (tag === 18) {
-              const end2 = reader.uint32() + reader.pos;
-              while (reader.pos < end2) {
-                message.versions.push(reader.uint64() as bigint);
-              }
-
-              continue;
-            }
-
-            break;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<DeleteResultColumns>): DeleteResultColumns {
-    return DeleteResultColumns.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<DeleteResultColumns>): DeleteResultColumns {
-    const message = createBaseDeleteResultColumns();
-    message.outcomes = object.outcomes?.map((e) => e) || [];
-    message.versions = object.versions?.map((e) => BigInt(e)) || [];
-    return message;
-  },
-};
-
-function createBaseKeyResult(): KeyResult {
-  return {
-    get: undefined,
-    set: undefined,
-    delete: undefined,
-    touch: undefined,
-    increment: undefined,
-    release: undefined,
-    renewed: undefined,
-    collection: undefined,
-    rateLimit: undefined,
-  };
-}
-
-export const KeyResult: MessageFns<KeyResult> = {
-  encode(message: KeyResult, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.get !== undefined) {
-      GetResponse.encode(message.get, writer.uint32(10).fork()).join();
-    }
-    if (message.set !== undefined) {
-      SetResponse.encode(message.set, writer.uint32(18).fork()).join();
-    }
-    if (message.delete !== undefined) {
-      DeleteResponse.encode(message.delete, writer.uint32(26).fork()).join();
-    }
-    if (message.touch !== undefined) {
-      TouchResponse.encode(message.touch, writer.uint32(34).fork()).join();
-    }
-    if (message.increment !== undefined) {
-      IncrementResponse.encode(message.increment, writer.uint32(42).fork()).join();
-    }
-    if (message.release !== undefined) {
-      ReleaseLeaseResponse.encode(message.release, writer.uint32(58).fork()).join();
-    }
-    if (message.renewed !== undefined) {
-      writer.uint32(64).bool(message.renewed);
-    }
-    if (message.collection !== undefined) {
-      CollectionResult.encode(message.collection, writer.uint32(74).fork()).join();
-    }
-    if (message.rateLimit !== undefined) {
-      RateLimitResponse.encode(message.rateLimit, writer.uint32(82).fork()).join();
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): KeyResult {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseKeyResult();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 10) {
-              break;
-            }
-
-            message.get = GetResponse.decode(reader, reader.uint32());
-            continue;
-          }
-          case 2: {
-            if (tag !== 18) {
-              break;
-            }
-
-            message.set = SetResponse.decode(reader, reader.uint32());
-            continue;
-          }
-          case 3: {
-            if (tag !== 26) {
-              break;
-            }
-
-            message.delete = DeleteResponse.decode(reader, reader.uint32());
-            continue;
-          }
-          case 4: {
-            if (tag !== 34) {
-              break;
-            }
-
-            message.touch = TouchResponse.decode(reader, reader.uint32());
-            continue;
-          }
-          case 5: {
-            if (tag !== 42) {
-              break;
-            }
-
-            message.increment = IncrementResponse.decode(reader, reader.uint32());
-            continue;
-          }
-          case 7: {
-            if (tag !== 58) {
-              break;
-            }
-
-            message.release = ReleaseLeaseResponse.decode(reader, reader.uint32());
             continue;
           }
           case 8: {
@@ -6230,15 +3163,15 @@ export const KeyResult: MessageFns<KeyResult> = {
               break;
             }
 
-            message.renewed = reader.bool();
+            message.absent = reader.bool();
             continue;
           }
           case 9: {
-            if (tag !== 74) {
+            if (tag !== 73) {
               break;
             }
 
-            message.collection = CollectionResult.decode(reader, reader.uint32());
+            message.expiredSeconds = reader.double();
             continue;
           }
           case 10: {
@@ -6246,7 +3179,7 @@ export const KeyResult: MessageFns<KeyResult> = {
               break;
             }
 
-            message.rateLimit = RateLimitResponse.decode(reader, reader.uint32());
+            message.collection = reader.string();
             continue;
           }
         }
@@ -6261,686 +3194,29 @@ export const KeyResult: MessageFns<KeyResult> = {
     }
   },
 
-  create(base?: DeepPartial<KeyResult>): KeyResult {
-    return KeyResult.fromPartial(base ?? {});
+  create(base?: DeepPartial<EntryInfo>): EntryInfo {
+    return EntryInfo.fromPartial(base ?? {});
   },
-  fromPartial(object: DeepPartial<KeyResult>): KeyResult {
-    const message = createBaseKeyResult();
-    message.get = (object.get !== undefined && object.get !== null) ? GetResponse.fromPartial(object.get) : undefined;
-    message.set = (object.set !== undefined && object.set !== null) ? SetResponse.fromPartial(object.set) : undefined;
-    message.delete = (object.delete !== undefined && object.delete !== null)
-      ? DeleteResponse.fromPartial(object.delete)
-      : undefined;
-    message.touch = (object.touch !== undefined && object.touch !== null)
-      ? TouchResponse.fromPartial(object.touch)
-      : undefined;
-    message.increment = (object.increment !== undefined && object.increment !== null)
-      ? IncrementResponse.fromPartial(object.increment)
-      : undefined;
-    message.release = (object.release !== undefined && object.release !== null)
-      ? ReleaseLeaseResponse.fromPartial(object.release)
-      : undefined;
-    message.renewed = object.renewed ?? undefined;
-    message.collection = (object.collection !== undefined && object.collection !== null)
-      ? CollectionResult.fromPartial(object.collection)
-      : undefined;
-    message.rateLimit = (object.rateLimit !== undefined && object.rateLimit !== null)
-      ? RateLimitResponse.fromPartial(object.rateLimit)
-      : undefined;
-    return message;
-  },
-};
-
-function createBaseKeyResults(): KeyResults {
-  return { results: [] };
-}
-
-export const KeyResults: MessageFns<KeyResults> = {
-  encode(message: KeyResults, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    for (const v of message.results) {
-      KeyResult.encode(v!, writer.uint32(10).fork()).join();
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): KeyResults {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseKeyResults();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 10) {
-              break;
-            }
-
-            message.results.push(KeyResult.decode(reader, reader.uint32()));
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<KeyResults>): KeyResults {
-    return KeyResults.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<KeyResults>): KeyResults {
-    const message = createBaseKeyResults();
-    message.results = object.results?.map((e) => KeyResult.fromPartial(e)) || [];
-    return message;
-  },
-};
-
-function createBaseExchangeError(): ExchangeError {
-  return { index: 0, status: undefined };
-}
-
-export const ExchangeError: MessageFns<ExchangeError> = {
-  encode(message: ExchangeError, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.index !== 0) {
-      writer.uint32(8).uint32(message.index);
-    }
-    if (message.status !== undefined) {
-      Status.encode(message.status, writer.uint32(18).fork()).join();
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): ExchangeError {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseExchangeError();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 8) {
-              break;
-            }
-
-            message.index = reader.uint32();
-            continue;
-          }
-          case 2: {
-            if (tag !== 18) {
-              break;
-            }
-
-            message.status = Status.decode(reader, reader.uint32());
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<ExchangeError>): ExchangeError {
-    return ExchangeError.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<ExchangeError>): ExchangeError {
-    const message = createBaseExchangeError();
-    message.index = object.index ?? 0;
-    message.status = (object.status !== undefined && object.status !== null)
-      ? Status.fromPartial(object.status)
-      : undefined;
-    return message;
-  },
-};
-
-function createBaseExchangeResponse(): ExchangeResponse {
-  return {
-    batchId: 0n,
-    ringEpoch: 0n,
-    get: undefined,
-    set: undefined,
-    delete: undefined,
-    operations: undefined,
-    flat: undefined,
-    track: undefined,
-    errors: [],
-    refused: undefined,
-    changes: undefined,
-    clockMs: 0n,
-  };
-}
-
-export const ExchangeResponse: MessageFns<ExchangeResponse> = {
-  encode(message: ExchangeResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.batchId !== 0n) {
-      if (BigInt.asUintN(64, message.batchId) !== message.batchId) {
-        throw new globalThis.Error("value provided for field message.batchId of type uint64 too large");
-      }
-      writer.uint32(8).uint64(message.batchId);
-    }
-    if (message.ringEpoch !== 0n) {
-      if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
-        throw new globalThis.Error("value provided for field message.ringEpoch of type fixed64 too large");
-      }
-      writer.uint32(17).fixed64(message.ringEpoch);
-    }
-    if (message.get !== undefined) {
-      GetResultColumns.encode(message.get, writer.uint32(26).fork()).join();
-    }
-    if (message.set !== undefined) {
-      SetResultColumns.encode(message.set, writer.uint32(34).fork()).join();
-    }
-    if (message.delete !== undefined) {
-      DeleteResultColumns.encode(message.delete, writer.uint32(42).fork()).join();
-    }
-    if (message.operations !== undefined) {
-      KeyResults.encode(message.operations, writer.uint32(74).fork()).join();
-    }
-    if (message.flat !== undefined) {
-      FlatResponse.encode(message.flat, writer.uint32(122).fork()).join();
-    }
-    if (message.track !== undefined) {
-      TrackResponse.encode(message.track, writer.uint32(130).fork()).join();
-    }
-    for (const v of message.errors) {
-      ExchangeError.encode(v!, writer.uint32(50).fork()).join();
-    }
-    if (message.refused !== undefined) {
-      Status.encode(message.refused, writer.uint32(58).fork()).join();
-    }
-    if (message.changes !== undefined) {
-      Changes.encode(message.changes, writer.uint32(106).fork()).join();
-    }
-    if (message.clockMs !== 0n) {
-      if (BigInt.asUintN(64, message.clockMs) !== message.clockMs) {
-        throw new globalThis.Error("value provided for field message.clockMs of type uint64 too large");
-      }
-      writer.uint32(96).uint64(message.clockMs);
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): ExchangeResponse {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseExchangeResponse();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 8) {
-              break;
-            }
-
-            message.batchId = reader.uint64() as bigint;
-            continue;
-          }
-          case 2: {
-            if (tag !== 17) {
-              break;
-            }
-
-            message.ringEpoch = reader.fixed64() as bigint;
-            continue;
-          }
-          case 3: {
-            if (tag !== 26) {
-              break;
-            }
-
-            message.get = GetResultColumns.decode(reader, reader.uint32());
-            continue;
-          }
-          case 4: {
-            if (tag !== 34) {
-              break;
-            }
-
-            message.set = SetResultColumns.decode(reader, reader.uint32());
-            continue;
-          }
-          case 5: {
-            if (tag !== 42) {
-              break;
-            }
-
-            message.delete = DeleteResultColumns.decode(reader, reader.uint32());
-            continue;
-          }
-          case 9: {
-            if (tag !== 74) {
-              break;
-            }
-
-            message.operations = KeyResults.decode(reader, reader.uint32());
-            continue;
-          }
-          case 15: {
-            if (tag !== 122) {
-              break;
-            }
-
-            message.flat = FlatResponse.decode(reader, reader.uint32());
-            continue;
-          }
-          case 16: {
-            if (tag !== 130) {
-              break;
-            }
-
-            message.track = TrackResponse.decode(reader, reader.uint32());
-            continue;
-          }
-          case 6: {
-            if (tag !== 50) {
-              break;
-            }
-
-            message.errors.push(ExchangeError.decode(reader, reader.uint32()));
-            continue;
-          }
-          case 7: {
-            if (tag !== 58) {
-              break;
-            }
-
-            message.refused = Status.decode(reader, reader.uint32());
-            continue;
-          }
-          case 13: {
-            if (tag !== 106) {
-              break;
-            }
-
-            message.changes = Changes.decode(reader, reader.uint32());
-            continue;
-          }
-          case 12: {
-            if (tag !== 96) {
-              break;
-            }
-
-            message.clockMs = reader.uint64() as bigint;
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<ExchangeResponse>): ExchangeResponse {
-    return ExchangeResponse.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<ExchangeResponse>): ExchangeResponse {
-    const message = createBaseExchangeResponse();
-    message.batchId = (object.batchId !== undefined && object.batchId !== null) ? BigInt(object.batchId) : 0n;
-    message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
-    message.get = (object.get !== undefined && object.get !== null)
-      ? GetResultColumns.fromPartial(object.get)
-      : undefined;
-    message.set = (object.set !== undefined && object.set !== null)
-      ? SetResultColumns.fromPartial(object.set)
-      : undefined;
-    message.delete = (object.delete !== undefined && object.delete !== null)
-      ? DeleteResultColumns.fromPartial(object.delete)
-      : undefined;
-    message.operations = (object.operations !== undefined && object.operations !== null)
-      ? KeyResults.fromPartial(object.operations)
-      : undefined;
-    message.flat = (object.flat !== undefined && object.flat !== null)
-      ? FlatResponse.fromPartial(object.flat)
-      : undefined;
-    message.track = (object.track !== undefined && object.track !== null)
-      ? TrackResponse.fromPartial(object.track)
-      : undefined;
-    message.errors = object.errors?.map((e) => ExchangeError.fromPartial(e)) || [];
-    message.refused = (object.refused !== undefined && object.refused !== null)
-      ? Status.fromPartial(object.refused)
-      : undefined;
-    message.changes = (object.changes !== undefined && object.changes !== null)
-      ? Changes.fromPartial(object.changes)
-      : undefined;
-    message.clockMs = (object.clockMs !== undefined && object.clockMs !== null) ? BigInt(object.clockMs) : 0n;
-    return message;
-  },
-};
-
-function createBaseTrackRequest(): TrackRequest {
-  return { prefixes: [], thisNodeOnly: false };
-}
-
-export const TrackRequest: MessageFns<TrackRequest> = {
-  encode(message: TrackRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    for (const v of message.prefixes) {
-      writer.uint32(10).string(v!);
-    }
-    if (message.thisNodeOnly !== false) {
-      writer.uint32(16).bool(message.thisNodeOnly);
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): TrackRequest {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseTrackRequest();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 10) {
-              break;
-            }
-
-            message.prefixes.push(reader.string());
-            continue;
-          }
-          case 2: {
-            if (tag !== 16) {
-              break;
-            }
-
-            message.thisNodeOnly = reader.bool();
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<TrackRequest>): TrackRequest {
-    return TrackRequest.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<TrackRequest>): TrackRequest {
-    const message = createBaseTrackRequest();
-    message.prefixes = object.prefixes?.map((e) => e) || [];
-    message.thisNodeOnly = object.thisNodeOnly ?? false;
-    return message;
-  },
-};
-
-function createBaseTrackResponse(): TrackResponse {
-  return { strictNamespaces: {} };
-}
-
-export const TrackResponse: MessageFns<TrackResponse> = {
-  encode(message: TrackResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    globalThis.Object.entries(message.strictNamespaces).forEach(([key, value]: [string, boolean]) => {
-      TrackResponse_StrictNamespacesEntry.encode({ key: key as any, value }, writer.uint32(10).fork()).join();
-    });
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): TrackResponse {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseTrackResponse();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 10) {
-              break;
-            }
-
-            const entry1 = TrackResponse_StrictNamespacesEntry.decode(reader, reader.uint32());
-            if (entry1.value !== undefined) {
-              message.strictNamespaces[entry1.key] = entry1.value;
-            }
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<TrackResponse>): TrackResponse {
-    return TrackResponse.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<TrackResponse>): TrackResponse {
-    const message = createBaseTrackResponse();
-    message.strictNamespaces = (globalThis.Object.entries(object.strictNamespaces ?? {}) as [string, boolean][]).reduce(
-      (acc: { [key: string]: boolean }, [key, value]: [string, boolean]) => {
-        if (value !== undefined) {
-          acc[key] = globalThis.Boolean(value);
-        }
-        return acc;
-      },
-      {},
-    );
-    return message;
-  },
-};
-
-function createBaseTrackResponse_StrictNamespacesEntry(): TrackResponse_StrictNamespacesEntry {
-  return { key: "", value: false };
-}
-
-export const TrackResponse_StrictNamespacesEntry: MessageFns<TrackResponse_StrictNamespacesEntry> = {
-  encode(message: TrackResponse_StrictNamespacesEntry, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.key !== "") {
-      writer.uint32(10).string(message.key);
-    }
-    if (message.value !== false) {
-      writer.uint32(16).bool(message.value);
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): TrackResponse_StrictNamespacesEntry {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseTrackResponse_StrictNamespacesEntry();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 10) {
-              break;
-            }
-
-            message.key = reader.string();
-            continue;
-          }
-          case 2: {
-            if (tag !== 16) {
-              break;
-            }
-
-            message.value = reader.bool();
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<TrackResponse_StrictNamespacesEntry>): TrackResponse_StrictNamespacesEntry {
-    return TrackResponse_StrictNamespacesEntry.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<TrackResponse_StrictNamespacesEntry>): TrackResponse_StrictNamespacesEntry {
-    const message = createBaseTrackResponse_StrictNamespacesEntry();
+  fromPartial(object: DeepPartial<EntryInfo>): EntryInfo {
+    const message = createBaseEntryInfo();
     message.key = object.key ?? "";
-    message.value = object.value ?? false;
-    return message;
-  },
-};
-
-function createBaseChanges(): Changes {
-  return { keys: [], all: false, momentMs: 0n, completeMs: 0n };
-}
-
-export const Changes: MessageFns<Changes> = {
-  encode(message: Changes, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    for (const v of message.keys) {
-      writer.uint32(10).string(v!);
-    }
-    if (message.all !== false) {
-      writer.uint32(16).bool(message.all);
-    }
-    if (message.momentMs !== 0n) {
-      if (BigInt.asUintN(64, message.momentMs) !== message.momentMs) {
-        throw new globalThis.Error("value provided for field message.momentMs of type uint64 too large");
-      }
-      writer.uint32(24).uint64(message.momentMs);
-    }
-    if (message.completeMs !== 0n) {
-      if (BigInt.asUintN(64, message.completeMs) !== message.completeMs) {
-        throw new globalThis.Error("value provided for field message.completeMs of type uint64 too large");
-      }
-      writer.uint32(32).uint64(message.completeMs);
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): Changes {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseChanges();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 10) {
-              break;
-            }
-
-            message.keys.push(reader.string());
-            continue;
-          }
-          case 2: {
-            if (tag !== 16) {
-              break;
-            }
-
-            message.all = reader.bool();
-            continue;
-          }
-          case 3: {
-            if (tag !== 24) {
-              break;
-            }
-
-            message.momentMs = reader.uint64() as bigint;
-            continue;
-          }
-          case 4: {
-            if (tag !== 32) {
-              break;
-            }
-
-            message.completeMs = reader.uint64() as bigint;
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<Changes>): Changes {
-    return Changes.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<Changes>): Changes {
-    const message = createBaseChanges();
-    message.keys = object.keys?.map((e) => e) || [];
-    message.all = object.all ?? false;
-    message.momentMs = (object.momentMs !== undefined && object.momentMs !== null) ? BigInt(object.momentMs) : 0n;
-    message.completeMs = (object.completeMs !== undefined && object.completeMs !== null)
-      ? BigInt(object.completeMs)
+    message.valueBytes = (object.valueBytes !== undefined && object.valueBytes !== null)
+      ? BigInt(object.valueBytes)
       : 0n;
+    message.version = (object.version !== undefined && object.version !== null) ? BigInt(object.version) : 0n;
+    message.ttlSeconds = object.ttlSeconds ?? 0;
+    message.ageSeconds = object.ageSeconds ?? 0;
+    message.tags = object.tags?.map((e) => e) || [];
+    message.value = object.value ?? undefined;
+    message.absent = object.absent ?? false;
+    message.expiredSeconds = object.expiredSeconds ?? 0;
+    message.collection = object.collection ?? "";
     return message;
   },
 };
 
 function createBaseWatchRequest(): WatchRequest {
-  return { prefixes: [], thisNodeOnly: false, caller: "", byKey: false, heartbeatsOnly: false };
+  return { prefixes: [], thisNodeOnly: false };
 }
 
 export const WatchRequest: MessageFns<WatchRequest> = {
@@ -6950,15 +3226,6 @@ export const WatchRequest: MessageFns<WatchRequest> = {
     }
     if (message.thisNodeOnly !== false) {
       writer.uint32(16).bool(message.thisNodeOnly);
-    }
-    if (message.caller !== "") {
-      writer.uint32(26).string(message.caller);
-    }
-    if (message.byKey !== false) {
-      writer.uint32(32).bool(message.byKey);
-    }
-    if (message.heartbeatsOnly !== false) {
-      writer.uint32(40).bool(message.heartbeatsOnly);
     }
     return writer;
   },
@@ -6992,30 +3259,6 @@ export const WatchRequest: MessageFns<WatchRequest> = {
             message.thisNodeOnly = reader.bool();
             continue;
           }
-          case 3: {
-            if (tag !== 26) {
-              break;
-            }
-
-            message.caller = reader.string();
-            continue;
-          }
-          case 4: {
-            if (tag !== 32) {
-              break;
-            }
-
-            message.byKey = reader.bool();
-            continue;
-          }
-          case 5: {
-            if (tag !== 40) {
-              break;
-            }
-
-            message.heartbeatsOnly = reader.bool();
-            continue;
-          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -7035,9 +3278,116 @@ export const WatchRequest: MessageFns<WatchRequest> = {
     const message = createBaseWatchRequest();
     message.prefixes = object.prefixes?.map((e) => e) || [];
     message.thisNodeOnly = object.thisNodeOnly ?? false;
-    message.caller = object.caller ?? "";
-    message.byKey = object.byKey ?? false;
-    message.heartbeatsOnly = object.heartbeatsOnly ?? false;
+    return message;
+  },
+};
+
+function createBaseWatchResponse(): WatchResponse {
+  return { node: "", sequence: 0n, invalidation: undefined, heartbeat: undefined, gap: undefined };
+}
+
+export const WatchResponse: MessageFns<WatchResponse> = {
+  encode(message: WatchResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.node !== "") {
+      writer.uint32(10).string(message.node);
+    }
+    if (message.sequence !== 0n) {
+      if (BigInt.asUintN(64, message.sequence) !== message.sequence) {
+        throw new globalThis.Error("value provided for field message.sequence of type uint64 too large");
+      }
+      writer.uint32(16).uint64(message.sequence);
+    }
+    if (message.invalidation !== undefined) {
+      Invalidation.encode(message.invalidation, writer.uint32(26).fork()).join();
+    }
+    if (message.heartbeat !== undefined) {
+      Heartbeat.encode(message.heartbeat, writer.uint32(34).fork()).join();
+    }
+    if (message.gap !== undefined) {
+      Gap.encode(message.gap, writer.uint32(42).fork()).join();
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): WatchResponse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseWatchResponse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.node = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.sequence = reader.uint64() as bigint;
+            continue;
+          }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.invalidation = Invalidation.decode(reader, reader.uint32());
+            continue;
+          }
+          case 4: {
+            if (tag !== 34) {
+              break;
+            }
+
+            message.heartbeat = Heartbeat.decode(reader, reader.uint32());
+            continue;
+          }
+          case 5: {
+            if (tag !== 42) {
+              break;
+            }
+
+            message.gap = Gap.decode(reader, reader.uint32());
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<WatchResponse>): WatchResponse {
+    return WatchResponse.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<WatchResponse>): WatchResponse {
+    const message = createBaseWatchResponse();
+    message.node = object.node ?? "";
+    message.sequence = (object.sequence !== undefined && object.sequence !== null) ? BigInt(object.sequence) : 0n;
+    message.invalidation = (object.invalidation !== undefined && object.invalidation !== null)
+      ? Invalidation.fromPartial(object.invalidation)
+      : undefined;
+    message.heartbeat = (object.heartbeat !== undefined && object.heartbeat !== null)
+      ? Heartbeat.fromPartial(object.heartbeat)
+      : undefined;
+    message.gap = (object.gap !== undefined && object.gap !== null) ? Gap.fromPartial(object.gap) : undefined;
     return message;
   },
 };
@@ -7237,69 +3587,28 @@ export const Gap: MessageFns<Gap> = {
   },
 };
 
-function createBaseWatchResponse(): WatchResponse {
-  return {
-    node: "",
-    sequence: 0n,
-    invalidation: undefined,
-    heartbeat: undefined,
-    gap: undefined,
-    momentMs: 0n,
-    strictNamespaces: {},
-    unconfirmedMs: 0,
-    term: 0n,
-    ringEpoch: 0n,
-  };
+function createBaseAttempt(): Attempt {
+  return { requestId: 0n, retryWindowSeconds: 0, timeoutSeconds: 0 };
 }
 
-export const WatchResponse: MessageFns<WatchResponse> = {
-  encode(message: WatchResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.node !== "") {
-      writer.uint32(10).string(message.node);
-    }
-    if (message.sequence !== 0n) {
-      if (BigInt.asUintN(64, message.sequence) !== message.sequence) {
-        throw new globalThis.Error("value provided for field message.sequence of type uint64 too large");
+export const Attempt: MessageFns<Attempt> = {
+  encode(message: Attempt, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.requestId !== 0n) {
+      if (BigInt.asUintN(64, message.requestId) !== message.requestId) {
+        throw new globalThis.Error("value provided for field message.requestId of type fixed64 too large");
       }
-      writer.uint32(16).uint64(message.sequence);
+      writer.uint32(9).fixed64(message.requestId);
     }
-    if (message.invalidation !== undefined) {
-      Invalidation.encode(message.invalidation, writer.uint32(26).fork()).join();
+    if (message.retryWindowSeconds !== 0) {
+      writer.uint32(17).double(message.retryWindowSeconds);
     }
-    if (message.heartbeat !== undefined) {
-      Heartbeat.encode(message.heartbeat, writer.uint32(34).fork()).join();
-    }
-    if (message.gap !== undefined) {
-      Gap.encode(message.gap, writer.uint32(42).fork()).join();
-    }
-    if (message.momentMs !== 0n) {
-      if (BigInt.asUintN(64, message.momentMs) !== message.momentMs) {
-        throw new globalThis.Error("value provided for field message.momentMs of type uint64 too large");
-      }
-      writer.uint32(48).uint64(message.momentMs);
-    }
-    globalThis.Object.entries(message.strictNamespaces).forEach(([key, value]: [string, boolean]) => {
-      WatchResponse_StrictNamespacesEntry.encode({ key: key as any, value }, writer.uint32(58).fork()).join();
-    });
-    if (message.unconfirmedMs !== 0) {
-      writer.uint32(64).uint32(message.unconfirmedMs);
-    }
-    if (message.term !== 0n) {
-      if (BigInt.asUintN(64, message.term) !== message.term) {
-        throw new globalThis.Error("value provided for field message.term of type uint64 too large");
-      }
-      writer.uint32(72).uint64(message.term);
-    }
-    if (message.ringEpoch !== 0n) {
-      if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
-        throw new globalThis.Error("value provided for field message.ringEpoch of type fixed64 too large");
-      }
-      writer.uint32(121).fixed64(message.ringEpoch);
+    if (message.timeoutSeconds !== 0) {
+      writer.uint32(25).double(message.timeoutSeconds);
     }
     return writer;
   },
 
-  decode(input: BinaryReader | Uint8Array, length?: number): WatchResponse {
+  decode(input: BinaryReader | Uint8Array, length?: number): Attempt {
     const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
     const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
     if (previousRecursionDepth >= 100) {
@@ -7308,401 +3617,16 @@ export const WatchResponse: MessageFns<WatchResponse> = {
     (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
     try {
       const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseWatchResponse();
+      const message = createBaseAttempt();
       while (reader.pos < end) {
         const tag = reader.uint32();
         switch (tag >>> 3) {
           case 1: {
-            if (tag !== 10) {
+            if (tag !== 9) {
               break;
             }
 
-            message.node = reader.string();
-            continue;
-          }
-          case 2: {
-            if (tag !== 16) {
-              break;
-            }
-
-            message.sequence = reader.uint64() as bigint;
-            continue;
-          }
-          case 3: {
-            if (tag !== 26) {
-              break;
-            }
-
-            message.invalidation = Invalidation.decode(reader, reader.uint32());
-            continue;
-          }
-          case 4: {
-            if (tag !== 34) {
-              break;
-            }
-
-            message.heartbeat = Heartbeat.decode(reader, reader.uint32());
-            continue;
-          }
-          case 5: {
-            if (tag !== 42) {
-              break;
-            }
-
-            message.gap = Gap.decode(reader, reader.uint32());
-            continue;
-          }
-          case 6: {
-            if (tag !== 48) {
-              break;
-            }
-
-            message.momentMs = reader.uint64() as bigint;
-            continue;
-          }
-          case 7: {
-            if (tag !== 58) {
-              break;
-            }
-
-            const entry7 = WatchResponse_StrictNamespacesEntry.decode(reader, reader.uint32());
-            if (entry7.value !== undefined) {
-              message.strictNamespaces[entry7.key] = entry7.value;
-            }
-            continue;
-          }
-          case 8: {
-            if (tag !== 64) {
-              break;
-            }
-
-            message.unconfirmedMs = reader.uint32();
-            continue;
-          }
-          case 9: {
-            if (tag !== 72) {
-              break;
-            }
-
-            message.term = reader.uint64() as bigint;
-            continue;
-          }
-          case 15: {
-            if (tag !== 121) {
-              break;
-            }
-
-            message.ringEpoch = reader.fixed64() as bigint;
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<WatchResponse>): WatchResponse {
-    return WatchResponse.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<WatchResponse>): WatchResponse {
-    const message = createBaseWatchResponse();
-    message.node = object.node ?? "";
-    message.sequence = (object.sequence !== undefined && object.sequence !== null) ? BigInt(object.sequence) : 0n;
-    message.invalidation = (object.invalidation !== undefined && object.invalidation !== null)
-      ? Invalidation.fromPartial(object.invalidation)
-      : undefined;
-    message.heartbeat = (object.heartbeat !== undefined && object.heartbeat !== null)
-      ? Heartbeat.fromPartial(object.heartbeat)
-      : undefined;
-    message.gap = (object.gap !== undefined && object.gap !== null) ? Gap.fromPartial(object.gap) : undefined;
-    message.momentMs = (object.momentMs !== undefined && object.momentMs !== null) ? BigInt(object.momentMs) : 0n;
-    message.strictNamespaces = (globalThis.Object.entries(object.strictNamespaces ?? {}) as [string, boolean][]).reduce(
-      (acc: { [key: string]: boolean }, [key, value]: [string, boolean]) => {
-        if (value !== undefined) {
-          acc[key] = globalThis.Boolean(value);
-        }
-        return acc;
-      },
-      {},
-    );
-    message.unconfirmedMs = object.unconfirmedMs ?? 0;
-    message.term = (object.term !== undefined && object.term !== null) ? BigInt(object.term) : 0n;
-    message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
-    return message;
-  },
-};
-
-function createBaseWatchResponse_StrictNamespacesEntry(): WatchResponse_StrictNamespacesEntry {
-  return { key: "", value: false };
-}
-
-export const WatchResponse_StrictNamespacesEntry: MessageFns<WatchResponse_StrictNamespacesEntry> = {
-  encode(message: WatchResponse_StrictNamespacesEntry, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.key !== "") {
-      writer.uint32(10).string(message.key);
-    }
-    if (message.value !== false) {
-      writer.uint32(16).bool(message.value);
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): WatchResponse_StrictNamespacesEntry {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseWatchResponse_StrictNamespacesEntry();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 10) {
-              break;
-            }
-
-            message.key = reader.string();
-            continue;
-          }
-          case 2: {
-            if (tag !== 16) {
-              break;
-            }
-
-            message.value = reader.bool();
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<WatchResponse_StrictNamespacesEntry>): WatchResponse_StrictNamespacesEntry {
-    return WatchResponse_StrictNamespacesEntry.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<WatchResponse_StrictNamespacesEntry>): WatchResponse_StrictNamespacesEntry {
-    const message = createBaseWatchResponse_StrictNamespacesEntry();
-    message.key = object.key ?? "";
-    message.value = object.value ?? false;
-    return message;
-  },
-};
-
-function createBaseInvalidateTagRequest(): InvalidateTagRequest {
-  return { tag: "", tags: [], overSeconds: 0 };
-}
-
-export const InvalidateTagRequest: MessageFns<InvalidateTagRequest> = {
-  encode(message: InvalidateTagRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.tag !== "") {
-      writer.uint32(10).string(message.tag);
-    }
-    for (const v of message.tags) {
-      writer.uint32(18).string(v!);
-    }
-    if (message.overSeconds !== 0) {
-      writer.uint32(25).double(message.overSeconds);
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): InvalidateTagRequest {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseInvalidateTagRequest();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 10) {
-              break;
-            }
-
-            message.tag = reader.string();
-            continue;
-          }
-          case 2: {
-            if (tag !== 18) {
-              break;
-            }
-
-            message.tags.push(reader.string());
-            continue;
-          }
-          case 3: {
-            if (tag !== 25) {
-              break;
-            }
-
-            message.overSeconds = reader.double();
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<InvalidateTagRequest>): InvalidateTagRequest {
-    return InvalidateTagRequest.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<InvalidateTagRequest>): InvalidateTagRequest {
-    const message = createBaseInvalidateTagRequest();
-    message.tag = object.tag ?? "";
-    message.tags = object.tags?.map((e) => e) || [];
-    message.overSeconds = object.overSeconds ?? 0;
-    return message;
-  },
-};
-
-function createBaseInvalidateTagResponse(): InvalidateTagResponse {
-  return { removed: 0n, unreachable: [], ringEpoch: 0n };
-}
-
-export const InvalidateTagResponse: MessageFns<InvalidateTagResponse> = {
-  encode(message: InvalidateTagResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.removed !== 0n) {
-      if (BigInt.asUintN(64, message.removed) !== message.removed) {
-        throw new globalThis.Error("value provided for field message.removed of type uint64 too large");
-      }
-      writer.uint32(8).uint64(message.removed);
-    }
-    for (const v of message.unreachable) {
-      writer.uint32(18).string(v!);
-    }
-    if (message.ringEpoch !== 0n) {
-      if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
-        throw new globalThis.Error("value provided for field message.ringEpoch of type fixed64 too large");
-      }
-      writer.uint32(121).fixed64(message.ringEpoch);
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): InvalidateTagResponse {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseInvalidateTagResponse();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 8) {
-              break;
-            }
-
-            message.removed = reader.uint64() as bigint;
-            continue;
-          }
-          case 2: {
-            if (tag !== 18) {
-              break;
-            }
-
-            message.unreachable.push(reader.string());
-            continue;
-          }
-          case 15: {
-            if (tag !== 121) {
-              break;
-            }
-
-            message.ringEpoch = reader.fixed64() as bigint;
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<InvalidateTagResponse>): InvalidateTagResponse {
-    return InvalidateTagResponse.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<InvalidateTagResponse>): InvalidateTagResponse {
-    const message = createBaseInvalidateTagResponse();
-    message.removed = (object.removed !== undefined && object.removed !== null) ? BigInt(object.removed) : 0n;
-    message.unreachable = object.unreachable?.map((e) => e) || [];
-    message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
-    return message;
-  },
-};
-
-function createBaseInvalidatePrefixRequest(): InvalidatePrefixRequest {
-  return { prefix: "", overSeconds: 0 };
-}
-
-export const InvalidatePrefixRequest: MessageFns<InvalidatePrefixRequest> = {
-  encode(message: InvalidatePrefixRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.prefix !== "") {
-      writer.uint32(10).string(message.prefix);
-    }
-    if (message.overSeconds !== 0) {
-      writer.uint32(17).double(message.overSeconds);
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): InvalidatePrefixRequest {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseInvalidatePrefixRequest();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 10) {
-              break;
-            }
-
-            message.prefix = reader.string();
+            message.requestId = reader.fixed64() as bigint;
             continue;
           }
           case 2: {
@@ -7710,1430 +3634,7 @@ export const InvalidatePrefixRequest: MessageFns<InvalidatePrefixRequest> = {
               break;
             }
 
-            message.overSeconds = reader.double();
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<InvalidatePrefixRequest>): InvalidatePrefixRequest {
-    return InvalidatePrefixRequest.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<InvalidatePrefixRequest>): InvalidatePrefixRequest {
-    const message = createBaseInvalidatePrefixRequest();
-    message.prefix = object.prefix ?? "";
-    message.overSeconds = object.overSeconds ?? 0;
-    return message;
-  },
-};
-
-function createBaseInvalidatePrefixResponse(): InvalidatePrefixResponse {
-  return { removed: 0n, unreachable: [], ringEpoch: 0n };
-}
-
-export const InvalidatePrefixResponse: MessageFns<InvalidatePrefixResponse> = {
-  encode(message: InvalidatePrefixResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.removed !== 0n) {
-      if (BigInt.asUintN(64, message.removed) !== message.removed) {
-        throw new globalThis.Error("value provided for field message.removed of type uint64 too large");
-      }
-      writer.uint32(8).uint64(message.removed);
-    }
-    for (const v of message.unreachable) {
-      writer.uint32(18).string(v!);
-    }
-    if (message.ringEpoch !== 0n) {
-      if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
-        throw new globalThis.Error("value provided for field message.ringEpoch of type fixed64 too large");
-      }
-      writer.uint32(121).fixed64(message.ringEpoch);
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): InvalidatePrefixResponse {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseInvalidatePrefixResponse();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 8) {
-              break;
-            }
-
-            message.removed = reader.uint64() as bigint;
-            continue;
-          }
-          case 2: {
-            if (tag !== 18) {
-              break;
-            }
-
-            message.unreachable.push(reader.string());
-            continue;
-          }
-          case 15: {
-            if (tag !== 121) {
-              break;
-            }
-
-            message.ringEpoch = reader.fixed64() as bigint;
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<InvalidatePrefixResponse>): InvalidatePrefixResponse {
-    return InvalidatePrefixResponse.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<InvalidatePrefixResponse>): InvalidatePrefixResponse {
-    const message = createBaseInvalidatePrefixResponse();
-    message.removed = (object.removed !== undefined && object.removed !== null) ? BigInt(object.removed) : 0n;
-    message.unreachable = object.unreachable?.map((e) => e) || [];
-    message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
-    return message;
-  },
-};
-
-function createBaseScanRequest(): ScanRequest {
-  return { prefix: "", pageSize: 0, pageToken: "", includeValues: false, patterns: [], readOnly: false };
-}
-
-export const ScanRequest: MessageFns<ScanRequest> = {
-  encode(message: ScanRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.prefix !== "") {
-      writer.uint32(10).string(message.prefix);
-    }
-    if (message.pageSize !== 0) {
-      writer.uint32(16).uint32(message.pageSize);
-    }
-    if (message.pageToken !== "") {
-      writer.uint32(26).string(message.pageToken);
-    }
-    if (message.includeValues !== false) {
-      writer.uint32(32).bool(message.includeValues);
-    }
-    for (const v of message.patterns) {
-      writer.uint32(42).string(v!);
-    }
-    if (message.readOnly !== false) {
-      writer.uint32(48).bool(message.readOnly);
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): ScanRequest {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseScanRequest();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 10) {
-              break;
-            }
-
-            message.prefix = reader.string();
-            continue;
-          }
-          case 2: {
-            if (tag !== 16) {
-              break;
-            }
-
-            message.pageSize = reader.uint32();
-            continue;
-          }
-          case 3: {
-            if (tag !== 26) {
-              break;
-            }
-
-            message.pageToken = reader.string();
-            continue;
-          }
-          case 4: {
-            if (tag !== 32) {
-              break;
-            }
-
-            message.includeValues = reader.bool();
-            continue;
-          }
-          case 5: {
-            if (tag !== 42) {
-              break;
-            }
-
-            message.patterns.push(reader.string());
-            continue;
-          }
-          case 6: {
-            if (tag !== 48) {
-              break;
-            }
-
-            message.readOnly = reader.bool();
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<ScanRequest>): ScanRequest {
-    return ScanRequest.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<ScanRequest>): ScanRequest {
-    const message = createBaseScanRequest();
-    message.prefix = object.prefix ?? "";
-    message.pageSize = object.pageSize ?? 0;
-    message.pageToken = object.pageToken ?? "";
-    message.includeValues = object.includeValues ?? false;
-    message.patterns = object.patterns?.map((e) => e) || [];
-    message.readOnly = object.readOnly ?? false;
-    return message;
-  },
-};
-
-function createBaseEntryInfo(): EntryInfo {
-  return {
-    key: "",
-    valueBytes: 0n,
-    version: 0n,
-    ttlSeconds: 0,
-    ageSeconds: 0,
-    idleSeconds: 0,
-    staleSeconds: 0,
-    loadSeconds: 0,
-    tags: [],
-    value: undefined,
-    piecesToken: "",
-    piece: undefined,
-    staleIfErrorSeconds: 0,
-    absent: false,
-    expiredSeconds: 0,
-    collection: "",
-    heldBytes: 0n,
-    elementCount: 0,
-  };
-}
-
-export const EntryInfo: MessageFns<EntryInfo> = {
-  encode(message: EntryInfo, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.key !== "") {
-      writer.uint32(10).string(message.key);
-    }
-    if (message.valueBytes !== 0n) {
-      if (BigInt.asUintN(64, message.valueBytes) !== message.valueBytes) {
-        throw new globalThis.Error("value provided for field message.valueBytes of type uint64 too large");
-      }
-      writer.uint32(16).uint64(message.valueBytes);
-    }
-    if (message.version !== 0n) {
-      if (BigInt.asUintN(64, message.version) !== message.version) {
-        throw new globalThis.Error("value provided for field message.version of type uint64 too large");
-      }
-      writer.uint32(24).uint64(message.version);
-    }
-    if (message.ttlSeconds !== 0) {
-      writer.uint32(33).double(message.ttlSeconds);
-    }
-    if (message.ageSeconds !== 0) {
-      writer.uint32(41).double(message.ageSeconds);
-    }
-    if (message.idleSeconds !== 0) {
-      writer.uint32(49).double(message.idleSeconds);
-    }
-    if (message.staleSeconds !== 0) {
-      writer.uint32(57).double(message.staleSeconds);
-    }
-    if (message.loadSeconds !== 0) {
-      writer.uint32(65).double(message.loadSeconds);
-    }
-    for (const v of message.tags) {
-      writer.uint32(74).string(v!);
-    }
-    if (message.value !== undefined) {
-      writer.uint32(82).bytes(message.value);
-    }
-    if (message.piecesToken !== "") {
-      writer.uint32(322).string(message.piecesToken);
-    }
-    if (message.piece !== undefined) {
-      Piece.encode(message.piece, writer.uint32(330).fork()).join();
-    }
-    if (message.staleIfErrorSeconds !== 0) {
-      writer.uint32(89).double(message.staleIfErrorSeconds);
-    }
-    if (message.absent !== false) {
-      writer.uint32(96).bool(message.absent);
-    }
-    if (message.expiredSeconds !== 0) {
-      writer.uint32(105).double(message.expiredSeconds);
-    }
-    if (message.collection !== "") {
-      writer.uint32(114).string(message.collection);
-    }
-    if (message.heldBytes !== 0n) {
-      if (BigInt.asUintN(64, message.heldBytes) !== message.heldBytes) {
-        throw new globalThis.Error("value provided for field message.heldBytes of type uint64 too large");
-      }
-      writer.uint32(120).uint64(message.heldBytes);
-    }
-    if (message.elementCount !== 0) {
-      writer.uint32(152).uint32(message.elementCount);
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): EntryInfo {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseEntryInfo();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 10) {
-              break;
-            }
-
-            message.key = reader.string();
-            continue;
-          }
-          case 2: {
-            if (tag !== 16) {
-              break;
-            }
-
-            message.valueBytes = reader.uint64() as bigint;
-            continue;
-          }
-          case 3: {
-            if (tag !== 24) {
-              break;
-            }
-
-            message.version = reader.uint64() as bigint;
-            continue;
-          }
-          case 4: {
-            if (tag !== 33) {
-              break;
-            }
-
-            message.ttlSeconds = reader.double();
-            continue;
-          }
-          case 5: {
-            if (tag !== 41) {
-              break;
-            }
-
-            message.ageSeconds = reader.double();
-            continue;
-          }
-          case 6: {
-            if (tag !== 49) {
-              break;
-            }
-
-            message.idleSeconds = reader.double();
-            continue;
-          }
-          case 7: {
-            if (tag !== 57) {
-              break;
-            }
-
-            message.staleSeconds = reader.double();
-            continue;
-          }
-          case 8: {
-            if (tag !== 65) {
-              break;
-            }
-
-            message.loadSeconds = reader.double();
-            continue;
-          }
-          case 9: {
-            if (tag !== 74) {
-              break;
-            }
-
-            message.tags.push(reader.string());
-            continue;
-          }
-          case 10: {
-            if (tag !== 82) {
-              break;
-            }
-
-            message.value = Buffer.from(reader.bytes());
-            continue;
-          }
-          case 40: {
-            if (tag !== 322) {
-              break;
-            }
-
-            message.piecesToken = reader.string();
-            continue;
-          }
-          case 41: {
-            if (tag !== 330) {
-              break;
-            }
-
-            message.piece = Piece.decode(reader, reader.uint32());
-            continue;
-          }
-          case 11: {
-            if (tag !== 89) {
-              break;
-            }
-
-            message.staleIfErrorSeconds = reader.double();
-            continue;
-          }
-          case 12: {
-            if (tag !== 96) {
-              break;
-            }
-
-            message.absent = reader.bool();
-            continue;
-          }
-          case 13: {
-            if (tag !== 105) {
-              break;
-            }
-
-            message.expiredSeconds = reader.double();
-            continue;
-          }
-          case 14: {
-            if (tag !== 114) {
-              break;
-            }
-
-            message.collection = reader.string();
-            continue;
-          }
-          case 15: {
-            if (tag !== 120) {
-              break;
-            }
-
-            message.heldBytes = reader.uint64() as bigint;
-            continue;
-          }
-          case 19: {
-            if (tag !== 152) {
-              break;
-            }
-
-            message.elementCount = reader.uint32();
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<EntryInfo>): EntryInfo {
-    return EntryInfo.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<EntryInfo>): EntryInfo {
-    const message = createBaseEntryInfo();
-    message.key = object.key ?? "";
-    message.valueBytes = (object.valueBytes !== undefined && object.valueBytes !== null)
-      ? BigInt(object.valueBytes)
-      : 0n;
-    message.version = (object.version !== undefined && object.version !== null) ? BigInt(object.version) : 0n;
-    message.ttlSeconds = object.ttlSeconds ?? 0;
-    message.ageSeconds = object.ageSeconds ?? 0;
-    message.idleSeconds = object.idleSeconds ?? 0;
-    message.staleSeconds = object.staleSeconds ?? 0;
-    message.loadSeconds = object.loadSeconds ?? 0;
-    message.tags = object.tags?.map((e) => e) || [];
-    message.value = object.value ?? undefined;
-    message.piecesToken = object.piecesToken ?? "";
-    message.piece = (object.piece !== undefined && object.piece !== null) ? Piece.fromPartial(object.piece) : undefined;
-    message.staleIfErrorSeconds = object.staleIfErrorSeconds ?? 0;
-    message.absent = object.absent ?? false;
-    message.expiredSeconds = object.expiredSeconds ?? 0;
-    message.collection = object.collection ?? "";
-    message.heldBytes = (object.heldBytes !== undefined && object.heldBytes !== null) ? BigInt(object.heldBytes) : 0n;
-    message.elementCount = object.elementCount ?? 0;
-    return message;
-  },
-};
-
-function createBaseScanResponse(): ScanResponse {
-  return { entries: [], nextPageToken: "", unreachable: [], ringEpoch: 0n };
-}
-
-export const ScanResponse: MessageFns<ScanResponse> = {
-  encode(message: ScanResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    for (const v of message.entries) {
-      EntryInfo.encode(v!, writer.uint32(10).fork()).join();
-    }
-    if (message.nextPageToken !== "") {
-      writer.uint32(18).string(message.nextPageToken);
-    }
-    for (const v of message.unreachable) {
-      writer.uint32(26).string(v!);
-    }
-    if (message.ringEpoch !== 0n) {
-      if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
-        throw new globalThis.Error("value provided for field message.ringEpoch of type fixed64 too large");
-      }
-      writer.uint32(121).fixed64(message.ringEpoch);
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): ScanResponse {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseScanResponse();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 10) {
-              break;
-            }
-
-            message.entries.push(EntryInfo.decode(reader, reader.uint32()));
-            continue;
-          }
-          case 2: {
-            if (tag !== 18) {
-              break;
-            }
-
-            message.nextPageToken = reader.string();
-            continue;
-          }
-          case 3: {
-            if (tag !== 26) {
-              break;
-            }
-
-            message.unreachable.push(reader.string());
-            continue;
-          }
-          case 15: {
-            if (tag !== 121) {
-              break;
-            }
-
-            message.ringEpoch = reader.fixed64() as bigint;
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<ScanResponse>): ScanResponse {
-    return ScanResponse.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<ScanResponse>): ScanResponse {
-    const message = createBaseScanResponse();
-    message.entries = object.entries?.map((e) => EntryInfo.fromPartial(e)) || [];
-    message.nextPageToken = object.nextPageToken ?? "";
-    message.unreachable = object.unreachable?.map((e) => e) || [];
-    message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
-    return message;
-  },
-};
-
-function createBasePiece(): Piece {
-  return { firstElement: 0n, last: false, contentsBytes: 0n };
-}
-
-export const Piece: MessageFns<Piece> = {
-  encode(message: Piece, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.firstElement !== 0n) {
-      if (BigInt.asUintN(64, message.firstElement) !== message.firstElement) {
-        throw new globalThis.Error("value provided for field message.firstElement of type uint64 too large");
-      }
-      writer.uint32(8).uint64(message.firstElement);
-    }
-    if (message.last !== false) {
-      writer.uint32(16).bool(message.last);
-    }
-    if (message.contentsBytes !== 0n) {
-      if (BigInt.asUintN(64, message.contentsBytes) !== message.contentsBytes) {
-        throw new globalThis.Error("value provided for field message.contentsBytes of type uint64 too large");
-      }
-      writer.uint32(24).uint64(message.contentsBytes);
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): Piece {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBasePiece();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 8) {
-              break;
-            }
-
-            message.firstElement = reader.uint64() as bigint;
-            continue;
-          }
-          case 2: {
-            if (tag !== 16) {
-              break;
-            }
-
-            message.last = reader.bool();
-            continue;
-          }
-          case 3: {
-            if (tag !== 24) {
-              break;
-            }
-
-            message.contentsBytes = reader.uint64() as bigint;
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<Piece>): Piece {
-    return Piece.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<Piece>): Piece {
-    const message = createBasePiece();
-    message.firstElement = (object.firstElement !== undefined && object.firstElement !== null)
-      ? BigInt(object.firstElement)
-      : 0n;
-    message.last = object.last ?? false;
-    message.contentsBytes = (object.contentsBytes !== undefined && object.contentsBytes !== null)
-      ? BigInt(object.contentsBytes)
-      : 0n;
-    return message;
-  },
-};
-
-function createBaseExportRequest(): ExportRequest {
-  return {
-    prefix: "",
-    columns: [],
-    kinds: [],
-    partition: 0,
-    partitionCount: 0,
-    allowPartial: false,
-    pageToken: Buffer.alloc(0),
-  };
-}
-
-export const ExportRequest: MessageFns<ExportRequest> = {
-  encode(message: ExportRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.prefix !== "") {
-      writer.uint32(10).string(message.prefix);
-    }
-    for (const v of message.columns) {
-      writer.uint32(18).string(v!);
-    }
-    for (const v of message.kinds) {
-      writer.uint32(26).string(v!);
-    }
-    if (message.partition !== 0) {
-      writer.uint32(32).uint32(message.partition);
-    }
-    if (message.partitionCount !== 0) {
-      writer.uint32(40).uint32(message.partitionCount);
-    }
-    if (message.allowPartial !== false) {
-      writer.uint32(48).bool(message.allowPartial);
-    }
-    if (message.pageToken.length !== 0) {
-      writer.uint32(58).bytes(message.pageToken);
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): ExportRequest {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseExportRequest();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 10) {
-              break;
-            }
-
-            message.prefix = reader.string();
-            continue;
-          }
-          case 2: {
-            if (tag !== 18) {
-              break;
-            }
-
-            message.columns.push(reader.string());
-            continue;
-          }
-          case 3: {
-            if (tag !== 26) {
-              break;
-            }
-
-            message.kinds.push(reader.string());
-            continue;
-          }
-          case 4: {
-            if (tag !== 32) {
-              break;
-            }
-
-            message.partition = reader.uint32();
-            continue;
-          }
-          case 5: {
-            if (tag !== 40) {
-              break;
-            }
-
-            message.partitionCount = reader.uint32();
-            continue;
-          }
-          case 6: {
-            if (tag !== 48) {
-              break;
-            }
-
-            message.allowPartial = reader.bool();
-            continue;
-          }
-          case 7: {
-            if (tag !== 58) {
-              break;
-            }
-
-            message.pageToken = Buffer.from(reader.bytes());
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<ExportRequest>): ExportRequest {
-    return ExportRequest.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<ExportRequest>): ExportRequest {
-    const message = createBaseExportRequest();
-    message.prefix = object.prefix ?? "";
-    message.columns = object.columns?.map((e) => e) || [];
-    message.kinds = object.kinds?.map((e) => e) || [];
-    message.partition = object.partition ?? 0;
-    message.partitionCount = object.partitionCount ?? 0;
-    message.allowPartial = object.allowPartial ?? false;
-    message.pageToken = object.pageToken ?? Buffer.alloc(0);
-    return message;
-  },
-};
-
-function createBaseExportColumn(): ExportColumn {
-  return { name: "", data: Buffer.alloc(0), offsets: Buffer.alloc(0), listOffsets: Buffer.alloc(0) };
-}
-
-export const ExportColumn: MessageFns<ExportColumn> = {
-  encode(message: ExportColumn, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.name !== "") {
-      writer.uint32(10).string(message.name);
-    }
-    if (message.data.length !== 0) {
-      writer.uint32(18).bytes(message.data);
-    }
-    if (message.offsets.length !== 0) {
-      writer.uint32(26).bytes(message.offsets);
-    }
-    if (message.listOffsets.length !== 0) {
-      writer.uint32(34).bytes(message.listOffsets);
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): ExportColumn {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseExportColumn();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 10) {
-              break;
-            }
-
-            message.name = reader.string();
-            continue;
-          }
-          case 2: {
-            if (tag !== 18) {
-              break;
-            }
-
-            message.data = Buffer.from(reader.bytes());
-            continue;
-          }
-          case 3: {
-            if (tag !== 26) {
-              break;
-            }
-
-            message.offsets = Buffer.from(reader.bytes());
-            continue;
-          }
-          case 4: {
-            if (tag !== 34) {
-              break;
-            }
-
-            message.listOffsets = Buffer.from(reader.bytes());
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<ExportColumn>): ExportColumn {
-    return ExportColumn.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<ExportColumn>): ExportColumn {
-    const message = createBaseExportColumn();
-    message.name = object.name ?? "";
-    message.data = object.data ?? Buffer.alloc(0);
-    message.offsets = object.offsets ?? Buffer.alloc(0);
-    message.listOffsets = object.listOffsets ?? Buffer.alloc(0);
-    return message;
-  },
-};
-
-function createBaseExportResponse(): ExportResponse {
-  return {
-    rows: 0,
-    columns: [],
-    nextPageToken: Buffer.alloc(0),
-    nextNodeId: "",
-    incomplete: false,
-    piece: undefined,
-    ringEpoch: 0n,
-  };
-}
-
-export const ExportResponse: MessageFns<ExportResponse> = {
-  encode(message: ExportResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.rows !== 0) {
-      writer.uint32(8).uint32(message.rows);
-    }
-    for (const v of message.columns) {
-      ExportColumn.encode(v!, writer.uint32(18).fork()).join();
-    }
-    if (message.nextPageToken.length !== 0) {
-      writer.uint32(26).bytes(message.nextPageToken);
-    }
-    if (message.nextNodeId !== "") {
-      writer.uint32(34).string(message.nextNodeId);
-    }
-    if (message.incomplete !== false) {
-      writer.uint32(40).bool(message.incomplete);
-    }
-    if (message.piece !== undefined) {
-      Piece.encode(message.piece, writer.uint32(322).fork()).join();
-    }
-    if (message.ringEpoch !== 0n) {
-      if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
-        throw new globalThis.Error("value provided for field message.ringEpoch of type fixed64 too large");
-      }
-      writer.uint32(121).fixed64(message.ringEpoch);
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): ExportResponse {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseExportResponse();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 8) {
-              break;
-            }
-
-            message.rows = reader.uint32();
-            continue;
-          }
-          case 2: {
-            if (tag !== 18) {
-              break;
-            }
-
-            message.columns.push(ExportColumn.decode(reader, reader.uint32()));
-            continue;
-          }
-          case 3: {
-            if (tag !== 26) {
-              break;
-            }
-
-            message.nextPageToken = Buffer.from(reader.bytes());
-            continue;
-          }
-          case 4: {
-            if (tag !== 34) {
-              break;
-            }
-
-            message.nextNodeId = reader.string();
-            continue;
-          }
-          case 5: {
-            if (tag !== 40) {
-              break;
-            }
-
-            message.incomplete = reader.bool();
-            continue;
-          }
-          case 40: {
-            if (tag !== 322) {
-              break;
-            }
-
-            message.piece = Piece.decode(reader, reader.uint32());
-            continue;
-          }
-          case 15: {
-            if (tag !== 121) {
-              break;
-            }
-
-            message.ringEpoch = reader.fixed64() as bigint;
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<ExportResponse>): ExportResponse {
-    return ExportResponse.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<ExportResponse>): ExportResponse {
-    const message = createBaseExportResponse();
-    message.rows = object.rows ?? 0;
-    message.columns = object.columns?.map((e) => ExportColumn.fromPartial(e)) || [];
-    message.nextPageToken = object.nextPageToken ?? Buffer.alloc(0);
-    message.nextNodeId = object.nextNodeId ?? "";
-    message.incomplete = object.incomplete ?? false;
-    message.piece = (object.piece !== undefined && object.piece !== null) ? Piece.fromPartial(object.piece) : undefined;
-    message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
-    return message;
-  },
-};
-
-function createBaseExplainRequest(): ExplainRequest {
-  return { key: "", thisNodeOnly: false };
-}
-
-export const ExplainRequest: MessageFns<ExplainRequest> = {
-  encode(message: ExplainRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.key !== "") {
-      writer.uint32(10).string(message.key);
-    }
-    if (message.thisNodeOnly !== false) {
-      writer.uint32(16).bool(message.thisNodeOnly);
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): ExplainRequest {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseExplainRequest();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 10) {
-              break;
-            }
-
-            message.key = reader.string();
-            continue;
-          }
-          case 2: {
-            if (tag !== 16) {
-              break;
-            }
-
-            message.thisNodeOnly = reader.bool();
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<ExplainRequest>): ExplainRequest {
-    return ExplainRequest.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<ExplainRequest>): ExplainRequest {
-    const message = createBaseExplainRequest();
-    message.key = object.key ?? "";
-    message.thisNodeOnly = object.thisNodeOnly ?? false;
-    return message;
-  },
-};
-
-function createBaseExplainResponse(): ExplainResponse {
-  return {
-    nodeId: "",
-    owners: [],
-    namespace: "",
-    rules: {},
-    entry: undefined,
-    miss: undefined,
-    loads: undefined,
-    ringEpoch: 0n,
-  };
-}
-
-export const ExplainResponse: MessageFns<ExplainResponse> = {
-  encode(message: ExplainResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.nodeId !== "") {
-      writer.uint32(10).string(message.nodeId);
-    }
-    for (const v of message.owners) {
-      writer.uint32(18).string(v!);
-    }
-    if (message.namespace !== "") {
-      writer.uint32(26).string(message.namespace);
-    }
-    globalThis.Object.entries(message.rules).forEach(([key, value]: [string, string]) => {
-      ExplainResponse_RulesEntry.encode({ key: key as any, value }, writer.uint32(34).fork()).join();
-    });
-    if (message.entry !== undefined) {
-      ExplainedEntry.encode(message.entry, writer.uint32(42).fork()).join();
-    }
-    if (message.miss !== undefined) {
-      ExplainedMiss.encode(message.miss, writer.uint32(50).fork()).join();
-    }
-    if (message.loads !== undefined) {
-      ExplainedLoads.encode(message.loads, writer.uint32(58).fork()).join();
-    }
-    if (message.ringEpoch !== 0n) {
-      if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
-        throw new globalThis.Error("value provided for field message.ringEpoch of type fixed64 too large");
-      }
-      writer.uint32(121).fixed64(message.ringEpoch);
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): ExplainResponse {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseExplainResponse();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 10) {
-              break;
-            }
-
-            message.nodeId = reader.string();
-            continue;
-          }
-          case 2: {
-            if (tag !== 18) {
-              break;
-            }
-
-            message.owners.push(reader.string());
-            continue;
-          }
-          case 3: {
-            if (tag !== 26) {
-              break;
-            }
-
-            message.namespace = reader.string();
-            continue;
-          }
-          case 4: {
-            if (tag !== 34) {
-              break;
-            }
-
-            const entry4 = ExplainResponse_RulesEntry.decode(reader, reader.uint32());
-            if (entry4.value !== undefined) {
-              message.rules[entry4.key] = entry4.value;
-            }
-            continue;
-          }
-          case 5: {
-            if (tag !== 42) {
-              break;
-            }
-
-            message.entry = ExplainedEntry.decode(reader, reader.uint32());
-            continue;
-          }
-          case 6: {
-            if (tag !== 50) {
-              break;
-            }
-
-            message.miss = ExplainedMiss.decode(reader, reader.uint32());
-            continue;
-          }
-          case 7: {
-            if (tag !== 58) {
-              break;
-            }
-
-            message.loads = ExplainedLoads.decode(reader, reader.uint32());
-            continue;
-          }
-          case 15: {
-            if (tag !== 121) {
-              break;
-            }
-
-            message.ringEpoch = reader.fixed64() as bigint;
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<ExplainResponse>): ExplainResponse {
-    return ExplainResponse.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<ExplainResponse>): ExplainResponse {
-    const message = createBaseExplainResponse();
-    message.nodeId = object.nodeId ?? "";
-    message.owners = object.owners?.map((e) => e) || [];
-    message.namespace = object.namespace ?? "";
-    message.rules = (globalThis.Object.entries(object.rules ?? {}) as [string, string][]).reduce(
-      (acc: { [key: string]: string }, [key, value]: [string, string]) => {
-        if (value !== undefined) {
-          acc[key] = globalThis.String(value);
-        }
-        return acc;
-      },
-      {},
-    );
-    message.entry = (object.entry !== undefined && object.entry !== null)
-      ? ExplainedEntry.fromPartial(object.entry)
-      : undefined;
-    message.miss = (object.miss !== undefined && object.miss !== null)
-      ? ExplainedMiss.fromPartial(object.miss)
-      : undefined;
-    message.loads = (object.loads !== undefined && object.loads !== null)
-      ? ExplainedLoads.fromPartial(object.loads)
-      : undefined;
-    message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
-    return message;
-  },
-};
-
-function createBaseExplainResponse_RulesEntry(): ExplainResponse_RulesEntry {
-  return { key: "", value: "" };
-}
-
-export const ExplainResponse_RulesEntry: MessageFns<ExplainResponse_RulesEntry> = {
-  encode(message: ExplainResponse_RulesEntry, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.key !== "") {
-      writer.uint32(10).string(message.key);
-    }
-    if (message.value !== "") {
-      writer.uint32(18).string(message.value);
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): ExplainResponse_RulesEntry {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseExplainResponse_RulesEntry();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 10) {
-              break;
-            }
-
-            message.key = reader.string();
-            continue;
-          }
-          case 2: {
-            if (tag !== 18) {
-              break;
-            }
-
-            message.value = reader.string();
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<ExplainResponse_RulesEntry>): ExplainResponse_RulesEntry {
-    return ExplainResponse_RulesEntry.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<ExplainResponse_RulesEntry>): ExplainResponse_RulesEntry {
-    const message = createBaseExplainResponse_RulesEntry();
-    message.key = object.key ?? "";
-    message.value = object.value ?? "";
-    return message;
-  },
-};
-
-function createBaseExplainedEntry(): ExplainedEntry {
-  return { kind: "", version: 0n, ageSeconds: 0, valueBytes: 0n, tags: [], ttlSeconds: undefined };
-}
-
-export const ExplainedEntry: MessageFns<ExplainedEntry> = {
-  encode(message: ExplainedEntry, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.kind !== "") {
-      writer.uint32(10).string(message.kind);
-    }
-    if (message.version !== 0n) {
-      if (BigInt.asUintN(64, message.version) !== message.version) {
-        throw new globalThis.Error("value provided for field message.version of type uint64 too large");
-      }
-      writer.uint32(16).uint64(message.version);
-    }
-    if (message.ageSeconds !== 0) {
-      writer.uint32(25).double(message.ageSeconds);
-    }
-    if (message.valueBytes !== 0n) {
-      if (BigInt.asUintN(64, message.valueBytes) !== message.valueBytes) {
-        throw new globalThis.Error("value provided for field message.valueBytes of type uint64 too large");
-      }
-      writer.uint32(32).uint64(message.valueBytes);
-    }
-    for (const v of message.tags) {
-      writer.uint32(42).string(v!);
-    }
-    if (message.ttlSeconds !== undefined) {
-      writer.uint32(49).double(message.ttlSeconds);
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): ExplainedEntry {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseExplainedEntry();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 10) {
-              break;
-            }
-
-            message.kind = reader.string();
-            continue;
-          }
-          case 2: {
-            if (tag !== 16) {
-              break;
-            }
-
-            message.version = reader.uint64() as bigint;
+            message.retryWindowSeconds = reader.double();
             continue;
           }
           case 3: {
@@ -9141,31 +3642,7 @@ export const ExplainedEntry: MessageFns<ExplainedEntry> = {
               break;
             }
 
-            message.ageSeconds = reader.double();
-            continue;
-          }
-          case 4: {
-            if (tag !== 32) {
-              break;
-            }
-
-            message.valueBytes = reader.uint64() as bigint;
-            continue;
-          }
-          case 5: {
-            if (tag !== 42) {
-              break;
-            }
-
-            message.tags.push(reader.string());
-            continue;
-          }
-          case 6: {
-            if (tag !== 49) {
-              break;
-            }
-
-            message.ttlSeconds = reader.double();
+            message.timeoutSeconds = reader.double();
             continue;
           }
         }
@@ -9180,262 +3657,14 @@ export const ExplainedEntry: MessageFns<ExplainedEntry> = {
     }
   },
 
-  create(base?: DeepPartial<ExplainedEntry>): ExplainedEntry {
-    return ExplainedEntry.fromPartial(base ?? {});
+  create(base?: DeepPartial<Attempt>): Attempt {
+    return Attempt.fromPartial(base ?? {});
   },
-  fromPartial(object: DeepPartial<ExplainedEntry>): ExplainedEntry {
-    const message = createBaseExplainedEntry();
-    message.kind = object.kind ?? "";
-    message.version = (object.version !== undefined && object.version !== null) ? BigInt(object.version) : 0n;
-    message.ageSeconds = object.ageSeconds ?? 0;
-    message.valueBytes = (object.valueBytes !== undefined && object.valueBytes !== null)
-      ? BigInt(object.valueBytes)
-      : 0n;
-    message.tags = object.tags?.map((e) => e) || [];
-    message.ttlSeconds = object.ttlSeconds ?? undefined;
-    return message;
-  },
-};
-
-function createBaseExplainedLoads(): ExplainedLoads {
-  return {
-    runningSeconds: [],
-    leaseExpired: false,
-    endedSecondsAgo: undefined,
-    failures: 0n,
-    reason: "",
-    pausedSeconds: 0,
-    brakeLimit: 0,
-  };
-}
-
-export const ExplainedLoads: MessageFns<ExplainedLoads> = {
-  encode(message: ExplainedLoads, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.runningSeconds.length !== 0) {
-      writer.uint32(10).fork();
-      for (const v of message.runningSeconds) {
-        writer.double(v);
-      }
-      writer.join();
-    }
-    if (message.leaseExpired !== false) {
-      writer.uint32(16).bool(message.leaseExpired);
-    }
-    if (message.endedSecondsAgo !== undefined) {
-      writer.uint32(25).double(message.endedSecondsAgo);
-    }
-    if (message.failures !== 0n) {
-      if (BigInt.asUintN(64, message.failures) !== message.failures) {
-        throw new globalThis.Error("value provided for field message.failures of type uint64 too large");
-      }
-      writer.uint32(32).uint64(message.failures);
-    }
-    if (message.reason !== "") {
-      writer.uint32(42).string(message.reason);
-    }
-    if (message.pausedSeconds !== 0) {
-      writer.uint32(49).double(message.pausedSeconds);
-    }
-    if (message.brakeLimit !== 0) {
-      writer.uint32(56).uint32(message.brakeLimit);
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): ExplainedLoads {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseExplainedLoads();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag === 9) {
-              message.runningSeconds.push(reader.double());
-
-              continue;
-            }
-
-            if (tag === 10) {
-              const end2 = reader.uint32() + reader.pos;
-              while (reader.pos < end2) {
-                message.runningSeconds.push(reader.double());
-              }
-
-              continue;
-            }
-
-            break;
-          }
-          case 2: {
-            if (tag !== 16) {
-              break;
-            }
-
-            message.leaseExpired = reader.bool();
-            continue;
-          }
-          case 3: {
-            if (tag !== 25) {
-              break;
-            }
-
-            message.endedSecondsAgo = reader.double();
-            continue;
-          }
-          case 4: {
-            if (tag !== 32) {
-              break;
-            }
-
-            message.failures = reader.uint64() as bigint;
-            continue;
-          }
-          case 5: {
-            if (tag !== 42) {
-              break;
-            }
-
-            message.reason = reader.string();
-            continue;
-          }
-          case 6: {
-            if (tag !== 49) {
-              break;
-            }
-
-            message.pausedSeconds = reader.double();
-            continue;
-          }
-          case 7: {
-            if (tag !== 56) {
-              break;
-            }
-
-            message.brakeLimit = reader.uint32();
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<ExplainedLoads>): ExplainedLoads {
-    return ExplainedLoads.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<ExplainedLoads>): ExplainedLoads {
-    const message = createBaseExplainedLoads();
-    message.runningSeconds = object.runningSeconds?.map((e) => e) || [];
-    message.leaseExpired = object.leaseExpired ?? false;
-    message.endedSecondsAgo = object.endedSecondsAgo ?? undefined;
-    message.failures = (object.failures !== undefined && object.failures !== null) ? BigInt(object.failures) : 0n;
-    message.reason = object.reason ?? "";
-    message.pausedSeconds = object.pausedSeconds ?? 0;
-    message.brakeLimit = object.brakeLimit ?? 0;
-    return message;
-  },
-};
-
-function createBaseExplainedMiss(): ExplainedMiss {
-  return { cause: "", secondsAgo: undefined, pattern: "", caller: "" };
-}
-
-export const ExplainedMiss: MessageFns<ExplainedMiss> = {
-  encode(message: ExplainedMiss, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.cause !== "") {
-      writer.uint32(10).string(message.cause);
-    }
-    if (message.secondsAgo !== undefined) {
-      writer.uint32(17).double(message.secondsAgo);
-    }
-    if (message.pattern !== "") {
-      writer.uint32(26).string(message.pattern);
-    }
-    if (message.caller !== "") {
-      writer.uint32(34).string(message.caller);
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): ExplainedMiss {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseExplainedMiss();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 10) {
-              break;
-            }
-
-            message.cause = reader.string();
-            continue;
-          }
-          case 2: {
-            if (tag !== 17) {
-              break;
-            }
-
-            message.secondsAgo = reader.double();
-            continue;
-          }
-          case 3: {
-            if (tag !== 26) {
-              break;
-            }
-
-            message.pattern = reader.string();
-            continue;
-          }
-          case 4: {
-            if (tag !== 34) {
-              break;
-            }
-
-            message.caller = reader.string();
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<ExplainedMiss>): ExplainedMiss {
-    return ExplainedMiss.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<ExplainedMiss>): ExplainedMiss {
-    const message = createBaseExplainedMiss();
-    message.cause = object.cause ?? "";
-    message.secondsAgo = object.secondsAgo ?? undefined;
-    message.pattern = object.pattern ?? "";
-    message.caller = object.caller ?? "";
+  fromPartial(object: DeepPartial<Attempt>): Attempt {
+    const message = createBaseAttempt();
+    message.requestId = (object.requestId !== undefined && object.requestId !== null) ? BigInt(object.requestId) : 0n;
+    message.retryWindowSeconds = object.retryWindowSeconds ?? 0;
+    message.timeoutSeconds = object.timeoutSeconds ?? 0;
     return message;
   },
 };
@@ -9469,6 +3698,15 @@ export const CacheServiceService = {
     responseSerialize: (value: DeleteResponse): Buffer => Buffer.from(DeleteResponse.encode(value).finish()),
     responseDeserialize: (value: Buffer): DeleteResponse => DeleteResponse.decode(value),
   },
+  touch: {
+    path: "/cacheservice.v1.CacheService/Touch" as const,
+    requestStream: false as const,
+    responseStream: false as const,
+    requestSerialize: (value: TouchRequest): Buffer => Buffer.from(TouchRequest.encode(value).finish()),
+    requestDeserialize: (value: Buffer): TouchRequest => TouchRequest.decode(value),
+    responseSerialize: (value: TouchResponse): Buffer => Buffer.from(TouchResponse.encode(value).finish()),
+    responseDeserialize: (value: Buffer): TouchResponse => TouchResponse.decode(value),
+  },
   getOrLease: {
     path: "/cacheservice.v1.CacheService/GetOrLease" as const,
     requestStream: false as const,
@@ -9478,14 +3716,15 @@ export const CacheServiceService = {
     responseSerialize: (value: GetOrLeaseResponse): Buffer => Buffer.from(GetOrLeaseResponse.encode(value).finish()),
     responseDeserialize: (value: Buffer): GetOrLeaseResponse => GetOrLeaseResponse.decode(value),
   },
-  touch: {
-    path: "/cacheservice.v1.CacheService/Touch" as const,
+  releaseLease: {
+    path: "/cacheservice.v1.CacheService/ReleaseLease" as const,
     requestStream: false as const,
     responseStream: false as const,
-    requestSerialize: (value: TouchRequest): Buffer => Buffer.from(TouchRequest.encode(value).finish()),
-    requestDeserialize: (value: Buffer): TouchRequest => TouchRequest.decode(value),
-    responseSerialize: (value: TouchResponse): Buffer => Buffer.from(TouchResponse.encode(value).finish()),
-    responseDeserialize: (value: Buffer): TouchResponse => TouchResponse.decode(value),
+    requestSerialize: (value: ReleaseLeaseRequest): Buffer => Buffer.from(ReleaseLeaseRequest.encode(value).finish()),
+    requestDeserialize: (value: Buffer): ReleaseLeaseRequest => ReleaseLeaseRequest.decode(value),
+    responseSerialize: (value: ReleaseLeaseResponse): Buffer =>
+      Buffer.from(ReleaseLeaseResponse.encode(value).finish()),
+    responseDeserialize: (value: Buffer): ReleaseLeaseResponse => ReleaseLeaseResponse.decode(value),
   },
   increment: {
     path: "/cacheservice.v1.CacheService/Increment" as const,
@@ -9532,43 +3771,6 @@ export const CacheServiceService = {
     responseSerialize: (value: BatchDeleteResponse): Buffer => Buffer.from(BatchDeleteResponse.encode(value).finish()),
     responseDeserialize: (value: Buffer): BatchDeleteResponse => BatchDeleteResponse.decode(value),
   },
-  exchange: {
-    path: "/cacheservice.v1.CacheService/Exchange" as const,
-    requestStream: true as const,
-    responseStream: true as const,
-    requestSerialize: (value: ExchangeRequest): Buffer => Buffer.from(ExchangeRequest.encode(value).finish()),
-    requestDeserialize: (value: Buffer): ExchangeRequest => ExchangeRequest.decode(value),
-    responseSerialize: (value: ExchangeResponse): Buffer => Buffer.from(ExchangeResponse.encode(value).finish()),
-    responseDeserialize: (value: Buffer): ExchangeResponse => ExchangeResponse.decode(value),
-  },
-  releaseLease: {
-    path: "/cacheservice.v1.CacheService/ReleaseLease" as const,
-    requestStream: false as const,
-    responseStream: false as const,
-    requestSerialize: (value: ReleaseLeaseRequest): Buffer => Buffer.from(ReleaseLeaseRequest.encode(value).finish()),
-    requestDeserialize: (value: Buffer): ReleaseLeaseRequest => ReleaseLeaseRequest.decode(value),
-    responseSerialize: (value: ReleaseLeaseResponse): Buffer =>
-      Buffer.from(ReleaseLeaseResponse.encode(value).finish()),
-    responseDeserialize: (value: Buffer): ReleaseLeaseResponse => ReleaseLeaseResponse.decode(value),
-  },
-  renewLeases: {
-    path: "/cacheservice.v1.CacheService/RenewLeases" as const,
-    requestStream: false as const,
-    responseStream: false as const,
-    requestSerialize: (value: RenewLeasesRequest): Buffer => Buffer.from(RenewLeasesRequest.encode(value).finish()),
-    requestDeserialize: (value: Buffer): RenewLeasesRequest => RenewLeasesRequest.decode(value),
-    responseSerialize: (value: RenewLeasesResponse): Buffer => Buffer.from(RenewLeasesResponse.encode(value).finish()),
-    responseDeserialize: (value: Buffer): RenewLeasesResponse => RenewLeasesResponse.decode(value),
-  },
-  watch: {
-    path: "/cacheservice.v1.CacheService/Watch" as const,
-    requestStream: false as const,
-    responseStream: true as const,
-    requestSerialize: (value: WatchRequest): Buffer => Buffer.from(WatchRequest.encode(value).finish()),
-    requestDeserialize: (value: Buffer): WatchRequest => WatchRequest.decode(value),
-    responseSerialize: (value: WatchResponse): Buffer => Buffer.from(WatchResponse.encode(value).finish()),
-    responseDeserialize: (value: Buffer): WatchResponse => WatchResponse.decode(value),
-  },
   invalidateTag: {
     path: "/cacheservice.v1.CacheService/InvalidateTag" as const,
     requestStream: false as const,
@@ -9599,23 +3801,14 @@ export const CacheServiceService = {
     responseSerialize: (value: ScanResponse): Buffer => Buffer.from(ScanResponse.encode(value).finish()),
     responseDeserialize: (value: Buffer): ScanResponse => ScanResponse.decode(value),
   },
-  export: {
-    path: "/cacheservice.v1.CacheService/Export" as const,
+  watch: {
+    path: "/cacheservice.v1.CacheService/Watch" as const,
     requestStream: false as const,
-    responseStream: false as const,
-    requestSerialize: (value: ExportRequest): Buffer => Buffer.from(ExportRequest.encode(value).finish()),
-    requestDeserialize: (value: Buffer): ExportRequest => ExportRequest.decode(value),
-    responseSerialize: (value: ExportResponse): Buffer => Buffer.from(ExportResponse.encode(value).finish()),
-    responseDeserialize: (value: Buffer): ExportResponse => ExportResponse.decode(value),
-  },
-  explain: {
-    path: "/cacheservice.v1.CacheService/Explain" as const,
-    requestStream: false as const,
-    responseStream: false as const,
-    requestSerialize: (value: ExplainRequest): Buffer => Buffer.from(ExplainRequest.encode(value).finish()),
-    requestDeserialize: (value: Buffer): ExplainRequest => ExplainRequest.decode(value),
-    responseSerialize: (value: ExplainResponse): Buffer => Buffer.from(ExplainResponse.encode(value).finish()),
-    responseDeserialize: (value: Buffer): ExplainResponse => ExplainResponse.decode(value),
+    responseStream: true as const,
+    requestSerialize: (value: WatchRequest): Buffer => Buffer.from(WatchRequest.encode(value).finish()),
+    requestDeserialize: (value: Buffer): WatchRequest => WatchRequest.decode(value),
+    responseSerialize: (value: WatchResponse): Buffer => Buffer.from(WatchResponse.encode(value).finish()),
+    responseDeserialize: (value: Buffer): WatchResponse => WatchResponse.decode(value),
   },
 } as const;
 
@@ -9623,22 +3816,18 @@ export interface CacheServiceServer extends UntypedServiceImplementation {
   get: handleUnaryCall<GetRequest, GetResponse>;
   set: handleUnaryCall<SetRequest, SetResponse>;
   delete: handleUnaryCall<DeleteRequest, DeleteResponse>;
-  getOrLease: handleUnaryCall<GetOrLeaseRequest, GetOrLeaseResponse>;
   touch: handleUnaryCall<TouchRequest, TouchResponse>;
+  getOrLease: handleUnaryCall<GetOrLeaseRequest, GetOrLeaseResponse>;
+  releaseLease: handleUnaryCall<ReleaseLeaseRequest, ReleaseLeaseResponse>;
   increment: handleUnaryCall<IncrementRequest, IncrementResponse>;
   rateLimit: handleUnaryCall<RateLimitRequest, RateLimitResponse>;
   batchGet: handleUnaryCall<BatchGetRequest, BatchGetResponse>;
   batchSet: handleUnaryCall<BatchSetRequest, BatchSetResponse>;
   batchDelete: handleUnaryCall<BatchDeleteRequest, BatchDeleteResponse>;
-  exchange: handleBidiStreamingCall<ExchangeRequest, ExchangeResponse>;
-  releaseLease: handleUnaryCall<ReleaseLeaseRequest, ReleaseLeaseResponse>;
-  renewLeases: handleUnaryCall<RenewLeasesRequest, RenewLeasesResponse>;
-  watch: handleServerStreamingCall<WatchRequest, WatchResponse>;
   invalidateTag: handleUnaryCall<InvalidateTagRequest, InvalidateTagResponse>;
   invalidatePrefix: handleUnaryCall<InvalidatePrefixRequest, InvalidatePrefixResponse>;
   scan: handleUnaryCall<ScanRequest, ScanResponse>;
-  export: handleUnaryCall<ExportRequest, ExportResponse>;
-  explain: handleUnaryCall<ExplainRequest, ExplainResponse>;
+  watch: handleServerStreamingCall<WatchRequest, WatchResponse>;
 }
 
 export interface CacheServiceClient extends Client {
@@ -9681,6 +3870,21 @@ export interface CacheServiceClient extends Client {
     options: Partial<CallOptions>,
     callback: (error: ServiceError | null, response: DeleteResponse) => void,
   ): ClientUnaryCall;
+  touch(
+    request: TouchRequest,
+    callback: (error: ServiceError | null, response: TouchResponse) => void,
+  ): ClientUnaryCall;
+  touch(
+    request: TouchRequest,
+    metadata: Metadata,
+    callback: (error: ServiceError | null, response: TouchResponse) => void,
+  ): ClientUnaryCall;
+  touch(
+    request: TouchRequest,
+    metadata: Metadata,
+    options: Partial<CallOptions>,
+    callback: (error: ServiceError | null, response: TouchResponse) => void,
+  ): ClientUnaryCall;
   getOrLease(
     request: GetOrLeaseRequest,
     callback: (error: ServiceError | null, response: GetOrLeaseResponse) => void,
@@ -9696,20 +3900,20 @@ export interface CacheServiceClient extends Client {
     options: Partial<CallOptions>,
     callback: (error: ServiceError | null, response: GetOrLeaseResponse) => void,
   ): ClientUnaryCall;
-  touch(
-    request: TouchRequest,
-    callback: (error: ServiceError | null, response: TouchResponse) => void,
+  releaseLease(
+    request: ReleaseLeaseRequest,
+    callback: (error: ServiceError | null, response: ReleaseLeaseResponse) => void,
   ): ClientUnaryCall;
-  touch(
-    request: TouchRequest,
+  releaseLease(
+    request: ReleaseLeaseRequest,
     metadata: Metadata,
-    callback: (error: ServiceError | null, response: TouchResponse) => void,
+    callback: (error: ServiceError | null, response: ReleaseLeaseResponse) => void,
   ): ClientUnaryCall;
-  touch(
-    request: TouchRequest,
+  releaseLease(
+    request: ReleaseLeaseRequest,
     metadata: Metadata,
     options: Partial<CallOptions>,
-    callback: (error: ServiceError | null, response: TouchResponse) => void,
+    callback: (error: ServiceError | null, response: ReleaseLeaseResponse) => void,
   ): ClientUnaryCall;
   increment(
     request: IncrementRequest,
@@ -9786,45 +3990,6 @@ export interface CacheServiceClient extends Client {
     options: Partial<CallOptions>,
     callback: (error: ServiceError | null, response: BatchDeleteResponse) => void,
   ): ClientUnaryCall;
-  exchange(): ClientDuplexStream<ExchangeRequest, ExchangeResponse>;
-  exchange(options: Partial<CallOptions>): ClientDuplexStream<ExchangeRequest, ExchangeResponse>;
-  exchange(metadata: Metadata, options?: Partial<CallOptions>): ClientDuplexStream<ExchangeRequest, ExchangeResponse>;
-  releaseLease(
-    request: ReleaseLeaseRequest,
-    callback: (error: ServiceError | null, response: ReleaseLeaseResponse) => void,
-  ): ClientUnaryCall;
-  releaseLease(
-    request: ReleaseLeaseRequest,
-    metadata: Metadata,
-    callback: (error: ServiceError | null, response: ReleaseLeaseResponse) => void,
-  ): ClientUnaryCall;
-  releaseLease(
-    request: ReleaseLeaseRequest,
-    metadata: Metadata,
-    options: Partial<CallOptions>,
-    callback: (error: ServiceError | null, response: ReleaseLeaseResponse) => void,
-  ): ClientUnaryCall;
-  renewLeases(
-    request: RenewLeasesRequest,
-    callback: (error: ServiceError | null, response: RenewLeasesResponse) => void,
-  ): ClientUnaryCall;
-  renewLeases(
-    request: RenewLeasesRequest,
-    metadata: Metadata,
-    callback: (error: ServiceError | null, response: RenewLeasesResponse) => void,
-  ): ClientUnaryCall;
-  renewLeases(
-    request: RenewLeasesRequest,
-    metadata: Metadata,
-    options: Partial<CallOptions>,
-    callback: (error: ServiceError | null, response: RenewLeasesResponse) => void,
-  ): ClientUnaryCall;
-  watch(request: WatchRequest, options?: Partial<CallOptions>): ClientReadableStream<WatchResponse>;
-  watch(
-    request: WatchRequest,
-    metadata?: Metadata,
-    options?: Partial<CallOptions>,
-  ): ClientReadableStream<WatchResponse>;
   invalidateTag(
     request: InvalidateTagRequest,
     callback: (error: ServiceError | null, response: InvalidateTagResponse) => void,
@@ -9867,36 +4032,12 @@ export interface CacheServiceClient extends Client {
     options: Partial<CallOptions>,
     callback: (error: ServiceError | null, response: ScanResponse) => void,
   ): ClientUnaryCall;
-  export(
-    request: ExportRequest,
-    callback: (error: ServiceError | null, response: ExportResponse) => void,
-  ): ClientUnaryCall;
-  export(
-    request: ExportRequest,
-    metadata: Metadata,
-    callback: (error: ServiceError | null, response: ExportResponse) => void,
-  ): ClientUnaryCall;
-  export(
-    request: ExportRequest,
-    metadata: Metadata,
-    options: Partial<CallOptions>,
-    callback: (error: ServiceError | null, response: ExportResponse) => void,
-  ): ClientUnaryCall;
-  explain(
-    request: ExplainRequest,
-    callback: (error: ServiceError | null, response: ExplainResponse) => void,
-  ): ClientUnaryCall;
-  explain(
-    request: ExplainRequest,
-    metadata: Metadata,
-    callback: (error: ServiceError | null, response: ExplainResponse) => void,
-  ): ClientUnaryCall;
-  explain(
-    request: ExplainRequest,
-    metadata: Metadata,
-    options: Partial<CallOptions>,
-    callback: (error: ServiceError | null, response: ExplainResponse) => void,
-  ): ClientUnaryCall;
+  watch(request: WatchRequest, options?: Partial<CallOptions>): ClientReadableStream<WatchResponse>;
+  watch(
+    request: WatchRequest,
+    metadata?: Metadata,
+    options?: Partial<CallOptions>,
+  ): ClientReadableStream<WatchResponse>;
 }
 
 export const CacheServiceClient = makeGenericClientConstructor(

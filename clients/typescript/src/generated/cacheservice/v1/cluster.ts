@@ -47,19 +47,15 @@ export interface Member {
   address: string;
   state: MemberState;
   zone: string;
-  host: string;
+  failureDomain: string;
   weight: number;
   version: string;
-  epoch: bigint;
   incarnation: bigint;
   phase: MemberPhase;
-  absences: bigint;
   reason: string;
   virtualNodes: number;
   replicationFactor: number;
   protocol: number;
-  snapshot: bigint;
-  candidateSince: bigint;
   colocated: string[];
 }
 
@@ -70,7 +66,7 @@ export interface Topology {
   virtualNodes: number;
   replicationFactor: number;
   members: Member[];
-  protectedKeys: ProtectedKeys | undefined;
+  protectedKeys: KeySet | undefined;
   lacksMajority: boolean;
   retainedKeys: KeySet | undefined;
   origins: OriginSettings[];
@@ -89,14 +85,8 @@ export interface KeySet {
   exceptions: string[];
 }
 
-export interface ProtectedKeys {
-  byDefault: boolean;
-  exceptions: string[];
-}
-
 export interface DescribeResponse {
   topology: Topology | undefined;
-  ringEpoch: bigint;
 }
 
 export interface WatchTopologyRequest {
@@ -104,7 +94,6 @@ export interface WatchTopologyRequest {
 
 export interface WatchTopologyResponse {
   topology: Topology | undefined;
-  ringEpoch: bigint;
 }
 
 function createBaseDescribeRequest(): DescribeRequest {
@@ -156,19 +145,15 @@ function createBaseMember(): Member {
     address: "",
     state: 0,
     zone: "",
-    host: "",
+    failureDomain: "",
     weight: 0,
     version: "",
-    epoch: 0n,
     incarnation: 0n,
     phase: 0,
-    absences: 0n,
     reason: "",
     virtualNodes: 0,
     replicationFactor: 0,
     protocol: 0,
-    snapshot: 0n,
-    candidateSince: 0n,
     colocated: [],
   };
 }
@@ -187,20 +172,14 @@ export const Member: MessageFns<Member> = {
     if (message.zone !== "") {
       writer.uint32(34).string(message.zone);
     }
-    if (message.host !== "") {
-      writer.uint32(98).string(message.host);
+    if (message.failureDomain !== "") {
+      writer.uint32(42).string(message.failureDomain);
     }
     if (message.weight !== 0) {
-      writer.uint32(40).uint32(message.weight);
+      writer.uint32(48).uint32(message.weight);
     }
     if (message.version !== "") {
-      writer.uint32(50).string(message.version);
-    }
-    if (message.epoch !== 0n) {
-      if (BigInt.asUintN(64, message.epoch) !== message.epoch) {
-        throw new globalThis.Error("value provided for field message.epoch of type uint64 too large");
-      }
-      writer.uint32(56).uint64(message.epoch);
+      writer.uint32(58).string(message.version);
     }
     if (message.incarnation !== 0n) {
       if (BigInt.asUintN(64, message.incarnation) !== message.incarnation) {
@@ -211,38 +190,20 @@ export const Member: MessageFns<Member> = {
     if (message.phase !== 0) {
       writer.uint32(72).int32(message.phase);
     }
-    if (message.absences !== 0n) {
-      if (BigInt.asUintN(64, message.absences) !== message.absences) {
-        throw new globalThis.Error("value provided for field message.absences of type uint64 too large");
-      }
-      writer.uint32(88).uint64(message.absences);
-    }
     if (message.reason !== "") {
       writer.uint32(82).string(message.reason);
     }
     if (message.virtualNodes !== 0) {
-      writer.uint32(104).uint32(message.virtualNodes);
+      writer.uint32(88).uint32(message.virtualNodes);
     }
     if (message.replicationFactor !== 0) {
-      writer.uint32(112).uint32(message.replicationFactor);
+      writer.uint32(96).uint32(message.replicationFactor);
     }
     if (message.protocol !== 0) {
-      writer.uint32(120).uint32(message.protocol);
-    }
-    if (message.snapshot !== 0n) {
-      if (BigInt.asUintN(64, message.snapshot) !== message.snapshot) {
-        throw new globalThis.Error("value provided for field message.snapshot of type uint64 too large");
-      }
-      writer.uint32(128).uint64(message.snapshot);
-    }
-    if (message.candidateSince !== 0n) {
-      if (BigInt.asUintN(64, message.candidateSince) !== message.candidateSince) {
-        throw new globalThis.Error("value provided for field message.candidateSince of type uint64 too large");
-      }
-      writer.uint32(144).uint64(message.candidateSince);
+      writer.uint32(104).uint32(message.protocol);
     }
     for (const v of message.colocated) {
-      writer.uint32(402).string(v!);
+      writer.uint32(114).string(v!);
     }
     return writer;
   },
@@ -292,36 +253,28 @@ export const Member: MessageFns<Member> = {
             message.zone = reader.string();
             continue;
           }
-          case 12: {
-            if (tag !== 98) {
+          case 5: {
+            if (tag !== 42) {
               break;
             }
 
-            message.host = reader.string();
+            message.failureDomain = reader.string();
             continue;
           }
-          case 5: {
-            if (tag !== 40) {
+          case 6: {
+            if (tag !== 48) {
               break;
             }
 
             message.weight = reader.uint32();
             continue;
           }
-          case 6: {
-            if (tag !== 50) {
+          case 7: {
+            if (tag !== 58) {
               break;
             }
 
             message.version = reader.string();
-            continue;
-          }
-          case 7: {
-            if (tag !== 56) {
-              break;
-            }
-
-            message.epoch = reader.uint64() as bigint;
             continue;
           }
           case 8: {
@@ -340,14 +293,6 @@ export const Member: MessageFns<Member> = {
             message.phase = reader.int32() as any;
             continue;
           }
-          case 11: {
-            if (tag !== 88) {
-              break;
-            }
-
-            message.absences = reader.uint64() as bigint;
-            continue;
-          }
           case 10: {
             if (tag !== 82) {
               break;
@@ -356,48 +301,32 @@ export const Member: MessageFns<Member> = {
             message.reason = reader.string();
             continue;
           }
-          case 13: {
-            if (tag !== 104) {
+          case 11: {
+            if (tag !== 88) {
               break;
             }
 
             message.virtualNodes = reader.uint32();
             continue;
           }
-          case 14: {
-            if (tag !== 112) {
+          case 12: {
+            if (tag !== 96) {
               break;
             }
 
             message.replicationFactor = reader.uint32();
             continue;
           }
-          case 15: {
-            if (tag !== 120) {
+          case 13: {
+            if (tag !== 104) {
               break;
             }
 
             message.protocol = reader.uint32();
             continue;
           }
-          case 16: {
-            if (tag !== 128) {
-              break;
-            }
-
-            message.snapshot = reader.uint64() as bigint;
-            continue;
-          }
-          case 18: {
-            if (tag !== 144) {
-              break;
-            }
-
-            message.candidateSince = reader.uint64() as bigint;
-            continue;
-          }
-          case 50: {
-            if (tag !== 402) {
+          case 14: {
+            if (tag !== 114) {
               break;
             }
 
@@ -425,23 +354,17 @@ export const Member: MessageFns<Member> = {
     message.address = object.address ?? "";
     message.state = object.state ?? 0;
     message.zone = object.zone ?? "";
-    message.host = object.host ?? "";
+    message.failureDomain = object.failureDomain ?? "";
     message.weight = object.weight ?? 0;
     message.version = object.version ?? "";
-    message.epoch = (object.epoch !== undefined && object.epoch !== null) ? BigInt(object.epoch) : 0n;
     message.incarnation = (object.incarnation !== undefined && object.incarnation !== null)
       ? BigInt(object.incarnation)
       : 0n;
     message.phase = object.phase ?? 0;
-    message.absences = (object.absences !== undefined && object.absences !== null) ? BigInt(object.absences) : 0n;
     message.reason = object.reason ?? "";
     message.virtualNodes = object.virtualNodes ?? 0;
     message.replicationFactor = object.replicationFactor ?? 0;
     message.protocol = object.protocol ?? 0;
-    message.snapshot = (object.snapshot !== undefined && object.snapshot !== null) ? BigInt(object.snapshot) : 0n;
-    message.candidateSince = (object.candidateSince !== undefined && object.candidateSince !== null)
-      ? BigInt(object.candidateSince)
-      : 0n;
     message.colocated = object.colocated?.map((e) => e) || [];
     return message;
   },
@@ -487,19 +410,19 @@ export const Topology: MessageFns<Topology> = {
       Member.encode(v!, writer.uint32(50).fork()).join();
     }
     if (message.protectedKeys !== undefined) {
-      ProtectedKeys.encode(message.protectedKeys, writer.uint32(58).fork()).join();
+      KeySet.encode(message.protectedKeys, writer.uint32(58).fork()).join();
     }
     if (message.lacksMajority !== false) {
       writer.uint32(64).bool(message.lacksMajority);
     }
     if (message.retainedKeys !== undefined) {
-      KeySet.encode(message.retainedKeys, writer.uint32(82).fork()).join();
+      KeySet.encode(message.retainedKeys, writer.uint32(74).fork()).join();
     }
     for (const v of message.origins) {
-      OriginSettings.encode(v!, writer.uint32(90).fork()).join();
+      OriginSettings.encode(v!, writer.uint32(82).fork()).join();
     }
     if (message.loadingClients !== 0) {
-      writer.uint32(96).uint32(message.loadingClients);
+      writer.uint32(88).uint32(message.loadingClients);
     }
     return writer;
   },
@@ -570,7 +493,7 @@ export const Topology: MessageFns<Topology> = {
               break;
             }
 
-            message.protectedKeys = ProtectedKeys.decode(reader, reader.uint32());
+            message.protectedKeys = KeySet.decode(reader, reader.uint32());
             continue;
           }
           case 8: {
@@ -581,24 +504,24 @@ export const Topology: MessageFns<Topology> = {
             message.lacksMajority = reader.bool();
             continue;
           }
-          case 10: {
-            if (tag !== 82) {
+          case 9: {
+            if (tag !== 74) {
               break;
             }
 
             message.retainedKeys = KeySet.decode(reader, reader.uint32());
             continue;
           }
-          case 11: {
-            if (tag !== 90) {
+          case 10: {
+            if (tag !== 82) {
               break;
             }
 
             message.origins.push(OriginSettings.decode(reader, reader.uint32()));
             continue;
           }
-          case 12: {
-            if (tag !== 96) {
+          case 11: {
+            if (tag !== 88) {
               break;
             }
 
@@ -629,7 +552,7 @@ export const Topology: MessageFns<Topology> = {
     message.replicationFactor = object.replicationFactor ?? 0;
     message.members = object.members?.map((e) => Member.fromPartial(e)) || [];
     message.protectedKeys = (object.protectedKeys !== undefined && object.protectedKeys !== null)
-      ? ProtectedKeys.fromPartial(object.protectedKeys)
+      ? KeySet.fromPartial(object.protectedKeys)
       : undefined;
     message.lacksMajority = object.lacksMajority ?? false;
     message.retainedKeys = (object.retainedKeys !== undefined && object.retainedKeys !== null)
@@ -799,87 +722,14 @@ export const KeySet: MessageFns<KeySet> = {
   },
 };
 
-function createBaseProtectedKeys(): ProtectedKeys {
-  return { byDefault: false, exceptions: [] };
-}
-
-export const ProtectedKeys: MessageFns<ProtectedKeys> = {
-  encode(message: ProtectedKeys, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.byDefault !== false) {
-      writer.uint32(8).bool(message.byDefault);
-    }
-    for (const v of message.exceptions) {
-      writer.uint32(18).string(v!);
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): ProtectedKeys {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseProtectedKeys();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 8) {
-              break;
-            }
-
-            message.byDefault = reader.bool();
-            continue;
-          }
-          case 2: {
-            if (tag !== 18) {
-              break;
-            }
-
-            message.exceptions.push(reader.string());
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<ProtectedKeys>): ProtectedKeys {
-    return ProtectedKeys.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<ProtectedKeys>): ProtectedKeys {
-    const message = createBaseProtectedKeys();
-    message.byDefault = object.byDefault ?? false;
-    message.exceptions = object.exceptions?.map((e) => e) || [];
-    return message;
-  },
-};
-
 function createBaseDescribeResponse(): DescribeResponse {
-  return { topology: undefined, ringEpoch: 0n };
+  return { topology: undefined };
 }
 
 export const DescribeResponse: MessageFns<DescribeResponse> = {
   encode(message: DescribeResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
     if (message.topology !== undefined) {
       Topology.encode(message.topology, writer.uint32(10).fork()).join();
-    }
-    if (message.ringEpoch !== 0n) {
-      if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
-        throw new globalThis.Error("value provided for field message.ringEpoch of type fixed64 too large");
-      }
-      writer.uint32(121).fixed64(message.ringEpoch);
     }
     return writer;
   },
@@ -905,14 +755,6 @@ export const DescribeResponse: MessageFns<DescribeResponse> = {
             message.topology = Topology.decode(reader, reader.uint32());
             continue;
           }
-          case 15: {
-            if (tag !== 121) {
-              break;
-            }
-
-            message.ringEpoch = reader.fixed64() as bigint;
-            continue;
-          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -933,7 +775,6 @@ export const DescribeResponse: MessageFns<DescribeResponse> = {
     message.topology = (object.topology !== undefined && object.topology !== null)
       ? Topology.fromPartial(object.topology)
       : undefined;
-    message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
     return message;
   },
 };
@@ -982,19 +823,13 @@ export const WatchTopologyRequest: MessageFns<WatchTopologyRequest> = {
 };
 
 function createBaseWatchTopologyResponse(): WatchTopologyResponse {
-  return { topology: undefined, ringEpoch: 0n };
+  return { topology: undefined };
 }
 
 export const WatchTopologyResponse: MessageFns<WatchTopologyResponse> = {
   encode(message: WatchTopologyResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
     if (message.topology !== undefined) {
       Topology.encode(message.topology, writer.uint32(10).fork()).join();
-    }
-    if (message.ringEpoch !== 0n) {
-      if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
-        throw new globalThis.Error("value provided for field message.ringEpoch of type fixed64 too large");
-      }
-      writer.uint32(121).fixed64(message.ringEpoch);
     }
     return writer;
   },
@@ -1020,14 +855,6 @@ export const WatchTopologyResponse: MessageFns<WatchTopologyResponse> = {
             message.topology = Topology.decode(reader, reader.uint32());
             continue;
           }
-          case 15: {
-            if (tag !== 121) {
-              break;
-            }
-
-            message.ringEpoch = reader.fixed64() as bigint;
-            continue;
-          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1048,7 +875,6 @@ export const WatchTopologyResponse: MessageFns<WatchTopologyResponse> = {
     message.topology = (object.topology !== undefined && object.topology !== null)
       ? Topology.fromPartial(object.topology)
       : undefined;
-    message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
     return message;
   },
 };

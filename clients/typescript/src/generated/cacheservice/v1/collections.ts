@@ -16,6 +16,7 @@ import {
   type UntypedServiceImplementation,
 } from "@grpc/grpc-js";
 import { Status } from "../../google/rpc/status.js";
+import { Attempt } from "./cache.js";
 
 export enum CollectionOutcome {
   UNSPECIFIED = 0,
@@ -42,12 +43,12 @@ export enum SetCombination {
   UNRECOGNIZED = -1,
 }
 
-export interface CollectionTerms {
+export interface CollectionOptions {
   ttlSeconds: number;
   renews: boolean;
   tags: string[];
   ifVersion?: bigint | undefined;
-  requestId: Buffer;
+  idempotencyKey: Buffer;
   leaseToken: Buffer;
   ifPresent: boolean;
   attempt: Attempt | undefined;
@@ -60,9 +61,13 @@ export interface CollectionState {
   replicas: number;
 }
 
-export interface CopyTerms {
-  ttlMs: bigint;
-  ringEpoch: bigint;
+export interface SortedSetAddRequest {
+  key: string;
+  members: ScoredMember[];
+  rule: ScoreRule;
+  keepHighest: number;
+  keepLowest: number;
+  options: CollectionOptions | undefined;
 }
 
 export interface ScoredMember {
@@ -70,20 +75,10 @@ export interface ScoredMember {
   score: number;
 }
 
-export interface SortedSetAddRequest {
-  key: string;
-  members: ScoredMember[];
-  rule: ScoreRule;
-  keepHighest: number;
-  keepLowest: number;
-  terms: CollectionTerms | undefined;
-}
-
 export interface SortedSetAddResponse {
   state: CollectionState | undefined;
   added: number;
   changed: number;
-  ringEpoch: bigint;
 }
 
 export interface SortedSetIncrementRequest {
@@ -92,13 +87,22 @@ export interface SortedSetIncrementRequest {
   delta: number;
   keepHighest: number;
   keepLowest: number;
-  terms: CollectionTerms | undefined;
+  options: CollectionOptions | undefined;
 }
 
 export interface SortedSetIncrementResponse {
   state: CollectionState | undefined;
   score: number;
-  ringEpoch: bigint;
+}
+
+export interface SortedSetRemoveRequest {
+  key: string;
+  members?: Names | undefined;
+  ranks?: RankRange | undefined;
+  scores?: ScoreRange | undefined;
+  highestFirst: boolean;
+  options: CollectionOptions | undefined;
+  limit: number;
 }
 
 export interface Names {
@@ -117,20 +121,9 @@ export interface ScoreRange {
   excludesMax: boolean;
 }
 
-export interface SortedSetRemoveRequest {
-  key: string;
-  members?: Names | undefined;
-  ranks?: RankRange | undefined;
-  scores?: ScoreRange | undefined;
-  highestFirst: boolean;
-  terms: CollectionTerms | undefined;
-  limit: number;
-}
-
 export interface SortedSetRemoveResponse {
   state: CollectionState | undefined;
   removed: number;
-  ringEpoch: bigint;
 }
 
 export interface SortedSetRangeRequest {
@@ -144,13 +137,7 @@ export interface SortedSetRangeRequest {
   valuesUnder?: string | undefined;
   withoutScores: boolean;
   unlimited: boolean;
-  forCopy: boolean;
   inLoader: boolean;
-}
-
-export interface MemberError {
-  index: number;
-  status: Status | undefined;
 }
 
 export interface SortedSetRangeResponse {
@@ -163,15 +150,23 @@ export interface SortedSetRangeResponse {
   matching: number;
   size: number;
   version: bigint;
-  copyTerms: CopyTerms | undefined;
-  ringEpoch: bigint;
+}
+
+export interface MemberError {
+  index: number;
+  status: Status | undefined;
 }
 
 export interface SortedSetScoresRequest {
   key: string;
   members: string[];
-  forCopy: boolean;
   inLoader: boolean;
+}
+
+export interface SortedSetScoresResponse {
+  scores: MemberScore[];
+  size: number;
+  version: bigint;
 }
 
 export interface MemberScore {
@@ -180,12 +175,11 @@ export interface MemberScore {
   rank: number;
 }
 
-export interface SortedSetScoresResponse {
-  scores: MemberScore[];
-  size: number;
-  version: bigint;
-  copyTerms: CopyTerms | undefined;
-  ringEpoch: bigint;
+export interface HashSetRequest {
+  key: string;
+  fields: HashField[];
+  ifAbsent: boolean;
+  options: CollectionOptions | undefined;
 }
 
 export interface HashField {
@@ -194,17 +188,9 @@ export interface HashField {
   ttlSeconds: number;
 }
 
-export interface HashSetRequest {
-  key: string;
-  fields: HashField[];
-  ifAbsent: boolean;
-  terms: CollectionTerms | undefined;
-}
-
 export interface HashSetResponse {
   state: CollectionState | undefined;
   added: number;
-  ringEpoch: bigint;
 }
 
 export interface HashGetRequest {
@@ -212,7 +198,6 @@ export interface HashGetRequest {
   names: string[];
   after: string;
   limit: number;
-  forCopy: boolean;
   inLoader: boolean;
 }
 
@@ -221,20 +206,17 @@ export interface HashGetResponse {
   size: number;
   version: bigint;
   next: string;
-  copyTerms: CopyTerms | undefined;
-  ringEpoch: bigint;
 }
 
 export interface HashRemoveRequest {
   key: string;
   names: string[];
-  terms: CollectionTerms | undefined;
+  options: CollectionOptions | undefined;
 }
 
 export interface HashRemoveResponse {
   state: CollectionState | undefined;
   removed: number;
-  ringEpoch: bigint;
 }
 
 export interface HashIncrementRequest {
@@ -242,13 +224,12 @@ export interface HashIncrementRequest {
   name: string;
   delta: bigint;
   initial: bigint;
-  terms: CollectionTerms | undefined;
+  options: CollectionOptions | undefined;
 }
 
 export interface HashIncrementResponse {
   state: CollectionState | undefined;
   value: bigint;
-  ringEpoch: bigint;
 }
 
 export interface ListPushRequest {
@@ -256,24 +237,20 @@ export interface ListPushRequest {
   elements: Buffer[];
   atFront: boolean;
   keepNewest: number;
-  terms: CollectionTerms | undefined;
+  options: CollectionOptions | undefined;
 }
 
 export interface ListPushResponse {
   state: CollectionState | undefined;
-  ringEpoch: bigint;
 }
 
 export interface ListPopRequest {
   key: string;
   count: number;
   atFront: boolean;
-  terms: CollectionTerms | undefined;
+  options: CollectionOptions | undefined;
   maxBytes: number;
-  sharesResponse: boolean;
-  waitMs: number;
-  waitOnly: boolean;
-  waitedMs: number;
+  waitSeconds: number;
 }
 
 export interface ListPopResponse {
@@ -282,8 +259,6 @@ export interface ListPopResponse {
   ttlSeconds: number;
   tags: string[];
   hasMore: boolean;
-  isDue: boolean;
-  ringEpoch: bigint;
 }
 
 export interface ListRangeRequest {
@@ -291,7 +266,6 @@ export interface ListRangeRequest {
   first: number;
   count: number;
   unlimited: boolean;
-  forCopy: boolean;
   inLoader: boolean;
 }
 
@@ -300,38 +274,33 @@ export interface ListRangeResponse {
   hasMore: boolean;
   size: number;
   version: bigint;
-  copyTerms: CopyTerms | undefined;
-  ringEpoch: bigint;
 }
 
 export interface SetAddRequest {
   key: string;
   members: string[];
-  terms: CollectionTerms | undefined;
+  options: CollectionOptions | undefined;
 }
 
 export interface SetAddResponse {
   state: CollectionState | undefined;
   added: number;
-  ringEpoch: bigint;
 }
 
 export interface SetRemoveRequest {
   key: string;
   members: string[];
-  terms: CollectionTerms | undefined;
+  options: CollectionOptions | undefined;
 }
 
 export interface SetRemoveResponse {
   state: CollectionState | undefined;
   removed: number;
-  ringEpoch: bigint;
 }
 
 export interface SetContainsRequest {
   key: string;
   members: string[];
-  forCopy: boolean;
   inLoader: boolean;
 }
 
@@ -339,8 +308,6 @@ export interface SetContainsResponse {
   found: boolean[];
   size: number;
   version: bigint;
-  copyTerms: CopyTerms | undefined;
-  ringEpoch: bigint;
 }
 
 export interface SetMembersRequest {
@@ -348,7 +315,6 @@ export interface SetMembersRequest {
   after: string;
   limit: number;
   atRandom: boolean;
-  forCopy: boolean;
   inLoader: boolean;
 }
 
@@ -357,8 +323,6 @@ export interface SetMembersResponse {
   hasMore: boolean;
   size: number;
   version: bigint;
-  copyTerms: CopyTerms | undefined;
-  ringEpoch: bigint;
 }
 
 export interface SetCombineRequest {
@@ -372,70 +336,23 @@ export interface SetCombineResponse {
   members: string[];
   size: number;
   hasMore: boolean;
-  ringEpoch: bigint;
 }
 
-export interface CollectionOperation {
-  sortedSetAdd?: SortedSetAddRequest | undefined;
-  sortedSetIncrement?: SortedSetIncrementRequest | undefined;
-  sortedSetRemove?: SortedSetRemoveRequest | undefined;
-  sortedSetRange?: SortedSetRangeRequest | undefined;
-  sortedSetScores?: SortedSetScoresRequest | undefined;
-  hashSet?: HashSetRequest | undefined;
-  hashGet?: HashGetRequest | undefined;
-  hashRemove?: HashRemoveRequest | undefined;
-  hashIncrement?: HashIncrementRequest | undefined;
-  listPush?: ListPushRequest | undefined;
-  listPop?: ListPopRequest | undefined;
-  listRange?: ListRangeRequest | undefined;
-  setAdd?: SetAddRequest | undefined;
-  setRemove?: SetRemoveRequest | undefined;
-  setContains?: SetContainsRequest | undefined;
-  setMembers?: SetMembersRequest | undefined;
-  setCombine?: SetCombineRequest | undefined;
-}
-
-export interface CollectionResult {
-  sortedSetAdd?: SortedSetAddResponse | undefined;
-  sortedSetIncrement?: SortedSetIncrementResponse | undefined;
-  sortedSetRemove?: SortedSetRemoveResponse | undefined;
-  sortedSetRange?: SortedSetRangeResponse | undefined;
-  sortedSetScores?: SortedSetScoresResponse | undefined;
-  hashSet?: HashSetResponse | undefined;
-  hashGet?: HashGetResponse | undefined;
-  hashRemove?: HashRemoveResponse | undefined;
-  hashIncrement?: HashIncrementResponse | undefined;
-  listPush?: ListPushResponse | undefined;
-  listPop?: ListPopResponse | undefined;
-  listRange?: ListRangeResponse | undefined;
-  setAdd?: SetAddResponse | undefined;
-  setRemove?: SetRemoveResponse | undefined;
-  setContains?: SetContainsResponse | undefined;
-  setMembers?: SetMembersResponse | undefined;
-  setCombine?: SetCombineResponse | undefined;
-}
-
-export interface Attempt {
-  requestId: bigint;
-  retryWindowMs: number;
-  timeoutMs: number;
-}
-
-function createBaseCollectionTerms(): CollectionTerms {
+function createBaseCollectionOptions(): CollectionOptions {
   return {
     ttlSeconds: 0,
     renews: false,
     tags: [],
     ifVersion: undefined,
-    requestId: Buffer.alloc(0),
+    idempotencyKey: Buffer.alloc(0),
     leaseToken: Buffer.alloc(0),
     ifPresent: false,
     attempt: undefined,
   };
 }
 
-export const CollectionTerms: MessageFns<CollectionTerms> = {
-  encode(message: CollectionTerms, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+export const CollectionOptions: MessageFns<CollectionOptions> = {
+  encode(message: CollectionOptions, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
     if (message.ttlSeconds !== 0) {
       writer.uint32(9).double(message.ttlSeconds);
     }
@@ -451,8 +368,8 @@ export const CollectionTerms: MessageFns<CollectionTerms> = {
       }
       writer.uint32(32).uint64(message.ifVersion);
     }
-    if (message.requestId.length !== 0) {
-      writer.uint32(42).bytes(message.requestId);
+    if (message.idempotencyKey.length !== 0) {
+      writer.uint32(42).bytes(message.idempotencyKey);
     }
     if (message.leaseToken.length !== 0) {
       writer.uint32(50).bytes(message.leaseToken);
@@ -461,12 +378,12 @@ export const CollectionTerms: MessageFns<CollectionTerms> = {
       writer.uint32(56).bool(message.ifPresent);
     }
     if (message.attempt !== undefined) {
-      Attempt.encode(message.attempt, writer.uint32(122).fork()).join();
+      Attempt.encode(message.attempt, writer.uint32(66).fork()).join();
     }
     return writer;
   },
 
-  decode(input: BinaryReader | Uint8Array, length?: number): CollectionTerms {
+  decode(input: BinaryReader | Uint8Array, length?: number): CollectionOptions {
     const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
     const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
     if (previousRecursionDepth >= 100) {
@@ -475,7 +392,7 @@ export const CollectionTerms: MessageFns<CollectionTerms> = {
     (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
     try {
       const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseCollectionTerms();
+      const message = createBaseCollectionOptions();
       while (reader.pos < end) {
         const tag = reader.uint32();
         switch (tag >>> 3) {
@@ -516,7 +433,7 @@ export const CollectionTerms: MessageFns<CollectionTerms> = {
               break;
             }
 
-            message.requestId = Buffer.from(reader.bytes());
+            message.idempotencyKey = Buffer.from(reader.bytes());
             continue;
           }
           case 6: {
@@ -535,8 +452,8 @@ export const CollectionTerms: MessageFns<CollectionTerms> = {
             message.ifPresent = reader.bool();
             continue;
           }
-          case 15: {
-            if (tag !== 122) {
+          case 8: {
+            if (tag !== 66) {
               break;
             }
 
@@ -555,18 +472,18 @@ export const CollectionTerms: MessageFns<CollectionTerms> = {
     }
   },
 
-  create(base?: DeepPartial<CollectionTerms>): CollectionTerms {
-    return CollectionTerms.fromPartial(base ?? {});
+  create(base?: DeepPartial<CollectionOptions>): CollectionOptions {
+    return CollectionOptions.fromPartial(base ?? {});
   },
-  fromPartial(object: DeepPartial<CollectionTerms>): CollectionTerms {
-    const message = createBaseCollectionTerms();
+  fromPartial(object: DeepPartial<CollectionOptions>): CollectionOptions {
+    const message = createBaseCollectionOptions();
     message.ttlSeconds = object.ttlSeconds ?? 0;
     message.renews = object.renews ?? false;
     message.tags = object.tags?.map((e) => e) || [];
     message.ifVersion = (object.ifVersion !== undefined && object.ifVersion !== null)
       ? BigInt(object.ifVersion)
       : undefined;
-    message.requestId = object.requestId ?? Buffer.alloc(0);
+    message.idempotencyKey = object.idempotencyKey ?? Buffer.alloc(0);
     message.leaseToken = object.leaseToken ?? Buffer.alloc(0);
     message.ifPresent = object.ifPresent ?? false;
     message.attempt = (object.attempt !== undefined && object.attempt !== null)
@@ -670,28 +587,34 @@ export const CollectionState: MessageFns<CollectionState> = {
   },
 };
 
-function createBaseCopyTerms(): CopyTerms {
-  return { ttlMs: 0n, ringEpoch: 0n };
+function createBaseSortedSetAddRequest(): SortedSetAddRequest {
+  return { key: "", members: [], rule: 0, keepHighest: 0, keepLowest: 0, options: undefined };
 }
 
-export const CopyTerms: MessageFns<CopyTerms> = {
-  encode(message: CopyTerms, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.ttlMs !== 0n) {
-      if (BigInt.asUintN(64, message.ttlMs) !== message.ttlMs) {
-        throw new globalThis.Error("value provided for field message.ttlMs of type uint64 too large");
-      }
-      writer.uint32(8).uint64(message.ttlMs);
+export const SortedSetAddRequest: MessageFns<SortedSetAddRequest> = {
+  encode(message: SortedSetAddRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.key !== "") {
+      writer.uint32(10).string(message.key);
     }
-    if (message.ringEpoch !== 0n) {
-      if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
-        throw new globalThis.Error("value provided for field message.ringEpoch of type fixed64 too large");
-      }
-      writer.uint32(17).fixed64(message.ringEpoch);
+    for (const v of message.members) {
+      ScoredMember.encode(v!, writer.uint32(18).fork()).join();
+    }
+    if (message.rule !== 0) {
+      writer.uint32(24).int32(message.rule);
+    }
+    if (message.keepHighest !== 0) {
+      writer.uint32(32).uint32(message.keepHighest);
+    }
+    if (message.keepLowest !== 0) {
+      writer.uint32(40).uint32(message.keepLowest);
+    }
+    if (message.options !== undefined) {
+      CollectionOptions.encode(message.options, writer.uint32(50).fork()).join();
     }
     return writer;
   },
 
-  decode(input: BinaryReader | Uint8Array, length?: number): CopyTerms {
+  decode(input: BinaryReader | Uint8Array, length?: number): SortedSetAddRequest {
     const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
     const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
     if (previousRecursionDepth >= 100) {
@@ -700,24 +623,56 @@ export const CopyTerms: MessageFns<CopyTerms> = {
     (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
     try {
       const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseCopyTerms();
+      const message = createBaseSortedSetAddRequest();
       while (reader.pos < end) {
         const tag = reader.uint32();
         switch (tag >>> 3) {
           case 1: {
-            if (tag !== 8) {
+            if (tag !== 10) {
               break;
             }
 
-            message.ttlMs = reader.uint64() as bigint;
+            message.key = reader.string();
             continue;
           }
           case 2: {
-            if (tag !== 17) {
+            if (tag !== 18) {
               break;
             }
 
-            message.ringEpoch = reader.fixed64() as bigint;
+            message.members.push(ScoredMember.decode(reader, reader.uint32()));
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.rule = reader.int32() as any;
+            continue;
+          }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.keepHighest = reader.uint32();
+            continue;
+          }
+          case 5: {
+            if (tag !== 40) {
+              break;
+            }
+
+            message.keepLowest = reader.uint32();
+            continue;
+          }
+          case 6: {
+            if (tag !== 50) {
+              break;
+            }
+
+            message.options = CollectionOptions.decode(reader, reader.uint32());
             continue;
           }
         }
@@ -732,13 +687,19 @@ export const CopyTerms: MessageFns<CopyTerms> = {
     }
   },
 
-  create(base?: DeepPartial<CopyTerms>): CopyTerms {
-    return CopyTerms.fromPartial(base ?? {});
+  create(base?: DeepPartial<SortedSetAddRequest>): SortedSetAddRequest {
+    return SortedSetAddRequest.fromPartial(base ?? {});
   },
-  fromPartial(object: DeepPartial<CopyTerms>): CopyTerms {
-    const message = createBaseCopyTerms();
-    message.ttlMs = (object.ttlMs !== undefined && object.ttlMs !== null) ? BigInt(object.ttlMs) : 0n;
-    message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
+  fromPartial(object: DeepPartial<SortedSetAddRequest>): SortedSetAddRequest {
+    const message = createBaseSortedSetAddRequest();
+    message.key = object.key ?? "";
+    message.members = object.members?.map((e) => ScoredMember.fromPartial(e)) || [];
+    message.rule = object.rule ?? 0;
+    message.keepHighest = object.keepHighest ?? 0;
+    message.keepLowest = object.keepLowest ?? 0;
+    message.options = (object.options !== undefined && object.options !== null)
+      ? CollectionOptions.fromPartial(object.options)
+      : undefined;
     return message;
   },
 };
@@ -810,125 +771,8 @@ export const ScoredMember: MessageFns<ScoredMember> = {
   },
 };
 
-function createBaseSortedSetAddRequest(): SortedSetAddRequest {
-  return { key: "", members: [], rule: 0, keepHighest: 0, keepLowest: 0, terms: undefined };
-}
-
-export const SortedSetAddRequest: MessageFns<SortedSetAddRequest> = {
-  encode(message: SortedSetAddRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.key !== "") {
-      writer.uint32(10).string(message.key);
-    }
-    for (const v of message.members) {
-      ScoredMember.encode(v!, writer.uint32(18).fork()).join();
-    }
-    if (message.rule !== 0) {
-      writer.uint32(24).int32(message.rule);
-    }
-    if (message.keepHighest !== 0) {
-      writer.uint32(32).uint32(message.keepHighest);
-    }
-    if (message.keepLowest !== 0) {
-      writer.uint32(40).uint32(message.keepLowest);
-    }
-    if (message.terms !== undefined) {
-      CollectionTerms.encode(message.terms, writer.uint32(50).fork()).join();
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): SortedSetAddRequest {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseSortedSetAddRequest();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 10) {
-              break;
-            }
-
-            message.key = reader.string();
-            continue;
-          }
-          case 2: {
-            if (tag !== 18) {
-              break;
-            }
-
-            message.members.push(ScoredMember.decode(reader, reader.uint32()));
-            continue;
-          }
-          case 3: {
-            if (tag !== 24) {
-              break;
-            }
-
-            message.rule = reader.int32() as any;
-            continue;
-          }
-          case 4: {
-            if (tag !== 32) {
-              break;
-            }
-
-            message.keepHighest = reader.uint32();
-            continue;
-          }
-          case 5: {
-            if (tag !== 40) {
-              break;
-            }
-
-            message.keepLowest = reader.uint32();
-            continue;
-          }
-          case 6: {
-            if (tag !== 50) {
-              break;
-            }
-
-            message.terms = CollectionTerms.decode(reader, reader.uint32());
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<SortedSetAddRequest>): SortedSetAddRequest {
-    return SortedSetAddRequest.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<SortedSetAddRequest>): SortedSetAddRequest {
-    const message = createBaseSortedSetAddRequest();
-    message.key = object.key ?? "";
-    message.members = object.members?.map((e) => ScoredMember.fromPartial(e)) || [];
-    message.rule = object.rule ?? 0;
-    message.keepHighest = object.keepHighest ?? 0;
-    message.keepLowest = object.keepLowest ?? 0;
-    message.terms = (object.terms !== undefined && object.terms !== null)
-      ? CollectionTerms.fromPartial(object.terms)
-      : undefined;
-    return message;
-  },
-};
-
 function createBaseSortedSetAddResponse(): SortedSetAddResponse {
-  return { state: undefined, added: 0, changed: 0, ringEpoch: 0n };
+  return { state: undefined, added: 0, changed: 0 };
 }
 
 export const SortedSetAddResponse: MessageFns<SortedSetAddResponse> = {
@@ -941,12 +785,6 @@ export const SortedSetAddResponse: MessageFns<SortedSetAddResponse> = {
     }
     if (message.changed !== 0) {
       writer.uint32(24).uint32(message.changed);
-    }
-    if (message.ringEpoch !== 0n) {
-      if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
-        throw new globalThis.Error("value provided for field message.ringEpoch of type fixed64 too large");
-      }
-      writer.uint32(121).fixed64(message.ringEpoch);
     }
     return writer;
   },
@@ -988,14 +826,6 @@ export const SortedSetAddResponse: MessageFns<SortedSetAddResponse> = {
             message.changed = reader.uint32();
             continue;
           }
-          case 15: {
-            if (tag !== 121) {
-              break;
-            }
-
-            message.ringEpoch = reader.fixed64() as bigint;
-            continue;
-          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1018,13 +848,12 @@ export const SortedSetAddResponse: MessageFns<SortedSetAddResponse> = {
       : undefined;
     message.added = object.added ?? 0;
     message.changed = object.changed ?? 0;
-    message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
     return message;
   },
 };
 
 function createBaseSortedSetIncrementRequest(): SortedSetIncrementRequest {
-  return { key: "", member: "", delta: 0, keepHighest: 0, keepLowest: 0, terms: undefined };
+  return { key: "", member: "", delta: 0, keepHighest: 0, keepLowest: 0, options: undefined };
 }
 
 export const SortedSetIncrementRequest: MessageFns<SortedSetIncrementRequest> = {
@@ -1044,8 +873,8 @@ export const SortedSetIncrementRequest: MessageFns<SortedSetIncrementRequest> = 
     if (message.keepLowest !== 0) {
       writer.uint32(40).uint32(message.keepLowest);
     }
-    if (message.terms !== undefined) {
-      CollectionTerms.encode(message.terms, writer.uint32(50).fork()).join();
+    if (message.options !== undefined) {
+      CollectionOptions.encode(message.options, writer.uint32(50).fork()).join();
     }
     return writer;
   },
@@ -1108,7 +937,7 @@ export const SortedSetIncrementRequest: MessageFns<SortedSetIncrementRequest> = 
               break;
             }
 
-            message.terms = CollectionTerms.decode(reader, reader.uint32());
+            message.options = CollectionOptions.decode(reader, reader.uint32());
             continue;
           }
         }
@@ -1133,15 +962,15 @@ export const SortedSetIncrementRequest: MessageFns<SortedSetIncrementRequest> = 
     message.delta = object.delta ?? 0;
     message.keepHighest = object.keepHighest ?? 0;
     message.keepLowest = object.keepLowest ?? 0;
-    message.terms = (object.terms !== undefined && object.terms !== null)
-      ? CollectionTerms.fromPartial(object.terms)
+    message.options = (object.options !== undefined && object.options !== null)
+      ? CollectionOptions.fromPartial(object.options)
       : undefined;
     return message;
   },
 };
 
 function createBaseSortedSetIncrementResponse(): SortedSetIncrementResponse {
-  return { state: undefined, score: 0, ringEpoch: 0n };
+  return { state: undefined, score: 0 };
 }
 
 export const SortedSetIncrementResponse: MessageFns<SortedSetIncrementResponse> = {
@@ -1151,12 +980,6 @@ export const SortedSetIncrementResponse: MessageFns<SortedSetIncrementResponse> 
     }
     if (message.score !== 0) {
       writer.uint32(17).double(message.score);
-    }
-    if (message.ringEpoch !== 0n) {
-      if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
-        throw new globalThis.Error("value provided for field message.ringEpoch of type fixed64 too large");
-      }
-      writer.uint32(121).fixed64(message.ringEpoch);
     }
     return writer;
   },
@@ -1190,14 +1013,6 @@ export const SortedSetIncrementResponse: MessageFns<SortedSetIncrementResponse> 
             message.score = reader.double();
             continue;
           }
-          case 15: {
-            if (tag !== 121) {
-              break;
-            }
-
-            message.ringEpoch = reader.fixed64() as bigint;
-            continue;
-          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1219,7 +1034,149 @@ export const SortedSetIncrementResponse: MessageFns<SortedSetIncrementResponse> 
       ? CollectionState.fromPartial(object.state)
       : undefined;
     message.score = object.score ?? 0;
-    message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
+    return message;
+  },
+};
+
+function createBaseSortedSetRemoveRequest(): SortedSetRemoveRequest {
+  return {
+    key: "",
+    members: undefined,
+    ranks: undefined,
+    scores: undefined,
+    highestFirst: false,
+    options: undefined,
+    limit: 0,
+  };
+}
+
+export const SortedSetRemoveRequest: MessageFns<SortedSetRemoveRequest> = {
+  encode(message: SortedSetRemoveRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.key !== "") {
+      writer.uint32(10).string(message.key);
+    }
+    if (message.members !== undefined) {
+      Names.encode(message.members, writer.uint32(18).fork()).join();
+    }
+    if (message.ranks !== undefined) {
+      RankRange.encode(message.ranks, writer.uint32(26).fork()).join();
+    }
+    if (message.scores !== undefined) {
+      ScoreRange.encode(message.scores, writer.uint32(34).fork()).join();
+    }
+    if (message.highestFirst !== false) {
+      writer.uint32(40).bool(message.highestFirst);
+    }
+    if (message.options !== undefined) {
+      CollectionOptions.encode(message.options, writer.uint32(50).fork()).join();
+    }
+    if (message.limit !== 0) {
+      writer.uint32(56).uint32(message.limit);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): SortedSetRemoveRequest {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseSortedSetRemoveRequest();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.key = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.members = Names.decode(reader, reader.uint32());
+            continue;
+          }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.ranks = RankRange.decode(reader, reader.uint32());
+            continue;
+          }
+          case 4: {
+            if (tag !== 34) {
+              break;
+            }
+
+            message.scores = ScoreRange.decode(reader, reader.uint32());
+            continue;
+          }
+          case 5: {
+            if (tag !== 40) {
+              break;
+            }
+
+            message.highestFirst = reader.bool();
+            continue;
+          }
+          case 6: {
+            if (tag !== 50) {
+              break;
+            }
+
+            message.options = CollectionOptions.decode(reader, reader.uint32());
+            continue;
+          }
+          case 7: {
+            if (tag !== 56) {
+              break;
+            }
+
+            message.limit = reader.uint32();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<SortedSetRemoveRequest>): SortedSetRemoveRequest {
+    return SortedSetRemoveRequest.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<SortedSetRemoveRequest>): SortedSetRemoveRequest {
+    const message = createBaseSortedSetRemoveRequest();
+    message.key = object.key ?? "";
+    message.members = (object.members !== undefined && object.members !== null)
+      ? Names.fromPartial(object.members)
+      : undefined;
+    message.ranks = (object.ranks !== undefined && object.ranks !== null)
+      ? RankRange.fromPartial(object.ranks)
+      : undefined;
+    message.scores = (object.scores !== undefined && object.scores !== null)
+      ? ScoreRange.fromPartial(object.scores)
+      : undefined;
+    message.highestFirst = object.highestFirst ?? false;
+    message.options = (object.options !== undefined && object.options !== null)
+      ? CollectionOptions.fromPartial(object.options)
+      : undefined;
+    message.limit = object.limit ?? 0;
     return message;
   },
 };
@@ -1437,151 +1394,8 @@ export const ScoreRange: MessageFns<ScoreRange> = {
   },
 };
 
-function createBaseSortedSetRemoveRequest(): SortedSetRemoveRequest {
-  return {
-    key: "",
-    members: undefined,
-    ranks: undefined,
-    scores: undefined,
-    highestFirst: false,
-    terms: undefined,
-    limit: 0,
-  };
-}
-
-export const SortedSetRemoveRequest: MessageFns<SortedSetRemoveRequest> = {
-  encode(message: SortedSetRemoveRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.key !== "") {
-      writer.uint32(10).string(message.key);
-    }
-    if (message.members !== undefined) {
-      Names.encode(message.members, writer.uint32(18).fork()).join();
-    }
-    if (message.ranks !== undefined) {
-      RankRange.encode(message.ranks, writer.uint32(26).fork()).join();
-    }
-    if (message.scores !== undefined) {
-      ScoreRange.encode(message.scores, writer.uint32(34).fork()).join();
-    }
-    if (message.highestFirst !== false) {
-      writer.uint32(40).bool(message.highestFirst);
-    }
-    if (message.terms !== undefined) {
-      CollectionTerms.encode(message.terms, writer.uint32(50).fork()).join();
-    }
-    if (message.limit !== 0) {
-      writer.uint32(56).uint32(message.limit);
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): SortedSetRemoveRequest {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseSortedSetRemoveRequest();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 10) {
-              break;
-            }
-
-            message.key = reader.string();
-            continue;
-          }
-          case 2: {
-            if (tag !== 18) {
-              break;
-            }
-
-            message.members = Names.decode(reader, reader.uint32());
-            continue;
-          }
-          case 3: {
-            if (tag !== 26) {
-              break;
-            }
-
-            message.ranks = RankRange.decode(reader, reader.uint32());
-            continue;
-          }
-          case 4: {
-            if (tag !== 34) {
-              break;
-            }
-
-            message.scores = ScoreRange.decode(reader, reader.uint32());
-            continue;
-          }
-          case 5: {
-            if (tag !== 40) {
-              break;
-            }
-
-            message.highestFirst = reader.bool();
-            continue;
-          }
-          case 6: {
-            if (tag !== 50) {
-              break;
-            }
-
-            message.terms = CollectionTerms.decode(reader, reader.uint32());
-            continue;
-          }
-          case 7: {
-            if (tag !== 56) {
-              break;
-            }
-
-            message.limit = reader.uint32();
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<SortedSetRemoveRequest>): SortedSetRemoveRequest {
-    return SortedSetRemoveRequest.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<SortedSetRemoveRequest>): SortedSetRemoveRequest {
-    const message = createBaseSortedSetRemoveRequest();
-    message.key = object.key ?? "";
-    message.members = (object.members !== undefined && object.members !== null)
-      ? Names.fromPartial(object.members)
-      : undefined;
-    message.ranks = (object.ranks !== undefined && object.ranks !== null)
-      ? RankRange.fromPartial(object.ranks)
-      : undefined;
-    message.scores = (object.scores !== undefined && object.scores !== null)
-      ? ScoreRange.fromPartial(object.scores)
-      : undefined;
-    message.highestFirst = object.highestFirst ?? false;
-    message.terms = (object.terms !== undefined && object.terms !== null)
-      ? CollectionTerms.fromPartial(object.terms)
-      : undefined;
-    message.limit = object.limit ?? 0;
-    return message;
-  },
-};
-
 function createBaseSortedSetRemoveResponse(): SortedSetRemoveResponse {
-  return { state: undefined, removed: 0, ringEpoch: 0n };
+  return { state: undefined, removed: 0 };
 }
 
 export const SortedSetRemoveResponse: MessageFns<SortedSetRemoveResponse> = {
@@ -1591,12 +1405,6 @@ export const SortedSetRemoveResponse: MessageFns<SortedSetRemoveResponse> = {
     }
     if (message.removed !== 0) {
       writer.uint32(16).uint32(message.removed);
-    }
-    if (message.ringEpoch !== 0n) {
-      if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
-        throw new globalThis.Error("value provided for field message.ringEpoch of type fixed64 too large");
-      }
-      writer.uint32(121).fixed64(message.ringEpoch);
     }
     return writer;
   },
@@ -1630,14 +1438,6 @@ export const SortedSetRemoveResponse: MessageFns<SortedSetRemoveResponse> = {
             message.removed = reader.uint32();
             continue;
           }
-          case 15: {
-            if (tag !== 121) {
-              break;
-            }
-
-            message.ringEpoch = reader.fixed64() as bigint;
-            continue;
-          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1659,7 +1459,6 @@ export const SortedSetRemoveResponse: MessageFns<SortedSetRemoveResponse> = {
       ? CollectionState.fromPartial(object.state)
       : undefined;
     message.removed = object.removed ?? 0;
-    message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
     return message;
   },
 };
@@ -1676,7 +1475,6 @@ function createBaseSortedSetRangeRequest(): SortedSetRangeRequest {
     valuesUnder: undefined,
     withoutScores: false,
     unlimited: false,
-    forCopy: false,
     inLoader: false,
   };
 }
@@ -1693,31 +1491,28 @@ export const SortedSetRangeRequest: MessageFns<SortedSetRangeRequest> = {
       ScoreRange.encode(message.scores, writer.uint32(26).fork()).join();
     }
     if (message.after !== undefined) {
-      writer.uint32(82).string(message.after);
+      writer.uint32(34).string(message.after);
     }
     if (message.highestFirst !== false) {
-      writer.uint32(32).bool(message.highestFirst);
+      writer.uint32(40).bool(message.highestFirst);
     }
     if (message.offset !== 0) {
-      writer.uint32(40).uint32(message.offset);
+      writer.uint32(48).uint32(message.offset);
     }
     if (message.limit !== 0) {
-      writer.uint32(48).uint32(message.limit);
+      writer.uint32(56).uint32(message.limit);
     }
     if (message.valuesUnder !== undefined) {
-      writer.uint32(58).string(message.valuesUnder);
+      writer.uint32(66).string(message.valuesUnder);
     }
     if (message.withoutScores !== false) {
-      writer.uint32(64).bool(message.withoutScores);
+      writer.uint32(72).bool(message.withoutScores);
     }
     if (message.unlimited !== false) {
-      writer.uint32(72).bool(message.unlimited);
-    }
-    if (message.forCopy !== false) {
-      writer.uint32(112).bool(message.forCopy);
+      writer.uint32(80).bool(message.unlimited);
     }
     if (message.inLoader !== false) {
-      writer.uint32(104).bool(message.inLoader);
+      writer.uint32(88).bool(message.inLoader);
     }
     return writer;
   },
@@ -1759,20 +1554,12 @@ export const SortedSetRangeRequest: MessageFns<SortedSetRangeRequest> = {
             message.scores = ScoreRange.decode(reader, reader.uint32());
             continue;
           }
-          case 10: {
-            if (tag !== 82) {
+          case 4: {
+            if (tag !== 34) {
               break;
             }
 
             message.after = reader.string();
-            continue;
-          }
-          case 4: {
-            if (tag !== 32) {
-              break;
-            }
-
-            message.highestFirst = reader.bool();
             continue;
           }
           case 5: {
@@ -1780,7 +1567,7 @@ export const SortedSetRangeRequest: MessageFns<SortedSetRangeRequest> = {
               break;
             }
 
-            message.offset = reader.uint32();
+            message.highestFirst = reader.bool();
             continue;
           }
           case 6: {
@@ -1788,23 +1575,23 @@ export const SortedSetRangeRequest: MessageFns<SortedSetRangeRequest> = {
               break;
             }
 
-            message.limit = reader.uint32();
+            message.offset = reader.uint32();
             continue;
           }
           case 7: {
-            if (tag !== 58) {
+            if (tag !== 56) {
+              break;
+            }
+
+            message.limit = reader.uint32();
+            continue;
+          }
+          case 8: {
+            if (tag !== 66) {
               break;
             }
 
             message.valuesUnder = reader.string();
-            continue;
-          }
-          case 8: {
-            if (tag !== 64) {
-              break;
-            }
-
-            message.withoutScores = reader.bool();
             continue;
           }
           case 9: {
@@ -1812,19 +1599,19 @@ export const SortedSetRangeRequest: MessageFns<SortedSetRangeRequest> = {
               break;
             }
 
-            message.unlimited = reader.bool();
+            message.withoutScores = reader.bool();
             continue;
           }
-          case 14: {
-            if (tag !== 112) {
+          case 10: {
+            if (tag !== 80) {
               break;
             }
 
-            message.forCopy = reader.bool();
+            message.unlimited = reader.bool();
             continue;
           }
-          case 13: {
-            if (tag !== 104) {
+          case 11: {
+            if (tag !== 88) {
               break;
             }
 
@@ -1862,8 +1649,199 @@ export const SortedSetRangeRequest: MessageFns<SortedSetRangeRequest> = {
     message.valuesUnder = object.valuesUnder ?? undefined;
     message.withoutScores = object.withoutScores ?? false;
     message.unlimited = object.unlimited ?? false;
-    message.forCopy = object.forCopy ?? false;
     message.inLoader = object.inLoader ?? false;
+    return message;
+  },
+};
+
+function createBaseSortedSetRangeResponse(): SortedSetRangeResponse {
+  return {
+    members: [],
+    scores: [],
+    values: [],
+    missing: [],
+    errors: [],
+    hasMore: false,
+    matching: 0,
+    size: 0,
+    version: 0n,
+  };
+}
+
+export const SortedSetRangeResponse: MessageFns<SortedSetRangeResponse> = {
+  encode(message: SortedSetRangeResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    for (const v of message.members) {
+      writer.uint32(10).string(v!);
+    }
+    if (message.scores.length !== 0) {
+      writer.uint32(18).fork();
+      for (const v of message.scores) {
+        writer.double(v);
+      }
+      writer.join();
+    }
+    for (const v of message.values) {
+      writer.uint32(26).bytes(v!);
+    }
+    if (message.missing.length !== 0) {
+      writer.uint32(34).fork();
+      for (const v of message.missing) {
+        writer.uint32(v);
+      }
+      writer.join();
+    }
+    for (const v of message.errors) {
+      MemberError.encode(v!, writer.uint32(42).fork()).join();
+    }
+    if (message.hasMore !== false) {
+      writer.uint32(48).bool(message.hasMore);
+    }
+    if (message.matching !== 0) {
+      writer.uint32(56).uint32(message.matching);
+    }
+    if (message.size !== 0) {
+      writer.uint32(64).uint32(message.size);
+    }
+    if (message.version !== 0n) {
+      if (BigInt.asUintN(64, message.version) !== message.version) {
+        throw new globalThis.Error("value provided for field message.version of type uint64 too large");
+      }
+      writer.uint32(72).uint64(message.version);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): SortedSetRangeResponse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseSortedSetRangeResponse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.members.push(reader.string());
+            continue;
+          }
+          case 2: {
+            if (tag === 17) {
+              message.scores.push(reader.double());
+
+              continue;
+            }
+
+            if (tag === 18) {
+              const end2 = reader.uint32() + reader.pos;
+              while (reader.pos < end2) {
+                message.scores.push(reader.double());
+              }
+
+              continue;
+            }
+
+            break;
+          }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.values.push(Buffer.from(reader.bytes()));
+            continue;
+          }
+          case 4: {
+            if (tag === 32) {
+              message.missing.push(reader.uint32());
+
+              continue;
+            }
+
+            if (tag === 34) {
+              const end2 = reader.uint32() + reader.pos;
+              while (reader.pos < end2) {
+                message.missing.push(reader.uint32());
+              }
+
+              continue;
+            }
+
+            break;
+          }
+          case 5: {
+            if (tag !== 42) {
+              break;
+            }
+
+            message.errors.push(MemberError.decode(reader, reader.uint32()));
+            continue;
+          }
+          case 6: {
+            if (tag !== 48) {
+              break;
+            }
+
+            message.hasMore = reader.bool();
+            continue;
+          }
+          case 7: {
+            if (tag !== 56) {
+              break;
+            }
+
+            message.matching = reader.uint32();
+            continue;
+          }
+          case 8: {
+            if (tag !== 64) {
+              break;
+            }
+
+            message.size = reader.uint32();
+            continue;
+          }
+          case 9: {
+            if (tag !== 72) {
+              break;
+            }
+
+            message.version = reader.uint64() as bigint;
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<SortedSetRangeResponse>): SortedSetRangeResponse {
+    return SortedSetRangeResponse.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<SortedSetRangeResponse>): SortedSetRangeResponse {
+    const message = createBaseSortedSetRangeResponse();
+    message.members = object.members?.map((e) => e) || [];
+    message.scores = object.scores?.map((e) => e) || [];
+    message.values = object.values?.map((e) => e) || [];
+    message.missing = object.missing?.map((e) => e) || [];
+    message.errors = object.errors?.map((e) => MemberError.fromPartial(e)) || [];
+    message.hasMore = object.hasMore ?? false;
+    message.matching = object.matching ?? 0;
+    message.size = object.size ?? 0;
+    message.version = (object.version !== undefined && object.version !== null) ? BigInt(object.version) : 0n;
     return message;
   },
 };
@@ -1937,231 +1915,8 @@ export const MemberError: MessageFns<MemberError> = {
   },
 };
 
-function createBaseSortedSetRangeResponse(): SortedSetRangeResponse {
-  return {
-    members: [],
-    scores: [],
-    values: [],
-    missing: [],
-    errors: [],
-    hasMore: false,
-    matching: 0,
-    size: 0,
-    version: 0n,
-    copyTerms: undefined,
-    ringEpoch: 0n,
-  };
-}
-
-export const SortedSetRangeResponse: MessageFns<SortedSetRangeResponse> = {
-  encode(message: SortedSetRangeResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    for (const v of message.members) {
-      writer.uint32(10).string(v!);
-    }
-    if (message.scores.length !== 0) {
-      writer.uint32(18).fork();
-      for (const v of message.scores) {
-        writer.double(v);
-      }
-      writer.join();
-    }
-    for (const v of message.values) {
-      writer.uint32(50).bytes(v!);
-    }
-    if (message.missing.length !== 0) {
-      writer.uint32(58).fork();
-      for (const v of message.missing) {
-        writer.uint32(v);
-      }
-      writer.join();
-    }
-    for (const v of message.errors) {
-      MemberError.encode(v!, writer.uint32(66).fork()).join();
-    }
-    if (message.hasMore !== false) {
-      writer.uint32(72).bool(message.hasMore);
-    }
-    if (message.matching !== 0) {
-      writer.uint32(24).uint32(message.matching);
-    }
-    if (message.size !== 0) {
-      writer.uint32(32).uint32(message.size);
-    }
-    if (message.version !== 0n) {
-      if (BigInt.asUintN(64, message.version) !== message.version) {
-        throw new globalThis.Error("value provided for field message.version of type uint64 too large");
-      }
-      writer.uint32(40).uint64(message.version);
-    }
-    if (message.copyTerms !== undefined) {
-      CopyTerms.encode(message.copyTerms, writer.uint32(114).fork()).join();
-    }
-    if (message.ringEpoch !== 0n) {
-      if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
-        throw new globalThis.Error("value provided for field message.ringEpoch of type fixed64 too large");
-      }
-      writer.uint32(121).fixed64(message.ringEpoch);
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): SortedSetRangeResponse {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseSortedSetRangeResponse();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 10) {
-              break;
-            }
-
-            message.members.push(reader.string());
-            continue;
-          }
-          case 2: {
-            if (tag === 17) {
-              message.scores.push(reader.double());
-
-              continue;
-            }
-
-            if (tag === 18) {
-              const end2 = reader.uint32() + reader.pos;
-              while (reader.pos < end2) {
-                message.scores.push(reader.double());
-              }
-
-              continue;
-            }
-
-            break;
-          }
-          case 6: {
-            if (tag !== 50) {
-              break;
-            }
-
-            message.values.push(Buffer.from(reader.bytes()));
-            continue;
-          }
-          case 7: {
-            if (tag === 56) {
-              message.missing.push(reader.uint32());
-
-              continue;
-            }
-
-            if (tag === 58) {
-              const end2 = reader.uint32() + reader.pos;
-              while (reader.pos < end2) {
-                message.missing.push(reader.uint32());
-              }
-
-              continue;
-            }
-
-            break;
-          }
-          case 8: {
-            if (tag !== 66) {
-              break;
-            }
-
-            message.errors.push(MemberError.decode(reader, reader.uint32()));
-            continue;
-          }
-          case 9: {
-            if (tag !== 72) {
-              break;
-            }
-
-            message.hasMore = reader.bool();
-            continue;
-          }
-          case 3: {
-            if (tag !== 24) {
-              break;
-            }
-
-            message.matching = reader.uint32();
-            continue;
-          }
-          case 4: {
-            if (tag !== 32) {
-              break;
-            }
-
-            message.size = reader.uint32();
-            continue;
-          }
-          case 5: {
-            if (tag !== 40) {
-              break;
-            }
-
-            message.version = reader.uint64() as bigint;
-            continue;
-          }
-          case 14: {
-            if (tag !== 114) {
-              break;
-            }
-
-            message.copyTerms = CopyTerms.decode(reader, reader.uint32());
-            continue;
-          }
-          case 15: {
-            if (tag !== 121) {
-              break;
-            }
-
-            message.ringEpoch = reader.fixed64() as bigint;
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<SortedSetRangeResponse>): SortedSetRangeResponse {
-    return SortedSetRangeResponse.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<SortedSetRangeResponse>): SortedSetRangeResponse {
-    const message = createBaseSortedSetRangeResponse();
-    message.members = object.members?.map((e) => e) || [];
-    message.scores = object.scores?.map((e) => e) || [];
-    message.values = object.values?.map((e) => e) || [];
-    message.missing = object.missing?.map((e) => e) || [];
-    message.errors = object.errors?.map((e) => MemberError.fromPartial(e)) || [];
-    message.hasMore = object.hasMore ?? false;
-    message.matching = object.matching ?? 0;
-    message.size = object.size ?? 0;
-    message.version = (object.version !== undefined && object.version !== null) ? BigInt(object.version) : 0n;
-    message.copyTerms = (object.copyTerms !== undefined && object.copyTerms !== null)
-      ? CopyTerms.fromPartial(object.copyTerms)
-      : undefined;
-    message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
-    return message;
-  },
-};
-
 function createBaseSortedSetScoresRequest(): SortedSetScoresRequest {
-  return { key: "", members: [], forCopy: false, inLoader: false };
+  return { key: "", members: [], inLoader: false };
 }
 
 export const SortedSetScoresRequest: MessageFns<SortedSetScoresRequest> = {
@@ -2172,11 +1927,8 @@ export const SortedSetScoresRequest: MessageFns<SortedSetScoresRequest> = {
     for (const v of message.members) {
       writer.uint32(18).string(v!);
     }
-    if (message.forCopy !== false) {
-      writer.uint32(112).bool(message.forCopy);
-    }
     if (message.inLoader !== false) {
-      writer.uint32(104).bool(message.inLoader);
+      writer.uint32(24).bool(message.inLoader);
     }
     return writer;
   },
@@ -2210,16 +1962,8 @@ export const SortedSetScoresRequest: MessageFns<SortedSetScoresRequest> = {
             message.members.push(reader.string());
             continue;
           }
-          case 14: {
-            if (tag !== 112) {
-              break;
-            }
-
-            message.forCopy = reader.bool();
-            continue;
-          }
-          case 13: {
-            if (tag !== 104) {
+          case 3: {
+            if (tag !== 24) {
               break;
             }
 
@@ -2245,8 +1989,89 @@ export const SortedSetScoresRequest: MessageFns<SortedSetScoresRequest> = {
     const message = createBaseSortedSetScoresRequest();
     message.key = object.key ?? "";
     message.members = object.members?.map((e) => e) || [];
-    message.forCopy = object.forCopy ?? false;
     message.inLoader = object.inLoader ?? false;
+    return message;
+  },
+};
+
+function createBaseSortedSetScoresResponse(): SortedSetScoresResponse {
+  return { scores: [], size: 0, version: 0n };
+}
+
+export const SortedSetScoresResponse: MessageFns<SortedSetScoresResponse> = {
+  encode(message: SortedSetScoresResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    for (const v of message.scores) {
+      MemberScore.encode(v!, writer.uint32(10).fork()).join();
+    }
+    if (message.size !== 0) {
+      writer.uint32(16).uint32(message.size);
+    }
+    if (message.version !== 0n) {
+      if (BigInt.asUintN(64, message.version) !== message.version) {
+        throw new globalThis.Error("value provided for field message.version of type uint64 too large");
+      }
+      writer.uint32(24).uint64(message.version);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): SortedSetScoresResponse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseSortedSetScoresResponse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.scores.push(MemberScore.decode(reader, reader.uint32()));
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.size = reader.uint32();
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.version = reader.uint64() as bigint;
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<SortedSetScoresResponse>): SortedSetScoresResponse {
+    return SortedSetScoresResponse.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<SortedSetScoresResponse>): SortedSetScoresResponse {
+    const message = createBaseSortedSetScoresResponse();
+    message.scores = object.scores?.map((e) => MemberScore.fromPartial(e)) || [];
+    message.size = object.size ?? 0;
+    message.version = (object.version !== undefined && object.version !== null) ? BigInt(object.version) : 0n;
     return message;
   },
 };
@@ -2330,37 +2155,28 @@ export const MemberScore: MessageFns<MemberScore> = {
   },
 };
 
-function createBaseSortedSetScoresResponse(): SortedSetScoresResponse {
-  return { scores: [], size: 0, version: 0n, copyTerms: undefined, ringEpoch: 0n };
+function createBaseHashSetRequest(): HashSetRequest {
+  return { key: "", fields: [], ifAbsent: false, options: undefined };
 }
 
-export const SortedSetScoresResponse: MessageFns<SortedSetScoresResponse> = {
-  encode(message: SortedSetScoresResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    for (const v of message.scores) {
-      MemberScore.encode(v!, writer.uint32(10).fork()).join();
+export const HashSetRequest: MessageFns<HashSetRequest> = {
+  encode(message: HashSetRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.key !== "") {
+      writer.uint32(10).string(message.key);
     }
-    if (message.size !== 0) {
-      writer.uint32(16).uint32(message.size);
+    for (const v of message.fields) {
+      HashField.encode(v!, writer.uint32(18).fork()).join();
     }
-    if (message.version !== 0n) {
-      if (BigInt.asUintN(64, message.version) !== message.version) {
-        throw new globalThis.Error("value provided for field message.version of type uint64 too large");
-      }
-      writer.uint32(24).uint64(message.version);
+    if (message.ifAbsent !== false) {
+      writer.uint32(24).bool(message.ifAbsent);
     }
-    if (message.copyTerms !== undefined) {
-      CopyTerms.encode(message.copyTerms, writer.uint32(114).fork()).join();
-    }
-    if (message.ringEpoch !== 0n) {
-      if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
-        throw new globalThis.Error("value provided for field message.ringEpoch of type fixed64 too large");
-      }
-      writer.uint32(121).fixed64(message.ringEpoch);
+    if (message.options !== undefined) {
+      CollectionOptions.encode(message.options, writer.uint32(34).fork()).join();
     }
     return writer;
   },
 
-  decode(input: BinaryReader | Uint8Array, length?: number): SortedSetScoresResponse {
+  decode(input: BinaryReader | Uint8Array, length?: number): HashSetRequest {
     const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
     const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
     if (previousRecursionDepth >= 100) {
@@ -2369,7 +2185,7 @@ export const SortedSetScoresResponse: MessageFns<SortedSetScoresResponse> = {
     (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
     try {
       const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseSortedSetScoresResponse();
+      const message = createBaseHashSetRequest();
       while (reader.pos < end) {
         const tag = reader.uint32();
         switch (tag >>> 3) {
@@ -2378,15 +2194,15 @@ export const SortedSetScoresResponse: MessageFns<SortedSetScoresResponse> = {
               break;
             }
 
-            message.scores.push(MemberScore.decode(reader, reader.uint32()));
+            message.key = reader.string();
             continue;
           }
           case 2: {
-            if (tag !== 16) {
+            if (tag !== 18) {
               break;
             }
 
-            message.size = reader.uint32();
+            message.fields.push(HashField.decode(reader, reader.uint32()));
             continue;
           }
           case 3: {
@@ -2394,23 +2210,15 @@ export const SortedSetScoresResponse: MessageFns<SortedSetScoresResponse> = {
               break;
             }
 
-            message.version = reader.uint64() as bigint;
+            message.ifAbsent = reader.bool();
             continue;
           }
-          case 14: {
-            if (tag !== 114) {
+          case 4: {
+            if (tag !== 34) {
               break;
             }
 
-            message.copyTerms = CopyTerms.decode(reader, reader.uint32());
-            continue;
-          }
-          case 15: {
-            if (tag !== 121) {
-              break;
-            }
-
-            message.ringEpoch = reader.fixed64() as bigint;
+            message.options = CollectionOptions.decode(reader, reader.uint32());
             continue;
           }
         }
@@ -2425,18 +2233,17 @@ export const SortedSetScoresResponse: MessageFns<SortedSetScoresResponse> = {
     }
   },
 
-  create(base?: DeepPartial<SortedSetScoresResponse>): SortedSetScoresResponse {
-    return SortedSetScoresResponse.fromPartial(base ?? {});
+  create(base?: DeepPartial<HashSetRequest>): HashSetRequest {
+    return HashSetRequest.fromPartial(base ?? {});
   },
-  fromPartial(object: DeepPartial<SortedSetScoresResponse>): SortedSetScoresResponse {
-    const message = createBaseSortedSetScoresResponse();
-    message.scores = object.scores?.map((e) => MemberScore.fromPartial(e)) || [];
-    message.size = object.size ?? 0;
-    message.version = (object.version !== undefined && object.version !== null) ? BigInt(object.version) : 0n;
-    message.copyTerms = (object.copyTerms !== undefined && object.copyTerms !== null)
-      ? CopyTerms.fromPartial(object.copyTerms)
+  fromPartial(object: DeepPartial<HashSetRequest>): HashSetRequest {
+    const message = createBaseHashSetRequest();
+    message.key = object.key ?? "";
+    message.fields = object.fields?.map((e) => HashField.fromPartial(e)) || [];
+    message.ifAbsent = object.ifAbsent ?? false;
+    message.options = (object.options !== undefined && object.options !== null)
+      ? CollectionOptions.fromPartial(object.options)
       : undefined;
-    message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
     return message;
   },
 };
@@ -2520,101 +2327,8 @@ export const HashField: MessageFns<HashField> = {
   },
 };
 
-function createBaseHashSetRequest(): HashSetRequest {
-  return { key: "", fields: [], ifAbsent: false, terms: undefined };
-}
-
-export const HashSetRequest: MessageFns<HashSetRequest> = {
-  encode(message: HashSetRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.key !== "") {
-      writer.uint32(10).string(message.key);
-    }
-    for (const v of message.fields) {
-      HashField.encode(v!, writer.uint32(18).fork()).join();
-    }
-    if (message.ifAbsent !== false) {
-      writer.uint32(24).bool(message.ifAbsent);
-    }
-    if (message.terms !== undefined) {
-      CollectionTerms.encode(message.terms, writer.uint32(34).fork()).join();
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): HashSetRequest {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseHashSetRequest();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 10) {
-              break;
-            }
-
-            message.key = reader.string();
-            continue;
-          }
-          case 2: {
-            if (tag !== 18) {
-              break;
-            }
-
-            message.fields.push(HashField.decode(reader, reader.uint32()));
-            continue;
-          }
-          case 3: {
-            if (tag !== 24) {
-              break;
-            }
-
-            message.ifAbsent = reader.bool();
-            continue;
-          }
-          case 4: {
-            if (tag !== 34) {
-              break;
-            }
-
-            message.terms = CollectionTerms.decode(reader, reader.uint32());
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<HashSetRequest>): HashSetRequest {
-    return HashSetRequest.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<HashSetRequest>): HashSetRequest {
-    const message = createBaseHashSetRequest();
-    message.key = object.key ?? "";
-    message.fields = object.fields?.map((e) => HashField.fromPartial(e)) || [];
-    message.ifAbsent = object.ifAbsent ?? false;
-    message.terms = (object.terms !== undefined && object.terms !== null)
-      ? CollectionTerms.fromPartial(object.terms)
-      : undefined;
-    return message;
-  },
-};
-
 function createBaseHashSetResponse(): HashSetResponse {
-  return { state: undefined, added: 0, ringEpoch: 0n };
+  return { state: undefined, added: 0 };
 }
 
 export const HashSetResponse: MessageFns<HashSetResponse> = {
@@ -2624,12 +2338,6 @@ export const HashSetResponse: MessageFns<HashSetResponse> = {
     }
     if (message.added !== 0) {
       writer.uint32(16).uint32(message.added);
-    }
-    if (message.ringEpoch !== 0n) {
-      if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
-        throw new globalThis.Error("value provided for field message.ringEpoch of type fixed64 too large");
-      }
-      writer.uint32(121).fixed64(message.ringEpoch);
     }
     return writer;
   },
@@ -2663,14 +2371,6 @@ export const HashSetResponse: MessageFns<HashSetResponse> = {
             message.added = reader.uint32();
             continue;
           }
-          case 15: {
-            if (tag !== 121) {
-              break;
-            }
-
-            message.ringEpoch = reader.fixed64() as bigint;
-            continue;
-          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2692,13 +2392,12 @@ export const HashSetResponse: MessageFns<HashSetResponse> = {
       ? CollectionState.fromPartial(object.state)
       : undefined;
     message.added = object.added ?? 0;
-    message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
     return message;
   },
 };
 
 function createBaseHashGetRequest(): HashGetRequest {
-  return { key: "", names: [], after: "", limit: 0, forCopy: false, inLoader: false };
+  return { key: "", names: [], after: "", limit: 0, inLoader: false };
 }
 
 export const HashGetRequest: MessageFns<HashGetRequest> = {
@@ -2715,11 +2414,8 @@ export const HashGetRequest: MessageFns<HashGetRequest> = {
     if (message.limit !== 0) {
       writer.uint32(32).uint32(message.limit);
     }
-    if (message.forCopy !== false) {
-      writer.uint32(112).bool(message.forCopy);
-    }
     if (message.inLoader !== false) {
-      writer.uint32(104).bool(message.inLoader);
+      writer.uint32(40).bool(message.inLoader);
     }
     return writer;
   },
@@ -2769,16 +2465,8 @@ export const HashGetRequest: MessageFns<HashGetRequest> = {
             message.limit = reader.uint32();
             continue;
           }
-          case 14: {
-            if (tag !== 112) {
-              break;
-            }
-
-            message.forCopy = reader.bool();
-            continue;
-          }
-          case 13: {
-            if (tag !== 104) {
+          case 5: {
+            if (tag !== 40) {
               break;
             }
 
@@ -2806,14 +2494,13 @@ export const HashGetRequest: MessageFns<HashGetRequest> = {
     message.names = object.names?.map((e) => e) || [];
     message.after = object.after ?? "";
     message.limit = object.limit ?? 0;
-    message.forCopy = object.forCopy ?? false;
     message.inLoader = object.inLoader ?? false;
     return message;
   },
 };
 
 function createBaseHashGetResponse(): HashGetResponse {
-  return { fields: [], size: 0, version: 0n, next: "", copyTerms: undefined, ringEpoch: 0n };
+  return { fields: [], size: 0, version: 0n, next: "" };
 }
 
 export const HashGetResponse: MessageFns<HashGetResponse> = {
@@ -2832,15 +2519,6 @@ export const HashGetResponse: MessageFns<HashGetResponse> = {
     }
     if (message.next !== "") {
       writer.uint32(34).string(message.next);
-    }
-    if (message.copyTerms !== undefined) {
-      CopyTerms.encode(message.copyTerms, writer.uint32(114).fork()).join();
-    }
-    if (message.ringEpoch !== 0n) {
-      if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
-        throw new globalThis.Error("value provided for field message.ringEpoch of type fixed64 too large");
-      }
-      writer.uint32(121).fixed64(message.ringEpoch);
     }
     return writer;
   },
@@ -2890,22 +2568,6 @@ export const HashGetResponse: MessageFns<HashGetResponse> = {
             message.next = reader.string();
             continue;
           }
-          case 14: {
-            if (tag !== 114) {
-              break;
-            }
-
-            message.copyTerms = CopyTerms.decode(reader, reader.uint32());
-            continue;
-          }
-          case 15: {
-            if (tag !== 121) {
-              break;
-            }
-
-            message.ringEpoch = reader.fixed64() as bigint;
-            continue;
-          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2927,16 +2589,12 @@ export const HashGetResponse: MessageFns<HashGetResponse> = {
     message.size = object.size ?? 0;
     message.version = (object.version !== undefined && object.version !== null) ? BigInt(object.version) : 0n;
     message.next = object.next ?? "";
-    message.copyTerms = (object.copyTerms !== undefined && object.copyTerms !== null)
-      ? CopyTerms.fromPartial(object.copyTerms)
-      : undefined;
-    message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
     return message;
   },
 };
 
 function createBaseHashRemoveRequest(): HashRemoveRequest {
-  return { key: "", names: [], terms: undefined };
+  return { key: "", names: [], options: undefined };
 }
 
 export const HashRemoveRequest: MessageFns<HashRemoveRequest> = {
@@ -2947,8 +2605,8 @@ export const HashRemoveRequest: MessageFns<HashRemoveRequest> = {
     for (const v of message.names) {
       writer.uint32(18).string(v!);
     }
-    if (message.terms !== undefined) {
-      CollectionTerms.encode(message.terms, writer.uint32(26).fork()).join();
+    if (message.options !== undefined) {
+      CollectionOptions.encode(message.options, writer.uint32(26).fork()).join();
     }
     return writer;
   },
@@ -2987,7 +2645,7 @@ export const HashRemoveRequest: MessageFns<HashRemoveRequest> = {
               break;
             }
 
-            message.terms = CollectionTerms.decode(reader, reader.uint32());
+            message.options = CollectionOptions.decode(reader, reader.uint32());
             continue;
           }
         }
@@ -3009,15 +2667,15 @@ export const HashRemoveRequest: MessageFns<HashRemoveRequest> = {
     const message = createBaseHashRemoveRequest();
     message.key = object.key ?? "";
     message.names = object.names?.map((e) => e) || [];
-    message.terms = (object.terms !== undefined && object.terms !== null)
-      ? CollectionTerms.fromPartial(object.terms)
+    message.options = (object.options !== undefined && object.options !== null)
+      ? CollectionOptions.fromPartial(object.options)
       : undefined;
     return message;
   },
 };
 
 function createBaseHashRemoveResponse(): HashRemoveResponse {
-  return { state: undefined, removed: 0, ringEpoch: 0n };
+  return { state: undefined, removed: 0 };
 }
 
 export const HashRemoveResponse: MessageFns<HashRemoveResponse> = {
@@ -3027,12 +2685,6 @@ export const HashRemoveResponse: MessageFns<HashRemoveResponse> = {
     }
     if (message.removed !== 0) {
       writer.uint32(16).uint32(message.removed);
-    }
-    if (message.ringEpoch !== 0n) {
-      if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
-        throw new globalThis.Error("value provided for field message.ringEpoch of type fixed64 too large");
-      }
-      writer.uint32(121).fixed64(message.ringEpoch);
     }
     return writer;
   },
@@ -3066,14 +2718,6 @@ export const HashRemoveResponse: MessageFns<HashRemoveResponse> = {
             message.removed = reader.uint32();
             continue;
           }
-          case 15: {
-            if (tag !== 121) {
-              break;
-            }
-
-            message.ringEpoch = reader.fixed64() as bigint;
-            continue;
-          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -3095,13 +2739,12 @@ export const HashRemoveResponse: MessageFns<HashRemoveResponse> = {
       ? CollectionState.fromPartial(object.state)
       : undefined;
     message.removed = object.removed ?? 0;
-    message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
     return message;
   },
 };
 
 function createBaseHashIncrementRequest(): HashIncrementRequest {
-  return { key: "", name: "", delta: 0n, initial: 0n, terms: undefined };
+  return { key: "", name: "", delta: 0n, initial: 0n, options: undefined };
 }
 
 export const HashIncrementRequest: MessageFns<HashIncrementRequest> = {
@@ -3124,8 +2767,8 @@ export const HashIncrementRequest: MessageFns<HashIncrementRequest> = {
       }
       writer.uint32(32).int64(message.initial);
     }
-    if (message.terms !== undefined) {
-      CollectionTerms.encode(message.terms, writer.uint32(42).fork()).join();
+    if (message.options !== undefined) {
+      CollectionOptions.encode(message.options, writer.uint32(42).fork()).join();
     }
     return writer;
   },
@@ -3180,7 +2823,7 @@ export const HashIncrementRequest: MessageFns<HashIncrementRequest> = {
               break;
             }
 
-            message.terms = CollectionTerms.decode(reader, reader.uint32());
+            message.options = CollectionOptions.decode(reader, reader.uint32());
             continue;
           }
         }
@@ -3204,15 +2847,15 @@ export const HashIncrementRequest: MessageFns<HashIncrementRequest> = {
     message.name = object.name ?? "";
     message.delta = (object.delta !== undefined && object.delta !== null) ? BigInt(object.delta) : 0n;
     message.initial = (object.initial !== undefined && object.initial !== null) ? BigInt(object.initial) : 0n;
-    message.terms = (object.terms !== undefined && object.terms !== null)
-      ? CollectionTerms.fromPartial(object.terms)
+    message.options = (object.options !== undefined && object.options !== null)
+      ? CollectionOptions.fromPartial(object.options)
       : undefined;
     return message;
   },
 };
 
 function createBaseHashIncrementResponse(): HashIncrementResponse {
-  return { state: undefined, value: 0n, ringEpoch: 0n };
+  return { state: undefined, value: 0n };
 }
 
 export const HashIncrementResponse: MessageFns<HashIncrementResponse> = {
@@ -3225,12 +2868,6 @@ export const HashIncrementResponse: MessageFns<HashIncrementResponse> = {
         throw new globalThis.Error("value provided for field message.value of type int64 too large");
       }
       writer.uint32(16).int64(message.value);
-    }
-    if (message.ringEpoch !== 0n) {
-      if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
-        throw new globalThis.Error("value provided for field message.ringEpoch of type fixed64 too large");
-      }
-      writer.uint32(121).fixed64(message.ringEpoch);
     }
     return writer;
   },
@@ -3264,14 +2901,6 @@ export const HashIncrementResponse: MessageFns<HashIncrementResponse> = {
             message.value = reader.int64() as bigint;
             continue;
           }
-          case 15: {
-            if (tag !== 121) {
-              break;
-            }
-
-            message.ringEpoch = reader.fixed64() as bigint;
-            continue;
-          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -3293,13 +2922,12 @@ export const HashIncrementResponse: MessageFns<HashIncrementResponse> = {
       ? CollectionState.fromPartial(object.state)
       : undefined;
     message.value = (object.value !== undefined && object.value !== null) ? BigInt(object.value) : 0n;
-    message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
     return message;
   },
 };
 
 function createBaseListPushRequest(): ListPushRequest {
-  return { key: "", elements: [], atFront: false, keepNewest: 0, terms: undefined };
+  return { key: "", elements: [], atFront: false, keepNewest: 0, options: undefined };
 }
 
 export const ListPushRequest: MessageFns<ListPushRequest> = {
@@ -3316,8 +2944,8 @@ export const ListPushRequest: MessageFns<ListPushRequest> = {
     if (message.keepNewest !== 0) {
       writer.uint32(32).uint32(message.keepNewest);
     }
-    if (message.terms !== undefined) {
-      CollectionTerms.encode(message.terms, writer.uint32(42).fork()).join();
+    if (message.options !== undefined) {
+      CollectionOptions.encode(message.options, writer.uint32(42).fork()).join();
     }
     return writer;
   },
@@ -3372,7 +3000,7 @@ export const ListPushRequest: MessageFns<ListPushRequest> = {
               break;
             }
 
-            message.terms = CollectionTerms.decode(reader, reader.uint32());
+            message.options = CollectionOptions.decode(reader, reader.uint32());
             continue;
           }
         }
@@ -3396,27 +3024,21 @@ export const ListPushRequest: MessageFns<ListPushRequest> = {
     message.elements = object.elements?.map((e) => e) || [];
     message.atFront = object.atFront ?? false;
     message.keepNewest = object.keepNewest ?? 0;
-    message.terms = (object.terms !== undefined && object.terms !== null)
-      ? CollectionTerms.fromPartial(object.terms)
+    message.options = (object.options !== undefined && object.options !== null)
+      ? CollectionOptions.fromPartial(object.options)
       : undefined;
     return message;
   },
 };
 
 function createBaseListPushResponse(): ListPushResponse {
-  return { state: undefined, ringEpoch: 0n };
+  return { state: undefined };
 }
 
 export const ListPushResponse: MessageFns<ListPushResponse> = {
   encode(message: ListPushResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
     if (message.state !== undefined) {
       CollectionState.encode(message.state, writer.uint32(10).fork()).join();
-    }
-    if (message.ringEpoch !== 0n) {
-      if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
-        throw new globalThis.Error("value provided for field message.ringEpoch of type fixed64 too large");
-      }
-      writer.uint32(121).fixed64(message.ringEpoch);
     }
     return writer;
   },
@@ -3442,14 +3064,6 @@ export const ListPushResponse: MessageFns<ListPushResponse> = {
             message.state = CollectionState.decode(reader, reader.uint32());
             continue;
           }
-          case 15: {
-            if (tag !== 121) {
-              break;
-            }
-
-            message.ringEpoch = reader.fixed64() as bigint;
-            continue;
-          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -3470,23 +3084,12 @@ export const ListPushResponse: MessageFns<ListPushResponse> = {
     message.state = (object.state !== undefined && object.state !== null)
       ? CollectionState.fromPartial(object.state)
       : undefined;
-    message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
     return message;
   },
 };
 
 function createBaseListPopRequest(): ListPopRequest {
-  return {
-    key: "",
-    count: 0,
-    atFront: false,
-    terms: undefined,
-    maxBytes: 0,
-    sharesResponse: false,
-    waitMs: 0,
-    waitOnly: false,
-    waitedMs: 0,
-  };
+  return { key: "", count: 0, atFront: false, options: undefined, maxBytes: 0, waitSeconds: 0 };
 }
 
 export const ListPopRequest: MessageFns<ListPopRequest> = {
@@ -3500,23 +3103,14 @@ export const ListPopRequest: MessageFns<ListPopRequest> = {
     if (message.atFront !== false) {
       writer.uint32(24).bool(message.atFront);
     }
-    if (message.terms !== undefined) {
-      CollectionTerms.encode(message.terms, writer.uint32(34).fork()).join();
+    if (message.options !== undefined) {
+      CollectionOptions.encode(message.options, writer.uint32(34).fork()).join();
     }
     if (message.maxBytes !== 0) {
       writer.uint32(40).uint32(message.maxBytes);
     }
-    if (message.sharesResponse !== false) {
-      writer.uint32(48).bool(message.sharesResponse);
-    }
-    if (message.waitMs !== 0) {
-      writer.uint32(160).uint32(message.waitMs);
-    }
-    if (message.waitOnly !== false) {
-      writer.uint32(168).bool(message.waitOnly);
-    }
-    if (message.waitedMs !== 0) {
-      writer.uint32(176).uint32(message.waitedMs);
+    if (message.waitSeconds !== 0) {
+      writer.uint32(49).double(message.waitSeconds);
     }
     return writer;
   },
@@ -3563,7 +3157,7 @@ export const ListPopRequest: MessageFns<ListPopRequest> = {
               break;
             }
 
-            message.terms = CollectionTerms.decode(reader, reader.uint32());
+            message.options = CollectionOptions.decode(reader, reader.uint32());
             continue;
           }
           case 5: {
@@ -3575,35 +3169,11 @@ export const ListPopRequest: MessageFns<ListPopRequest> = {
             continue;
           }
           case 6: {
-            if (tag !== 48) {
+            if (tag !== 49) {
               break;
             }
 
-            message.sharesResponse = reader.bool();
-            continue;
-          }
-          case 20: {
-            if (tag !== 160) {
-              break;
-            }
-
-            message.waitMs = reader.uint32();
-            continue;
-          }
-          case 21: {
-            if (tag !== 168) {
-              break;
-            }
-
-            message.waitOnly = reader.bool();
-            continue;
-          }
-          case 22: {
-            if (tag !== 176) {
-              break;
-            }
-
-            message.waitedMs = reader.uint32();
+            message.waitSeconds = reader.double();
             continue;
           }
         }
@@ -3626,20 +3196,17 @@ export const ListPopRequest: MessageFns<ListPopRequest> = {
     message.key = object.key ?? "";
     message.count = object.count ?? 0;
     message.atFront = object.atFront ?? false;
-    message.terms = (object.terms !== undefined && object.terms !== null)
-      ? CollectionTerms.fromPartial(object.terms)
+    message.options = (object.options !== undefined && object.options !== null)
+      ? CollectionOptions.fromPartial(object.options)
       : undefined;
     message.maxBytes = object.maxBytes ?? 0;
-    message.sharesResponse = object.sharesResponse ?? false;
-    message.waitMs = object.waitMs ?? 0;
-    message.waitOnly = object.waitOnly ?? false;
-    message.waitedMs = object.waitedMs ?? 0;
+    message.waitSeconds = object.waitSeconds ?? 0;
     return message;
   },
 };
 
 function createBaseListPopResponse(): ListPopResponse {
-  return { state: undefined, elements: [], ttlSeconds: 0, tags: [], hasMore: false, isDue: false, ringEpoch: 0n };
+  return { state: undefined, elements: [], ttlSeconds: 0, tags: [], hasMore: false };
 }
 
 export const ListPopResponse: MessageFns<ListPopResponse> = {
@@ -3658,15 +3225,6 @@ export const ListPopResponse: MessageFns<ListPopResponse> = {
     }
     if (message.hasMore !== false) {
       writer.uint32(40).bool(message.hasMore);
-    }
-    if (message.isDue !== false) {
-      writer.uint32(160).bool(message.isDue);
-    }
-    if (message.ringEpoch !== 0n) {
-      if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
-        throw new globalThis.Error("value provided for field message.ringEpoch of type fixed64 too large");
-      }
-      writer.uint32(121).fixed64(message.ringEpoch);
     }
     return writer;
   },
@@ -3724,22 +3282,6 @@ export const ListPopResponse: MessageFns<ListPopResponse> = {
             message.hasMore = reader.bool();
             continue;
           }
-          case 20: {
-            if (tag !== 160) {
-              break;
-            }
-
-            message.isDue = reader.bool();
-            continue;
-          }
-          case 15: {
-            if (tag !== 121) {
-              break;
-            }
-
-            message.ringEpoch = reader.fixed64() as bigint;
-            continue;
-          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -3764,14 +3306,12 @@ export const ListPopResponse: MessageFns<ListPopResponse> = {
     message.ttlSeconds = object.ttlSeconds ?? 0;
     message.tags = object.tags?.map((e) => e) || [];
     message.hasMore = object.hasMore ?? false;
-    message.isDue = object.isDue ?? false;
-    message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
     return message;
   },
 };
 
 function createBaseListRangeRequest(): ListRangeRequest {
-  return { key: "", first: 0, count: 0, unlimited: false, forCopy: false, inLoader: false };
+  return { key: "", first: 0, count: 0, unlimited: false, inLoader: false };
 }
 
 export const ListRangeRequest: MessageFns<ListRangeRequest> = {
@@ -3788,11 +3328,8 @@ export const ListRangeRequest: MessageFns<ListRangeRequest> = {
     if (message.unlimited !== false) {
       writer.uint32(32).bool(message.unlimited);
     }
-    if (message.forCopy !== false) {
-      writer.uint32(112).bool(message.forCopy);
-    }
     if (message.inLoader !== false) {
-      writer.uint32(104).bool(message.inLoader);
+      writer.uint32(40).bool(message.inLoader);
     }
     return writer;
   },
@@ -3842,16 +3379,8 @@ export const ListRangeRequest: MessageFns<ListRangeRequest> = {
             message.unlimited = reader.bool();
             continue;
           }
-          case 14: {
-            if (tag !== 112) {
-              break;
-            }
-
-            message.forCopy = reader.bool();
-            continue;
-          }
-          case 13: {
-            if (tag !== 104) {
+          case 5: {
+            if (tag !== 40) {
               break;
             }
 
@@ -3879,14 +3408,13 @@ export const ListRangeRequest: MessageFns<ListRangeRequest> = {
     message.first = object.first ?? 0;
     message.count = object.count ?? 0;
     message.unlimited = object.unlimited ?? false;
-    message.forCopy = object.forCopy ?? false;
     message.inLoader = object.inLoader ?? false;
     return message;
   },
 };
 
 function createBaseListRangeResponse(): ListRangeResponse {
-  return { elements: [], hasMore: false, size: 0, version: 0n, copyTerms: undefined, ringEpoch: 0n };
+  return { elements: [], hasMore: false, size: 0, version: 0n };
 }
 
 export const ListRangeResponse: MessageFns<ListRangeResponse> = {
@@ -3895,25 +3423,16 @@ export const ListRangeResponse: MessageFns<ListRangeResponse> = {
       writer.uint32(10).bytes(v!);
     }
     if (message.hasMore !== false) {
-      writer.uint32(32).bool(message.hasMore);
+      writer.uint32(16).bool(message.hasMore);
     }
     if (message.size !== 0) {
-      writer.uint32(16).uint32(message.size);
+      writer.uint32(24).uint32(message.size);
     }
     if (message.version !== 0n) {
       if (BigInt.asUintN(64, message.version) !== message.version) {
         throw new globalThis.Error("value provided for field message.version of type uint64 too large");
       }
-      writer.uint32(24).uint64(message.version);
-    }
-    if (message.copyTerms !== undefined) {
-      CopyTerms.encode(message.copyTerms, writer.uint32(114).fork()).join();
-    }
-    if (message.ringEpoch !== 0n) {
-      if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
-        throw new globalThis.Error("value provided for field message.ringEpoch of type fixed64 too large");
-      }
-      writer.uint32(121).fixed64(message.ringEpoch);
+      writer.uint32(32).uint64(message.version);
     }
     return writer;
   },
@@ -3939,20 +3458,12 @@ export const ListRangeResponse: MessageFns<ListRangeResponse> = {
             message.elements.push(Buffer.from(reader.bytes()));
             continue;
           }
-          case 4: {
-            if (tag !== 32) {
-              break;
-            }
-
-            message.hasMore = reader.bool();
-            continue;
-          }
           case 2: {
             if (tag !== 16) {
               break;
             }
 
-            message.size = reader.uint32();
+            message.hasMore = reader.bool();
             continue;
           }
           case 3: {
@@ -3960,23 +3471,15 @@ export const ListRangeResponse: MessageFns<ListRangeResponse> = {
               break;
             }
 
+            message.size = reader.uint32();
+            continue;
+          }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
             message.version = reader.uint64() as bigint;
-            continue;
-          }
-          case 14: {
-            if (tag !== 114) {
-              break;
-            }
-
-            message.copyTerms = CopyTerms.decode(reader, reader.uint32());
-            continue;
-          }
-          case 15: {
-            if (tag !== 121) {
-              break;
-            }
-
-            message.ringEpoch = reader.fixed64() as bigint;
             continue;
           }
         }
@@ -4000,16 +3503,12 @@ export const ListRangeResponse: MessageFns<ListRangeResponse> = {
     message.hasMore = object.hasMore ?? false;
     message.size = object.size ?? 0;
     message.version = (object.version !== undefined && object.version !== null) ? BigInt(object.version) : 0n;
-    message.copyTerms = (object.copyTerms !== undefined && object.copyTerms !== null)
-      ? CopyTerms.fromPartial(object.copyTerms)
-      : undefined;
-    message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
     return message;
   },
 };
 
 function createBaseSetAddRequest(): SetAddRequest {
-  return { key: "", members: [], terms: undefined };
+  return { key: "", members: [], options: undefined };
 }
 
 export const SetAddRequest: MessageFns<SetAddRequest> = {
@@ -4020,8 +3519,8 @@ export const SetAddRequest: MessageFns<SetAddRequest> = {
     for (const v of message.members) {
       writer.uint32(18).string(v!);
     }
-    if (message.terms !== undefined) {
-      CollectionTerms.encode(message.terms, writer.uint32(26).fork()).join();
+    if (message.options !== undefined) {
+      CollectionOptions.encode(message.options, writer.uint32(26).fork()).join();
     }
     return writer;
   },
@@ -4060,7 +3559,7 @@ export const SetAddRequest: MessageFns<SetAddRequest> = {
               break;
             }
 
-            message.terms = CollectionTerms.decode(reader, reader.uint32());
+            message.options = CollectionOptions.decode(reader, reader.uint32());
             continue;
           }
         }
@@ -4082,15 +3581,15 @@ export const SetAddRequest: MessageFns<SetAddRequest> = {
     const message = createBaseSetAddRequest();
     message.key = object.key ?? "";
     message.members = object.members?.map((e) => e) || [];
-    message.terms = (object.terms !== undefined && object.terms !== null)
-      ? CollectionTerms.fromPartial(object.terms)
+    message.options = (object.options !== undefined && object.options !== null)
+      ? CollectionOptions.fromPartial(object.options)
       : undefined;
     return message;
   },
 };
 
 function createBaseSetAddResponse(): SetAddResponse {
-  return { state: undefined, added: 0, ringEpoch: 0n };
+  return { state: undefined, added: 0 };
 }
 
 export const SetAddResponse: MessageFns<SetAddResponse> = {
@@ -4100,12 +3599,6 @@ export const SetAddResponse: MessageFns<SetAddResponse> = {
     }
     if (message.added !== 0) {
       writer.uint32(16).uint32(message.added);
-    }
-    if (message.ringEpoch !== 0n) {
-      if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
-        throw new globalThis.Error("value provided for field message.ringEpoch of type fixed64 too large");
-      }
-      writer.uint32(121).fixed64(message.ringEpoch);
     }
     return writer;
   },
@@ -4139,14 +3632,6 @@ export const SetAddResponse: MessageFns<SetAddResponse> = {
             message.added = reader.uint32();
             continue;
           }
-          case 15: {
-            if (tag !== 121) {
-              break;
-            }
-
-            message.ringEpoch = reader.fixed64() as bigint;
-            continue;
-          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -4168,13 +3653,12 @@ export const SetAddResponse: MessageFns<SetAddResponse> = {
       ? CollectionState.fromPartial(object.state)
       : undefined;
     message.added = object.added ?? 0;
-    message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
     return message;
   },
 };
 
 function createBaseSetRemoveRequest(): SetRemoveRequest {
-  return { key: "", members: [], terms: undefined };
+  return { key: "", members: [], options: undefined };
 }
 
 export const SetRemoveRequest: MessageFns<SetRemoveRequest> = {
@@ -4185,8 +3669,8 @@ export const SetRemoveRequest: MessageFns<SetRemoveRequest> = {
     for (const v of message.members) {
       writer.uint32(18).string(v!);
     }
-    if (message.terms !== undefined) {
-      CollectionTerms.encode(message.terms, writer.uint32(26).fork()).join();
+    if (message.options !== undefined) {
+      CollectionOptions.encode(message.options, writer.uint32(26).fork()).join();
     }
     return writer;
   },
@@ -4225,7 +3709,7 @@ export const SetRemoveRequest: MessageFns<SetRemoveRequest> = {
               break;
             }
 
-            message.terms = CollectionTerms.decode(reader, reader.uint32());
+            message.options = CollectionOptions.decode(reader, reader.uint32());
             continue;
           }
         }
@@ -4247,15 +3731,15 @@ export const SetRemoveRequest: MessageFns<SetRemoveRequest> = {
     const message = createBaseSetRemoveRequest();
     message.key = object.key ?? "";
     message.members = object.members?.map((e) => e) || [];
-    message.terms = (object.terms !== undefined && object.terms !== null)
-      ? CollectionTerms.fromPartial(object.terms)
+    message.options = (object.options !== undefined && object.options !== null)
+      ? CollectionOptions.fromPartial(object.options)
       : undefined;
     return message;
   },
 };
 
 function createBaseSetRemoveResponse(): SetRemoveResponse {
-  return { state: undefined, removed: 0, ringEpoch: 0n };
+  return { state: undefined, removed: 0 };
 }
 
 export const SetRemoveResponse: MessageFns<SetRemoveResponse> = {
@@ -4265,12 +3749,6 @@ export const SetRemoveResponse: MessageFns<SetRemoveResponse> = {
     }
     if (message.removed !== 0) {
       writer.uint32(16).uint32(message.removed);
-    }
-    if (message.ringEpoch !== 0n) {
-      if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
-        throw new globalThis.Error("value provided for field message.ringEpoch of type fixed64 too large");
-      }
-      writer.uint32(121).fixed64(message.ringEpoch);
     }
     return writer;
   },
@@ -4304,14 +3782,6 @@ export const SetRemoveResponse: MessageFns<SetRemoveResponse> = {
             message.removed = reader.uint32();
             continue;
           }
-          case 15: {
-            if (tag !== 121) {
-              break;
-            }
-
-            message.ringEpoch = reader.fixed64() as bigint;
-            continue;
-          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -4333,13 +3803,12 @@ export const SetRemoveResponse: MessageFns<SetRemoveResponse> = {
       ? CollectionState.fromPartial(object.state)
       : undefined;
     message.removed = object.removed ?? 0;
-    message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
     return message;
   },
 };
 
 function createBaseSetContainsRequest(): SetContainsRequest {
-  return { key: "", members: [], forCopy: false, inLoader: false };
+  return { key: "", members: [], inLoader: false };
 }
 
 export const SetContainsRequest: MessageFns<SetContainsRequest> = {
@@ -4350,11 +3819,8 @@ export const SetContainsRequest: MessageFns<SetContainsRequest> = {
     for (const v of message.members) {
       writer.uint32(18).string(v!);
     }
-    if (message.forCopy !== false) {
-      writer.uint32(112).bool(message.forCopy);
-    }
     if (message.inLoader !== false) {
-      writer.uint32(104).bool(message.inLoader);
+      writer.uint32(24).bool(message.inLoader);
     }
     return writer;
   },
@@ -4388,16 +3854,8 @@ export const SetContainsRequest: MessageFns<SetContainsRequest> = {
             message.members.push(reader.string());
             continue;
           }
-          case 14: {
-            if (tag !== 112) {
-              break;
-            }
-
-            message.forCopy = reader.bool();
-            continue;
-          }
-          case 13: {
-            if (tag !== 104) {
+          case 3: {
+            if (tag !== 24) {
               break;
             }
 
@@ -4423,14 +3881,13 @@ export const SetContainsRequest: MessageFns<SetContainsRequest> = {
     const message = createBaseSetContainsRequest();
     message.key = object.key ?? "";
     message.members = object.members?.map((e) => e) || [];
-    message.forCopy = object.forCopy ?? false;
     message.inLoader = object.inLoader ?? false;
     return message;
   },
 };
 
 function createBaseSetContainsResponse(): SetContainsResponse {
-  return { found: [], size: 0, version: 0n, copyTerms: undefined, ringEpoch: 0n };
+  return { found: [], size: 0, version: 0n };
 }
 
 export const SetContainsResponse: MessageFns<SetContainsResponse> = {
@@ -4450,15 +3907,6 @@ export const SetContainsResponse: MessageFns<SetContainsResponse> = {
         throw new globalThis.Error("value provided for field message.version of type uint64 too large");
       }
       writer.uint32(24).uint64(message.version);
-    }
-    if (message.copyTerms !== undefined) {
-      CopyTerms.encode(message.copyTerms, writer.uint32(114).fork()).join();
-    }
-    if (message.ringEpoch !== 0n) {
-      if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
-        throw new globalThis.Error("value provided for field message.ringEpoch of type fixed64 too large");
-      }
-      writer.uint32(121).fixed64(message.ringEpoch);
     }
     return writer;
   },
@@ -4510,22 +3958,6 @@ export const SetContainsResponse: MessageFns<SetContainsResponse> = {
             message.version = reader.uint64() as bigint;
             continue;
           }
-          case 14: {
-            if (tag !== 114) {
-              break;
-            }
-
-            message.copyTerms = CopyTerms.decode(reader, reader.uint32());
-            continue;
-          }
-          case 15: {
-            if (tag !== 121) {
-              break;
-            }
-
-            message.ringEpoch = reader.fixed64() as bigint;
-            continue;
-          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -4546,16 +3978,12 @@ export const SetContainsResponse: MessageFns<SetContainsResponse> = {
     message.found = object.found?.map((e) => e) || [];
     message.size = object.size ?? 0;
     message.version = (object.version !== undefined && object.version !== null) ? BigInt(object.version) : 0n;
-    message.copyTerms = (object.copyTerms !== undefined && object.copyTerms !== null)
-      ? CopyTerms.fromPartial(object.copyTerms)
-      : undefined;
-    message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
     return message;
   },
 };
 
 function createBaseSetMembersRequest(): SetMembersRequest {
-  return { key: "", after: "", limit: 0, atRandom: false, forCopy: false, inLoader: false };
+  return { key: "", after: "", limit: 0, atRandom: false, inLoader: false };
 }
 
 export const SetMembersRequest: MessageFns<SetMembersRequest> = {
@@ -4572,11 +4000,8 @@ export const SetMembersRequest: MessageFns<SetMembersRequest> = {
     if (message.atRandom !== false) {
       writer.uint32(32).bool(message.atRandom);
     }
-    if (message.forCopy !== false) {
-      writer.uint32(112).bool(message.forCopy);
-    }
     if (message.inLoader !== false) {
-      writer.uint32(104).bool(message.inLoader);
+      writer.uint32(40).bool(message.inLoader);
     }
     return writer;
   },
@@ -4626,16 +4051,8 @@ export const SetMembersRequest: MessageFns<SetMembersRequest> = {
             message.atRandom = reader.bool();
             continue;
           }
-          case 14: {
-            if (tag !== 112) {
-              break;
-            }
-
-            message.forCopy = reader.bool();
-            continue;
-          }
-          case 13: {
-            if (tag !== 104) {
+          case 5: {
+            if (tag !== 40) {
               break;
             }
 
@@ -4663,14 +4080,13 @@ export const SetMembersRequest: MessageFns<SetMembersRequest> = {
     message.after = object.after ?? "";
     message.limit = object.limit ?? 0;
     message.atRandom = object.atRandom ?? false;
-    message.forCopy = object.forCopy ?? false;
     message.inLoader = object.inLoader ?? false;
     return message;
   },
 };
 
 function createBaseSetMembersResponse(): SetMembersResponse {
-  return { members: [], hasMore: false, size: 0, version: 0n, copyTerms: undefined, ringEpoch: 0n };
+  return { members: [], hasMore: false, size: 0, version: 0n };
 }
 
 export const SetMembersResponse: MessageFns<SetMembersResponse> = {
@@ -4679,25 +4095,16 @@ export const SetMembersResponse: MessageFns<SetMembersResponse> = {
       writer.uint32(10).string(v!);
     }
     if (message.hasMore !== false) {
-      writer.uint32(32).bool(message.hasMore);
+      writer.uint32(16).bool(message.hasMore);
     }
     if (message.size !== 0) {
-      writer.uint32(16).uint32(message.size);
+      writer.uint32(24).uint32(message.size);
     }
     if (message.version !== 0n) {
       if (BigInt.asUintN(64, message.version) !== message.version) {
         throw new globalThis.Error("value provided for field message.version of type uint64 too large");
       }
-      writer.uint32(24).uint64(message.version);
-    }
-    if (message.copyTerms !== undefined) {
-      CopyTerms.encode(message.copyTerms, writer.uint32(114).fork()).join();
-    }
-    if (message.ringEpoch !== 0n) {
-      if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
-        throw new globalThis.Error("value provided for field message.ringEpoch of type fixed64 too large");
-      }
-      writer.uint32(121).fixed64(message.ringEpoch);
+      writer.uint32(32).uint64(message.version);
     }
     return writer;
   },
@@ -4723,20 +4130,12 @@ export const SetMembersResponse: MessageFns<SetMembersResponse> = {
             message.members.push(reader.string());
             continue;
           }
-          case 4: {
-            if (tag !== 32) {
-              break;
-            }
-
-            message.hasMore = reader.bool();
-            continue;
-          }
           case 2: {
             if (tag !== 16) {
               break;
             }
 
-            message.size = reader.uint32();
+            message.hasMore = reader.bool();
             continue;
           }
           case 3: {
@@ -4744,23 +4143,15 @@ export const SetMembersResponse: MessageFns<SetMembersResponse> = {
               break;
             }
 
+            message.size = reader.uint32();
+            continue;
+          }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
             message.version = reader.uint64() as bigint;
-            continue;
-          }
-          case 14: {
-            if (tag !== 114) {
-              break;
-            }
-
-            message.copyTerms = CopyTerms.decode(reader, reader.uint32());
-            continue;
-          }
-          case 15: {
-            if (tag !== 121) {
-              break;
-            }
-
-            message.ringEpoch = reader.fixed64() as bigint;
             continue;
           }
         }
@@ -4784,10 +4175,6 @@ export const SetMembersResponse: MessageFns<SetMembersResponse> = {
     message.hasMore = object.hasMore ?? false;
     message.size = object.size ?? 0;
     message.version = (object.version !== undefined && object.version !== null) ? BigInt(object.version) : 0n;
-    message.copyTerms = (object.copyTerms !== undefined && object.copyTerms !== null)
-      ? CopyTerms.fromPartial(object.copyTerms)
-      : undefined;
-    message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
     return message;
   },
 };
@@ -4808,7 +4195,7 @@ export const SetCombineRequest: MessageFns<SetCombineRequest> = {
       writer.uint32(24).uint32(message.limit);
     }
     if (message.inLoader !== false) {
-      writer.uint32(104).bool(message.inLoader);
+      writer.uint32(32).bool(message.inLoader);
     }
     return writer;
   },
@@ -4850,8 +4237,8 @@ export const SetCombineRequest: MessageFns<SetCombineRequest> = {
             message.limit = reader.uint32();
             continue;
           }
-          case 13: {
-            if (tag !== 104) {
+          case 4: {
+            if (tag !== 32) {
               break;
             }
 
@@ -4884,7 +4271,7 @@ export const SetCombineRequest: MessageFns<SetCombineRequest> = {
 };
 
 function createBaseSetCombineResponse(): SetCombineResponse {
-  return { members: [], size: 0, hasMore: false, ringEpoch: 0n };
+  return { members: [], size: 0, hasMore: false };
 }
 
 export const SetCombineResponse: MessageFns<SetCombineResponse> = {
@@ -4897,12 +4284,6 @@ export const SetCombineResponse: MessageFns<SetCombineResponse> = {
     }
     if (message.hasMore !== false) {
       writer.uint32(24).bool(message.hasMore);
-    }
-    if (message.ringEpoch !== 0n) {
-      if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
-        throw new globalThis.Error("value provided for field message.ringEpoch of type fixed64 too large");
-      }
-      writer.uint32(121).fixed64(message.ringEpoch);
     }
     return writer;
   },
@@ -4944,14 +4325,6 @@ export const SetCombineResponse: MessageFns<SetCombineResponse> = {
             message.hasMore = reader.bool();
             continue;
           }
-          case 15: {
-            if (tag !== 121) {
-              break;
-            }
-
-            message.ringEpoch = reader.fixed64() as bigint;
-            continue;
-          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -4972,687 +4345,6 @@ export const SetCombineResponse: MessageFns<SetCombineResponse> = {
     message.members = object.members?.map((e) => e) || [];
     message.size = object.size ?? 0;
     message.hasMore = object.hasMore ?? false;
-    message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
-    return message;
-  },
-};
-
-function createBaseCollectionOperation(): CollectionOperation {
-  return {
-    sortedSetAdd: undefined,
-    sortedSetIncrement: undefined,
-    sortedSetRemove: undefined,
-    sortedSetRange: undefined,
-    sortedSetScores: undefined,
-    hashSet: undefined,
-    hashGet: undefined,
-    hashRemove: undefined,
-    hashIncrement: undefined,
-    listPush: undefined,
-    listPop: undefined,
-    listRange: undefined,
-    setAdd: undefined,
-    setRemove: undefined,
-    setContains: undefined,
-    setMembers: undefined,
-    setCombine: undefined,
-  };
-}
-
-export const CollectionOperation: MessageFns<CollectionOperation> = {
-  encode(message: CollectionOperation, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.sortedSetAdd !== undefined) {
-      SortedSetAddRequest.encode(message.sortedSetAdd, writer.uint32(10).fork()).join();
-    }
-    if (message.sortedSetIncrement !== undefined) {
-      SortedSetIncrementRequest.encode(message.sortedSetIncrement, writer.uint32(18).fork()).join();
-    }
-    if (message.sortedSetRemove !== undefined) {
-      SortedSetRemoveRequest.encode(message.sortedSetRemove, writer.uint32(26).fork()).join();
-    }
-    if (message.sortedSetRange !== undefined) {
-      SortedSetRangeRequest.encode(message.sortedSetRange, writer.uint32(34).fork()).join();
-    }
-    if (message.sortedSetScores !== undefined) {
-      SortedSetScoresRequest.encode(message.sortedSetScores, writer.uint32(42).fork()).join();
-    }
-    if (message.hashSet !== undefined) {
-      HashSetRequest.encode(message.hashSet, writer.uint32(50).fork()).join();
-    }
-    if (message.hashGet !== undefined) {
-      HashGetRequest.encode(message.hashGet, writer.uint32(58).fork()).join();
-    }
-    if (message.hashRemove !== undefined) {
-      HashRemoveRequest.encode(message.hashRemove, writer.uint32(66).fork()).join();
-    }
-    if (message.hashIncrement !== undefined) {
-      HashIncrementRequest.encode(message.hashIncrement, writer.uint32(74).fork()).join();
-    }
-    if (message.listPush !== undefined) {
-      ListPushRequest.encode(message.listPush, writer.uint32(82).fork()).join();
-    }
-    if (message.listPop !== undefined) {
-      ListPopRequest.encode(message.listPop, writer.uint32(90).fork()).join();
-    }
-    if (message.listRange !== undefined) {
-      ListRangeRequest.encode(message.listRange, writer.uint32(98).fork()).join();
-    }
-    if (message.setAdd !== undefined) {
-      SetAddRequest.encode(message.setAdd, writer.uint32(106).fork()).join();
-    }
-    if (message.setRemove !== undefined) {
-      SetRemoveRequest.encode(message.setRemove, writer.uint32(114).fork()).join();
-    }
-    if (message.setContains !== undefined) {
-      SetContainsRequest.encode(message.setContains, writer.uint32(122).fork()).join();
-    }
-    if (message.setMembers !== undefined) {
-      SetMembersRequest.encode(message.setMembers, writer.uint32(130).fork()).join();
-    }
-    if (message.setCombine !== undefined) {
-      SetCombineRequest.encode(message.setCombine, writer.uint32(138).fork()).join();
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): CollectionOperation {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseCollectionOperation();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 10) {
-              break;
-            }
-
-            message.sortedSetAdd = SortedSetAddRequest.decode(reader, reader.uint32());
-            continue;
-          }
-          case 2: {
-            if (tag !== 18) {
-              break;
-            }
-
-            message.sortedSetIncrement = SortedSetIncrementRequest.decode(reader, reader.uint32());
-            continue;
-          }
-          case 3: {
-            if (tag !== 26) {
-              break;
-            }
-
-            message.sortedSetRemove = SortedSetRemoveRequest.decode(reader, reader.uint32());
-            continue;
-          }
-          case 4: {
-            if (tag !== 34) {
-              break;
-            }
-
-            message.sortedSetRange = SortedSetRangeRequest.decode(reader, reader.uint32());
-            continue;
-          }
-          case 5: {
-            if (tag !== 42) {
-              break;
-            }
-
-            message.sortedSetScores = SortedSetScoresRequest.decode(reader, reader.uint32());
-            continue;
-          }
-          case 6: {
-            if (tag !== 50) {
-              break;
-            }
-
-            message.hashSet = HashSetRequest.decode(reader, reader.uint32());
-            continue;
-          }
-          case 7: {
-            if (tag !== 58) {
-              break;
-            }
-
-            message.hashGet = HashGetRequest.decode(reader, reader.uint32());
-            continue;
-          }
-          case 8: {
-            if (tag !== 66) {
-              break;
-            }
-
-            message.hashRemove = HashRemoveRequest.decode(reader, reader.uint32());
-            continue;
-          }
-          case 9: {
-            if (tag !== 74) {
-              break;
-            }
-
-            message.hashIncrement = HashIncrementRequest.decode(reader, reader.uint32());
-            continue;
-          }
-          case 10: {
-            if (tag !== 82) {
-              break;
-            }
-
-            message.listPush = ListPushRequest.decode(reader, reader.uint32());
-            continue;
-          }
-          case 11: {
-            if (tag !== 90) {
-              break;
-            }
-
-            message.listPop = ListPopRequest.decode(reader, reader.uint32());
-            continue;
-          }
-          case 12: {
-            if (tag !== 98) {
-              break;
-            }
-
-            message.listRange = ListRangeRequest.decode(reader, reader.uint32());
-            continue;
-          }
-          case 13: {
-            if (tag !== 106) {
-              break;
-            }
-
-            message.setAdd = SetAddRequest.decode(reader, reader.uint32());
-            continue;
-          }
-          case 14: {
-            if (tag !== 114) {
-              break;
-            }
-
-            message.setRemove = SetRemoveRequest.decode(reader, reader.uint32());
-            continue;
-          }
-          case 15: {
-            if (tag !== 122) {
-              break;
-            }
-
-            message.setContains = SetContainsRequest.decode(reader, reader.uint32());
-            continue;
-          }
-          case 16: {
-            if (tag !== 130) {
-              break;
-            }
-
-            message.setMembers = SetMembersRequest.decode(reader, reader.uint32());
-            continue;
-          }
-          case 17: {
-            if (tag !== 138) {
-              break;
-            }
-
-            message.setCombine = SetCombineRequest.decode(reader, reader.uint32());
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<CollectionOperation>): CollectionOperation {
-    return CollectionOperation.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<CollectionOperation>): CollectionOperation {
-    const message = createBaseCollectionOperation();
-    message.sortedSetAdd = (object.sortedSetAdd !== undefined && object.sortedSetAdd !== null)
-      ? SortedSetAddRequest.fromPartial(object.sortedSetAdd)
-      : undefined;
-    message.sortedSetIncrement = (object.sortedSetIncrement !== undefined && object.sortedSetIncrement !== null)
-      ? SortedSetIncrementRequest.fromPartial(object.sortedSetIncrement)
-      : undefined;
-    message.sortedSetRemove = (object.sortedSetRemove !== undefined && object.sortedSetRemove !== null)
-      ? SortedSetRemoveRequest.fromPartial(object.sortedSetRemove)
-      : undefined;
-    message.sortedSetRange = (object.sortedSetRange !== undefined && object.sortedSetRange !== null)
-      ? SortedSetRangeRequest.fromPartial(object.sortedSetRange)
-      : undefined;
-    message.sortedSetScores = (object.sortedSetScores !== undefined && object.sortedSetScores !== null)
-      ? SortedSetScoresRequest.fromPartial(object.sortedSetScores)
-      : undefined;
-    message.hashSet = (object.hashSet !== undefined && object.hashSet !== null)
-      ? HashSetRequest.fromPartial(object.hashSet)
-      : undefined;
-    message.hashGet = (object.hashGet !== undefined && object.hashGet !== null)
-      ? HashGetRequest.fromPartial(object.hashGet)
-      : undefined;
-    message.hashRemove = (object.hashRemove !== undefined && object.hashRemove !== null)
-      ? HashRemoveRequest.fromPartial(object.hashRemove)
-      : undefined;
-    message.hashIncrement = (object.hashIncrement !== undefined && object.hashIncrement !== null)
-      ? HashIncrementRequest.fromPartial(object.hashIncrement)
-      : undefined;
-    message.listPush = (object.listPush !== undefined && object.listPush !== null)
-      ? ListPushRequest.fromPartial(object.listPush)
-      : undefined;
-    message.listPop = (object.listPop !== undefined && object.listPop !== null)
-      ? ListPopRequest.fromPartial(object.listPop)
-      : undefined;
-    message.listRange = (object.listRange !== undefined && object.listRange !== null)
-      ? ListRangeRequest.fromPartial(object.listRange)
-      : undefined;
-    message.setAdd = (object.setAdd !== undefined && object.setAdd !== null)
-      ? SetAddRequest.fromPartial(object.setAdd)
-      : undefined;
-    message.setRemove = (object.setRemove !== undefined && object.setRemove !== null)
-      ? SetRemoveRequest.fromPartial(object.setRemove)
-      : undefined;
-    message.setContains = (object.setContains !== undefined && object.setContains !== null)
-      ? SetContainsRequest.fromPartial(object.setContains)
-      : undefined;
-    message.setMembers = (object.setMembers !== undefined && object.setMembers !== null)
-      ? SetMembersRequest.fromPartial(object.setMembers)
-      : undefined;
-    message.setCombine = (object.setCombine !== undefined && object.setCombine !== null)
-      ? SetCombineRequest.fromPartial(object.setCombine)
-      : undefined;
-    return message;
-  },
-};
-
-function createBaseCollectionResult(): CollectionResult {
-  return {
-    sortedSetAdd: undefined,
-    sortedSetIncrement: undefined,
-    sortedSetRemove: undefined,
-    sortedSetRange: undefined,
-    sortedSetScores: undefined,
-    hashSet: undefined,
-    hashGet: undefined,
-    hashRemove: undefined,
-    hashIncrement: undefined,
-    listPush: undefined,
-    listPop: undefined,
-    listRange: undefined,
-    setAdd: undefined,
-    setRemove: undefined,
-    setContains: undefined,
-    setMembers: undefined,
-    setCombine: undefined,
-  };
-}
-
-export const CollectionResult: MessageFns<CollectionResult> = {
-  encode(message: CollectionResult, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.sortedSetAdd !== undefined) {
-      SortedSetAddResponse.encode(message.sortedSetAdd, writer.uint32(10).fork()).join();
-    }
-    if (message.sortedSetIncrement !== undefined) {
-      SortedSetIncrementResponse.encode(message.sortedSetIncrement, writer.uint32(18).fork()).join();
-    }
-    if (message.sortedSetRemove !== undefined) {
-      SortedSetRemoveResponse.encode(message.sortedSetRemove, writer.uint32(26).fork()).join();
-    }
-    if (message.sortedSetRange !== undefined) {
-      SortedSetRangeResponse.encode(message.sortedSetRange, writer.uint32(34).fork()).join();
-    }
-    if (message.sortedSetScores !== undefined) {
-      SortedSetScoresResponse.encode(message.sortedSetScores, writer.uint32(42).fork()).join();
-    }
-    if (message.hashSet !== undefined) {
-      HashSetResponse.encode(message.hashSet, writer.uint32(50).fork()).join();
-    }
-    if (message.hashGet !== undefined) {
-      HashGetResponse.encode(message.hashGet, writer.uint32(58).fork()).join();
-    }
-    if (message.hashRemove !== undefined) {
-      HashRemoveResponse.encode(message.hashRemove, writer.uint32(66).fork()).join();
-    }
-    if (message.hashIncrement !== undefined) {
-      HashIncrementResponse.encode(message.hashIncrement, writer.uint32(74).fork()).join();
-    }
-    if (message.listPush !== undefined) {
-      ListPushResponse.encode(message.listPush, writer.uint32(82).fork()).join();
-    }
-    if (message.listPop !== undefined) {
-      ListPopResponse.encode(message.listPop, writer.uint32(90).fork()).join();
-    }
-    if (message.listRange !== undefined) {
-      ListRangeResponse.encode(message.listRange, writer.uint32(98).fork()).join();
-    }
-    if (message.setAdd !== undefined) {
-      SetAddResponse.encode(message.setAdd, writer.uint32(106).fork()).join();
-    }
-    if (message.setRemove !== undefined) {
-      SetRemoveResponse.encode(message.setRemove, writer.uint32(114).fork()).join();
-    }
-    if (message.setContains !== undefined) {
-      SetContainsResponse.encode(message.setContains, writer.uint32(122).fork()).join();
-    }
-    if (message.setMembers !== undefined) {
-      SetMembersResponse.encode(message.setMembers, writer.uint32(130).fork()).join();
-    }
-    if (message.setCombine !== undefined) {
-      SetCombineResponse.encode(message.setCombine, writer.uint32(138).fork()).join();
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): CollectionResult {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseCollectionResult();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 10) {
-              break;
-            }
-
-            message.sortedSetAdd = SortedSetAddResponse.decode(reader, reader.uint32());
-            continue;
-          }
-          case 2: {
-            if (tag !== 18) {
-              break;
-            }
-
-            message.sortedSetIncrement = SortedSetIncrementResponse.decode(reader, reader.uint32());
-            continue;
-          }
-          case 3: {
-            if (tag !== 26) {
-              break;
-            }
-
-            message.sortedSetRemove = SortedSetRemoveResponse.decode(reader, reader.uint32());
-            continue;
-          }
-          case 4: {
-            if (tag !== 34) {
-              break;
-            }
-
-            message.sortedSetRange = SortedSetRangeResponse.decode(reader, reader.uint32());
-            continue;
-          }
-          case 5: {
-            if (tag !== 42) {
-              break;
-            }
-
-            message.sortedSetScores = SortedSetScoresResponse.decode(reader, reader.uint32());
-            continue;
-          }
-          case 6: {
-            if (tag !== 50) {
-              break;
-            }
-
-            message.hashSet = HashSetResponse.decode(reader, reader.uint32());
-            continue;
-          }
-          case 7: {
-            if (tag !== 58) {
-              break;
-            }
-
-            message.hashGet = HashGetResponse.decode(reader, reader.uint32());
-            continue;
-          }
-          case 8: {
-            if (tag !== 66) {
-              break;
-            }
-
-            message.hashRemove = HashRemoveResponse.decode(reader, reader.uint32());
-            continue;
-          }
-          case 9: {
-            if (tag !== 74) {
-              break;
-            }
-
-            message.hashIncrement = HashIncrementResponse.decode(reader, reader.uint32());
-            continue;
-          }
-          case 10: {
-            if (tag !== 82) {
-              break;
-            }
-
-            message.listPush = ListPushResponse.decode(reader, reader.uint32());
-            continue;
-          }
-          case 11: {
-            if (tag !== 90) {
-              break;
-            }
-
-            message.listPop = ListPopResponse.decode(reader, reader.uint32());
-            continue;
-          }
-          case 12: {
-            if (tag !== 98) {
-              break;
-            }
-
-            message.listRange = ListRangeResponse.decode(reader, reader.uint32());
-            continue;
-          }
-          case 13: {
-            if (tag !== 106) {
-              break;
-            }
-
-            message.setAdd = SetAddResponse.decode(reader, reader.uint32());
-            continue;
-          }
-          case 14: {
-            if (tag !== 114) {
-              break;
-            }
-
-            message.setRemove = SetRemoveResponse.decode(reader, reader.uint32());
-            continue;
-          }
-          case 15: {
-            if (tag !== 122) {
-              break;
-            }
-
-            message.setContains = SetContainsResponse.decode(reader, reader.uint32());
-            continue;
-          }
-          case 16: {
-            if (tag !== 130) {
-              break;
-            }
-
-            message.setMembers = SetMembersResponse.decode(reader, reader.uint32());
-            continue;
-          }
-          case 17: {
-            if (tag !== 138) {
-              break;
-            }
-
-            message.setCombine = SetCombineResponse.decode(reader, reader.uint32());
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<CollectionResult>): CollectionResult {
-    return CollectionResult.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<CollectionResult>): CollectionResult {
-    const message = createBaseCollectionResult();
-    message.sortedSetAdd = (object.sortedSetAdd !== undefined && object.sortedSetAdd !== null)
-      ? SortedSetAddResponse.fromPartial(object.sortedSetAdd)
-      : undefined;
-    message.sortedSetIncrement = (object.sortedSetIncrement !== undefined && object.sortedSetIncrement !== null)
-      ? SortedSetIncrementResponse.fromPartial(object.sortedSetIncrement)
-      : undefined;
-    message.sortedSetRemove = (object.sortedSetRemove !== undefined && object.sortedSetRemove !== null)
-      ? SortedSetRemoveResponse.fromPartial(object.sortedSetRemove)
-      : undefined;
-    message.sortedSetRange = (object.sortedSetRange !== undefined && object.sortedSetRange !== null)
-      ? SortedSetRangeResponse.fromPartial(object.sortedSetRange)
-      : undefined;
-    message.sortedSetScores = (object.sortedSetScores !== undefined && object.sortedSetScores !== null)
-      ? SortedSetScoresResponse.fromPartial(object.sortedSetScores)
-      : undefined;
-    message.hashSet = (object.hashSet !== undefined && object.hashSet !== null)
-      ? HashSetResponse.fromPartial(object.hashSet)
-      : undefined;
-    message.hashGet = (object.hashGet !== undefined && object.hashGet !== null)
-      ? HashGetResponse.fromPartial(object.hashGet)
-      : undefined;
-    message.hashRemove = (object.hashRemove !== undefined && object.hashRemove !== null)
-      ? HashRemoveResponse.fromPartial(object.hashRemove)
-      : undefined;
-    message.hashIncrement = (object.hashIncrement !== undefined && object.hashIncrement !== null)
-      ? HashIncrementResponse.fromPartial(object.hashIncrement)
-      : undefined;
-    message.listPush = (object.listPush !== undefined && object.listPush !== null)
-      ? ListPushResponse.fromPartial(object.listPush)
-      : undefined;
-    message.listPop = (object.listPop !== undefined && object.listPop !== null)
-      ? ListPopResponse.fromPartial(object.listPop)
-      : undefined;
-    message.listRange = (object.listRange !== undefined && object.listRange !== null)
-      ? ListRangeResponse.fromPartial(object.listRange)
-      : undefined;
-    message.setAdd = (object.setAdd !== undefined && object.setAdd !== null)
-      ? SetAddResponse.fromPartial(object.setAdd)
-      : undefined;
-    message.setRemove = (object.setRemove !== undefined && object.setRemove !== null)
-      ? SetRemoveResponse.fromPartial(object.setRemove)
-      : undefined;
-    message.setContains = (object.setContains !== undefined && object.setContains !== null)
-      ? SetContainsResponse.fromPartial(object.setContains)
-      : undefined;
-    message.setMembers = (object.setMembers !== undefined && object.setMembers !== null)
-      ? SetMembersResponse.fromPartial(object.setMembers)
-      : undefined;
-    message.setCombine = (object.setCombine !== undefined && object.setCombine !== null)
-      ? SetCombineResponse.fromPartial(object.setCombine)
-      : undefined;
-    return message;
-  },
-};
-
-function createBaseAttempt(): Attempt {
-  return { requestId: 0n, retryWindowMs: 0, timeoutMs: 0 };
-}
-
-export const Attempt: MessageFns<Attempt> = {
-  encode(message: Attempt, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
-    if (message.requestId !== 0n) {
-      if (BigInt.asUintN(64, message.requestId) !== message.requestId) {
-        throw new globalThis.Error("value provided for field message.requestId of type fixed64 too large");
-      }
-      writer.uint32(9).fixed64(message.requestId);
-    }
-    if (message.retryWindowMs !== 0) {
-      writer.uint32(16).uint32(message.retryWindowMs);
-    }
-    if (message.timeoutMs !== 0) {
-      writer.uint32(24).uint32(message.timeoutMs);
-    }
-    return writer;
-  },
-
-  decode(input: BinaryReader | Uint8Array, length?: number): Attempt {
-    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
-    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
-    if (previousRecursionDepth >= 100) {
-      throw new globalThis.Error("protobuf decode recursion limit exceeded");
-    }
-    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
-    try {
-      const end = length === undefined ? reader.len : reader.pos + length;
-      const message = createBaseAttempt();
-      while (reader.pos < end) {
-        const tag = reader.uint32();
-        switch (tag >>> 3) {
-          case 1: {
-            if (tag !== 9) {
-              break;
-            }
-
-            message.requestId = reader.fixed64() as bigint;
-            continue;
-          }
-          case 2: {
-            if (tag !== 16) {
-              break;
-            }
-
-            message.retryWindowMs = reader.uint32();
-            continue;
-          }
-          case 3: {
-            if (tag !== 24) {
-              break;
-            }
-
-            message.timeoutMs = reader.uint32();
-            continue;
-          }
-        }
-        if ((tag & 7) === 4 || tag === 0) {
-          break;
-        }
-        reader.skip(tag & 7);
-      }
-      return message;
-    } finally {
-      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
-    }
-  },
-
-  create(base?: DeepPartial<Attempt>): Attempt {
-    return Attempt.fromPartial(base ?? {});
-  },
-  fromPartial(object: DeepPartial<Attempt>): Attempt {
-    const message = createBaseAttempt();
-    message.requestId = (object.requestId !== undefined && object.requestId !== null) ? BigInt(object.requestId) : 0n;
-    message.retryWindowMs = object.retryWindowMs ?? 0;
-    message.timeoutMs = object.timeoutMs ?? 0;
     return message;
   },
 };

@@ -25,7 +25,6 @@ export interface PublishRequest {
 
 export interface PublishResponse {
   subscribers: bigint;
-  ringEpoch: bigint;
 }
 
 export interface TopicPosition {
@@ -50,7 +49,6 @@ export interface SubscribeResponse {
   value?: Buffer | undefined;
   gap?: TopicGap | undefined;
   heartbeat?: TopicHeartbeat | undefined;
-  ringEpoch: bigint;
 }
 
 function createBasePublishRequest(): PublishRequest {
@@ -121,7 +119,7 @@ export const PublishRequest: MessageFns<PublishRequest> = {
 };
 
 function createBasePublishResponse(): PublishResponse {
-  return { subscribers: 0n, ringEpoch: 0n };
+  return { subscribers: 0n };
 }
 
 export const PublishResponse: MessageFns<PublishResponse> = {
@@ -131,12 +129,6 @@ export const PublishResponse: MessageFns<PublishResponse> = {
         throw new globalThis.Error("value provided for field message.subscribers of type uint64 too large");
       }
       writer.uint32(8).uint64(message.subscribers);
-    }
-    if (message.ringEpoch !== 0n) {
-      if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
-        throw new globalThis.Error("value provided for field message.ringEpoch of type fixed64 too large");
-      }
-      writer.uint32(121).fixed64(message.ringEpoch);
     }
     return writer;
   },
@@ -162,14 +154,6 @@ export const PublishResponse: MessageFns<PublishResponse> = {
             message.subscribers = reader.uint64() as bigint;
             continue;
           }
-          case 15: {
-            if (tag !== 121) {
-              break;
-            }
-
-            message.ringEpoch = reader.fixed64() as bigint;
-            continue;
-          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -190,7 +174,6 @@ export const PublishResponse: MessageFns<PublishResponse> = {
     message.subscribers = (object.subscribers !== undefined && object.subscribers !== null)
       ? BigInt(object.subscribers)
       : 0n;
-    message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
     return message;
   },
 };
@@ -437,7 +420,7 @@ export const TopicHeartbeat: MessageFns<TopicHeartbeat> = {
 };
 
 function createBaseSubscribeResponse(): SubscribeResponse {
-  return { position: undefined, value: undefined, gap: undefined, heartbeat: undefined, ringEpoch: 0n };
+  return { position: undefined, value: undefined, gap: undefined, heartbeat: undefined };
 }
 
 export const SubscribeResponse: MessageFns<SubscribeResponse> = {
@@ -453,12 +436,6 @@ export const SubscribeResponse: MessageFns<SubscribeResponse> = {
     }
     if (message.heartbeat !== undefined) {
       TopicHeartbeat.encode(message.heartbeat, writer.uint32(34).fork()).join();
-    }
-    if (message.ringEpoch !== 0n) {
-      if (BigInt.asUintN(64, message.ringEpoch) !== message.ringEpoch) {
-        throw new globalThis.Error("value provided for field message.ringEpoch of type fixed64 too large");
-      }
-      writer.uint32(121).fixed64(message.ringEpoch);
     }
     return writer;
   },
@@ -508,14 +485,6 @@ export const SubscribeResponse: MessageFns<SubscribeResponse> = {
             message.heartbeat = TopicHeartbeat.decode(reader, reader.uint32());
             continue;
           }
-          case 15: {
-            if (tag !== 121) {
-              break;
-            }
-
-            message.ringEpoch = reader.fixed64() as bigint;
-            continue;
-          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -541,7 +510,6 @@ export const SubscribeResponse: MessageFns<SubscribeResponse> = {
     message.heartbeat = (object.heartbeat !== undefined && object.heartbeat !== null)
       ? TopicHeartbeat.fromPartial(object.heartbeat)
       : undefined;
-    message.ringEpoch = (object.ringEpoch !== undefined && object.ringEpoch !== null) ? BigInt(object.ringEpoch) : 0n;
     return message;
   },
 };

@@ -3,7 +3,7 @@
 isort:skip_file
 Node to node. Not for applications: its messages change with the nodes' needs."""
 
-from cacheservice.v1 import peer_pb2 as _peer_pb2
+from cacheservice.peer.v1 import peer_pb2 as _peer_pb2
 from collections import abc as _abc
 from grpc import aio as _aio
 import abc as _abc_1

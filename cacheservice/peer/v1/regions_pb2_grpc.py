@@ -3,7 +3,7 @@
 import grpc
 import warnings
 
-from cacheservice.v1 import regions_pb2 as cacheservice_dot_v1_dot_regions__pb2
+from cacheservice.peer.v1 import regions_pb2 as cacheservice_dot_peer_dot_v1_dot_regions__pb2
 
 GRPC_GENERATED_VERSION = '1.80.0'
 GRPC_VERSION = grpc.__version__
@@ -18,7 +18,7 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + ' but the generated code in cacheservice/v1/regions_pb2_grpc.py depends on'
+        + ' but the generated code in cacheservice/peer/v1/regions_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
@@ -36,9 +36,9 @@ class RegionServiceStub(object):
             channel: A grpc.Channel.
         """
         self.Synchronize = channel.unary_unary(
-                '/cacheservice.v1.RegionService/Synchronize',
-                request_serializer=cacheservice_dot_v1_dot_regions__pb2.SynchronizeRequest.SerializeToString,
-                response_deserializer=cacheservice_dot_v1_dot_regions__pb2.SynchronizeResponse.FromString,
+                '/cacheservice.peer.v1.RegionService/Synchronize',
+                request_serializer=cacheservice_dot_peer_dot_v1_dot_regions__pb2.SynchronizeRequest.SerializeToString,
+                response_deserializer=cacheservice_dot_peer_dot_v1_dot_regions__pb2.SynchronizeResponse.FromString,
                 _registered_method=True)
 
 
@@ -61,14 +61,14 @@ def add_RegionServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
             'Synchronize': grpc.unary_unary_rpc_method_handler(
                     servicer.Synchronize,
-                    request_deserializer=cacheservice_dot_v1_dot_regions__pb2.SynchronizeRequest.FromString,
-                    response_serializer=cacheservice_dot_v1_dot_regions__pb2.SynchronizeResponse.SerializeToString,
+                    request_deserializer=cacheservice_dot_peer_dot_v1_dot_regions__pb2.SynchronizeRequest.FromString,
+                    response_serializer=cacheservice_dot_peer_dot_v1_dot_regions__pb2.SynchronizeResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
-            'cacheservice.v1.RegionService', rpc_method_handlers)
+            'cacheservice.peer.v1.RegionService', rpc_method_handlers)
     server.add_generic_rpc_handlers((generic_handler,))
-    server.add_registered_method_handlers('cacheservice.v1.RegionService', rpc_method_handlers)
+    server.add_registered_method_handlers('cacheservice.peer.v1.RegionService', rpc_method_handlers)
 
 
  # This class is part of an EXPERIMENTAL API.
@@ -90,9 +90,9 @@ class RegionService(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/cacheservice.v1.RegionService/Synchronize',
-            cacheservice_dot_v1_dot_regions__pb2.SynchronizeRequest.SerializeToString,
-            cacheservice_dot_v1_dot_regions__pb2.SynchronizeResponse.FromString,
+            '/cacheservice.peer.v1.RegionService/Synchronize',
+            cacheservice_dot_peer_dot_v1_dot_regions__pb2.SynchronizeRequest.SerializeToString,
+            cacheservice_dot_peer_dot_v1_dot_regions__pb2.SynchronizeResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -3,7 +3,7 @@
 isort:skip_file
 Region to region. Not for applications."""
 
-from cacheservice.v1 import regions_pb2 as _regions_pb2
+from cacheservice.peer.v1 import regions_pb2 as _regions_pb2
 from collections import abc as _abc
 from grpc import aio as _aio
 import abc as _abc_1

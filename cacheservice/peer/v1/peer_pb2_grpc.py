@@ -3,7 +3,7 @@
 import grpc
 import warnings
 
-from cacheservice.v1 import peer_pb2 as cacheservice_dot_v1_dot_peer__pb2
+from cacheservice.peer.v1 import peer_pb2 as cacheservice_dot_peer_dot_v1_dot_peer__pb2
 
 GRPC_GENERATED_VERSION = '1.80.0'
 GRPC_VERSION = grpc.__version__
@@ -18,7 +18,7 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + ' but the generated code in cacheservice/v1/peer_pb2_grpc.py depends on'
+        + ' but the generated code in cacheservice/peer/v1/peer_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
@@ -38,19 +38,19 @@ class PeerServiceStub(object):
             channel: A grpc.Channel.
         """
         self.Exchange = channel.stream_stream(
-                '/cacheservice.v1.PeerService/Exchange',
-                request_serializer=cacheservice_dot_v1_dot_peer__pb2.PeerServiceExchangeRequest.SerializeToString,
-                response_deserializer=cacheservice_dot_v1_dot_peer__pb2.PeerServiceExchangeResponse.FromString,
+                '/cacheservice.peer.v1.PeerService/Exchange',
+                request_serializer=cacheservice_dot_peer_dot_v1_dot_peer__pb2.PeerServiceExchangeRequest.SerializeToString,
+                response_deserializer=cacheservice_dot_peer_dot_v1_dot_peer__pb2.PeerServiceExchangeResponse.FromString,
                 _registered_method=True)
         self.Gossip = channel.unary_unary(
-                '/cacheservice.v1.PeerService/Gossip',
-                request_serializer=cacheservice_dot_v1_dot_peer__pb2.GossipRequest.SerializeToString,
-                response_deserializer=cacheservice_dot_v1_dot_peer__pb2.GossipResponse.FromString,
+                '/cacheservice.peer.v1.PeerService/Gossip',
+                request_serializer=cacheservice_dot_peer_dot_v1_dot_peer__pb2.GossipRequest.SerializeToString,
+                response_deserializer=cacheservice_dot_peer_dot_v1_dot_peer__pb2.GossipResponse.FromString,
                 _registered_method=True)
         self.Lifeline = channel.unary_stream(
-                '/cacheservice.v1.PeerService/Lifeline',
-                request_serializer=cacheservice_dot_v1_dot_peer__pb2.LifelineRequest.SerializeToString,
-                response_deserializer=cacheservice_dot_v1_dot_peer__pb2.LifelineResponse.FromString,
+                '/cacheservice.peer.v1.PeerService/Lifeline',
+                request_serializer=cacheservice_dot_peer_dot_v1_dot_peer__pb2.LifelineRequest.SerializeToString,
+                response_deserializer=cacheservice_dot_peer_dot_v1_dot_peer__pb2.LifelineResponse.FromString,
                 _registered_method=True)
 
 
@@ -92,24 +92,24 @@ def add_PeerServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
             'Exchange': grpc.stream_stream_rpc_method_handler(
                     servicer.Exchange,
-                    request_deserializer=cacheservice_dot_v1_dot_peer__pb2.PeerServiceExchangeRequest.FromString,
-                    response_serializer=cacheservice_dot_v1_dot_peer__pb2.PeerServiceExchangeResponse.SerializeToString,
+                    request_deserializer=cacheservice_dot_peer_dot_v1_dot_peer__pb2.PeerServiceExchangeRequest.FromString,
+                    response_serializer=cacheservice_dot_peer_dot_v1_dot_peer__pb2.PeerServiceExchangeResponse.SerializeToString,
             ),
             'Gossip': grpc.unary_unary_rpc_method_handler(
                     servicer.Gossip,
-                    request_deserializer=cacheservice_dot_v1_dot_peer__pb2.GossipRequest.FromString,
-                    response_serializer=cacheservice_dot_v1_dot_peer__pb2.GossipResponse.SerializeToString,
+                    request_deserializer=cacheservice_dot_peer_dot_v1_dot_peer__pb2.GossipRequest.FromString,
+                    response_serializer=cacheservice_dot_peer_dot_v1_dot_peer__pb2.GossipResponse.SerializeToString,
             ),
             'Lifeline': grpc.unary_stream_rpc_method_handler(
                     servicer.Lifeline,
-                    request_deserializer=cacheservice_dot_v1_dot_peer__pb2.LifelineRequest.FromString,
-                    response_serializer=cacheservice_dot_v1_dot_peer__pb2.LifelineResponse.SerializeToString,
+                    request_deserializer=cacheservice_dot_peer_dot_v1_dot_peer__pb2.LifelineRequest.FromString,
+                    response_serializer=cacheservice_dot_peer_dot_v1_dot_peer__pb2.LifelineResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
-            'cacheservice.v1.PeerService', rpc_method_handlers)
+            'cacheservice.peer.v1.PeerService', rpc_method_handlers)
     server.add_generic_rpc_handlers((generic_handler,))
-    server.add_registered_method_handlers('cacheservice.v1.PeerService', rpc_method_handlers)
+    server.add_registered_method_handlers('cacheservice.peer.v1.PeerService', rpc_method_handlers)
 
 
  # This class is part of an EXPERIMENTAL API.
@@ -133,9 +133,9 @@ class PeerService(object):
         return grpc.experimental.stream_stream(
             request_iterator,
             target,
-            '/cacheservice.v1.PeerService/Exchange',
-            cacheservice_dot_v1_dot_peer__pb2.PeerServiceExchangeRequest.SerializeToString,
-            cacheservice_dot_v1_dot_peer__pb2.PeerServiceExchangeResponse.FromString,
+            '/cacheservice.peer.v1.PeerService/Exchange',
+            cacheservice_dot_peer_dot_v1_dot_peer__pb2.PeerServiceExchangeRequest.SerializeToString,
+            cacheservice_dot_peer_dot_v1_dot_peer__pb2.PeerServiceExchangeResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -160,9 +160,9 @@ class PeerService(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/cacheservice.v1.PeerService/Gossip',
-            cacheservice_dot_v1_dot_peer__pb2.GossipRequest.SerializeToString,
-            cacheservice_dot_v1_dot_peer__pb2.GossipResponse.FromString,
+            '/cacheservice.peer.v1.PeerService/Gossip',
+            cacheservice_dot_peer_dot_v1_dot_peer__pb2.GossipRequest.SerializeToString,
+            cacheservice_dot_peer_dot_v1_dot_peer__pb2.GossipResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -187,9 +187,9 @@ class PeerService(object):
         return grpc.experimental.unary_stream(
             request,
             target,
-            '/cacheservice.v1.PeerService/Lifeline',
-            cacheservice_dot_v1_dot_peer__pb2.LifelineRequest.SerializeToString,
-            cacheservice_dot_v1_dot_peer__pb2.LifelineResponse.FromString,
+            '/cacheservice.peer.v1.PeerService/Lifeline',
+            cacheservice_dot_peer_dot_v1_dot_peer__pb2.LifelineRequest.SerializeToString,
+            cacheservice_dot_peer_dot_v1_dot_peer__pb2.LifelineResponse.FromString,
             options,
             channel_credentials,
             insecure,

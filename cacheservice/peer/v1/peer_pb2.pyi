@@ -3,10 +3,10 @@
 isort:skip_file
 Node to node. Not for applications: its messages change with the nodes' needs."""
 
+from cacheservice.driver.v1 import driver_pb2 as _driver_pb2
+from cacheservice.peer.v1 import configuration_pb2 as _configuration_pb2
 from cacheservice.v1 import cache_pb2 as _cache_pb2
 from cacheservice.v1 import cluster_pb2 as _cluster_pb2
-from cacheservice.v1 import collections_pb2 as _collections_pb2
-from cacheservice.v1 import configuration_pb2 as _configuration_pb2
 from cacheservice.v1 import topics_pb2 as _topics_pb2
 from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
@@ -35,9 +35,9 @@ class _FlatPeerKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_FlatPeer
     """Not valid."""
     FLAT_PEER_KIND_GET: _FlatPeerKind.ValueType  # 1
     """As `owned`, reads the values of `key` and of the further keys in `value`."""
-    FLAT_PEER_KIND_COPY: _FlatPeerKind.ValueType  # 7
+    FLAT_PEER_KIND_COPY: _FlatPeerKind.ValueType  # 2
     """As `replicate`. `value` is the `block` of Copies."""
-    FLAT_PEER_KIND_FORWARD: _FlatPeerKind.ValueType  # 8
+    FLAT_PEER_KIND_FORWARD: _FlatPeerKind.ValueType  # 3
     """As `forward` with one hop left. `value` has deadline_ms, and a row for each operation."""
 
 class FlatPeerKind(_FlatPeerKind, metaclass=_FlatPeerKindEnumTypeWrapper):
@@ -49,9 +49,9 @@ FLAT_PEER_KIND_UNSPECIFIED: FlatPeerKind.ValueType  # 0
 """Not valid."""
 FLAT_PEER_KIND_GET: FlatPeerKind.ValueType  # 1
 """As `owned`, reads the values of `key` and of the further keys in `value`."""
-FLAT_PEER_KIND_COPY: FlatPeerKind.ValueType  # 7
+FLAT_PEER_KIND_COPY: FlatPeerKind.ValueType  # 2
 """As `replicate`. `value` is the `block` of Copies."""
-FLAT_PEER_KIND_FORWARD: FlatPeerKind.ValueType  # 8
+FLAT_PEER_KIND_FORWARD: FlatPeerKind.ValueType  # 3
 """As `forward` with one hop left. `value` has deadline_ms, and a row for each operation."""
 Global___FlatPeerKind: _TypeAlias = FlatPeerKind  # noqa: Y015
 
@@ -91,23 +91,19 @@ class LifelineResponse(_message.Message):
 
     DISK_FIELD_NUMBER: _builtins.int
     HAS_GONE_ON_FIELD_NUMBER: _builtins.int
-    RING_EPOCH_FIELD_NUMBER: _builtins.int
     disk: _builtins.int
     """The receiver's MemberRecord.disk."""
     has_gone_on: _builtins.bool
     """True if it has accepted a term without the caller, and has not been in a term with the caller since."""
-    ring_epoch: _builtins.int
-    """The receiver's ring epoch."""
     def __init__(
         self,
         *,
         disk: _builtins.int = ...,
         has_gone_on: _builtins.bool = ...,
-        ring_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk", b"disk", "has_gone_on", b"has_gone_on", "ring_epoch", b"ring_epoch"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk", b"disk", "has_gone_on", b"has_gone_on"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -247,7 +243,7 @@ class PeerServiceExchangeRequest(_message.Message):
         """The spans on whose behalf this is asked, as W3C `traceparent`. The receiver records the first 16."""
 
     @_builtins.property
-    def compressed(self) -> _cache_pb2.CompressedValues:
+    def compressed(self) -> Global___CompressedValues:
         """The copies of `replicate` or `hand_over` whose values are compressed; only after a response on this stream had
         `takes_compressed`. Each value refers to a dictionary here by its number. One that was sent on this stream
         before, as the last with its number, has only `number` and `id`.
@@ -284,7 +280,7 @@ class PeerServiceExchangeRequest(_message.Message):
         missed: Global___MissedRequest | None = ...,
         term: _builtins.int = ...,
         traceparents: _abc.Iterable[_builtins.str] | None = ...,
-        compressed: _cache_pb2.CompressedValues | None = ...,
+        compressed: Global___CompressedValues | None = ...,
         deadline_ms: _builtins.int = ...,
         flat: Global___FlatPeerRequest | None = ...,
     ) -> None: ...
@@ -640,11 +636,11 @@ class PeerServiceExchangeResponse(_message.Message):
         """The response to `invalidate`."""
 
     @_builtins.property
-    def scan(self) -> _cache_pb2.ScanResponse:
+    def scan(self) -> _driver_pb2.ScanResponse:
         """The response to `scan`."""
 
     @_builtins.property
-    def owned(self) -> _cache_pb2.ExchangeResponse:
+    def owned(self) -> _driver_pb2.ExchangeResponse:
         """The response to `owned`."""
 
     @_builtins.property
@@ -660,7 +656,7 @@ class PeerServiceExchangeResponse(_message.Message):
         """The response to `regions`."""
 
     @_builtins.property
-    def export(self) -> _cache_pb2.ExportResponse:
+    def export(self) -> _driver_pb2.ExportResponse:
         """The response to `export`."""
 
     @_builtins.property
@@ -680,7 +676,7 @@ class PeerServiceExchangeResponse(_message.Message):
         """The response to `missed`."""
 
     @_builtins.property
-    def flat(self) -> _cache_pb2.FlatResponse:
+    def flat(self) -> _driver_pb2.FlatResponse:
         """The response to `flat`; its batch_id is the request_id. No other field is set."""
 
     @_builtins.property
@@ -697,17 +693,17 @@ class PeerServiceExchangeResponse(_message.Message):
         hand_over: Global___HandOverResponse | None = ...,
         reading: Global___ReadingResponse | None = ...,
         invalidate: Global___InvalidateResponse | None = ...,
-        scan: _cache_pb2.ScanResponse | None = ...,
-        owned: _cache_pb2.ExchangeResponse | None = ...,
+        scan: _driver_pb2.ScanResponse | None = ...,
+        owned: _driver_pb2.ExchangeResponse | None = ...,
         topics: Global___TopicsResponse | None = ...,
         agree: _configuration_pb2.NodeStatus | None = ...,
         regions: Global___RegionResponse | None = ...,
-        export: _cache_pb2.ExportResponse | None = ...,
+        export: _driver_pb2.ExportResponse | None = ...,
         stage: Global___StageResponse | None = ...,
         waiters: Global___WaitersResponse | None = ...,
         scripts: Global___ScriptsResponse | None = ...,
         missed: Global___MissedResponse | None = ...,
-        flat: _cache_pb2.FlatResponse | None = ...,
+        flat: _driver_pb2.FlatResponse | None = ...,
         error: _status_pb2.Status | None = ...,
         ring_epoch: _builtins.int = ...,
         takes_compressed: _builtins.bool = ...,
@@ -784,17 +780,18 @@ class Operation(_message.Message):
     RENEW_FIELD_NUMBER: _builtins.int
     COLLECTION_FIELD_NUMBER: _builtins.int
     RATE_LIMIT_FIELD_NUMBER: _builtins.int
+    REVOKE_FIELD_NUMBER: _builtins.int
     TRANSACTION_FIELD_NUMBER: _builtins.int
     @_builtins.property
-    def get(self) -> _cache_pb2.GetRequest:
+    def get(self) -> _driver_pb2.GetRequest:
         """A read."""
 
     @_builtins.property
-    def set(self) -> _cache_pb2.SetRequest:
+    def set(self) -> _driver_pb2.SetRequest:
         """A write."""
 
     @_builtins.property
-    def delete(self) -> _cache_pb2.DeleteRequest:
+    def delete(self) -> _driver_pb2.DeleteRequest:
         """A removal."""
 
     @_builtins.property
@@ -806,20 +803,24 @@ class Operation(_message.Message):
         """An addition."""
 
     @_builtins.property
-    def release(self) -> _cache_pb2.ReleaseLeaseRequest:
+    def release(self) -> _driver_pb2.ReleaseLeaseRequest:
         """A lease that is released."""
 
     @_builtins.property
-    def renew(self) -> _cache_pb2.HeldLease:
+    def renew(self) -> _driver_pb2.HeldLease:
         """A lease to renew."""
 
     @_builtins.property
-    def collection(self) -> _collections_pb2.CollectionOperation:
+    def collection(self) -> _driver_pb2.CollectionOperation:
         """An operation on a collection."""
 
     @_builtins.property
     def rate_limit(self) -> _cache_pb2.RateLimitRequest:
         """As RateLimit."""
+
+    @_builtins.property
+    def revoke(self) -> _driver_pb2.RevokeRequest:
+        """As Revoke."""
 
     @_builtins.property
     def transaction(self) -> Global___Transaction:
@@ -828,22 +829,23 @@ class Operation(_message.Message):
     def __init__(
         self,
         *,
-        get: _cache_pb2.GetRequest | None = ...,
-        set: _cache_pb2.SetRequest | None = ...,
-        delete: _cache_pb2.DeleteRequest | None = ...,
+        get: _driver_pb2.GetRequest | None = ...,
+        set: _driver_pb2.SetRequest | None = ...,
+        delete: _driver_pb2.DeleteRequest | None = ...,
         touch: _cache_pb2.TouchRequest | None = ...,
         increment: _cache_pb2.IncrementRequest | None = ...,
-        release: _cache_pb2.ReleaseLeaseRequest | None = ...,
-        renew: _cache_pb2.HeldLease | None = ...,
-        collection: _collections_pb2.CollectionOperation | None = ...,
+        release: _driver_pb2.ReleaseLeaseRequest | None = ...,
+        renew: _driver_pb2.HeldLease | None = ...,
+        collection: _driver_pb2.CollectionOperation | None = ...,
         rate_limit: _cache_pb2.RateLimitRequest | None = ...,
+        revoke: _driver_pb2.RevokeRequest | None = ...,
         transaction: Global___Transaction | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "delete", b"delete", "get", b"get", "increment", b"increment", "operation", b"operation", "rate_limit", b"rate_limit", "release", b"release", "renew", b"renew", "set", b"set", "touch", b"touch", "transaction", b"transaction"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "delete", b"delete", "get", b"get", "increment", b"increment", "operation", b"operation", "rate_limit", b"rate_limit", "release", b"release", "renew", b"renew", "revoke", b"revoke", "set", b"set", "touch", b"touch", "transaction", b"transaction"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "delete", b"delete", "get", b"get", "increment", b"increment", "operation", b"operation", "rate_limit", b"rate_limit", "release", b"release", "renew", b"renew", "set", b"set", "touch", b"touch", "transaction", b"transaction"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "delete", b"delete", "get", b"get", "increment", b"increment", "operation", b"operation", "rate_limit", b"rate_limit", "release", b"release", "renew", b"renew", "revoke", b"revoke", "set", b"set", "touch", b"touch", "transaction", b"transaction"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["get", "set", "delete", "touch", "increment", "release", "renew", "collection", "rate_limit", "transaction"]  # noqa: Y015
+    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["get", "set", "delete", "touch", "increment", "release", "renew", "collection", "rate_limit", "revoke", "transaction"]  # noqa: Y015
     _WhichOneofArgType_operation: _TypeAlias = _typing.Literal["operation", b"operation"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_operation) -> _WhichOneofReturnType_operation | None: ...
 
@@ -992,16 +994,17 @@ class OperationResult(_message.Message):
     RENEWED_FIELD_NUMBER: _builtins.int
     COLLECTION_FIELD_NUMBER: _builtins.int
     RATE_LIMIT_FIELD_NUMBER: _builtins.int
+    REVOKE_FIELD_NUMBER: _builtins.int
     TRANSACTION_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     renewed: _builtins.bool
     """Whether a lease was renewed."""
     @_builtins.property
-    def get(self) -> _cache_pb2.GetResponse:
+    def get(self) -> _driver_pb2.GetResponse:
         """The response to `get`."""
 
     @_builtins.property
-    def set(self) -> _cache_pb2.SetResponse:
+    def set(self) -> _driver_pb2.SetResponse:
         """The response to `set`."""
 
     @_builtins.property
@@ -1017,16 +1020,20 @@ class OperationResult(_message.Message):
         """The response to `increment`."""
 
     @_builtins.property
-    def release(self) -> _cache_pb2.ReleaseLeaseResponse:
+    def release(self) -> _driver_pb2.ReleaseLeaseResponse:
         """The response to `release`."""
 
     @_builtins.property
-    def collection(self) -> _collections_pb2.CollectionResult:
+    def collection(self) -> _driver_pb2.CollectionResult:
         """The result of a collection operation."""
 
     @_builtins.property
     def rate_limit(self) -> _cache_pb2.RateLimitResponse:
         """The response to `rate_limit`."""
+
+    @_builtins.property
+    def revoke(self) -> _driver_pb2.RevokeResponse:
+        """The response to `revoke`."""
 
     @_builtins.property
     def transaction(self) -> Global___TransactionResult:
@@ -1039,23 +1046,24 @@ class OperationResult(_message.Message):
     def __init__(
         self,
         *,
-        get: _cache_pb2.GetResponse | None = ...,
-        set: _cache_pb2.SetResponse | None = ...,
+        get: _driver_pb2.GetResponse | None = ...,
+        set: _driver_pb2.SetResponse | None = ...,
         delete: _cache_pb2.DeleteResponse | None = ...,
         touch: _cache_pb2.TouchResponse | None = ...,
         increment: _cache_pb2.IncrementResponse | None = ...,
-        release: _cache_pb2.ReleaseLeaseResponse | None = ...,
+        release: _driver_pb2.ReleaseLeaseResponse | None = ...,
         renewed: _builtins.bool = ...,
-        collection: _collections_pb2.CollectionResult | None = ...,
+        collection: _driver_pb2.CollectionResult | None = ...,
         rate_limit: _cache_pb2.RateLimitResponse | None = ...,
+        revoke: _driver_pb2.RevokeResponse | None = ...,
         transaction: Global___TransactionResult | None = ...,
         error: _status_pb2.Status | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "delete", b"delete", "error", b"error", "get", b"get", "increment", b"increment", "rate_limit", b"rate_limit", "release", b"release", "renewed", b"renewed", "result", b"result", "set", b"set", "touch", b"touch", "transaction", b"transaction"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "delete", b"delete", "error", b"error", "get", b"get", "increment", b"increment", "rate_limit", b"rate_limit", "release", b"release", "renewed", b"renewed", "result", b"result", "revoke", b"revoke", "set", b"set", "touch", b"touch", "transaction", b"transaction"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "delete", b"delete", "error", b"error", "get", b"get", "increment", b"increment", "rate_limit", b"rate_limit", "release", b"release", "renewed", b"renewed", "result", b"result", "set", b"set", "touch", b"touch", "transaction", b"transaction"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "delete", b"delete", "error", b"error", "get", b"get", "increment", b"increment", "rate_limit", b"rate_limit", "release", b"release", "renewed", b"renewed", "result", b"result", "revoke", b"revoke", "set", b"set", "touch", b"touch", "transaction", b"transaction"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["get", "set", "delete", "touch", "increment", "release", "renewed", "collection", "rate_limit", "transaction", "error"]  # noqa: Y015
+    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["get", "set", "delete", "touch", "increment", "release", "renewed", "collection", "rate_limit", "revoke", "transaction", "error"]  # noqa: Y015
     _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_result) -> _WhichOneofReturnType_result | None: ...
 
@@ -1083,7 +1091,7 @@ class ForwardRequest(_message.Message):
 
     @_builtins.property
     def retry_windows_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Their retry_window_ms, up to the deadline of this request. Empty if none is a retry."""
+        """Their retry windows, up to the deadline of this request. Empty if none is a retry."""
 
     def __init__(
         self,
@@ -1133,13 +1141,13 @@ class OwnedRequest(_message.Message):
 
     BATCH_FIELD_NUMBER: _builtins.int
     @_builtins.property
-    def batch(self) -> _cache_pb2.ExchangeRequest:
+    def batch(self) -> _driver_pb2.ExchangeRequest:
         """The batch: `get` without a lease."""
 
     def __init__(
         self,
         *,
-        batch: _cache_pb2.ExchangeRequest | None = ...,
+        batch: _driver_pb2.ExchangeRequest | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -1819,13 +1827,13 @@ class ExportNodeRequest(_message.Message):
 
     REQUEST_FIELD_NUMBER: _builtins.int
     @_builtins.property
-    def request(self) -> _cache_pb2.ExportRequest:
+    def request(self) -> _driver_pb2.ExportRequest:
         """Which page. Its page_token is never empty."""
 
     def __init__(
         self,
         *,
-        request: _cache_pb2.ExportRequest | None = ...,
+        request: _driver_pb2.ExportRequest | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -1962,7 +1970,7 @@ class Rumour(_message.Message):
     MEMBER_FIELD_NUMBER: _builtins.int
     ACCUSERS_FIELD_NUMBER: _builtins.int
     @_builtins.property
-    def member(self) -> _cluster_pb2.Member:
+    def member(self) -> Global___Member:
         """The member and its believed state."""
 
     @_builtins.property
@@ -1972,7 +1980,7 @@ class Rumour(_message.Message):
     def __init__(
         self,
         *,
-        member: _cluster_pb2.Member | None = ...,
+        member: Global___Member | None = ...,
         accusers: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["member", b"member"]  # noqa: Y015
@@ -2150,13 +2158,13 @@ class Sync(_message.Message):
     reply_wanted: _builtins.bool
     """True: the receiver should reply with its own view."""
     @_builtins.property
-    def members(self) -> _containers.RepeatedCompositeFieldContainer[_cluster_pb2.Member]:
+    def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]:
         """Every member that the sender knows, itself among them."""
 
     def __init__(
         self,
         *,
-        members: _abc.Iterable[_cluster_pb2.Member] | None = ...,
+        members: _abc.Iterable[Global___Member] | None = ...,
         reply_wanted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
@@ -2187,7 +2195,7 @@ class GossipRequest(_message.Message):
     FAILED_PRECONDITION, reason PROTOCOL_MISMATCH.
     """
     @_builtins.property
-    def sender(self) -> _cluster_pb2.Member:
+    def sender(self) -> Global___Member:
         """The sender, as it describes itself."""
 
     @_builtins.property
@@ -2198,7 +2206,7 @@ class GossipRequest(_message.Message):
         self,
         *,
         cluster_id: _builtins.str = ...,
-        sender: _cluster_pb2.Member | None = ...,
+        sender: Global___Member | None = ...,
         to_node: _builtins.str = ...,
         messages: _abc.Iterable[Global___GossipMessage] | None = ...,
         oldest_protocol: _builtins.int = ...,
@@ -2220,13 +2228,10 @@ class GossipResponse(_message.Message):
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     SENDER_FIELD_NUMBER: _builtins.int
     MESSAGES_FIELD_NUMBER: _builtins.int
-    RING_EPOCH_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     """The receiver's cluster."""
-    ring_epoch: _builtins.int
-    """The called node's ring epoch."""
     @_builtins.property
-    def sender(self) -> _cluster_pb2.Member:
+    def sender(self) -> Global___Member:
         """The receiver, as it describes itself."""
 
     @_builtins.property
@@ -2237,13 +2242,12 @@ class GossipResponse(_message.Message):
         self,
         *,
         cluster_id: _builtins.str = ...,
-        sender: _cluster_pb2.Member | None = ...,
+        sender: Global___Member | None = ...,
         messages: _abc.Iterable[Global___GossipMessage] | None = ...,
-        ring_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["sender", b"sender"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "messages", b"messages", "ring_epoch", b"ring_epoch", "sender", b"sender"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "messages", b"messages", "sender", b"sender"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2965,3 +2969,157 @@ class RegionCursor(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RegionCursor: _TypeAlias = RegionCursor  # noqa: Y015
+
+@_typing.final
+class CompressedValues(_message.Message):
+    """The compressed values in a request between nodes, and their dictionaries. Dictionary describes the format."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    POSITIONS_FIELD_NUMBER: _builtins.int
+    DICTIONARIES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def positions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Their positions, from 0."""
+
+    @_builtins.property
+    def dictionaries(self) -> _containers.RepeatedCompositeFieldContainer[Global___Dictionary]:
+        """At most 64."""
+
+    def __init__(
+        self,
+        *,
+        positions: _abc.Iterable[_builtins.int] | None = ...,
+        dictionaries: _abc.Iterable[Global___Dictionary] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dictionaries", b"dictionaries", "positions", b"positions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CompressedValues: _TypeAlias = CompressedValues  # noqa: Y015
+
+@_typing.final
+class Dictionary(_message.Message):
+    """A compression dictionary, which only nodes send to each other. It is valid until their stream ends, or another
+    dictionary with the same number arrives.
+
+    A compressed value has that number (1 byte), the size of the value (2 bytes, most significant first, 1 to
+    16,384), and the blocks of a zstandard frame (RFC 8878). The frame's header is left out: it is 28 B5 2F FD A0 and
+    the size (4 bytes, least significant first).
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: _builtins.int
+    DATA_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    """0 to 63. Other nodes and streams have other dictionaries under the same numbers."""
+    data: _builtins.bytes
+    """A zstandard dictionary of at most 16 KiB."""
+    namespace: _builtins.str
+    """The dictionary's namespace; empty for keys without one."""
+    id: _builtins.int
+    """Identifies the dictionary across all nodes."""
+    generation: _builtins.int
+    """Nodes prefer the dictionary with the higher generation, and then with the higher id."""
+    def __init__(
+        self,
+        *,
+        number: _builtins.int = ...,
+        data: _builtins.bytes = ...,
+        namespace: _builtins.str = ...,
+        id: _builtins.int = ...,
+        generation: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "generation", b"generation", "id", b"id", "namespace", b"namespace", "number", b"number"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Dictionary: _TypeAlias = Dictionary  # noqa: Y015
+
+@_typing.final
+class Member(_message.Message):
+    """Extends cacheservice.v1.Member."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    ZONE_FIELD_NUMBER: _builtins.int
+    FAILURE_DOMAIN_FIELD_NUMBER: _builtins.int
+    WEIGHT_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    INCARNATION_FIELD_NUMBER: _builtins.int
+    PHASE_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    VIRTUAL_NODES_FIELD_NUMBER: _builtins.int
+    REPLICATION_FACTOR_FIELD_NUMBER: _builtins.int
+    PROTOCOL_FIELD_NUMBER: _builtins.int
+    COLOCATED_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    ABSENCES_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_FIELD_NUMBER: _builtins.int
+    CANDIDATE_SINCE_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
+    address: _builtins.str
+    state: _cluster_pb2.MemberState.ValueType
+    zone: _builtins.str
+    failure_domain: _builtins.str
+    weight: _builtins.int
+    version: _builtins.str
+    incarnation: _builtins.int
+    phase: _cluster_pb2.MemberPhase.ValueType
+    reason: _builtins.str
+    virtual_nodes: _builtins.int
+    replication_factor: _builtins.int
+    protocol: _builtins.int
+    epoch: _builtins.int
+    """Start time of its process, in milliseconds of its own clock. Distinguishes a restart from a refutation."""
+    absences: _builtins.int
+    """How often its process has learned that it was declared dead. It may have missed writes each time."""
+    snapshot: _builtins.int
+    """Time of the snapshot that its process found at startup, in milliseconds since 1970; 0 without a snapshot."""
+    candidate_since: _builtins.int
+    """When its process, or the parent of a worker, started, in microseconds since 1970. 0 once the process has taken
+    the node id over from another one. Of two processes with one id, the one with the lower value counts, and then
+    the one with the higher epoch.
+    """
+    @_builtins.property
+    def colocated(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.str = ...,
+        address: _builtins.str = ...,
+        state: _cluster_pb2.MemberState.ValueType = ...,
+        zone: _builtins.str = ...,
+        failure_domain: _builtins.str = ...,
+        weight: _builtins.int = ...,
+        version: _builtins.str = ...,
+        incarnation: _builtins.int = ...,
+        phase: _cluster_pb2.MemberPhase.ValueType = ...,
+        reason: _builtins.str = ...,
+        virtual_nodes: _builtins.int = ...,
+        replication_factor: _builtins.int = ...,
+        protocol: _builtins.int = ...,
+        colocated: _abc.Iterable[_builtins.str] | None = ...,
+        epoch: _builtins.int = ...,
+        absences: _builtins.int = ...,
+        snapshot: _builtins.int = ...,
+        candidate_since: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absences", b"absences", "address", b"address", "candidate_since", b"candidate_since", "colocated", b"colocated", "epoch", b"epoch", "failure_domain", b"failure_domain", "incarnation", b"incarnation", "node_id", b"node_id", "phase", b"phase", "protocol", b"protocol", "reason", b"reason", "replication_factor", b"replication_factor", "snapshot", b"snapshot", "state", b"state", "version", b"version", "virtual_nodes", b"virtual_nodes", "weight", b"weight", "zone", b"zone"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Member: _TypeAlias = Member  # noqa: Y015

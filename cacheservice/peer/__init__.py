@@ -1,0 +1,1 @@
+"""The stubs of the contract for nodes."""

@@ -1,0 +1,1 @@
+"""Generated from proto/cacheservice/peer/v1 by `make proto`; never edited."""
