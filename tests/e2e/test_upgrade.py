@@ -13,7 +13,7 @@ from cacheservice.testing import ProcessCluster
 from tests.e2e.load import Load
 from tests.e2e.processes import PATIENT, settled
 
-BASELINE = "46fe0123259c9d4508d0d6e5a045be7dcc9c16f2"
+BASELINE = "9b80b4abee5592a88c8428df51842690eb47067d"
 """The commit to upgrade from.
 
 Until 0.1.0 is tagged, a change of the peer protocol or of the files keeps no fallback: commit the change, and
