@@ -27,8 +27,6 @@ from tests.simulation.fleet import Fleet, separate_caches
 from tests.simulation.virtual_time import now
 from tests.simulation.world import SimNode
 
-TIMEOUT_MS = 1_000
-"""The clients' default."""
 CALLS_PER_SECOND = 50
 """Of reads, and of writes."""
 STALL_EVERY_SECONDS = 600
@@ -45,6 +43,8 @@ class Plan:
     """The number of machines that `roll` restarts."""
     seconds: float = 120
     """How long `noise` lasts, and any other event may take for each machine that it affects."""
+    timeout: int = 1
+    """The seconds that a call may take; by default as in the clients."""
     seed: int = 1
     virtual_nodes: int = 256
 
@@ -55,6 +55,7 @@ class Events:
             plan.seed, plan.virtual_nodes, zones=plan.zones, workers=plan.workers, has_disks=plan.disks
         )
         self._plan = plan
+        self._timeout_ms = 1_000 * plan.timeout
         self._size = plan.machines * plan.workers
         self._rng = Random(plan.seed)
         self._keys = [f"user:{number}" for number in range(5 * self._size)]
@@ -151,7 +152,9 @@ class Events:
             if joiner and joiner.ownership.joined and not joiner.ownership.configuration.is_moving:
                 self._outcome.setdefault("join ms", round(1_000 * (now() - join_at)))
             host = self._rng.choice(self._ready(fleet.nodes))
-            work = partial(host.node.invalidations.invalidate, RangeKind.TAG, f"tag:{now()}", TIMEOUT_MS)
+            work = partial(
+                host.node.invalidations.invalidate, RangeKind.TAG, f"tag:{now()}", self._timeout_ms
+            )
             self._tasks.create_task(self._call("invalidations", host, work))
             await asyncio.sleep(0.5)
         fleet.catch_up_seconds = 0
@@ -178,7 +181,7 @@ class Events:
         keys = (f"busy:{number}" for number in range(self._size**2 // len(names)))
         last = {owners[0]: key for key in keys if (owners := self._ring.owners(key, 2))[1] in names}
         for host in self._ready(last):
-            host.spawn(host.serve(Set(last[host.node_id], b"v"), TIMEOUT_MS))
+            host.spawn(host.serve(Set(last[host.node_id], b"v"), self._timeout_ms))
         return names
 
     async def _stall(self, name: str) -> None:
@@ -202,7 +205,7 @@ class Events:
             key = self._rng.choice(self._keys)
             owners = self._ring.owners(key, 2) or (self._rng.choice(list(self.fleet.nodes)),)
             for host in self._ready(owners[:1]) if self._affected.isdisjoint(owners) else ():
-                work = partial(host.serve, Set(key, b"v") if number % 2 else Get(key), TIMEOUT_MS)
+                work = partial(host.serve, Set(key, b"v") if number % 2 else Get(key), self._timeout_ms)
                 self._tasks.create_task(self._call("calls", host, work, owners))
 
     async def _call(
@@ -213,7 +216,7 @@ class Events:
         owners: Iterable[str] = (),
     ) -> None:
         began, task = now(), host.spawn(work())
-        await asyncio.wait([task], timeout=TIMEOUT_MS / 1_000)
+        await asyncio.wait([task], timeout=self._plan.timeout)
         if self._affected.isdisjoint([host.node_id, *owners]):
             result = (task.exception() or task.result()) if task.done() else TimeoutError()
             outcome = self._outcome

@@ -13,7 +13,7 @@ noise    for --seconds, each node stalls once in ten minutes and then needs 30 s
 steps    single pieces of work, without a cluster
 
 The events happen to one cluster, in the given order. Calls use keys of which the affected nodes hold no copy,
-and fail after a second. A step is one callback, and a turn all that are due together.
+and fail after --timeout seconds. A step is one callback, and a turn all that are due together.
 There is no TLS, no socket, no garbage collector, and hardly any load.
 """
 
@@ -81,7 +81,7 @@ def main() -> None:
     parser.add_argument("events", nargs="*", metavar="EVENT", default=["term", "stall", "crash"])
     parser.add_argument("--other", type=Path, help="build/compiled of another checkout")
     parser.add_argument("--disks", action="store_true", help="votes are saved, and restarts keep their place")
-    for name in ("machines", "workers", "zones", "restarts", "seconds", "seed"):
+    for name in ("machines", "workers", "zones", "restarts", "seconds", "timeout", "seed"):
         parser.add_argument(f"--{name}", type=int, default=getattr(Plan(100), name))
     options = vars(parser.parse_args())
     events, other, plan = options.pop("events"), options.pop("other"), Plan(**options)
