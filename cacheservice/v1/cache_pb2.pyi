@@ -221,9 +221,9 @@ class _ReleaseLeaseOutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_R
     RELEASE_LEASE_OUTCOME_UNSPECIFIED: _ReleaseLeaseOutcome.ValueType  # 0
     """Never sent."""
     RELEASE_LEASE_OUTCOME_RELEASED: _ReleaseLeaseOutcome.ValueType  # 1
-    """The lease was the caller's and has ended."""
+    """The lease was the caller's and has ended, even if the key has changed meanwhile."""
     RELEASE_LEASE_OUTCOME_UNKNOWN: _ReleaseLeaseOutcome.ValueType  # 2
-    """The token is void or unknown: nothing changed."""
+    """The token is unknown, or its lease had ended: nothing changed."""
 
 class ReleaseLeaseOutcome(_ReleaseLeaseOutcome, metaclass=_ReleaseLeaseOutcomeEnumTypeWrapper):
     """The outcome of ReleaseLease."""
@@ -231,9 +231,9 @@ class ReleaseLeaseOutcome(_ReleaseLeaseOutcome, metaclass=_ReleaseLeaseOutcomeEn
 RELEASE_LEASE_OUTCOME_UNSPECIFIED: ReleaseLeaseOutcome.ValueType  # 0
 """Never sent."""
 RELEASE_LEASE_OUTCOME_RELEASED: ReleaseLeaseOutcome.ValueType  # 1
-"""The lease was the caller's and has ended."""
+"""The lease was the caller's and has ended, even if the key has changed meanwhile."""
 RELEASE_LEASE_OUTCOME_UNKNOWN: ReleaseLeaseOutcome.ValueType  # 2
-"""The token is void or unknown: nothing changed."""
+"""The token is unknown, or its lease had ended: nothing changed."""
 Global___ReleaseLeaseOutcome: _TypeAlias = ReleaseLeaseOutcome  # noqa: Y015
 
 @_typing.final
@@ -375,12 +375,13 @@ class SetRequest(_message.Message):
     """Only when the entry has this version (compare and swap). Not 0: use if_absent for that."""
     lease_token: _builtins.bytes
     """The token from GetOrLease, if the value was loaded with one. Nothing is stored then if the key has changed
-    meanwhile. A Set without a token voids the key's lease, because the value that is being loaded may be older.
+    meanwhile, and a token stores only once. Any other Set that stores voids the key's lease, because the value that is
+    being loaded may be older.
     """
     min_replicas: _builtins.int
     """Fail with UNAVAILABLE, reason TOO_FEW_REPLICAS, unless this many nodes, including the primary,
-    hold the entry. 0 or 1: the primary alone suffices. At most the replication factor. The check
-    follows the write: an entry whose Set failed this way may still be read.
+    hold the entry. 0 or 1: the primary alone suffices. At most the replication factor. An entry
+    whose Set failed this way may have been stored all the same.
     """
     stale_if_error_seconds: _builtins.float
     """How long after ttl_seconds the entry is kept as a fallback: reads return MISS, but STALE after a failed load. No
@@ -388,7 +389,8 @@ class SetRequest(_message.Message):
     """
     absent: _builtins.bool
     """True: stores a negative entry, which records that the origin has no value; reads return ABSENT. `value` must be
-    empty. With ttl_seconds 0 it lives for the namespace's absent_ttl_seconds, and is not stored if that is 0.
+    empty. With ttl_seconds 0 it lives for the namespace's absent_ttl_seconds (1), and is not stored if that is 0.
+    It has no stale periods.
     """
     exact_ttl: _builtins.bool
     """True: the entry ends exactly after ttl_seconds, as a lock must: without the namespace's jitter, and without stale
@@ -633,7 +635,7 @@ class GetOrLeaseResponse(_message.Message):
     """The value, which may be empty."""
     lease_token: _builtins.bytes
     """Not empty: load the value, and pass this token to Set, or to ReleaseLease if the load fails. Unless the outcome is
-    MISS, this refreshes an entry that has expired or soon will: if the load fails, use `outcome` and `value`.
+    MISS, this refreshes an entry that has expired or soon will, and `value` is what it had when you called.
     """
     recently_changed: _builtins.bool
     """With a lease_token: query the primary database, because its replicas may still have the old row. Only in
@@ -671,12 +673,13 @@ class ReleaseLeaseRequest(_message.Message):
     lease_token: _builtins.bytes
     """The lease's token."""
     error: _builtins.str
-    """Not empty: the load failed with this error, 1 to 1,024 bytes. After two failures in a row that each took the
-    namespace's slow_failure_seconds, callers get this error instead of a lease, for retry_seconds or until the key is
-    invalidated. Without error and not_cacheable, the load was abandoned, and the next caller gets the lease.
+    """Not empty: the load failed with this error, which is cut to 1,024 bytes. After a quick failure, each waiting
+    caller loads for itself. After two in a row that each took the namespace's slow_failure_seconds (0.5), callers get
+    this error instead, for retry_seconds (10) or until the key is invalidated.
+    Without error and not_cacheable, the load was abandoned, and the next caller gets the lease.
     """
     not_cacheable: _builtins.str
-    """Not empty: the value was loaded, but is not cached for this reason, 1 to 1,024 bytes, which ExplainService shows."""
+    """Not empty: the value was loaded, but is not cached for this reason, which ExplainService shows. Cut as `error`."""
     @_builtins.property
     def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """With `error`: the tags that the value would have had, as in SetRequest. Invalidating one ends the pause."""
@@ -711,7 +714,7 @@ class ReleaseLeaseResponse(_message.Message):
     @_builtins.property
     def fallback(self) -> Global___GetResponse:
         """An entry to use instead: after a failed load, a STALE one within its stale_seconds or stale_if_error_seconds;
-        or one that was written meanwhile.
+        or one that was written meanwhile. Unset if there is none.
         """
 
     def __init__(

@@ -151,12 +151,13 @@ class CacheServiceServicer(object):
         With a lease_token, query your database, and then make one of these calls with the key and that token:
         - The row exists: Set, with `value` and ttl_seconds.
         - It does not exist: Set, with `absent` and ttl_seconds.
-        - The query has failed: ReleaseLease, with `error`.
-        Use what you have loaded even if Set fails or stores nothing, and never repeat that Set without the token.
+        - The query has failed: ReleaseLease, with `error`. Use its `fallback`, if it has one.
+        Use what you have loaded even if Set fails or stores nothing, and never repeat that Set without the token. After
+        an invalid Set, the others wait until the lease ends, unless you call ReleaseLease with not_cacheable.
         Whoever changes the row calls Delete after the commit.
 
-        The call waits until its deadline, by default 5 seconds. Allow 15, so that it outlasts the lease of a loader that
-        has died. Do not query the database after these errors, but fail or try again later:
+        The call waits until its deadline, or 5 seconds without one. Allow lease_seconds and your query's time, such as 15
+        seconds, in case a loader dies. Do not query the database after these errors, but fail or try again later:
         - ABORTED: the key's loads keep failing (reason LOAD_FAILED), or too many are running (ORIGIN_BUSY).
         - DEADLINE_EXCEEDED: another caller may still be loading.
         - RESOURCE_EXHAUSTED: the node is overloaded, or too many callers wait.

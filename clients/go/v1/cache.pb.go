@@ -386,9 +386,9 @@ type ReleaseLeaseOutcome int32
 const (
 	// Never sent.
 	ReleaseLeaseOutcome_RELEASE_LEASE_OUTCOME_UNSPECIFIED ReleaseLeaseOutcome = 0
-	// The lease was the caller's and has ended.
+	// The lease was the caller's and has ended, even if the key has changed meanwhile.
 	ReleaseLeaseOutcome_RELEASE_LEASE_OUTCOME_RELEASED ReleaseLeaseOutcome = 1
-	// The token is void or unknown: nothing changed.
+	// The token is unknown, or its lease had ended: nothing changed.
 	ReleaseLeaseOutcome_RELEASE_LEASE_OUTCOME_UNKNOWN ReleaseLeaseOutcome = 2
 )
 
@@ -646,17 +646,19 @@ type SetRequest struct {
 	//	*SetRequest_IfVersion
 	Condition isSetRequest_Condition `protobuf_oneof:"condition"`
 	// The token from GetOrLease, if the value was loaded with one. Nothing is stored then if the key has changed
-	// meanwhile. A Set without a token voids the key's lease, because the value that is being loaded may be older.
+	// meanwhile, and a token stores only once. Any other Set that stores voids the key's lease, because the value that is
+	// being loaded may be older.
 	LeaseToken []byte `protobuf:"bytes,10,opt,name=lease_token,json=leaseToken,proto3" json:"lease_token,omitempty"`
 	// Fail with UNAVAILABLE, reason TOO_FEW_REPLICAS, unless this many nodes, including the primary,
-	// hold the entry. 0 or 1: the primary alone suffices. At most the replication factor. The check
-	// follows the write: an entry whose Set failed this way may still be read.
+	// hold the entry. 0 or 1: the primary alone suffices. At most the replication factor. An entry
+	// whose Set failed this way may have been stored all the same.
 	MinReplicas uint32 `protobuf:"varint,11,opt,name=min_replicas,json=minReplicas,proto3" json:"min_replicas,omitempty"`
 	// How long after ttl_seconds the entry is kept as a fallback: reads return MISS, but STALE after a failed load. No
 	// effect if stale_seconds is longer. 0 as for stale_seconds.
 	StaleIfErrorSeconds float64 `protobuf:"fixed64,12,opt,name=stale_if_error_seconds,json=staleIfErrorSeconds,proto3" json:"stale_if_error_seconds,omitempty"`
 	// True: stores a negative entry, which records that the origin has no value; reads return ABSENT. `value` must be
-	// empty. With ttl_seconds 0 it lives for the namespace's absent_ttl_seconds, and is not stored if that is 0.
+	// empty. With ttl_seconds 0 it lives for the namespace's absent_ttl_seconds (1), and is not stored if that is 0.
+	// It has no stale periods.
 	Absent bool `protobuf:"varint,13,opt,name=absent,proto3" json:"absent,omitempty"`
 	// True: the entry ends exactly after ttl_seconds, as a lock must: without the namespace's jitter, and without stale
 	// periods. ttl_seconds must then be above 0, and at most the namespace's max_ttl_seconds.
@@ -1225,7 +1227,7 @@ type GetOrLeaseResponse struct {
 	// The value, which may be empty.
 	Value []byte `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
 	// Not empty: load the value, and pass this token to Set, or to ReleaseLease if the load fails. Unless the outcome is
-	// MISS, this refreshes an entry that has expired or soon will: if the load fails, use `outcome` and `value`.
+	// MISS, this refreshes an entry that has expired or soon will, and `value` is what it had when you called.
 	LeaseToken []byte `protobuf:"bytes,3,opt,name=lease_token,json=leaseToken,proto3" json:"lease_token,omitempty"`
 	// With a lease_token: query the primary database, because its replicas may still have the old row. Only in
 	// namespaces with settle_seconds.
@@ -1299,11 +1301,12 @@ type ReleaseLeaseRequest struct {
 	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	// The lease's token.
 	LeaseToken []byte `protobuf:"bytes,2,opt,name=lease_token,json=leaseToken,proto3" json:"lease_token,omitempty"`
-	// Not empty: the load failed with this error, 1 to 1,024 bytes. After two failures in a row that each took the
-	// namespace's slow_failure_seconds, callers get this error instead of a lease, for retry_seconds or until the key is
-	// invalidated. Without error and not_cacheable, the load was abandoned, and the next caller gets the lease.
+	// Not empty: the load failed with this error, which is cut to 1,024 bytes. After a quick failure, each waiting
+	// caller loads for itself. After two in a row that each took the namespace's slow_failure_seconds (0.5), callers get
+	// this error instead, for retry_seconds (10) or until the key is invalidated.
+	// Without error and not_cacheable, the load was abandoned, and the next caller gets the lease.
 	Error string `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`
-	// Not empty: the value was loaded, but is not cached for this reason, 1 to 1,024 bytes, which ExplainService shows.
+	// Not empty: the value was loaded, but is not cached for this reason, which ExplainService shows. Cut as `error`.
 	NotCacheable string `protobuf:"bytes,4,opt,name=not_cacheable,json=notCacheable,proto3" json:"not_cacheable,omitempty"`
 	// With `error`: the tags that the value would have had, as in SetRequest. Invalidating one ends the pause.
 	Tags          []string `protobuf:"bytes,5,rep,name=tags,proto3" json:"tags,omitempty"`
@@ -1382,7 +1385,7 @@ type ReleaseLeaseResponse struct {
 	// The outcome.
 	Outcome ReleaseLeaseOutcome `protobuf:"varint,1,opt,name=outcome,proto3,enum=cacheservice.v1.ReleaseLeaseOutcome" json:"outcome,omitempty"`
 	// An entry to use instead: after a failed load, a STALE one within its stale_seconds or stale_if_error_seconds;
-	// or one that was written meanwhile.
+	// or one that was written meanwhile. Unset if there is none.
 	Fallback      *GetResponse `protobuf:"bytes,2,opt,name=fallback,proto3" json:"fallback,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

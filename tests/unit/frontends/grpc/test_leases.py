@@ -349,17 +349,11 @@ OUT_OF_BOUNDS = [
         driver_pb2.BatchGetRequest(keys=["k"], lease=driver_pb2.LeaseOptions(), tickets=[2, 3]),
         "tickets",
     ),
-    (
-        "ReleaseLease",
-        driver_pb2.ReleaseLeaseRequest(key="k", lease_token=b"t", not_cacheable="e" * 1_025),
-        "not_cacheable",
-    ),
     ("Set", driver_pb2.SetRequest(key="k", lease_token=b"t" * 65), "lease_token"),
     ("Set", driver_pb2.SetRequest(key="k", stale_if_error_seconds=-1), "stale_if_error_seconds"),
     ("Set", driver_pb2.SetRequest(key="k", value=b"v", absent=True), "value"),
     ("ReleaseLease", driver_pb2.ReleaseLeaseRequest(key="", lease_token=b"t"), "key"),
     ("ReleaseLease", driver_pb2.ReleaseLeaseRequest(key="k"), "lease_token"),
-    ("ReleaseLease", driver_pb2.ReleaseLeaseRequest(key="k", lease_token=b"t", error="e" * 1_025), "error"),
 ]
 
 
@@ -437,4 +431,11 @@ async def test_a_value_that_is_too_large_ends_its_lease(start_node: StartNode) -
     cache = cache_stub(await start_node(max_value_bytes=1_024))
     token = (await leased(cache)).lease_token
     await refusal(cache.Set(driver_pb2.SetRequest(key=KEY, value=bytes(1_025), lease_token=token)))
+    assert (await leased(cache)).lease_token
+
+
+async def test_an_error_of_any_length_ends_its_lease(start_node: StartNode) -> None:
+    cache = cache_stub(await start_node())
+    token, error = (await leased(cache)).lease_token, "\N{EURO SIGN}" * 2_000
+    await cache.ReleaseLease(driver_pb2.ReleaseLeaseRequest(key=KEY, lease_token=token, error=error))
     assert (await leased(cache)).lease_token
