@@ -74,7 +74,7 @@ DAMAGE: dict[str, tuple[str, Callable[[bytes], bytes], str]] = {
     "size of first record": ("*.journal", lambda data: flipped(data, 23), "first record is damaged"),
     "middle": ("*.journal", lambda data: flipped(data, first_change(data) + 40), "in its middle"),
     "size of a record": ("*.journal", lambda data: flipped(data, first_change(data) + 2), "in its middle"),
-    "manifest": ("manifest.1", lambda data: data.replace(b" 1\n", b" 2\n", 1), "another version"),
+    "manifest": ("manifest.1", lambda data: data.replace(b"\n", b"0\n", 1), "another version"),
 }
 
 
