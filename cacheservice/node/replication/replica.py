@@ -190,7 +190,10 @@ class Replica:
             if change.version >= first_version or change.kind == CHECK:
                 continue
             held = self._shard.version(change.key)
-            is_same = held == change.version and merging.holds_value_of(self._shard, change)
+            # An absence that stands for a large collection may arrive after the collection.
+            is_same = held == change.version and (
+                change.kind == ABSENCE or merging.holds_value_of(self._shard, change)
+            )
             if (
                 change.version <= held < first_version
                 and not is_same

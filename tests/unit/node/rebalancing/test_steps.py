@@ -10,7 +10,7 @@ import pytest
 from cacheservice.errors import NotReady
 from cacheservice.node.cluster.configuration import Absentee, Reservation
 from cacheservice.node.node import Node
-from cacheservice.node.operations import Change, Set
+from cacheservice.node.operations import ABSENCE, Change, Set
 from cacheservice.node.rebalancing.plan import MAX_BATCH_KEYS, MESSAGE_WEIGHT, batches
 from cacheservice.node.shard import writing
 from cacheservice.store import Entry
@@ -45,6 +45,15 @@ async def test_a_deletion_between_two_steps_of_a_batch_stays() -> None:
     versions = await batch
     assert (len(versions), versions[-1]) == (len(KEYS), deletion.version)
     assert set(node.shard.store) == set(KEYS[:-1])
+
+
+async def test_a_late_absence_spares_the_entry_that_it_stood_for() -> None:
+    node = (await Cluster().start("n1", "n2")).nodes["n1"]
+    version = node.ownership.first_version - 1
+    entry = Change.of("k", Entry(b"v", version, node.now_ms()))
+    for change in entry, Change("k", version, None, kind=ABSENCE):
+        node.replica.apply_replicated([change], "n2", node.ownership.term, TIMEOUT_MS)
+        assert node.shard.holds("k")
 
 
 async def test_the_rest_of_a_batch_is_refused_in_another_term() -> None:
