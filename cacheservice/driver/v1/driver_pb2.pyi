@@ -256,6 +256,7 @@ class LeaseOptions(_message.Message):
     UNBRAKED_FIELD_NUMBER: _builtins.int
     REFRESH_DUE_FIELD_NUMBER: _builtins.int
     TOKENLESS_FIELD_NUMBER: _builtins.int
+    CANNOT_WAIT_FIELD_NUMBER: _builtins.int
     wait_ms: _builtins.int
     """How long to wait for another caller's load, 0 to 60,000 milliseconds. The call's deadline must allow for it. A
     node with too many waiting callers responds at once.
@@ -289,7 +290,11 @@ class LeaseOptions(_message.Message):
     """True: the caller has a copy, and has drawn its early refresh; see GetResponse.refresh_ms. The node does not draw again."""
     tokenless: _builtins.bool
     """True: the caller will store the value without the token, as a Redis client does. Any write of the key then frees
-    the load's place. Beside a load that is older than redis_load_wait_seconds, it gets a lease too, or is held back.
+    the load's place.
+    """
+    cannot_wait: _builtins.bool
+    """True: the caller will load after any miss. Under max_concurrent_loads it then gets a lease and a place beside
+    another load of the key, or is held back.
     """
     def __init__(
         self,
@@ -304,10 +309,11 @@ class LeaseOptions(_message.Message):
         unbraked: _builtins.bool = ...,
         refresh_due: _builtins.bool = ...,
         tokenless: _builtins.bool = ...,
+        cannot_wait: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["exclusive", b"exclusive", "joins_query", b"joins_query", "query_id", b"query_id", "refresh_due", b"refresh_due", "short_first", b"short_first", "spares_origin", b"spares_origin", "tokenless", b"tokenless", "unbraked", b"unbraked", "verifies", b"verifies", "wait_ms", b"wait_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cannot_wait", b"cannot_wait", "exclusive", b"exclusive", "joins_query", b"joins_query", "query_id", b"query_id", "refresh_due", b"refresh_due", "short_first", b"short_first", "spares_origin", b"spares_origin", "tokenless", b"tokenless", "unbraked", b"unbraked", "verifies", b"verifies", "wait_ms", b"wait_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

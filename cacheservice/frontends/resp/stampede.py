@@ -2,7 +2,7 @@
 
 A GET that has missed asks for the key's lease. With the lease it returns nil, so the program loads the value,
 and its ordinary SET ends the lease. Without it, the GET returns a stale value, or waits for the new one.
-Under max_concurrent_loads, a GET that gets no place is answered with an error.
+Under max_concurrent_loads, every nil starts a load, so a GET that gets no place is answered with an error.
 
 A GET waits only while it is the sole command of its connection. Others may be those of callers that share the
 connection, and may include the awaited SET.
@@ -21,6 +21,7 @@ from cacheservice.frontends.resp.requests import GET, Request
 from cacheservice.resp.protocol import Encoded, Error, Reply, encode
 from cacheservice.server.gateway import (
     BLANK_TICKET,
+    CANNOT_WAIT,
     TO_LOAD,
     TOKENLESS,
     BudgetedTable,
@@ -76,9 +77,10 @@ class StampedeGuard:
         size = sum(map(len, replies))
         connection.budget.hold(size)
         try:
-            results = await self._read(connection, list(missed.values()), 0)
-            if len(requests) == 1 and _may_wait(results[0]):
-                results = [await self._wait(connection, missed[0], results[0])]
+            if len(requests) == 1 and not self._is_exempt(missed[0], _ANY_CLIENT):
+                results = [await self._read_alone(connection, missed[0])]
+            else:
+                results = await self._read(connection, list(missed.values()), _LEASE | CANNOT_WAIT)
         finally:
             connection.budget.free(size)
         for (row, key), result in zip(missed.items(), results, strict=True):
@@ -90,10 +92,12 @@ class StampedeGuard:
                 replies[row] = encode(self._value(connection, key, result), connection.version)
         return Encoded(b"".join(replies))
 
-    async def _read(self, connection: Connection, keys: list[str], wait_ms: int) -> list[Result]:
+    async def _read(
+        self, connection: Connection, keys: list[str], wanted: int, wait_ms: int = 0
+    ) -> list[Result]:
         """Reads with leases, and with a ticket, so that statistics do not count the misses again."""
         # The misses of a pipeline are one load: the program handles them one after the other, or together.
-        lease = as_one_query(_LEASE) if len(keys) > 1 else _LEASE
+        lease = as_one_query(wanted) if len(keys) > 1 else wanted
         reads = [Get(key, lease=lease, ticket=BLANK_TICKET) for key in keys]
         timeout_ms = self._gateway.default_timeout_ms + wait_ms
         try:
@@ -101,24 +105,34 @@ class StampedeGuard:
         except CacheServiceError as error:
             return [error for _ in keys]
 
-    async def _wait(self, connection: Connection, key: str, first: Result) -> Result:
-        interrupted = connection.next_input()
-        if interrupted.done() or self._is_exempt(key, connection.id) or self._is_exempt(key, _ANY_CLIENT):
-            return first
-        wait_ms = self._gateway.load_wait_ms(connection.caller, key)
-        read = self._port.spawn(self._read(connection, [key], wait_ms))
-        either: list[asyncio.Future[Any]] = [read, interrupted]
-        await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
-        if read.cancel():
-            return first
-        [result] = read.result()
-        if _may_wait(result) and self._gateway.limits_loads(key):
-            [result] = await self._read(connection, [key], 0)  # The last shared poll may be outdated.
-        if _may_wait(result) and not self._refusal(key, result):
-            if self._refusal(key, first):
-                return first  # The place has gone to another caller of the key.
+    async def _read_alone(self, connection: Connection, key: str) -> Result:
+        """Reads for a connection's sole command, which may wait."""
+        [result] = await self._read(connection, [key], _LEASE)
+        if not _may_wait(result):
+            return result
+        is_limited = self._gateway.limits_loads(key)
+        if self._is_exempt(key, connection.id) and not self._refusal(key, result):
+            if is_limited:  # A pool lends the loader's connection to one reader after another.
+                self._exempt.remove(key)
+            return result
+        if (awaited := await self._wait(connection, key)) is not None:
+            result = awaited
+        if _may_wait(result) and is_limited:
+            [result] = await self._read(connection, [key], _LEASE | CANNOT_WAIT)
+        if awaited is not None and _may_wait(result) and not self._refusal(key, result):
             self._add_exemption(key, _ANY_CLIENT, PAUSE_SECONDS)
         return result
+
+    async def _wait(self, connection: Connection, key: str) -> Result | None:
+        """Waits for the key's value or lease. Returns None as soon as another command arrives."""
+        interrupted = connection.next_input()
+        if interrupted.done():
+            return None
+        wait_ms = self._gateway.load_wait_ms(connection.caller, key)
+        read = self._port.spawn(self._read(connection, [key], _LEASE, wait_ms))
+        either: list[asyncio.Future[Any]] = [read, interrupted]
+        await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
+        return None if read.cancel() else read.result()[0]
 
     def _value(self, connection: Connection, key: str, result: Result) -> bytes | Error | None:
         counts = self._port.stats.protected_misses
@@ -128,9 +142,7 @@ class StampedeGuard:
             self._add_exemption(key, connection.id, wait_ms / 1_000)
             counts["load"] += 1
             return None
-        if self._is_exempt(key, connection.id) and self._gateway.limits_loads(key):
-            self._exempt.remove(key)  # A pool lends the loader's connection to one reader after another.
-        elif refusal := self._refusal(key, result):
+        if refusal := self._refusal(key, result):
             counts["refused"] += 1
             return refusal
         if isinstance(result, GetResult) and result.outcome in (GetOutcome.HIT, GetOutcome.STALE):

@@ -37,6 +37,7 @@ from cacheservice.limits import SHORT_LEASE_MS
 from cacheservice.node.budgets import BudgetedTable, Budgets, text_bytes
 from cacheservice.node.operations import (
     BLANK_TICKET,
+    CANNOT_WAIT,
     EXCLUSIVE,
     JOINS_QUERY,
     QUERY_SHIFT,
@@ -67,7 +68,7 @@ LOAD_BYTES = 300
 TEXT_BYTES = 80
 TOO_MANY_LOADS = "too many other values are being loaded (max_loads_per_second)"
 NOT_WRITTEN = (
-    "its earlier readers have not written it yet; if they never do, give its namespace"
+    "its earlier readers have not written it yet; give its namespace stale_seconds or, if they never do,"
     " redis_load_wait_seconds = 0 (max_concurrent_loads)"
 )
 MIN_RETRY_MS: Final = 20
@@ -272,7 +273,7 @@ class Leases:
             each.is_awaited |= self._precedes(ticket, each.number)
         is_extra = len(running) >= MAX_VOID_LOADS or any(not load.is_void for load in running)
         if is_extra and not self._admits_extra(running, wanted, now):
-            return self._load_beside(key, held, wanted, has_entry, now) if wanted & TOKENLESS else None
+            return self._load_beside(key, held, wanted, has_entry, now) if wanted & CANNOT_WAIT else None
         if delay := self._hold_back(key, wanted, limit, ticket, has_entry, now):
             return delay
         load = self._begin_load(key, held, len(running), wanted, lease_ms, ticket, now)
@@ -340,22 +341,21 @@ class Leases:
     def _load_beside(
         self, key: str, held: _KeyLoads, wanted: int, has_entry: bool, now: int
     ) -> Lease | LoadFailure | None:
-        """Gives a Redis caller a place beside the key's slow load. One key gets about half of the places.
+        """Gives a caller a place beside the key's load. One key gets about half of the places.
 
-        Returns None if it needs none: the load is young, or a whole lease has passed without a write.
+        Returns None if it needs none: there is no limit, or a whole lease has passed without a write.
         """
-        policy, running = self._namespaces.of(key), held.running(now)
+        policy = self._namespaces.of(key)
         if not policy.max_concurrent_loads:
             return None
-        rule, seconds = self.origins.of(key).rule, now / 1_000
-        is_unwritten = any(load.is_tokenless and load.expires_at <= now for load in held.loads)
-        is_slow = now >= running[0].began + policy.load_wait_ms and not is_unwritten
-        if not (is_slow or rule.queue_stands(seconds)):
-            return None
-        if is_slow and len(running) > rule.share / 2:
+        origin, seconds = self.origins.of(key), now / 1_000
+        at_limit = LoadFailure(origin.rule.reason(seconds), MIN_RETRY_MS, may_wait=True)
+        if any(load.is_tokenless and load.expires_at <= now for load in held.loads):
+            return at_limit if origin.rule.queue_stands(seconds) else None
+        if len(held.running(now)) > origin.rule.share / 2:
             return LoadFailure(NOT_WRITTEN, MIN_RETRY_MS, may_wait=True)
-        if has_entry or not is_slow or not rule.admits(seconds):
-            return LoadFailure(rule.reason(seconds), MIN_RETRY_MS, may_wait=True)
+        if has_entry or not origin.admits(wanted >> QUERY_SHIFT, seconds):
+            return at_limit
         load = self._begin_load(key, held, 0, wanted, policy.lease_ms, BLANK_TICKET, now)
         return Lease(load.token, policy.lease_ms)
 

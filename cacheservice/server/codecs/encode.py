@@ -9,6 +9,7 @@ from cacheservice.node.collections.encoding import count_in, is_large, kind_at
 from cacheservice.node.collections.stored import own_expiry, start_of
 from cacheservice.node.export.entries import EntryPage, entry_of
 from cacheservice.node.operations import (
+    CANNOT_WAIT,
     EXCLUSIVE,
     JOINS_QUERY,
     QUERY_SHIFT,
@@ -419,6 +420,8 @@ def _fill_get_request(request: driver_pb2.GetRequest, operation: Get) -> None:
             request.lease.unbraked = True
         if operation.lease & TOKENLESS:
             request.lease.tokenless = True
+        if operation.lease & CANNOT_WAIT:
+            request.lease.cannot_wait = True
         if operation.lease & JOINS_QUERY:
             request.lease.joins_query = True
         if query_id := operation.lease >> QUERY_SHIFT:

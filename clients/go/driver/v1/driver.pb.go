@@ -360,8 +360,11 @@ type LeaseOptions struct {
 	// True: the caller has a copy, and has drawn its early refresh; see GetResponse.refresh_ms. The node does not draw again.
 	RefreshDue bool `protobuf:"varint,9,opt,name=refresh_due,json=refreshDue,proto3" json:"refresh_due,omitempty"`
 	// True: the caller will store the value without the token, as a Redis client does. Any write of the key then frees
-	// the load's place. Beside a load that is older than redis_load_wait_seconds, it gets a lease too, or is held back.
-	Tokenless     bool `protobuf:"varint,10,opt,name=tokenless,proto3" json:"tokenless,omitempty"`
+	// the load's place.
+	Tokenless bool `protobuf:"varint,10,opt,name=tokenless,proto3" json:"tokenless,omitempty"`
+	// True: the caller will load after any miss. Under max_concurrent_loads it then gets a lease and a place beside
+	// another load of the key, or is held back.
+	CannotWait    bool `protobuf:"varint,11,opt,name=cannot_wait,json=cannotWait,proto3" json:"cannot_wait,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -462,6 +465,13 @@ func (x *LeaseOptions) GetRefreshDue() bool {
 func (x *LeaseOptions) GetTokenless() bool {
 	if x != nil {
 		return x.Tokenless
+	}
+	return false
+}
+
+func (x *LeaseOptions) GetCannotWait() bool {
+	if x != nil {
+		return x.CannotWait
 	}
 	return false
 }
@@ -7054,7 +7064,7 @@ var File_cacheservice_driver_v1_driver_proto protoreflect.FileDescriptor
 
 const file_cacheservice_driver_v1_driver_proto_rawDesc = "" +
 	"\n" +
-	"#cacheservice/driver/v1/driver.proto\x12\x16cacheservice.driver.v1\x1a\x1bcacheservice/v1/cache.proto\x1a!cacheservice/v1/collections.proto\x1a\x17google/rpc/status.proto\"\xbe\x02\n" +
+	"#cacheservice/driver/v1/driver.proto\x12\x16cacheservice.driver.v1\x1a\x1bcacheservice/v1/cache.proto\x1a!cacheservice/v1/collections.proto\x1a\x17google/rpc/status.proto\"\xdf\x02\n" +
 	"\fLeaseOptions\x12\x17\n" +
 	"\await_ms\x18\x01 \x01(\rR\x06waitMs\x12#\n" +
 	"\rspares_origin\x18\x02 \x01(\bR\fsparesOrigin\x12\x1f\n" +
@@ -7069,7 +7079,9 @@ const file_cacheservice_driver_v1_driver_proto_rawDesc = "" +
 	"\vrefresh_due\x18\t \x01(\bR\n" +
 	"refreshDue\x12\x1c\n" +
 	"\ttokenless\x18\n" +
-	" \x01(\bR\ttokenless\"\x87\x01\n" +
+	" \x01(\bR\ttokenless\x12\x1f\n" +
+	"\vcannot_wait\x18\v \x01(\bR\n" +
+	"cannotWait\"\x87\x01\n" +
 	"\vLoadFailure\x12\x14\n" +
 	"\x05error\x18\x01 \x01(\tR\x05error\x12$\n" +
 	"\x0eretry_after_ms\x18\x02 \x01(\rR\fretryAfterMs\x12\x19\n" +

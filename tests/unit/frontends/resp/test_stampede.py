@@ -121,3 +121,16 @@ async def test_under_a_limit_a_pooled_connection_passes_as_the_loader_only_once(
         reader = asyncio.create_task(pooled("GET a"))
         await until(lambda: reader.done() or lease_polls_started(cluster.servers["n1"]))
         assert [await other("SET a v"), await reader] == [b"OK", b"v"]
+
+
+@pytest.mark.parametrize("node", ["n1", "n2"])
+async def test_under_a_limit_each_caller_of_a_shared_connection_needs_a_place(node: str) -> None:
+    async with redis_cluster(
+        2, redis_load_wait_seconds=60, lease_seconds=600, max_concurrent_loads=8
+    ) as cluster:
+        shared, other = await cluster.connect(node), await cluster.connect(node)
+        replies = await shared.pipeline(*["GET a"] * 20)
+        assert [reply and "ORIGIN_BUSY" in str(reply) for reply in replies] == [None] * 3 + [True] * 17
+        other.send("GET a")
+        await until(lambda: lease_polls_started(cluster.servers[node]))
+        assert "ORIGIN_BUSY" in str(await other("PING"))  # The reply to the interrupted GET.

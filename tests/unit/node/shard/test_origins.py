@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 
 from cacheservice.node.operations import (
+    CANNOT_WAIT,
     EXCLUSIVE,
     JOINS_QUERY,
     QUERY_SHIFT,
@@ -189,10 +190,10 @@ def test_a_load_without_a_token_ends_with_a_write_or_when_a_later_one_is_quick()
     assert admitted(at) == 2
 
 
-def test_redis_callers_that_stop_waiting_for_a_slow_load_need_places() -> None:
+def test_redis_callers_that_cannot_wait_need_places() -> None:
     at, read = limited(12), Get("a", lease=TO_LOAD | TOKENLESS)
     assert [reading.get(at.shard, read).lease is None for _ in range(2)] == [False, True]
-    at.clock.advance(500)
+    read.lease |= CANNOT_WAIT
     assert [reading.get(at.shard, read).is_held_back for _ in range(7)] == [False] * 6 + [True]
     at.set()
     assert admitted(at, "b") + admitted(at, "c") == 12
@@ -320,7 +321,7 @@ def test_a_failed_loaders_query_keeps_its_place_beyond_a_short_lease() -> None:
 
 def test_quick_loads_let_a_slow_keys_redis_callers_pass_only_after_a_whole_lease() -> None:
     at = Fixture(replace(POLICY, max_concurrent_loads=12, load_wait_ms=100))
-    read, results = Get("a", lease=TO_LOAD | TOKENLESS), []
+    read, results = Get("a", lease=TO_LOAD | TOKENLESS | CANNOT_WAIT), []
     for number in range(9):
         results.append(reading.get(at.shard, read))
         at.clock.advance(101)

@@ -127,6 +127,7 @@ export interface LeaseOptions {
   unbraked: boolean;
   refreshDue: boolean;
   tokenless: boolean;
+  cannotWait: boolean;
 }
 
 export interface LoadFailure {
@@ -728,6 +729,7 @@ function createBaseLeaseOptions(): LeaseOptions {
     unbraked: false,
     refreshDue: false,
     tokenless: false,
+    cannotWait: false,
   };
 }
 
@@ -762,6 +764,9 @@ export const LeaseOptions: MessageFns<LeaseOptions> = {
     }
     if (message.tokenless !== false) {
       writer.uint32(80).bool(message.tokenless);
+    }
+    if (message.cannotWait !== false) {
+      writer.uint32(88).bool(message.cannotWait);
     }
     return writer;
   },
@@ -859,6 +864,14 @@ export const LeaseOptions: MessageFns<LeaseOptions> = {
             message.tokenless = reader.bool();
             continue;
           }
+          case 11: {
+            if (tag !== 88) {
+              break;
+            }
+
+            message.cannotWait = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -886,6 +899,7 @@ export const LeaseOptions: MessageFns<LeaseOptions> = {
     message.unbraked = object.unbraked ?? false;
     message.refreshDue = object.refreshDue ?? false;
     message.tokenless = object.tokenless ?? false;
+    message.cannotWait = object.cannotWait ?? false;
     return message;
   },
 };
