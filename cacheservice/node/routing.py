@@ -166,7 +166,7 @@ class Router:
         if primary == self.node_id:
             return primary if ownership.is_serving() else None
         if primary and primary not in unreachable and primary not in self._agreement.unreachable:
-            return primary if ownership.joined or self._agreement.confirm_reachable(primary) else None
+            return primary if self._is_confirmed(primary) else None
         if primary and not ownership.joined and budget.hops_left == MAX_HOPS:
             # An excluded node may lack only the link to the primary, which all members have.
             return self._first_reachable(
@@ -192,12 +192,17 @@ class Router:
         return by_node
 
     def other_primary(self, keys: list[str]) -> str:
-        """Returns the primary of all keys if that is one other node, not known to be unreachable; or ""."""
+        """Returns the primary of all keys if that is one other node, taken to be reachable; or ""."""
         primary = self._ownership.holders(keys[0]).primary if keys else ""
         for row in range(1, len(keys)):
             if self._ownership.holders(keys[row]).primary != primary:
                 return ""
-        return "" if primary == self.node_id or primary in self._agreement.unreachable else primary
+        if not primary or primary == self.node_id or primary in self._agreement.unreachable:
+            return ""
+        return primary if self._is_confirmed(primary) else ""
+
+    def _is_confirmed(self, primary: str) -> bool:
+        return self._ownership.joined > 0 or self._agreement.confirm_reachable(primary)
 
     def _first_reachable(self, node_ids: Sequence[str], unreachable: frozenset[str]) -> str | None:
         down = self._agreement.unreachable
