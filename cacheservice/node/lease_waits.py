@@ -86,7 +86,7 @@ class LeaseWaits:
         """
 
         async def wait(row: int, read: Get, result: GetResult) -> None:
-            poll = _next_read(read, result, 0)
+            poll = _next_read(read, result)
             last = await self.wait(poll, wait_ms, deadline - self._clock.now_ms(), result) or result
             if isinstance(last, GetResult) and _goes_on(poll, last):
                 result.load_failure = last.load_failure  # `last` may have the ticket of an earlier caller.
@@ -161,11 +161,9 @@ class LeaseWaits:
                 if now >= deadline or (failure and failure.queue_stands and now >= began + patience_ms):
                     break
                 patience_ms = THREAD_HELD_BACK_SECONDS * 1_000
-                poll = Get(read.key, 0, False, read.lease, result.ticket, read.in_loader, read.lease_ms)
+                poll = _next_read(read, result, keeps_ticket=True)
                 until = min(deadline, now + LONGEST_SLEEP_MS)
                 result = await self._wait(poll, until, call_deadline, result) or result
-                if isinstance(result, CacheServiceError) and self._clock.now_ms() < deadline:
-                    result = await self._read(poll, call_deadline)  # A shared read may have had less time.
         return [result]
 
     @contextmanager
@@ -194,9 +192,13 @@ class LeaseWaits:
             if isinstance(result, GetResult) and result.awaited_load in _WITHOUT_LEASE:
                 # Each caller that will load counts towards the load limit.
                 return await self._read(read, call_deadline)
-            if result is not None and poll.reads > earlier_reads:
-                return result
             latest = poll.latest
+            if isinstance(result, CacheServiceError):  # The shared read may have had less time.
+                latest = await self._read(read, call_deadline)
+                if not _goes_on(read, latest):
+                    break
+            elif result is not None and poll.reads > earlier_reads:
+                return result
         return latest
 
     async def _poll(
@@ -272,8 +274,8 @@ def _awaited(reads: Sequence[Operation], results: list[Result]) -> list[tuple[in
     return found
 
 
-def _next_read(read: Get, result: GetResult, flags: int) -> Get:
-    ticket = result.ticket if read.ticket > BLANK_TICKET else BLANK_TICKET
+def _next_read(read: Get, result: GetResult, flags: int = 0, *, keeps_ticket: bool = False) -> Get:
+    ticket = result.ticket if keeps_ticket or read.ticket > BLANK_TICKET else BLANK_TICKET
     return Get(
         read.key, lease=read.lease | flags, ticket=ticket, in_loader=read.in_loader, lease_ms=read.lease_ms
     )

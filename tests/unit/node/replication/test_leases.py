@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from cacheservice.errors import CacheServiceError
+from cacheservice.errors import CacheServiceError, DeadlineExceeded
 from cacheservice.node.collections.stored import start_of
 from cacheservice.node.lease_waits import LeaseWaits
 from cacheservice.node.operations import (
@@ -213,6 +213,20 @@ async def test_a_waits_last_poll_has_the_calls_deadline(cluster: Cluster) -> Non
     waits = LeaseWaits(execute, node.shard, node.shard.clock, 8)
     await waits.wait(Get(KEY, lease=True, ticket=miss.ticket), 1_000, 20_000)
     assert min(timeouts) > 18_000
+
+
+async def test_a_wait_goes_on_if_a_shared_poll_runs_out_of_another_callers_time(cluster: Cluster) -> None:
+    await take(cluster)
+    shard, miss = cluster.nodes["n1"].shard, await cluster.read("n1", KEY, lease=True)
+    await cluster.write("n1", KEY, b"v")
+    late, hit = DeadlineExceeded("late"), await cluster.read("n1", KEY)
+    results: list[Result] = [late, miss, hit]
+
+    async def execute(_reads: list[Get], _timeout_ms: int) -> list[Result]:
+        return [results.pop(0)]
+
+    waits, read = LeaseWaits(execute, shard, shard.clock, 8), Get(KEY, lease=True, ticket=miss.ticket)
+    assert await asyncio.gather(*[waits.wait(read, 1_000, each) for each in (100, 20_000)]) == [late, hit]
 
 
 async def test_a_free_place_wakes_a_waiting_caller() -> None:
