@@ -53,6 +53,11 @@ class RingMember:
     replication_factor: int = 0
     colocated: tuple[str, ...] = ()
 
+    @property
+    def domain(self) -> str:
+        """Its failure domain, or else a name that cannot be mistaken for one."""
+        return self.failure_domain or f"{self.node_id}\0"
+
 
 shared_member: Final[Callable[..., RingMember]] = lru_cache(maxsize=4_096)(RingMember)
 """Like `RingMember`, but reuses objects, which makes rings cheap to decode and to compare."""
@@ -195,9 +200,7 @@ class Ring:
             member.node_id: member.weight * stated[index][0] for index, member in enumerate(self.members)
         }
         self._circle = _NO_CIRCLE
-        self._domains: dict[str, str | int] = {
-            member.node_id: member.failure_domain or index for index, member in enumerate(self.members)
-        }
+        self._domains = {member.node_id: member.domain for member in self.members}
         self._zones = {member.node_id: member.zone for member in self.members}
         self._zone_count = len({zone or (self._domains[each],) for each, zone in self._zones.items()})
         """Number of zones. A failure domain without one is a zone of its own."""
@@ -325,9 +328,9 @@ class Ring:
         node_ids = self._circle.node_ids
         seen: set[str] = set()
         chosen: list[str] = []
-        passed_over: dict[str | int, str] = {}
+        passed_over: dict[str, str] = {}
         zones: set[str] = set()
-        domains: set[str | int] = set()
+        domains: set[str] = set()
         limit = min(count, self.failure_domain_count)
         for token in range(start - len(node_ids), start):
             node_id = node_ids[token]

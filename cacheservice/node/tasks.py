@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from cacheservice.node.deferred import Deferred, MaybeDeferred, T, U
@@ -27,6 +27,12 @@ class Tasks:
 
     def __init__(self) -> None:
         self._running: dict[asyncio.Future[Any], None] = {}
+
+    def __len__(self) -> int:
+        return len(self._running)
+
+    def __iter__(self) -> Iterator[asyncio.Future[Any]]:
+        return iter(self._running)
 
     def keep(self, task: asyncio.Future[Any]) -> None:
         self._running[task] = None

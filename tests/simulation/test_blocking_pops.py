@@ -74,7 +74,7 @@ def test_idle_waiters_cost_a_message_a_second_and_a_push_wakes_one() -> None:
             waiter.cancel()
         await asyncio.sleep(5)
         assert not n1.node.shard.changes.listeners
-        assert not n2.node.waiters._tasks | n1.node.waiters._tasks
+        assert not [*n2.node.waiters._tasks, *n1.node.waiters._tasks]
         assert not n2.node.shard.budgets.by_resource["pop waiters"].total
 
 

@@ -16,6 +16,7 @@ from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.transport import PeerUnreachable, Ticket, Transport
 from cacheservice.node.deferred import Deferred
 from cacheservice.node.shard.shard import Shard
+from cacheservice.node.tasks import Tasks
 
 MAX_WAITER_BYTES = 64 << 20
 WAITER_BYTES = 5 * 1024
@@ -152,7 +153,7 @@ class Waiters:
         self._budget = shard.budgets.add_held("pop waiters", MAX_WAITER_BYTES)
         self._numbers = count(process)
         self._links: dict[str, _Link] = {}
-        self._tasks: dict[asyncio.Future[None], None] = {}
+        self._tasks = Tasks()
 
     @contextmanager
     def waiting(
@@ -218,16 +219,13 @@ class Waiters:
         for link in self._links.values():
             for claim in link.claims.values():
                 claim.waiter.changed.set()
-        for task in self._tasks:
-            task.cancel()
+        self._tasks.cancel()
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         if self.is_closed:
             work.close()
             return
-        task = self._start_task(work).future
-        self._tasks[task] = None
-        task.add_done_callback(self._tasks.pop)
+        self._tasks.keep(self._start_task(work).future)
 
     def _link_for(self, key: str) -> _Link:
         node_id = self._ownership.holders(key).primary

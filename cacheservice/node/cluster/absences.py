@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 from cacheservice.clock import Clock
-from cacheservice.node.cluster.configuration import (
-    Configuration,
-    Status,
-)
+from cacheservice.node.cluster.configuration import Configuration, Status
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.shard.namespaces import Guarantee

@@ -10,15 +10,10 @@ from itertools import count
 
 from cacheservice.clock import Clock
 from cacheservice.node.cluster.agreement import Agreement
-from cacheservice.node.cluster.configuration import (
-    Configuration,
-)
+from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers
-from cacheservice.node.cluster.timeouts import (
-    HEARTBEAT_MS,
-    QUORUM_RETRY_TICKS,
-)
+from cacheservice.node.cluster.timeouts import HEARTBEAT_MS, QUORUM_RETRY_TICKS
 
 _log = logging.getLogger(__name__)
 
@@ -113,11 +108,10 @@ def _heartbeat_round(configuration: Configuration, node_id: str) -> list[str]:
     Machines take turns. Otherwise the workers of one that is cut off would renew each other's read leases
     for seconds, before they missed any other node.
     """
-    domains = {each.node_id: each.failure_domain for each in configuration.target}
     workers: Counter[str] = Counter()
     places: dict[str, tuple[int, str]] = {}
     for each in sorted(configuration.members | {node_id}):
-        domain = domains.get(each) or each
+        domain = configuration.target_domains.get(each, each)
         workers[domain] += 1
         places[each] = workers[domain], domain
     own = places.pop(node_id)

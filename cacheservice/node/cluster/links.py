@@ -8,18 +8,10 @@ from dataclasses import replace
 from typing import Protocol
 
 from cacheservice.clock import Clock
-from cacheservice.node.cluster.configuration import (
-    Message,
-    Status,
-    Step,
-)
+from cacheservice.node.cluster.configuration import Message, Status, Step
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers
-from cacheservice.node.cluster.timeouts import (
-    HEARTBEAT_MS,
-    INFINITE_MS,
-    READ_LEASE_MS,
-)
+from cacheservice.node.cluster.timeouts import HEARTBEAT_MS, INFINITE_MS, READ_LEASE_MS
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.tasks import Tasks
 

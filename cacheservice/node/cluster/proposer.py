@@ -10,16 +10,8 @@ from xxhash import xxh3_64_intdigest
 
 from cacheservice.clock import Clock
 from cacheservice.node.cluster.agreement import PROPOSER_BITS, Agreement
-from cacheservice.node.cluster.configuration import (
-    Configuration,
-    Message,
-    Status,
-    Step,
-)
-from cacheservice.node.cluster.joining import (
-    knows_cluster,
-    needs_all_seeds,
-)
+from cacheservice.node.cluster.configuration import Configuration, Message, Status, Step
+from cacheservice.node.cluster.joining import knows_cluster, needs_all_seeds
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.cluster.ring_changes import is_early
@@ -30,10 +22,7 @@ from cacheservice.node.cluster.succession import (
     successor,
     without_unfit,
 )
-from cacheservice.node.cluster.timeouts import (
-    HEARTBEAT_MS,
-    QUORUM_RETRY_TICKS,
-)
+from cacheservice.node.cluster.timeouts import HEARTBEAT_MS, QUORUM_RETRY_TICKS
 
 
 class Proposer:

@@ -13,10 +13,7 @@ from contextlib import suppress
 from cacheservice.clock import Clock
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers
-from cacheservice.node.cluster.timeouts import (
-    INFINITE_MS,
-    MAX_PAUSE_MS,
-)
+from cacheservice.node.cluster.timeouts import INFINITE_MS, MAX_PAUSE_MS
 
 STAGGER_MS = 3
 """Delay of a proposal for each node with a lower id, so that proposers rarely compete."""

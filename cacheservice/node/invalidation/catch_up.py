@@ -34,6 +34,7 @@ from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.sweeps import Sweeps
 from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone
+from cacheservice.node.tasks import Tasks
 from cacheservice.store import tags_of, version_of
 
 MAX_MARKS = 4_096
@@ -95,7 +96,7 @@ class CatchUp:
         """The `first_version` of the term in which it joined."""
         self._term_began = asyncio.Event()
         self._completed = asyncio.Event()
-        self._removals: set[asyncio.Task[None]] = set()
+        self._removals = Tasks()
 
     def owed(self) -> set[str]:
         """Returns the nodes that must not recover yet: this one, and any for which it may yet find hints."""
@@ -202,8 +203,7 @@ class CatchUp:
                             await self._agreement.statuses(sources[:1])  # The response renews the lease.
                         on_complete()
         finally:
-            for task in self._removals:
-                task.cancel()
+            self._removals.cancel()
 
     async def _fetch(self, source: str, timeout_ms: int) -> bool:
         """Applies what the source has, and this node may lack. Returns whether some of that is lost."""
@@ -301,6 +301,4 @@ class CatchUp:
             shard.unswept.stop_hiding(is_outdated)
 
         shard.unswept.hide(is_outdated, removed)
-        task = asyncio.create_task(remove())
-        self._removals.add(task)
-        task.add_done_callback(self._removals.discard)
+        self._removals.keep(asyncio.create_task(remove()))

@@ -98,6 +98,10 @@ async def test_other_nodes_take_no_place_of_a_client(stack: AsyncExitStack) -> N
     assert full._pool.limit_of(port) <= full._pool.capacity - port.count_peers() - 3
 
 
+async def test_a_node_has_room_for_peers_before_it_knows_any() -> None:
+    assert NodeServer(Settings())._pool.max_peers >= 3
+
+
 async def test_health_is_answered_while_other_calls_wait(start: Start, stack: AsyncExitStack) -> None:
     server = await start()
     channel = await channel_to(stack, server)
