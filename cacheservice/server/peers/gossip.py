@@ -60,7 +60,6 @@ _ADVICE: dict[type[CacheServiceError], str] = {
     PermissionDenied: _ACCESS_ADVICE,
     Unauthenticated: _ACCESS_ADVICE,
     ProtocolMismatch: "upgrade by way of a version between the two, or move to a new cluster",
-    Unimplemented: "it has another version of the protocol between nodes: move to a new cluster",
 }
 
 
@@ -191,7 +190,10 @@ class Gossip:
             async with self._channels.for_gossip(seed, keep=False, host=self._seeds.host_of(seed)) as channel:
                 response = await self._call(channel, self._request(""))
         except CallFailed as failure:
-            return "" if isinstance(failure, ConnectFailed) and failure.is_refused else None
+            is_closed = isinstance(failure, ConnectFailed) and failure.is_refused
+            return "" if is_closed or _is_unimplemented(failure) else None
+        except ProtocolMismatch:
+            return None
         except CacheServiceError:
             return ""
         return response.sender.node_id if response.cluster_id == self._cluster_id else ""
@@ -424,7 +426,12 @@ class Gossip:
             raise NodeIdMismatch(f"{certificate}, not for node {request.to_node!r}")
         left = max(0.001, _SEND_TIMEOUT_SECONDS - (self._clock.now_ms() - began) / 1_000)
         peer = stub(channel, peer_pb2.DESCRIPTOR, "PeerService")
-        response: peer_pb2.GossipResponse = await peer.Gossip(request, timeout=left)
+        try:
+            response: peer_pb2.GossipResponse = await peer.Gossip(request, timeout=left)
+        except CallFailed as failure:
+            if _is_unimplemented(failure) and not await _is_stranger(channel):
+                raise ProtocolMismatch("it has another version of the protocol between nodes") from None
+            raise
         if not self._channels.is_node(names, response.sender.node_id):
             raise PermissionDenied(
                 f"{certificate}, but answers as node {format_key(response.sender.node_id)}"
@@ -450,6 +457,20 @@ class Gossip:
         self._seed_errors[address] = error.message
         if len(self._seed_errors) > _MAX_SEED_ERRORS:
             del self._seed_errors[next(iter(self._seed_errors))]
+
+
+def _is_unimplemented(failure: CallFailed) -> bool:
+    return isinstance(from_call(*failure.status), Unimplemented)
+
+
+async def _is_stranger(channel: Channel) -> bool:
+    """Whether the server lacks an rpc that nodes of all versions have."""
+    describe = channel.unary_unary("/cacheservice.v1.ClusterService/Describe", bytes, bytes)
+    try:
+        await describe(b"", timeout=_SEND_TIMEOUT_SECONDS)
+    except CallFailed as failure:
+        return _is_unimplemented(failure)
+    return False
 
 
 def _log_change(member: Member, before: Member | None, reason: str) -> None:

@@ -10,7 +10,6 @@ from typing import Any
 
 import grpc
 import pytest
-from google.rpc.code_pb2 import UNIMPLEMENTED
 from grpc_health.v1.health_pb2 import HealthCheckResponse
 
 from cacheservice.clock import ManualClock
@@ -21,7 +20,6 @@ from cacheservice.server.peers import gossip as refusals
 from cacheservice.server.peers.gossip import Refusals
 from cacheservice.v1.cache_pb2 import GetRequest
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
-from cacheservice.wire.status import from_call
 from tests.certificates import Authority, settings_of
 from tests.grpcio import from_rpc_error
 from tests.unit.server.joins import NOBODY, joining, readiness, refused
@@ -67,6 +65,28 @@ async def test_a_node_that_gets_no_answer_serves_alone(stack: AsyncExitStack) ->
     async with asyncio.timeout(20):
         await joins
     assert await readiness(server) == (HealthCheckResponse.SERVING, "")
+
+
+@pytest.mark.parametrize("service", ["cacheservice.v1.ClusterService", "shop.Orders"])
+async def test_of_seeds_without_the_peer_service_only_a_node_refuses(
+    stack: AsyncExitStack, service: str
+) -> None:
+    async def describe(_request: bytes, _context: object) -> bytes:
+        return b""
+
+    methods: Any = {"Describe": grpc.unary_unary_rpc_method_handler(describe)}
+    seed = grpc.aio.server(handlers=[grpc.method_handlers_generic_handler(service, methods)])
+    port = seed.add_insecure_port("127.0.0.1:0")
+    await seed.start()
+    stack.push_async_callback(seed.stop, None)
+    server, joins = await joining(stack, seeds=(f"127.0.0.1:{port}",))
+    is_stranger = service == "shop.Orders"
+    if is_stranger:
+        await asyncio.wait_for(joins, 20)
+        assert await readiness(server) == (HealthCheckResponse.SERVING, "")
+    else:
+        assert "another version" in await refused(server)
+    assert bool(await server._gossip.silent_seeds([], or_closed=False)) != is_stranger
 
 
 async def test_two_nodes_that_start_together_do_not_block_each_other(stack: AsyncExitStack) -> None:
@@ -116,12 +136,6 @@ def test_a_refusal_counts_until_it_is_withdrawn_or_expires() -> None:
     heard.failed("n1", serves)
     clock.advance(refusals.REMEMBERED_MS)
     assert not heard.by(["n1"])
-
-
-def test_a_seed_without_this_peer_service_refuses() -> None:
-    heard = Refusals(ManualClock())
-    heard.failed("n1", from_call(UNIMPLEMENTED, "there is no such method", b""))
-    assert "another version" in heard.by(["n1"])
 
 
 def test_refusals_have_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
