@@ -6,12 +6,13 @@ The servicers inherit their methods on one key from here, because a module with 
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, Final, TypeAlias
 
 from mypy_extensions import mypyc_attr
 
 from cacheservice.driver.v1 import driver_pb2
-from cacheservice.errors import CacheServiceError
+from cacheservice.errors import CacheServiceError, InvalidArgument
 from cacheservice.rpc.server import Context, Identity, PendingResponse, time_left_ms
 from cacheservice.server.codecs import collections, decode, encode
 from cacheservice.server.gateway import (
@@ -112,7 +113,18 @@ class KeyServicer:
         return _now_or_later(results, _ENCODE_GET_OR_LEASE)
 
     def Set(self, request: driver_pb2.SetRequest, context: Context) -> Any:
-        return execute_one(self._gateway, context, decode.set_(request, self._bounds), encode.set_)
+        return execute_one(self._gateway, context, self._decode_set(request, context), encode.set_)
+
+    def _decode_set(self, request: driver_pb2.SetRequest, context: Context) -> Operation:
+        """Releases the lease of an invalid write in its caller's name, so that nobody waits for the value."""
+        try:
+            return decode.set_(request, self._bounds)
+        except InvalidArgument as error:
+            if request.lease_token:
+                with suppress(CacheServiceError):
+                    release = decode.release_of_invalid(request, error)
+                    self._gateway.execute(caller_of(self._gateway, context), [release], None)
+            raise
 
     def Delete(self, request: driver_pb2.DeleteRequest, context: Context) -> Any:
         return execute_one(self._gateway, context, decode.delete(request), encode.delete)

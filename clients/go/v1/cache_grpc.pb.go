@@ -75,8 +75,7 @@ type CacheServiceClient interface {
 	//   - It does not exist: Set, with `absent` and ttl_seconds.
 	//   - The query has failed: ReleaseLease, with `error`. Use its `fallback`, if it has one.
 	//
-	// Use what you have loaded even if Set fails or stores nothing, and never repeat that Set without the token. After
-	// an invalid Set, the others wait until the lease ends, unless you call ReleaseLease with not_cacheable.
+	// Use what you have loaded even if Set fails or stores nothing, and never repeat that Set without the token.
 	// Whoever changes the row calls Delete after the commit.
 	//
 	// The call waits until its deadline, or 5 seconds without one. Allow lease_seconds and your query's time, such as 15
@@ -302,8 +301,7 @@ type CacheServiceServer interface {
 	//   - It does not exist: Set, with `absent` and ttl_seconds.
 	//   - The query has failed: ReleaseLease, with `error`. Use its `fallback`, if it has one.
 	//
-	// Use what you have loaded even if Set fails or stores nothing, and never repeat that Set without the token. After
-	// an invalid Set, the others wait until the lease ends, unless you call ReleaseLease with not_cacheable.
+	// Use what you have loaded even if Set fails or stores nothing, and never repeat that Set without the token.
 	// Whoever changes the row calls Delete after the commit.
 	//
 	// The call waits until its deadline, or 5 seconds without one. Allow lease_seconds and your query's time, such as 15

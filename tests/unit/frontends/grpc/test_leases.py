@@ -434,6 +434,21 @@ async def test_a_value_that_is_too_large_ends_its_lease(start_node: StartNode) -
     assert (await leased(cache)).lease_token
 
 
+@pytest.mark.parametrize("fault", [{"ttl_seconds": -1}, {"exact_ttl": True}], ids=["field", "policy"])
+async def test_an_invalid_set_ends_its_lease(cache: Any, fault: Any) -> None:
+    read = pb.GetOrLeaseRequest(key=KEY)
+    write = driver_pb2.SetRequest(key=KEY, lease_token=(await leased(cache)).lease_token, **fault)
+    assert (await refusal(cache.Set(write))).metadata["field"] == "ttl_seconds"
+    assert (await cache.GetOrLease(read)).lease_token
+
+
+async def test_an_invalid_row_frees_its_place(start_node: StartNode) -> None:
+    cache = cache_stub(await start_node(max_concurrent_loads=1))
+    write = driver_pb2.SetRequest(key=KEY, tags=[""], lease_token=(await leased(cache)).lease_token)
+    assert (await cache.BatchSet(driver_pb2.BatchSetRequest(requests=[write]))).results[0].HasField("error")
+    assert (await leased(cache, OTHER)).lease_token
+
+
 async def test_an_error_of_any_length_ends_its_lease(start_node: StartNode) -> None:
     cache = cache_stub(await start_node())
     token, error = (await leased(cache)).lease_token, "\N{EURO SIGN}" * 2_000

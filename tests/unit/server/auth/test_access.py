@@ -9,6 +9,7 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
+import grpc
 import pytest
 from grpc import StatusCode
 
@@ -30,6 +31,8 @@ from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import cluster_pb2
 from cacheservice.wire.status import EXCHANGE, PEER_EXCHANGE, from_call
 from tests.certificates import NAME, Authority, settings_of
+from tests.grpcio import open_channel
+from tests.stubs import cache_stub
 from tests.unit.server.auth.access import RULES, Start, authority, hashed, identity, rules, start, write
 from tests.unit.server.joins import joining
 from tests.unit.server.serving import address_of, settled, started
@@ -63,6 +66,22 @@ async def test_batches_are_refused_by_key(start: Start, identity: Callable[[str]
             "shop may not write 'product:1'",
             "shop may not read 'user:1'",
         ]
+
+
+async def test_an_invalid_set_ends_a_lease_only_with_the_right_to_write(
+    start: Start, identity: Callable[[str], Tls], stack: AsyncExitStack
+) -> None:
+    address = address_of(await start())
+    options: Any = [("grpc.ssl_target_name_override", NAME)]
+    pems = [Certificates(identity(name)).current() for name in ("anna.test", "shop.test")]
+    anna, shop = [
+        cache_stub(await stack.enter_async_context(open_channel(address, options, each))) for each in pems
+    ]
+    token = (await anna.GetOrLease(pb.GetOrLeaseRequest(key="product:1"))).lease_token
+    with pytest.raises(grpc.RpcError, match="ttl_seconds"):
+        await shop.Set(driver_pb2.SetRequest(key="product:1", ttl_seconds=-1, lease_token=token))
+    await anna.Set(driver_pb2.SetRequest(key="product:1", value=b"v", lease_token=token))
+    assert (await anna.Get(driver_pb2.GetRequest(key="product:1"))).value == b"v"
 
 
 async def test_an_application_watches_what_it_may_read(start: Start, identity: Callable[[str], Tls]) -> None:
