@@ -26,7 +26,22 @@ if _version_not_supported:
 
 
 class CacheServiceStub(object):
-    """Reads, writes and invalidation of cached entries. Calls may be repeated unless they say otherwise.
+    """Reads, writes and invalidates entries. Any node serves any key. Calls may be repeated unless they say otherwise.
+
+    - Keys are UTF-8 text of 1 to 3,072 bytes. The text before the first ":" is a key's namespace, whose settings
+    apply to it. Keys with the same text in their first "{...}", the hash tag, are on the same nodes.
+    - Values are 0 to 8 MiB (setting max_value_bytes). Many gRPC libraries accept only 4 MiB unless you raise their
+    limit. A request above max_message_bytes ends with RESOURCE_EXHAUSTED; do not retry it.
+    - Times are seconds, to the millisecond, from 0 to 315,360,000 (ten years).
+    - A miss or a failed condition is an outcome, never an error. Errors carry a google.rpc.ErrorInfo with a reason;
+    INVALID_ARGUMENT names the field and its bound. After UNAVAILABLE, RESOURCE_EXHAUSTED or DEADLINE_EXCEEDED, a
+    write may or may not have happened.
+    - A key may hold a collection (collections.proto). A call that needs its value then ends with
+    FAILED_PRECONDITION, reason WRONG_KIND.
+    - With an access file, reads need the right `read`, writes `write`, and invalidations `invalidate`. Counters, rate
+    limits and leases need `read` and `write`. Otherwise the error is PERMISSION_DENIED, and nothing is done.
+
+    docs/consistency.md says what survives which failure.
     """
 
     def __init__(self, channel):
@@ -113,7 +128,22 @@ class CacheServiceStub(object):
 
 
 class CacheServiceServicer(object):
-    """Reads, writes and invalidation of cached entries. Calls may be repeated unless they say otherwise.
+    """Reads, writes and invalidates entries. Any node serves any key. Calls may be repeated unless they say otherwise.
+
+    - Keys are UTF-8 text of 1 to 3,072 bytes. The text before the first ":" is a key's namespace, whose settings
+    apply to it. Keys with the same text in their first "{...}", the hash tag, are on the same nodes.
+    - Values are 0 to 8 MiB (setting max_value_bytes). Many gRPC libraries accept only 4 MiB unless you raise their
+    limit. A request above max_message_bytes ends with RESOURCE_EXHAUSTED; do not retry it.
+    - Times are seconds, to the millisecond, from 0 to 315,360,000 (ten years).
+    - A miss or a failed condition is an outcome, never an error. Errors carry a google.rpc.ErrorInfo with a reason;
+    INVALID_ARGUMENT names the field and its bound. After UNAVAILABLE, RESOURCE_EXHAUSTED or DEADLINE_EXCEEDED, a
+    write may or may not have happened.
+    - A key may hold a collection (collections.proto). A call that needs its value then ends with
+    FAILED_PRECONDITION, reason WRONG_KIND.
+    - With an access file, reads need the right `read`, writes `write`, and invalidations `invalidate`. Counters, rate
+    limits and leases need `read` and `write`. Otherwise the error is PERMISSION_DENIED, and nothing is done.
+
+    docs/consistency.md says what survives which failure.
     """
 
     def Get(self, request, context):
@@ -155,8 +185,9 @@ class CacheServiceServicer(object):
         Use what you have loaded even if Set fails or stores nothing, and never repeat that Set without the token.
         Whoever changes the row calls Delete after the commit.
 
-        The call waits until its deadline, or 5 seconds without one. Allow lease_seconds and your query's time, such as 15
-        seconds, in case a loader dies. Do not query the database after these errors, but fail or try again later:
+        The call waits until its deadline, or 5 seconds without one. To outlast a loader that dies, set a deadline of
+        lease_seconds plus your query's time, such as 15 seconds.
+        Do not query the database after these errors, but fail or try again later:
         - ABORTED: the key's loads keep failing (reason LOAD_FAILED), or too many are running (ORIGIN_BUSY).
         - DEADLINE_EXCEEDED: another caller may still be loading.
         - RESOURCE_EXHAUSTED: the node is overloaded, or too many callers wait.
@@ -327,7 +358,22 @@ def add_CacheServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class CacheService(object):
-    """Reads, writes and invalidation of cached entries. Calls may be repeated unless they say otherwise.
+    """Reads, writes and invalidates entries. Any node serves any key. Calls may be repeated unless they say otherwise.
+
+    - Keys are UTF-8 text of 1 to 3,072 bytes. The text before the first ":" is a key's namespace, whose settings
+    apply to it. Keys with the same text in their first "{...}", the hash tag, are on the same nodes.
+    - Values are 0 to 8 MiB (setting max_value_bytes). Many gRPC libraries accept only 4 MiB unless you raise their
+    limit. A request above max_message_bytes ends with RESOURCE_EXHAUSTED; do not retry it.
+    - Times are seconds, to the millisecond, from 0 to 315,360,000 (ten years).
+    - A miss or a failed condition is an outcome, never an error. Errors carry a google.rpc.ErrorInfo with a reason;
+    INVALID_ARGUMENT names the field and its bound. After UNAVAILABLE, RESOURCE_EXHAUSTED or DEADLINE_EXCEEDED, a
+    write may or may not have happened.
+    - A key may hold a collection (collections.proto). A call that needs its value then ends with
+    FAILED_PRECONDITION, reason WRONG_KIND.
+    - With an access file, reads need the right `read`, writes `write`, and invalidations `invalidate`. Counters, rate
+    limits and leases need `read` and `write`. Otherwise the error is PERMISSION_DENIED, and nothing is done.
+
+    docs/consistency.md says what survives which failure.
     """
 
     @staticmethod
