@@ -16,7 +16,7 @@ from typing import Final
 
 from opentelemetry.trace import format_trace_id, get_current_span
 
-from cacheservice.rpc.traces import TRACES
+from cacheservice.rpc.traces import CALLER_SPAN, TRACES, caller_context
 from cacheservice.server.config import Settings
 from cacheservice.server.telemetry.log_counter import LOG_COUNTER
 
@@ -78,7 +78,7 @@ def _trace_id() -> str:
     """Returns the trace id of the current call, or of the first traced call in a batch; "" without one."""
     if traces := TRACES.get():
         return traces[0].split("-")[1]
-    context = get_current_span().get_span_context()
+    context = get_current_span(caller_context(CALLER_SPAN.get())).get_span_context()
     return format_trace_id(context.trace_id) if context.is_valid else ""
 
 

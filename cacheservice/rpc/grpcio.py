@@ -19,7 +19,6 @@ from typing import Any, NoReturn, TypeAlias
 from urllib.parse import unquote
 
 import grpc
-from opentelemetry.context import attach
 
 from cacheservice.errors import CacheServiceError, Unauthenticated
 from cacheservice.rpc.deadlines import CLOCK_HEADER, clock_ms
@@ -27,6 +26,7 @@ from cacheservice.rpc.http2.connection import MAX_HEADER_BYTES, MAX_STREAMS
 from cacheservice.rpc.http2.headers import (
     CANCELLED,
     MAX_DETAILS_BYTES,
+    TRACEPARENT,
     UNAVAILABLE,
     UNIMPLEMENTED,
     CallStatus,
@@ -50,7 +50,7 @@ from cacheservice.rpc.server import (
     response_too_large,
 )
 from cacheservice.rpc.timing import QueueDelayEstimator, SlowRequestTracker
-from cacheservice.rpc.traces import HEADER, caller_context
+from cacheservice.rpc.traces import CALLER_SPAN
 from cacheservice.util.address import join_address
 from cacheservice.util.certificates import Certificates, Pems, expiry_of, names_in_pem
 from cacheservice.wire.format import parse_request
@@ -209,8 +209,8 @@ class GrpcioServer:
         if method.is_pipelined:
             await _PipelinedCall(call, method, context, self._arrivals).run(self._stopping)
             return b""
-        if traceparent := call.headers.get(HEADER):
-            attach(caller_context(traceparent))  # It ends with the call's task.
+        if traceparent := call.headers.get(TRACEPARENT):
+            CALLER_SPAN.set(traceparent)  # It ends with the call's task.
         if method.request_streaming:
             request = call.requests()
         else:

@@ -59,7 +59,7 @@ class Identity(Protocol):
 
     @property
     def headers(self) -> dict[str, str]:
-        """The call's text metadata, by lower-case name. Calls may share the dict, so it is read-only."""
+        """The headers for which `is_common` holds, by name. Calls may share the dict, so it is read-only."""
 
     @property
     def peer_names(self) -> tuple[str, ...]:

@@ -54,6 +54,7 @@ def read_headers(data: bytes) -> None:
         data = data[1 + data[0] :]
     decoder, reader = Decoder(MAX_BLOCK_BYTES), HeaderReader()
     for encoded in 2 * blocks:
+        reader.peek(encoded)
         try:
             fields = decoder.decode(encoded, raw=True)
         except HPACKError:
@@ -70,6 +71,7 @@ def header_seeds() -> Iterator[bytes]:
         encoder = Encoder()
         encoder.header_table_size = table_size
         blocks = [encoder.encode([*REQUEST, ("grpc-timeout", timeout)]) for timeout in ("1S", "5m", "99u")]
+        blocks.append(encoder.encode([*REQUEST, ("traceparent", "00-7f-01"), ("x-id", "{\n\xff}")]))
         blocks.append(encoder.encode([NeverIndexedHeaderTuple("x-id", "i" * 130)], huffman=False))
         yield b"".join(bytes((len(encoded),)) + encoded for encoded in blocks)
 

@@ -13,7 +13,6 @@ from time import monotonic
 from typing import Any, Final, NoReturn
 
 import grpc
-from opentelemetry.context import attach, detach
 
 from cacheservice.errors import CacheServiceError
 from cacheservice.rpc.builtin import tasks
@@ -21,7 +20,7 @@ from cacheservice.rpc.builtin.fair_queue import FairQueue
 from cacheservice.rpc.builtin.in_flight import InFlight
 from cacheservice.rpc.http2.connection import COPIED_BYTES, Connection, Stream, UnaryHandler
 from cacheservice.rpc.http2.dispatch import Handler
-from cacheservice.rpc.http2.header_reader import CommonHeaders, HeaderBlock
+from cacheservice.rpc.http2.header_reader import NO_BLOCK, HeaderBlock
 from cacheservice.rpc.http2.headers import (
     CANCELLED,
     DEADLINE_EXCEEDED,
@@ -51,7 +50,7 @@ from cacheservice.rpc.server import (
     too_late,
 )
 from cacheservice.rpc.timing import QueueDelayEstimator
-from cacheservice.rpc.traces import HEADER, caller_context
+from cacheservice.rpc.traces import CALLER_SPAN
 from cacheservice.wire.format import CHECKED_BYTES, LargeRequest, parse_request
 
 RESPONSE_GRACE_SECONDS: Final = 1.0
@@ -62,7 +61,6 @@ MAX_REQUESTS: Final = 16
 _CANCELLED: Final = CallStatus(CANCELLED, "the call was cancelled")
 _NO_CONNECTION: Final = Connection(len, len, 0)
 """Stands in between two calls, so that a ServedCall keeps nothing of its last caller. It is never used."""
-_NO_BLOCK: Final = HeaderBlock(CommonHeaders(()), math.inf)
 
 
 def overloaded(wait: float) -> bytes:
@@ -99,9 +97,9 @@ class ServedCall:
         self._connection = _NO_CONNECTION
         self._stream: Stream | None = None
         self._stream_id = 0
-        self._block = _NO_BLOCK
+        self._block = NO_BLOCK
         self._request_bytes = 0
-        self.headers = _NO_BLOCK.common.by_name
+        self.headers = NO_BLOCK.by_name()
         self._is_response_reserved = False
         self._in_flight: InFlight[ServedCall] = owner._open
         self._arrivals: QueueDelayEstimator = owner._arrivals
@@ -134,6 +132,7 @@ class ServedCall:
     def accept(self, stream: Stream) -> None:
         """Begins a call whose requests will arrive on the stream."""
         self._stream, self._connection, self.headers = stream, stream.connection, stream.headers
+        self._block = stream.block
         self._arrive(stream.timeout)
         self._owner.track(self)
         if self.method.request_streaming:
@@ -154,7 +153,7 @@ class ServedCall:
             self._open_stream()
             return False
         # All other fields change only in calls that have opened a stream, and those are not reused.
-        self._connection, self._block, self.headers = _NO_CONNECTION, _NO_BLOCK, _NO_BLOCK.common.by_name
+        self._connection, self._block, self.headers = _NO_CONNECTION, NO_BLOCK, NO_BLOCK.by_name()
         self._metadata = ()
         self._is_open = self._compresses_next = True
         return True
@@ -206,7 +205,7 @@ class ServedCall:
 
     def invocation_metadata(self) -> Metadata:
         """Returns the metadata that the caller sent."""
-        return to_metadata(self.headers)
+        return to_metadata(self._block.by_name())
 
     def send_initial_metadata(self, metadata: Metadata) -> Coroutine[Any, Any, None]:
         """Sends metadata before the first response. Has no effect after that."""
@@ -345,8 +344,8 @@ class ServedCall:
     def execute(self) -> None:
         """Runs the servicer's method for a unary call, and responds without a task if possible."""
         self._task = None
-        traceparent = self.headers.get(HEADER)
-        outer = attach(caller_context(traceparent)) if traceparent else None
+        traceparent = self._block.traceparent
+        outer = CALLER_SPAN.set(traceparent) if traceparent else None
         try:
             result = self.method.handler(self.next_request(), self)
             if isinstance(result, PendingResponse):
@@ -360,7 +359,7 @@ class ServedCall:
             self.fail(error)
         finally:
             if outer is not None:
-                detach(outer)
+                CALLER_SPAN.reset(outer)
 
     def _await(self, result: Any) -> None:
         # If the task is cancelled before its first step, nobody awaits the method.

@@ -6,13 +6,11 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Coroutine
 from typing import Any, NoReturn, Protocol, TypeVar
 
-from opentelemetry.context import attach
-
 from cacheservice.rpc.builtin.in_flight import InFlight
 from cacheservice.rpc.http2.connection import Stream
 from cacheservice.rpc.http2.headers import DONE, UNAVAILABLE, CallStatus
 from cacheservice.rpc.server import Method
-from cacheservice.rpc.traces import HEADER, caller_context
+from cacheservice.rpc.traces import CALLER_SPAN
 
 CANCEL_SECONDS = 1.0
 """Time that cancelled methods get to finish."""
@@ -69,9 +67,9 @@ async def stream(call: _Call, requests: AsyncIterator[Any] | None) -> None:
 
     `requests` is None if the method takes a single request.
     """
-    if traceparent := call.stream.headers.get(HEADER):
+    if traceparent := call.stream.block.traceparent:
         # Gives log lines the trace id. The context ends with this task.
-        attach(caller_context(traceparent))
+        CALLER_SPAN.set(traceparent)
     try:
         await _wait_until_writable(call)
         work = call.method.handler(_only_request(call) if requests is None else requests, call)

@@ -30,7 +30,7 @@ from cacheservice.rpc.http2.frames import (
     reset,
     window_update,
 )
-from cacheservice.rpc.http2.header_reader import CommonHeaders, HeaderBlock, HeaderReader, Malformed
+from cacheservice.rpc.http2.header_reader import NO_BLOCK, CommonHeaders, HeaderBlock, HeaderReader, Malformed
 from cacheservice.rpc.http2.headers import (
     DEADLINE_EXCEEDED,
     INTERNAL,
@@ -121,7 +121,9 @@ class Stream:
         self.timeout: float | None = None
         """On a server, the call's grpc-timeout in seconds; None if it has none."""
         self.headers = _NO_HEADERS
-        """The caller's headers, for a server. Other calls may share them, so they must not be changed."""
+        """On a server, the caller's common headers. Other calls share them, so they must not be changed."""
+        self.block = NO_BLOCK
+        """On a server, all of the caller's headers."""
         self.response = b""
         """On a server, the encoded response headers until they are sent."""
         self.flag = b"\0"
@@ -853,7 +855,7 @@ class Connection(FrameReader):
         if self._accept is None:
             values[Setting.ENABLE_PUSH] = 0
         else:
-            # Fields that refer to no table are decoded once for all calls; see HeaderReader.
+            # Values that differ for each call would keep changing the table, and `HeaderReader.peek` fail.
             values[Setting.HEADER_TABLE_SIZE] = 0
         preface = frames.PREFACE if self._accept is None else b""
         window = frames.window_update(0, CONNECTION_WINDOW_BYTES - frames.INITIAL_WINDOW)
@@ -994,8 +996,8 @@ class Connection(FrameReader):
     def stream_for(self, stream_id: int, block: HeaderBlock, request_bytes: int) -> Stream:
         """Opens the stream of a call in `UnaryHandler.serve`, whose memory has been granted before."""
         stream = self._remote_stream(stream_id, block)
-        stream.call_bytes = self.budget.open_call(block.common.size)
-        stream.headers = block.common.request()
+        stream.call_bytes = self.budget.open_call(block.size)
+        stream.headers, stream.block = block.common.request(), block
         stream.keep(request_bytes, may_refuse=False)
         stream.has_one_request = stream.is_half_closed = stream._has_notified_end = True
         return stream
@@ -1105,9 +1107,9 @@ class Connection(FrameReader):
         elif stream is None:
             self._check_was_open(stream_id)
         elif self._is_last and not stream.is_half_closed:
-            self._remote_ended(stream, block.common.by_name)
+            self._remote_ended(stream, block.by_name())
         elif self._accept is None:
-            stream.receiver.headers_received(block.common.by_name)
+            stream.receiver.headers_received(block.by_name())
         elif stream.is_half_closed:
             self.abort(stream, ErrorCode.STREAM_CLOSED, "HEADERS after END_STREAM")
         else:
@@ -1142,12 +1144,12 @@ class Connection(FrameReader):
             return
         stream = self._remote_stream(stream_id, block)
         stream.is_half_closed = is_half_closed
-        if block.common.size > MAX_HEADER_BYTES:
-            reason = f"headers of {block.common.size:,} bytes exceed the limit of {MAX_HEADER_BYTES:,}"
+        if block.size > MAX_HEADER_BYTES:
+            reason = f"headers of {block.size:,} bytes exceed the limit of {MAX_HEADER_BYTES:,}"
             self.refuse(stream, TooLarge(reason))
-        elif size := self.budget.open_call(block.common.size):
+        elif size := self.budget.open_call(block.size):
             stream.call_bytes = size
-            stream.headers = headers
+            stream.headers, stream.block = headers, block
             self._dispatch(stream, block.common)
         else:
             self.refuse(stream, NoRoom())
@@ -1161,9 +1163,7 @@ class Connection(FrameReader):
         request, budget = self._request, self.budget
         if not (isinstance(handler, UnaryHandler) and is_one_message(request, self.max_message_bytes)):
             return False
-        has_room = budget.is_free_call(block.common.size) and not budget.is_overdrawn_by(
-            COPIES * len(request)
-        )
+        has_room = budget.is_free_call(block.size) and not budget.is_overdrawn_by(COPIES * len(request))
         if self.is_over_limit or not has_room:
             return False
         self._request = b""

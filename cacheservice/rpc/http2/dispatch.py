@@ -28,8 +28,8 @@ Handler = Callable[[Stream], Receiver]
 CallCheck = Callable[[Stream, str], bytes]
 """Gets a call's stream and path. Returns encoded trailers to refuse the call, or b"" to accept it.
 
-Acceptance also holds for the connection's later calls with the same headers, until `Server.end_calls`. The
-exceptions are calls with DEADLINE_HEADER, and those of a connection that `has_many_calls`.
+Acceptance also holds for the connection's later calls with the same common headers, until `Server.end_calls`.
+The exceptions are calls with DEADLINE_HEADER, and those of a connection that `has_many_calls`.
 """
 
 

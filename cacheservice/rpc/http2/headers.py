@@ -47,6 +47,7 @@ _DETAILS = "grpc-status-details-bin"
 _RESERVED_HEADERS = ("te", "content-type")
 _MAX_TIMEOUT_VALUE: Final = 99_999_999
 """Largest number that a timeout may have; longer ones need a larger unit."""
+TRACEPARENT: Final = "traceparent"
 TIMEOUT: Final = "grpc-timeout"
 TIMEOUT_UNITS: Final = {"H": 3_600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 
@@ -96,9 +97,15 @@ def is_call(headers: dict[str, str]) -> bool:
 
 def parse_timeout(text: str) -> float | None:
     """Returns the seconds in a header grpc-timeout, or None if it is malformed."""
-    digits, unit = text[:-1], text[-1:]
-    is_valid = digits.isascii() and digits.isdigit() and len(digits) <= 8 and unit in TIMEOUT_UNITS
-    return int(digits) * TIMEOUT_UNITS[unit] if is_valid else None
+    if not 2 <= len(text) <= 9 or (unit := TIMEOUT_UNITS.get(text[-1])) is None:
+        return None
+    number = 0
+    for position in range(len(text) - 1):  # Compiled, this is faster than the methods of str.
+        digit = ord(text[position]) - ord("0")
+        if not 0 <= digit <= 9:
+            return None
+        number = 10 * number + digit
+    return number * unit
 
 
 def is_grpc_response(headers: dict[str, str]) -> bool:

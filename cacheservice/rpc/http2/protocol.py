@@ -53,8 +53,8 @@ READ_BYTES: Final = 250_000
 
 uvloop would read up to 32 times as much from one socket before it looks at the others.
 """
-DECODED_BYTES: Final = 4_096
-"""Bytes of uncached headers in one read that cost about as much time as a full read buffer."""
+HEADER_WORK: Final = 4_096
+"""The `HeaderReader.work` of one read after which other connections get a turn."""
 
 MAX_HELD_BYTES: Final = 65_536
 """Maximum bytes that a CorkedWriter collects before it flushes."""
@@ -254,7 +254,7 @@ class Http2Protocol(asyncio.Protocol):
         if self._is_closing:
             return
         self._has_received, was_ready = True, self.connection.is_ready
-        refusals, decoded = self.connection.refusals.writes, self.connection.headers.decoded
+        refusals, work = self.connection.refusals.writes, self.connection.headers.work
         try:
             self._receive(data)
         except ProtocolError as error:
@@ -266,7 +266,7 @@ class Http2Protocol(asyncio.Protocol):
             self.ready.set_result(None)
             if (took := self._loop.time() - self._created_at) > SLOW_OPENING_SECONDS:
                 self.patience = min(4 * took, PING_TIMEOUT_SECONDS)
-        was_expensive = len(data) >= READ_BYTES or self.connection.headers.decoded - decoded >= DECODED_BYTES
+        was_expensive = len(data) >= READ_BYTES or self.connection.headers.work - work >= HEADER_WORK
         if was_expensive and self._accept is not None:
             self._yield_reading()
         elif self.connection.refusals.writes != refusals:

@@ -79,7 +79,7 @@ class RefusedStreams:
         return b"".join([_trailer_frames(streams[:1], first), _trailer_frames(streams[1:], others), *resets])
 
     def skip(self, data: bytes, position: int, last: int, reader: HeaderReader) -> tuple[int, int, int]:
-        """Fast path: sheds consecutive calls at `position` that have cached headers and one DATA frame.
+        """Fast path: sheds consecutive calls at `position` that have one HEADERS and one DATA frame.
 
         `last` is the highest stream id so far. Returns the position after the calls, the new highest stream
         id, and the total size of their DATA payloads. Without this path, goodput at tenfold load falls from
@@ -98,7 +98,7 @@ class RefusedStreams:
             headers = data[at + HEADER_BYTES : end]
             # Most calls have the headers of the one before, and comparing is faster than hashing.
             if not refused or headers != refused:
-                block = reader.cached(headers)
+                block = reader.peek(headers)
                 if block is None or block.timeout >= self.timeout:
                     break
                 refused = headers

@@ -14,7 +14,6 @@ from types import TracebackType
 from typing import Any, Final, Self
 
 from opentelemetry.context import Context as TraceContext
-from opentelemetry.context import get_current
 from opentelemetry.sdk.resources import Resource
 from opentelemetry.sdk.trace import ReadableSpan, Span, TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter, SpanExportResult
@@ -23,7 +22,7 @@ from opentelemetry.trace import SpanKind, StatusCode
 
 from cacheservice.limits import MAX_TRACES
 from cacheservice.rpc.server import Context, MaybePending, PendingResponse
-from cacheservice.rpc.traces import TRACES, call_by_trace, caller_context
+from cacheservice.rpc.traces import CALLER_SPAN, TRACES, call_by_trace, caller_context
 from cacheservice.server.telemetry.otlp import LAST_PUSH_SECONDS, YieldingList, in_daemon_thread
 from cacheservice.server.telemetry.outcome import outcome, status_of
 from cacheservice.telemetry.otel import SCOPE, traceparent
@@ -103,11 +102,10 @@ class Tracing:
         """Number of spans that may still start in the current second."""
 
     def unary(self, method: str, work: Callable[..., Any]) -> Callable[..., Any]:
-        """Wraps a unary handler in a server span, for calls that carry a trace context."""
+        """Wraps a unary handler in a server span, for calls whose trace is sampled."""
 
         async def in_span(request: Any, context: Context) -> Any:
-            # The transport has made the caller's span the current one.
-            with self._spans(method, method, (get_current(),)) as spans:
+            with self._spans(method, method, (caller_context(CALLER_SPAN.get()),)) as spans:
                 try:
                     response = await _resolve(work(request, context))
                 except BaseException as error:
@@ -116,7 +114,10 @@ class Tracing:
                 spans.set_status(method, "OK")
                 return response
 
-        return partial(call_by_trace, in_span, work)
+        def sampled(request: Any, context: Context) -> Any:
+            return (in_span if self._spans_left() else work)(request, context)
+
+        return partial(call_by_trace, sampled, work)
 
     def batches(self, method: str, kind: str, begin: Callable[..., MaybePending]) -> Any:
         """Wraps the batch handler `begin` in one server span per traced caller.
@@ -147,14 +148,17 @@ class Tracing:
 
     def _spans(self, name: str, method: str, callers: Iterable[TraceContext]) -> ServedSpans:
         """Starts a span for each caller with a sampled trace, up to MAX_SPANS_PER_SECOND."""
+        attributes = {"rpc.system.name": "grpc", "rpc.method": method}
+        started = (self._tracer.start_span(name, each, SpanKind.SERVER, attributes) for each in callers)
+        spans = list(islice((span for span in started if isinstance(span, Span)), self._spans_left()))
+        self._remaining -= len(spans)
+        return ServedSpans(spans)
+
+    def _spans_left(self) -> int:
         second = int(monotonic())
         if second != self._second:
             self._second, self._remaining = second, MAX_SPANS_PER_SECOND
-        attributes = {"rpc.system.name": "grpc", "rpc.method": method}
-        started = (self._tracer.start_span(name, each, SpanKind.SERVER, attributes) for each in callers)
-        spans = list(islice((span for span in started if isinstance(span, Span)), self._remaining))
-        self._remaining -= len(spans)
-        return ServedSpans(spans)
+        return self._remaining
 
 
 async def _resolve(response: Any) -> Any:

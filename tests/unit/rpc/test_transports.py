@@ -62,8 +62,8 @@ class Service:
 
 
 def refuse_marked(caller: Identity, _: str) -> None:
-    if "marked" in caller.headers:
-        raise PermissionDenied("marked")
+    if "cacheservice-marked" in caller.headers:
+        raise PermissionDenied("cacheservice-marked")
 
 
 @pytest.fixture
@@ -107,7 +107,7 @@ async def test_errors_become_statuses(channel: Any, message: bytes, error: str) 
 
 
 async def test_a_caller_is_refused_before_it_sends_a_request(channel: Any) -> None:
-    call = channel.stream_stream("/t.T/Unary")(metadata=[("marked", "yes")])
+    call = channel.stream_stream("/t.T/Unary")(metadata=[("cacheservice-marked", "yes")])
     assert await call.code() == grpc.StatusCode.PERMISSION_DENIED
 
 

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import math
+import re
 
-from cacheservice.rpc.http2.header_reader import HeaderBlock, HeaderReader
-from cacheservice.rpc.http2.headers import parse_timeout
+import pytest
+
+from cacheservice.rpc.http2.header_reader import HeaderBlock, HeaderReader, Malformed, checked, is_common
+from cacheservice.rpc.http2.headers import TIMEOUT_UNITS
 
 
 def read(reader: HeaderReader, block: bytes) -> HeaderBlock:
@@ -15,10 +18,23 @@ def read(reader: HeaderReader, block: bytes) -> HeaderBlock:
 
 
 def expect(found: HeaderBlock, fields: list[tuple[str, str]]) -> None:
-    timeouts = [value for name, value in fields if name == "grpc-timeout"]
-    seconds = parse_timeout(timeouts[-1]) if timeouts else None
-    if seconds is not None:
-        fields = [field for field in fields if field[0] != "grpc-timeout"]
-    assert found.timeout == (math.inf if seconds is None else seconds)
-    assert found.common.fields == fields
-    assert found.common.by_name == dict(fields)
+    assert [(field.name, field.value) for field in found.fields] == fields
+    assert found.by_name() == dict(fields)
+    assert found.size == sum(32 + len(name) + len(value) for name, value in fields)
+    assert found.traceparent == dict(fields).get("traceparent", "")
+    timeout, invalid = math.inf, {}
+    for name, value in fields:
+        if name == "grpc-timeout" and re.fullmatch("[0-9]{1,8}[HMSmun]", value):
+            timeout = int(value[:-1]) * TIMEOUT_UNITS[value[-1]]
+        elif name == "grpc-timeout":
+            invalid[name] = value
+    assert found.timeout == timeout
+    try:
+        request = checked(fields)
+    except Malformed:
+        with pytest.raises(Malformed):
+            found.common.request()
+    else:
+        assert (
+            found.common.request() == {name: request[name] for name in filter(is_common, request)} | invalid
+        )

@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
+from random import Random
+
 import pytest
 from hpack import Decoder, Encoder, HPACKError, NeverIndexedHeaderTuple
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from cacheservice.rpc.http2.frames import ProtocolError
 from cacheservice.rpc.http2.header_reader import HeaderReader
-from cacheservice.rpc.http2.headers import parse_timeout
 from tests.unit.rpc.http2.header_blocks import expect, read
 
-NAMES = st.sampled_from([":path", "te", "user-agent", "x-id", "grpc-timeout"])
+NAMES = st.sampled_from([":path", "te", "user-agent", "x-id", "X-Id", "traceparent", "grpc-timeout"])
 VALUES = st.sampled_from(["", "a", "/b", "trailers", "100m", "999u", "soon", "c" * 100, "d" * 126, "e" * 300])
-FIELDS = st.lists(st.tuples(NAMES, VALUES), max_size=4)
 REQUEST = [(":method", "POST"), (":scheme", "http"), (":path", "/a")]
+FIELDS = st.lists(st.tuples(NAMES, VALUES), max_size=4).map(lambda fields: REQUEST[:2] + fields)
 
 
 @given(
@@ -37,9 +38,9 @@ def test_headers_are_decoded_with_any_indexing_and_table_size(
 
 @given(st.lists(st.binary(max_size=40), max_size=5))
 def test_bytes_that_nobody_has_encoded(blocks: list[bytes]) -> None:
-    """The first block sets the size of the table to 0, and so lets single fields be kept."""
     decoder, reader = Decoder(), HeaderReader()
     for block in [b"\x20", *blocks, *blocks]:
+        reader.peek(block)
         try:
             expected = [
                 (name.decode("latin-1"), value.decode("latin-1"))
@@ -59,23 +60,37 @@ def test_a_block_that_comes_again_is_not_decoded_again() -> None:
     assert second is third
 
 
-def test_calls_without_a_table_share_all_but_their_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("table_size", [0, 4_096])
+def test_calls_share_what_decides_how_they_are_served(table_size: int) -> None:
+    encoder, reader, random = Encoder(), HeaderReader(), Random(0)
+    encoder.header_table_size = table_size
+    shared = set()
+    for number in range(200):
+        own = [("grpc-timeout", f"{number}S"), ("traceparent", f"{number:055}"), ("x-id", str(number))]
+        metadata = [*own, ("authorization", f"token {number % 2}"), ("baggage", "b" * 1_000)]
+        random.shuffle(metadata)  # As grpc-go does.
+        work, block = reader.work, read(reader, encoder.encode(REQUEST + metadata))
+        expect(block, REQUEST + metadata)
+        assert reader.work - work < 150 or number == 0
+        shared.add(block.common)
+    assert sorted(each.request()["authorization"] for each in shared) == ["token 0", "token 1"]
+
+
+@given(st.binary(max_size=8))
+@example(bytes(range(256)))
+def test_every_huffman_code_is_decoded(value: bytes) -> None:
+    expect(read(HeaderReader(), Encoder().encode([(b"x", value)])), [("x", value.decode("latin-1"))])
+
+
+def test_peeking_leaves_the_table_as_it_is() -> None:
     encoder, reader = Encoder(), HeaderReader()
-    encoder.header_table_size = 0
-    decoded: list[bytes] = []
-    decode = Decoder.decode
-
-    def noted(decoder: Decoder, data: bytes, raw: bool) -> object:
-        decoded.append(data)
-        return decode(decoder, data, raw)
-
-    monkeypatch.setattr(Decoder, "decode", noted)
-    blocks = [encoder.encode([*REQUEST, ("grpc-timeout", f"{seconds}S")]) for seconds in range(1, 5)]
-    found = [read(reader, block) for block in blocks]
-    assert [block.timeout for block in found] == [1, 2, 3, 4]
-    assert len({id(block.common) for block in found}) == 1
-    # The first block sets the size of the table; the second one is the pattern for the others.
-    assert [len(data) < 20 for data in decoded] == [False] + [True] * (len(REQUEST) + 1)
+    read(reader, b"\x20")
+    encoder.header_table_size = 1_000
+    block = encoder.encode([("x", "1")])
+    assert reader.peek(block) is None
+    expect(read(reader, block), [("x", "1")])
+    with pytest.raises(ProtocolError, match="outside the table"):
+        read(reader, b"\xbf")  # The second entry.
 
 
 @given(st.text("0123456789", max_size=9), st.sampled_from("HMSmunx1"), st.booleans(), st.binary(max_size=2))
@@ -84,26 +99,21 @@ def test_any_timeout_among_known_headers(digits: str, unit: str, huffman: bool, 
     encoder.header_table_size = 0
     for timeout in ("1S", "2S", digits + unit):
         fields = [*REQUEST, ("grpc-timeout", timeout), (":method", "POST")]
-        block, decoded = encoder.encode(fields, huffman=huffman), reader.decoded
+        block = encoder.encode(fields, huffman=huffman)
         expect(read(reader, block), fields)
-    assert (reader.decoded == decoded) == (parse_timeout(timeout) is not None)
     damaged = block[:-2] + ending + block[-1:]
-    if found := reader.cached(damaged):
-        expect(found, [(str(name), str(value)) for name, value in Decoder().decode(damaged)])
+    if found := reader.peek(damaged):
+        decoded = Decoder().decode(damaged, raw=True)
+        expect(found, [(name.decode("latin-1"), value.decode("latin-1")) for name, value in decoded])
 
 
 def test_the_header_state_of_a_connection_is_bounded() -> None:
     encoder, reader = Encoder(), HeaderReader()
     encoder.header_table_size = 0
     for number in range(1_000):
-        read(reader, encoder.encode([*REQUEST, ("x-id", f"{number:0500}")], huffman=False))
-    kept = [*reader._fields, *(value for field in reader._fields.values() for value in field)]
-    assert sum(map(len, kept)) <= 16_384
-    assert len(reader.known) <= 32
-    assert len(reader._common) <= 32
-
-
-def test_the_peer_is_not_told_the_words_of_the_decoder() -> None:
-    with pytest.raises(ProtocolError) as caught:
-        HeaderReader().read(b"\xff\xff", is_last=True)
-    assert caught.value.reason == "headers that cannot be read (HPACKDecodingError)"
+        block = encoder.encode([*REQUEST, (f"cacheservice-{number}", "v" * 500)], huffman=False)
+        read(reader, block)
+        read(reader, block)
+    assert sum(field.size + len(field.encoded) for field in reader._decoder._last.values()) <= 16_384
+    assert 0 < len(reader._known) <= 32
+    assert 0 < len(reader._common) <= 32

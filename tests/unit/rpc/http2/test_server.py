@@ -480,7 +480,7 @@ async def test_a_client_that_never_finishes_its_headers_is_closed(
     assert echoes.calls[0].ends[0].reason == "the peer does not finish its headers"
 
 
-@pytest.mark.parametrize("size", [10, protocol.DECODED_BYTES])
+@pytest.mark.parametrize("size", [10, protocol.HEADER_WORK])
 async def test_a_client_that_sends_many_new_headers_lets_others_be_read_first(
     echoes: Echoes, port: int, stack: AsyncExitStack, size: int
 ) -> None:
@@ -491,7 +491,7 @@ async def test_a_client_that_sends_many_new_headers_lets_others_be_read_first(
     assert busy._transport is not None
     head = encode_headers([*request_headers(METHOD, "node", is_tls=False), ("padding", "x" * size)])
     busy.data_received(frame(FrameKind.HEADERS, Flag.END_HEADERS, 3, head))
-    assert busy._transport.is_reading() is (size < protocol.DECODED_BYTES)
+    assert busy._transport.is_reading() is (size < protocol.HEADER_WORK)
     assert await client.echoes()
 
 
