@@ -14,9 +14,7 @@ from datetime import UTC, datetime
 from threading import Condition, Thread
 from typing import Final
 
-from opentelemetry.trace import format_trace_id, get_current_span
-
-from cacheservice.rpc.traces import CALLER_SPAN, TRACES, caller_context
+from cacheservice.rpc.traces import CALLER_SPAN, TRACES, trace_id_of
 from cacheservice.server.config import Settings
 from cacheservice.server.telemetry.log_counter import LOG_COUNTER
 
@@ -78,8 +76,7 @@ def _trace_id() -> str:
     """Returns the trace id of the current call, or of the first traced call in a batch; "" without one."""
     if traces := TRACES.get():
         return traces[0].split("-")[1]
-    context = get_current_span(caller_context(CALLER_SPAN.get())).get_span_context()
-    return format_trace_id(context.trace_id) if context.is_valid else ""
+    return trace_id_of(CALLER_SPAN.get())
 
 
 class BackgroundWriter(io.TextIOBase):

@@ -7,6 +7,7 @@ from contextvars import ContextVar
 from typing import Any, Final
 
 from opentelemetry.context import Context
+from opentelemetry.trace import format_trace_id, get_current_span
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 _MAX_CHARACTERS: Final = 100
@@ -23,6 +24,12 @@ TRACES: Final[ContextVar[tuple[str, ...]]] = ContextVar("traces", default=())
 def caller_context(traceparent: str) -> Context:
     """Parses a traceparent header into an OpenTelemetry context, which is empty if it is invalid."""
     return _W3C.extract({"traceparent": traceparent}) if len(traceparent) <= _MAX_CHARACTERS else Context()
+
+
+def trace_id_of(traceparent: str) -> str:
+    """Returns the 32 hexadecimal digits of the trace; "" if the header is empty or invalid."""
+    span = get_current_span(caller_context(traceparent)).get_span_context()
+    return format_trace_id(span.trace_id) if span.is_valid else ""
 
 
 def call_by_trace(sampled: Callable[..., Any], other: Callable[..., Any], request: Any, call: Any) -> Any:

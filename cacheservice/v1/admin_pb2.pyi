@@ -1058,6 +1058,7 @@ class SlowCall(_message.Message):
     SECONDS_FIELD_NUMBER: _builtins.int
     SECONDS_AGO_FIELD_NUMBER: _builtins.int
     SPENT_FIELD_NUMBER: _builtins.int
+    TRACE_ID_FIELD_NUMBER: _builtins.int
     method: _builtins.str
     """Its method without the first slash; for streams of batches with the kind of the batch, such as
     "cacheservice.driver.v1.DriverService/Exchange get".
@@ -1070,6 +1071,8 @@ class SlowCall(_message.Message):
     """Seconds from its arrival to the response."""
     seconds_ago: _builtins.float
     """Seconds since the response."""
+    trace_id: _builtins.str
+    """For a unary call with the header traceparent, sampled or not: the 32 hexadecimal digits of its trace."""
     @_builtins.property
     def spent(self) -> _containers.RepeatedCompositeFieldContainer[Global___TimeSpent]:
         """Breakdown of `seconds`, the longest part first."""
@@ -1083,10 +1086,11 @@ class SlowCall(_message.Message):
         seconds: _builtins.float = ...,
         seconds_ago: _builtins.float = ...,
         spent: _abc.Iterable[Global___TimeSpent] | None = ...,
+        trace_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "method", b"method", "namespace", b"namespace", "seconds", b"seconds", "seconds_ago", b"seconds_ago", "spent", b"spent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["caller", b"caller", "method", b"method", "namespace", b"namespace", "seconds", b"seconds", "seconds_ago", b"seconds_ago", "spent", b"spent", "trace_id", b"trace_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

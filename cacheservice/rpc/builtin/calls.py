@@ -345,7 +345,8 @@ class ServedCall:
         """Runs the servicer's method for a unary call, and responds without a task if possible."""
         self._task = None
         traceparent = self._block.traceparent
-        outer = CALLER_SPAN.set(traceparent) if traceparent else None
+        # A queued call may run in a context that was copied from another call's.
+        outer = CALLER_SPAN.set(traceparent) if traceparent != CALLER_SPAN.get() else None
         try:
             result = self.method.handler(self.next_request(), self)
             if isinstance(result, PendingResponse):

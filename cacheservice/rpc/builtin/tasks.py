@@ -67,9 +67,7 @@ async def stream(call: _Call, requests: AsyncIterator[Any] | None) -> None:
 
     `requests` is None if the method takes a single request.
     """
-    if traceparent := call.stream.block.traceparent:
-        # Gives log lines the trace id. The context ends with this task.
-        CALLER_SPAN.set(traceparent)
+    CALLER_SPAN.set(call.stream.block.traceparent)  # For the log. The context ends with this task.
     try:
         await _wait_until_writable(call)
         work = call.method.handler(_only_request(call) if requests is None else requests, call)

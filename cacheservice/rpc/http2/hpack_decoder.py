@@ -6,16 +6,14 @@ tables here, and is the reference for the tests and the fuzzer.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from hpack.huffman_constants import REQUEST_CODES, REQUEST_CODES_LENGTH
 from hpack.table import HeaderTable
 from librt.strings import BytesWriter
+from mypy_extensions import i64, mypyc_attr
 
 from cacheservice.rpc.http2.frames import MAX_BLOCK_BYTES, ErrorCode, ProtocolError
-
-if TYPE_CHECKING:
-    from mypy_extensions import i64
 
 MAX_TABLE_BYTES: Final = 4_096
 """The initial size of the dynamic table. A peer may use it until it has seen our settings."""
@@ -25,6 +23,7 @@ _LONGEST_CODE_BITS: Final = 30
 _MAX_INTEGER_BITS: Final = 35
 
 
+@mypyc_attr(acyclic=True)
 class Field:
     """A header. Blocks share these, so they are read-only."""
 
@@ -207,17 +206,15 @@ def _huffman(block: bytes, position: i64, end: i64) -> bytes:
             count += 8
         if count < 8 and bits == (1 << count) - 1:  # Only the padding is left.
             return text.getvalue()
-        character: i64 = _SHORT_CODES[bits << 8 >> count]
-        if not character:
-            character = _long_code(bits, count)
+        character = _SHORT_CODES[bits << 8 >> count] or _long_code(bits, count)
         count -= _CODE_BITS[character]
         if count < 0:
             raise _unreadable("a string has invalid padding")
-        bits &= (1 << count) - 1
+        bits ^= bits >> count << count  # No mask: see findings/mypyc-shifted-literal.sh.
         text.append(character)
 
 
-def _long_code(bits: i64, count: i64) -> i64:
+def _long_code(bits: i64, count: i64) -> int:
     """Returns the character whose code of over 8 bits begins these `count` bits."""
     rest = count - 9
     while rest >= 0:

@@ -20,6 +20,7 @@ from cacheservice.keys import namespace_of
 from cacheservice.node.shard.stats.traffic import MAX_NAME_LENGTH, OTHERS
 from cacheservice.peer.v1 import peer_pb2
 from cacheservice.rpc.server import OnSlow
+from cacheservice.rpc.traces import trace_id_of
 from cacheservice.telemetry.latency import QUEUE, REASONS, CallWaits
 from cacheservice.v1 import admin_pb2 as pb
 from cacheservice.wire import flat
@@ -55,6 +56,7 @@ class SlowCall(NamedTuple):
     caller: str
     spent: list[tuple[float, str]]
     """Seconds spent on each cause of delay, with its name."""
+    trace_id: str = ""
 
 
 CallDescription: TypeAlias = tuple[str, str, str]
@@ -78,8 +80,19 @@ class SlowCalls:
         """One min-heap of calls per minute and cause, the latest minute last."""
         self._minute_ends = 0.0
 
-    def add(self, describe: Describe, request: Any, waits: CallWaits, queued: float, seconds: float) -> None:
-        """Counts a slow call that took `seconds`, and keeps it if it is among this minute's slowest."""
+    def add(
+        self,
+        describe: Describe,
+        request: Any,
+        waits: CallWaits,
+        queued: float,
+        seconds: float,
+        span: str = "",
+    ) -> None:
+        """Counts a slow call that took `seconds`, and keeps it if it is among this minute's slowest.
+
+        `span` is its `traceparent`, if it has one.
+        """
         now = self.now()
         minute = self._minute(now)
         if 2 * queued >= seconds and _are_slower(minute[QUEUE], seconds):
@@ -95,7 +108,8 @@ class SlowCalls:
             return
         method, key, caller = describe(request)
         named = list(zip(spent, REASONS, strict=True))
-        _keep(minute[reason], SlowCall(seconds, now, method, _name(namespace_of(key)), _name(caller), named))
+        namespace, trace_id = _name(namespace_of(key)), trace_id_of(span)
+        _keep(minute[reason], SlowCall(seconds, now, method, namespace, _name(caller), named, trace_id))
 
     def add_step(self, job: str, cpu_ns: int) -> None:
         """Keeps a long step of a background job if it is among this minute's longest."""
@@ -156,6 +170,7 @@ def _to_proto(call: SlowCall, now: float) -> pb.SlowCall:
         method=call.method,
         namespace=call.namespace,
         caller=call.caller,
+        trace_id=call.trace_id,
         seconds=call.seconds,
         seconds_ago=now - call.finished,
         spent=[pb.TimeSpent(reason=reason, seconds=seconds) for seconds, reason in by_reason if seconds],

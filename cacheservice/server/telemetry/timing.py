@@ -11,6 +11,7 @@ from typing import Any, Final, Protocol
 from cacheservice.node.shard.stats.sampler import Sampler
 from cacheservice.node.shard.stats.traffic import CALLER
 from cacheservice.rpc.server import LATE_SECONDS, CallObserver, MaybePending, PendingResponse, is_awaitable
+from cacheservice.rpc.traces import CALLER_SPAN
 from cacheservice.server.telemetry.histograms import DurationHistograms
 from cacheservice.server.telemetry.outcome import UntilEnd, outcome, status_of
 from cacheservice.server.telemetry.slow_calls import CallDescription, SlowCalls, first_key
@@ -119,7 +120,7 @@ class _SlowLogged:
     def record(self, request: Any, context: Any, waits: CallWaits, queued: float) -> None:
         seconds: float = context.seconds_since_arrival()
         if seconds >= LATE_SECONDS and not (self._may_block and request.wait_seconds):
-            self._slow_calls.add(self._describe, request, waits, queued, seconds)
+            self._slow_calls.add(self._describe, request, waits, queued, seconds, CALLER_SPAN.get())
 
     def _describe(self, request: Any) -> CallDescription:
         return self._method, first_key(request), CALLER.get()

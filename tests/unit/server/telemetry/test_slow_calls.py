@@ -235,6 +235,17 @@ async def test_a_forwarded_read_waits_for_the_owner(
     assert spent(await told(channel, method), "owners") >= AT_LEAST
 
 
+async def test_slow_calls_keep_their_own_trace_ids(
+    stack: AsyncExitStack, slow: Callable[[str], None]
+) -> None:
+    slow("forward")
+    _, channel = await two_nodes(stack)
+    traces, request = ["a" * 32, "", "b" * 32], driver_pb2.GetRequest(key=OTHERS, in_loader=True)
+    headers = [(("traceparent", f"00-{trace}-{7:016}-00"),) if trace else () for trace in traces]
+    await asyncio.gather(*[cache_stub(channel).Get(request, metadata=each) for each in headers])
+    assert sorted(call.trace_id for call in await told(channel, "Get")) == sorted(traces)
+
+
 async def test_a_batch_waits_until_those_before_it_are_answered(
     stack: AsyncExitStack, slow: Callable[[str], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
