@@ -1,0 +1,72 @@
+package main
+
+import (
+	"context"
+	"io"
+	"net"
+	"os"
+	"strings"
+	"testing"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+
+	pb "cacheservice/v1"
+)
+
+func must[T any](value T, err error) T {
+	if err != nil {
+		panic(err)
+	}
+	return value
+}
+
+// relay forwards one connection to a node, and returns the number of PINGs that the client has begun.
+func relay(listener net.Listener, address string) (pings int) {
+	const prefaceBytes, ping, ack = 24, 6, 1
+	client, node := must(listener.Accept()), must(net.Dial("tcp", address))
+	defer client.Close()
+	defer node.Close()
+	go io.Copy(client, node)
+	sent, header := io.TeeReader(client, node), make([]byte, 9)
+	io.CopyN(io.Discard, sent, prefaceBytes)
+	for {
+		if _, err := io.ReadFull(sent, header); err != nil {
+			return pings
+		}
+		if header[3] == ping && header[4]&ack == 0 {
+			pings++
+		}
+		io.CopyN(io.Discard, sent, int64(header[0])<<16|int64(header[1])<<8|int64(header[2]))
+	}
+}
+
+func TestStaticWindowsEndThePings(t *testing.T) {
+	address, _, _ := strings.Cut(os.Getenv("CACHESERVICE_TARGET"), ",")
+	if address == "" {
+		t.Skip("CACHESERVICE_TARGET is not set")
+	}
+	loads := 0
+	load := func(context.Context) ([]byte, bool, error) { loads++; return []byte("Ada"), true, nil }
+	pingsOf := func(connect func(string, string) (*grpc.ClientConn, error)) int {
+		listener, pings := must(net.Listen("tcp", "127.0.0.1:0")), make(chan int)
+		defer listener.Close()
+		go func() { pings <- relay(listener, address) }()
+		conn := must(connect(listener.Addr().String(), string(must(os.ReadFile("../../../service-config-no-hedging.json")))))
+		for range 100 {
+			if value, _, err := cached(t.Context(), pb.NewCacheServiceClient(conn), "stubs:1", load); string(value) != "Ada" {
+				t.Fatal(value, err)
+			}
+		}
+		conn.Close()
+		return <-pings
+	}
+	static := pingsOf(connect)
+	dynamic := pingsOf(func(target, _ string) (*grpc.ClientConn, error) {
+		return grpc.NewClient(target, grpc.WithTransportCredentials(insecure.NewCredentials()))
+	})
+	t.Logf("100 reads: %d PINGs with static windows, %d by default; %d loads", static, dynamic, loads)
+	if static != 0 || dynamic == 0 || loads > 1 {
+		t.Fail()
+	}
+}
