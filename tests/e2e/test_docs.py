@@ -195,5 +195,5 @@ def test_each_installation_ends_with_three_pods(page: Path) -> None:
 
 
 def test_the_function_in_java_is_the_one_that_is_tested() -> None:
-    block, _ = [each for each in BLOCKS[ROOT / "docs/guides/other-languages.md"] if each.language == "java"]
+    block, *_ = [each for each in BLOCKS[ROOT / "docs/guides/other-languages.md"] if each.language == "java"]
     assert indent(block.code, "  ") in (ROOT / "tests/e2e/java_client/Client.java").read_text()

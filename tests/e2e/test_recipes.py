@@ -16,12 +16,13 @@ from cacheservice.testing import LocalCluster
 from tests.documents import ROOT, blocks_of
 
 GUIDE = ROOT / "docs/guides/other-languages.md"
-COMPILED = [pytest.param(each, marks=pytest.mark.soak) for each in ("java", "cpp", "rust")]
+COMPILED = [pytest.param(each, marks=pytest.mark.soak) for each in ("java", "go", "cpp", "rust")]
 """Each first build takes minutes."""
 
 
 def test_the_guide_quotes_the_recipes() -> None:
-    paths = re.findall(r"clients/stubs/\S+(?=\))", GUIDE.read_text())
+    paths = re.findall(r"clients/\S*stubs/\S+(?=\))", GUIDE.read_text())
+    paths.append("tests/e2e/java_client/Routed.java")
     sources = " ".join(word for path in paths for word in (ROOT / path).read_text().split())
     for block in blocks_of(GUIDE):
         assert block.language == "sh" or " ".join(block.code.split()) in sources, block
@@ -30,7 +31,8 @@ def test_the_guide_quotes_the_recipes() -> None:
 @pytest.mark.timeout(1_800)
 @pytest.mark.parametrize("language", ["python", *COMPILED])
 def test_a_recipe_generates_stubs_that_load_once(language: str) -> None:
-    [commands] = [each.code for each in blocks_of(GUIDE) if f"cd clients/stubs/{language}\n" in each.code]
+    folder = "go/example/stubs" if language == "go" else f"stubs/{language}"
+    [commands] = [each.code for each in blocks_of(GUIDE) if f"cd clients/{folder}\n" in each.code]
     # That Python lacks this project, whose package would hide the generated one.
     env = os.environ | {"PATH": f"{ROOT}/.venv-proto/bin:{os.environ['PATH']}", "PYTHONPATH": ""}
     with LocalCluster() as cluster, SyncClient(cluster.addresses, timeout=60) as cache:

@@ -67,8 +67,11 @@ public class Example {
 
   public static void main(String[] args) throws Exception {
     var channel = connect(args[0], Path.of(args[1]));
-    var cache = CacheServiceGrpc.newBlockingStub(channel);
+    // The router is optional: stubs also work on the channel itself.
+    var router = new Router(channel, target -> Grpc.newChannelBuilder(target, InsecureChannelCredentials.create()));
+    var cache = CacheServiceGrpc.newBlockingStub(router);
     for (int i = 0; i < 2; i++) System.out.println(cached(cache, "user:1", Example::query).toStringUtf8());
+    router.close();
     channel.shutdown();
   }
 }

@@ -1,0 +1,271 @@
+import static cacheservice.v1.MemberPhase.*;
+import static cacheservice.v1.MemberState.*;
+import static java.nio.charset.StandardCharsets.UTF_8;
+import static java.util.concurrent.TimeUnit.*;
+
+import cacheservice.v1.*;
+import com.dynatrace.hash4j.hashing.Hashing;
+import com.google.protobuf.Message;
+import io.grpc.*;
+import io.grpc.stub.StreamObserver;
+import java.util.*;
+import java.util.concurrent.*;
+import java.util.function.*;
+import java.util.logging.Logger;
+import java.util.stream.*;
+
+/** A channel that sends each unary call with a {@code key} to that key's primary. See docs/guides/other-languages.md. */
+public final class Router extends Channel implements AutoCloseable {
+  private static final Set<String> READS =
+      Set.of("Get", "HashGet", "ListRange", "SetContains", "SetMembers", "SortedSetRange", "SortedSetScores");
+  private static final long SLOW_MS = 250;
+  private static final Metadata.Key<String> CLUSTER = Metadata.Key.of("cacheservice-cluster", Metadata.ASCII_STRING_MARSHALLER);
+  private static final Logger LOG = Logger.getLogger(Router.class.getName());
+
+  private final Channel any;
+  private final Function<String, ManagedChannelBuilder<?>> builder;
+  private final ScheduledExecutorService timer = new ScheduledThreadPoolExecutor(1, task -> {
+    var thread = new Thread(task, "cacheservice-router");
+    thread.setDaemon(true);
+    return thread;
+  }, new ThreadPoolExecutor.DiscardPolicy());
+  private final Map<List<String>, Link> links = new HashMap<>();
+  private volatile Routes routes = new Routes(new Ring(Topology.getDefaultInstance()), Map.of());
+
+  /**
+   * @param any reaches any node, with the service config. Its owner closes it.
+   * @param builder begins a channel to a target, with the credentials of {@code any}.
+   */
+  public Router(Channel any, Function<String, ManagedChannelBuilder<?>> builder) {
+    this.any = any;
+    this.builder = builder;
+    timer.scheduleWithFixedDelay(() -> describe(any, this::update, status -> LOG.info("no topology: " + status)), 0, 2, SECONDS);
+    timer.scheduleWithFixedDelay(this::probe, SLOW_MS, SLOW_MS, MILLISECONDS);
+  }
+
+  @Override public String authority() { return any.authority(); }
+
+  @Override public <Q, R> ClientCall<Q, R> newCall(MethodDescriptor<Q, R> method, CallOptions options) {
+    return method.getType() == MethodDescriptor.MethodType.UNARY ? new Call<>(method, options) : any.newCall(method, options);
+  }
+
+  @Override public synchronized void close() {
+    timer.shutdown();
+    links.values().forEach(link -> link.channel.shutdown());
+  }
+
+  private void describe(Channel channel, Consumer<Topology> then, Consumer<Status> otherwise) {
+    var cluster = ClusterServiceGrpc.newStub(channel).withExecutor(timer).withDeadlineAfter(1, SECONDS);
+    cluster.describe(DescribeRequest.getDefaultInstance(), new StreamObserver<>() {
+      @Override public void onNext(DescribeResponse response) { then.accept(response.getTopology()); }
+      @Override public void onError(Throwable error) { otherwise.accept(Status.fromThrowable(error)); }
+      @Override public void onCompleted() {}
+    });
+  }
+
+  private synchronized void update(Topology topology) {
+    if (topology.getLacksMajority() || timer.isShutdown()) return; // A minority loses its writes at the merge.
+    var alive = new HashMap<String, Link>();
+    for (var member : topology.getMembersList()) {
+      if (member.getState() != MEMBER_STATE_ALIVE) continue;
+      var identity = List.of(topology.getClusterId(), member.getNodeId(), member.getAddress());
+      try {
+        alive.put(member.getNodeId(), links.computeIfAbsent(identity, unused -> new Link(topology.getClusterId(), member)));
+      } catch (IllegalArgumentException error) { // grpc-java refuses some host names, such as those with "_".
+        if (routes.ring.epoch != topology.getRingEpoch()) LOG.info("bypassing " + member.getNodeId() + ": " + error);
+      }
+    }
+    routes = new Routes(routes.ring.epoch == topology.getRingEpoch() ? routes.ring : new Ring(topology), alive);
+    for (var each = links.values().iterator(); each.hasNext(); ) {
+      var link = each.next();
+      if (alive.get(link.nodeId) == link || !link.calls.isEmpty()) continue; // Open calls still need probes.
+      link.channel.shutdown();
+      each.remove();
+    }
+  }
+
+  private synchronized void probe() { links.values().forEach(Link::probeIfInDoubt); }
+
+  /** The ring of docs/reference/client-protocol.md. It is a circle, so signed order gives the same successors. */
+  static final class Ring {
+    private final long epoch;
+    private final long[] tokens;
+    private final String[] owners;
+    private final Set<String> colocated = new HashSet<>();
+
+    Ring(Topology topology) {
+      var members = topology.getMembersList().stream()
+          .filter(each -> Set.of(MEMBER_STATE_ALIVE, MEMBER_STATE_WARMING, MEMBER_STATE_SUSPECT).contains(each.getState()))
+          .filter(each -> Set.of(MEMBER_PHASE_WARMING, MEMBER_PHASE_SERVING).contains(each.getPhase()))
+          .toList();
+      Function<Member, LongStream> tokensOf = each -> LongStream
+          .range(0, each.getWeight() * (each.getVirtualNodes() > 0 ? each.getVirtualNodes() : topology.getVirtualNodes()))
+          .map(j -> hash(each.getNodeId() + "#" + j));
+      epoch = topology.getRingEpoch();
+      tokens = members.stream().flatMapToLong(tokensOf).sorted().toArray();
+      owners = new String[tokens.length];
+      for (var member : members) {
+        tokensOf.apply(member).forEach(token -> owners[Arrays.binarySearch(tokens, token)] = member.getNodeId());
+        colocated.addAll(member.getColocatedList());
+      }
+    }
+
+    private static long hash(String text) { return Hashing.xxh3_64().hashBytesToLong(text.getBytes(UTF_8)); }
+
+    long position(String key) {
+      if (colocated.contains("@db0") && (!key.startsWith("@db") || key.startsWith("@db\uDBFF\uDF00"))) return hash("@db0");
+      int colon = key.indexOf(':'), open = key.indexOf('{'), close = key.indexOf('}', open);
+      if (colon >= 0 && colocated.contains(key.substring(0, colon))) return hash(key.substring(0, colon));
+      return hash(open >= 0 && close > open + 1 ? key.substring(open + 1, close) : key);
+    }
+
+    /** The node ids of the next tokens, the primary's first. Only 32, since no member may be reachable. */
+    Stream<String> clockwise(String key) {
+      int above = Math.abs(Arrays.binarySearch(tokens, position(key)) + 1);
+      return IntStream.range(0, Math.min(32, owners.length)).mapToObj(i -> owners[(above + i) % owners.length]);
+    }
+  }
+
+  private record Routes(Ring ring, Map<String, Link> alive) {
+    /** Returns null if the request has no key, or no member is usable. */
+    Link choose(Object request, Link failed) {
+      if (!(request instanceof Message message)) return null;
+      var field = message.getDescriptorForType().findFieldByName("key");
+      if (field == null || !(message.getField(field) instanceof String key)) return null;
+      return ring.clockwise(key).map(alive::get).filter(link -> link != null && link != failed && link.isUsable()).findFirst().orElse(null);
+    }
+  }
+
+  /** The channel to one member. Only a probe judges it: a call may be slow or fail because of another node, or a lease. */
+  private final class Link {
+    final String clusterId, nodeId;
+    final ManagedChannel channel;
+    final Set<Call<?, ?>.Attempt> calls = ConcurrentHashMap.newKeySet();
+    volatile Status probed = Status.UNKNOWN;
+    volatile boolean hasFailedCall;
+    Deadline nextProbe = Deadline.after(0, SECONDS);
+
+    Link(String clusterId, Member member) {
+      this.clusterId = clusterId;
+      nodeId = member.getNodeId();
+      // No retry policy, which would repeat writes. Round robin reconnects at once when a node ends an old connection.
+      channel = builder.apply("dns:///" + member.getAddress().replace("[", "%5B").replace("]", "%5D"))
+          .defaultServiceConfig(Map.of(
+              "loadBalancingPolicy", "round_robin", "healthCheckConfig", Map.of("serviceName", "cacheservice.v1.CacheService")))
+          .disableServiceConfigLookUp()
+          .keepAliveTime(10, SECONDS)
+          .keepAliveTimeout(5, SECONDS)
+          .maxInboundMessageSize(32 << 20)
+          .build();
+    }
+
+    boolean isUsable() { return probed.isOk() && channel.getState(true) == ConnectivityState.READY; }
+
+    void probeIfInDoubt() {
+      if (!nextProbe.isExpired() || probed.isOk() && !hasFailedCall && calls.stream().noneMatch(call -> call.slow.isExpired())) return;
+      if (calls.isEmpty() && Set.of(ConnectivityState.IDLE, ConnectivityState.CONNECTING).contains(channel.getState(true))) return;
+      nextProbe = Deadline.after(1, SECONDS);
+      hasFailedCall = false;
+      describe(channel, view -> {
+        boolean fits = view.getClusterId().equals(clusterId) && view.getNodeId().equals(nodeId) && !view.getLacksMajority();
+        judge(fits ? Status.OK : Status.FAILED_PRECONDITION.withDescription("another node, or one without a majority"));
+      }, this::judge);
+    }
+
+    void judge(Status status) {
+      if (!status.isOk() && status.getCode() != probed.getCode()) LOG.info("bypassing " + nodeId + ": " + status);
+      probed = status;
+      if (status.getCode() == Status.Code.DEADLINE_EXCEEDED) calls.forEach(call -> call.abandon());
+    }
+  }
+
+  /** Tries one member for a plain read, which {@code any} hedges, and up to two for other calls; then {@code any}. */
+  private final class Call<Q, R> extends ClientCall<Q, R> {
+    final MethodDescriptor<Q, R> method;
+    final CallOptions options;
+    final boolean isRead, isWrite;
+    Listener<R> listener;
+    Metadata headers;
+    Q request;
+    ClientCall<Q, R> current;
+    int attempts;
+    boolean isCancelled;
+
+    Call(MethodDescriptor<Q, R> method, CallOptions options) {
+      this.method = method;
+      this.options = options;
+      isRead = READS.contains(method.getBareMethodName());
+      isWrite = !isRead && !"GetOrLease".equals(method.getBareMethodName());
+    }
+
+    @Override public void start(Listener<R> listener, Metadata headers) { this.listener = listener; this.headers = headers; }
+    @Override public void request(int messages) {}
+    @Override public void sendMessage(Q request) { this.request = request; }
+    @Override public void halfClose() { send(null); }
+
+    @Override public synchronized void cancel(String message, Throwable cause) {
+      if (isCancelled) return;
+      isCancelled = true;
+      if (current != null) current.cancel(message, cause);
+      else if (listener != null) listener.onClose(Status.CANCELLED.withDescription(message).withCause(cause), new Metadata());
+    }
+
+    synchronized boolean send(Link failed) {
+      if (isCancelled) return false;
+      var link = attempts++ < (isRead ? 1 : 2) ? routes.choose(request, failed) : null;
+      var attempt = link == null ? null : new Attempt(link);
+      var call = current = link == null ? any.newCall(method, options) : attempt.call;
+      var copy = new Metadata();
+      copy.merge(headers);
+      if (link != null) copy.put(CLUSTER, link.clusterId);
+      call.start(link == null ? listener : attempt, copy);
+      call.request(2);
+      call.sendMessage(request);
+      call.halfClose();
+      return true;
+    }
+
+    final class Attempt extends Listener<R> {
+      final Deadline slow = Deadline.after(SLOW_MS, MILLISECONDS);
+      final Link link;
+      final ClientCall<Q, R> call;
+      volatile boolean wasSent;
+      Metadata responseHeaders;
+      R response;
+
+      Attempt(Link link) {
+        this.link = link;
+        var deadline = options.getDeadline();
+        if (isRead) deadline = deadline == null ? slow : slow.minimum(deadline);
+        var tracer = new ClientStreamTracer.Factory() {
+          @Override public ClientStreamTracer newClientStreamTracer(ClientStreamTracer.StreamInfo info, Metadata headers) {
+            if (info.isTransparentRetry()) wasSent = false; // gRPC knows that the node has not seen the call.
+            return new ClientStreamTracer() {
+              @Override public void streamCreated(Attributes transport, Metadata headers) { wasSent = true; }
+            };
+          }
+        };
+        call = link.channel.newCall(method, options.withDeadline(deadline).withoutWaitForReady().withStreamTracerFactory(tracer));
+        link.calls.add(this);
+      }
+
+      void abandon() {
+        synchronized (Call.this) { if (!isWrite) call.cancel("the node hangs", null); }
+      }
+
+      @Override public void onHeaders(Metadata headers) { responseHeaders = headers; }
+      @Override public void onMessage(R message) { response = message; }
+
+      @Override public void onClose(Status status, Metadata trailers) {
+        link.calls.remove(this);
+        if (!status.isOk()) link.hasFailedCall = true;
+        boolean isUnavailable = status.getCode() == Status.Code.UNAVAILABLE, isLate = status.getCode() == Status.Code.DEADLINE_EXCEEDED;
+        boolean repeats = isWrite ? isUnavailable && !wasSent : isUnavailable || isRead && isLate || status.getCode() == Status.Code.CANCELLED;
+        if (repeats && send(link)) return;
+        if (responseHeaders != null) listener.onHeaders(responseHeaders);
+        if (response != null) listener.onMessage(response);
+        listener.onClose(isWrite && (isUnavailable || isLate) ? status.augmentDescription("the write's outcome is unknown") : status, trailers);
+      }
+    }
+  }
+}
