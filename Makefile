@@ -43,7 +43,7 @@ demo: $(VENV)/run ## Simulate a service with a slow database on those nodes, for
 demo-fresh: $(VENV)/benchmark # Plot how long old rows are served, with a delayed PostgreSQL standby and two regions
 	@$(BIN)/python -m benchmarks fresh
 test: lint arch core ## Check style and imports, and test the core and each feature's main path (a minute)
-test-all: lint arch types newest models network slow compiled alone ## Run all checks and tests (about 30 minutes on two cores; SOAK=1 makes the same tests longer)
+test-all: lint arch breaking types newest models network slow compiled alone ## Run all checks and tests (about 30 minutes on two cores; SOAK=1 makes the same tests longer)
 
 # The order of sets, and the places of keys in a store, depend on the hashes of strings.
 core unit compiled models slow network alone simulate: export PYTHONHASHSEED ?= $(if $(SOAK),random,0)
@@ -83,8 +83,8 @@ types: $(VENV)/dev # Check types
 	$(BIN)/mypy
 arch: $(VENV)/test # Check which part imports which
 	$(BIN)/lint-imports
-breaking: $(VENV)/test # Check that the proto files stay compatible with those on main
-	$(BIN)/buf breaking --against '.git#branch=main'
+breaking: $(VENV)/test # Check that the proto files stay compatible with the frozen contract
+	$(BIN)/buf breaking --against ".git#ref=$$(cat proto/BASELINE)"
 scan: .tools/done # Check the manifests and the Helm chart against Checkov's policies
 	PYTHON=$(PYTHON) deploy/scan.sh
 bench: $(if $(NAME),$(VENV)/benchmark build/compiled/made .venv-proto/done .tools/done) ## Measure the compiled build: NAME=peers ARGS=--help; without NAME, list the benchmarks

@@ -33,7 +33,7 @@ PROTOCOL = 15
 During a rolling update, nodes may use only features that all members support.
 """
 OLDEST_PROTOCOL = 15
-"""Lowest protocol of nodes that this version works with."""
+"""Lowest protocol of nodes that this version works with. It must stay that of proto/BASELINE."""
 
 
 def is_compatible(protocol: int, oldest_protocol: int) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import subprocess
+import sys
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -13,14 +14,9 @@ from cacheservice.testing import ProcessCluster
 from tests.e2e.load import Load
 from tests.e2e.processes import PATIENT, settled
 
-BASELINE = "9b80b4abee5592a88c8428df51842690eb47067d"
-"""The commit to upgrade from.
-
-Until 0.1.0 is tagged, a change of the peer protocol or of the files keeps no fallback: commit the change, and
-then name that commit here. Afterwards, this is the tag of the latest release.
-"""
-
 ROOT = Path(__file__).resolve().parents[2]
+BASELINE = (ROOT / "proto/BASELINE").read_text().strip()
+"""The commit at which the contract was frozen. Do not move it to make a test pass; see CONTRIBUTING.md."""
 NAMESPACES = {
     "order": {"journal": "write"},
     # Two of the four namespaces in which `Load` writes.
@@ -109,3 +105,17 @@ def test_the_snapshots_and_journals_of_the_baseline_are_restored(tmp_path: Path,
         fill(cluster, ["order:journaled"])
     with start(tmp_path, None) as cluster:
         check(cluster, [*FILLED, "order:journaled"])
+
+
+def test_the_client_of_the_baseline_makes_a_backup_that_this_build_restores(
+    tmp_path: Path, baseline: Path
+) -> None:
+    def run(build: Path, command: str, cluster: ProcessCluster) -> None:
+        arguments = (command, tmp_path / "backup", "--target", cluster.addresses[0])
+        subprocess.run([sys.executable, "-m", "cacheservice", *arguments], cwd=build, check=True)
+
+    with ProcessCluster(1) as first, ProcessCluster(1) as second:
+        fill(first, FILLED)
+        run(baseline, "backup", first)
+        run(ROOT, "restore", second)
+        check(second, FILLED)
