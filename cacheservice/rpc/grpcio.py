@@ -23,6 +23,7 @@ import grpc
 from cacheservice.errors import CacheServiceError, Unauthenticated
 from cacheservice.rpc.deadlines import CLOCK_HEADER, clock_ms
 from cacheservice.rpc.http2.connection import MAX_HEADER_BYTES, MAX_STREAMS
+from cacheservice.rpc.http2.header_reader import is_common
 from cacheservice.rpc.http2.headers import (
     CANCELLED,
     MAX_DETAILS_BYTES,
@@ -209,8 +210,7 @@ class GrpcioServer:
         if method.is_pipelined:
             await _PipelinedCall(call, method, context, self._arrivals).run(self._stopping)
             return b""
-        if traceparent := call.headers.get(TRACEPARENT):
-            CALLER_SPAN.set(traceparent)  # It ends with the call's task.
+        CALLER_SPAN.set(call.traceparent)  # It ends with the call's task.
         if method.request_streaming:
             request = call.requests()
         else:
@@ -244,7 +244,9 @@ class _Call:
     def __init__(self, path: str, method: Method, context: _GrpcContext) -> None:
         self.path = path
         metadata: Any = context.invocation_metadata() or ()
-        self.headers: dict[str, str] = {name: value for name, value in metadata if isinstance(value, str)}
+        texts: dict[str, str] = {name: value for name, value in metadata if isinstance(value, str)}
+        self.headers = {name: value for name, value in texts.items() if is_common(name)}
+        self.traceparent = texts.get(TRACEPARENT, "")
         self.header_bytes = _HIDDEN_HEADER_BYTES + sum(
             32 + len(name) + len(value) for name, value in metadata
         )

@@ -76,8 +76,9 @@ class CacheServicer(KeyServicer):
             return driver_pb2.BatchSetResponse()
         decode.message_size(request, self._max_message_bytes)
         results = await self._execute_batch(
-            "requests", request.requests, lambda item: self._decode_set(item, context), context
+            "requests", request.requests, lambda item: decode.set_(item, self._bounds), context
         )
+        self._release_invalid(request.requests, results, context)
         return await self._encode_batch(driver_pb2.BatchSetResponse(), results, encode.fill_set)
 
     async def BatchDelete(self, request: pb.BatchDeleteRequest, context: Context) -> Any:

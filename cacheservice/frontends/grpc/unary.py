@@ -5,7 +5,7 @@ The servicers inherit their methods on one key from here, because a module with 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final, TypeAlias
 
@@ -113,18 +113,25 @@ class KeyServicer:
         return _now_or_later(results, _ENCODE_GET_OR_LEASE)
 
     def Set(self, request: driver_pb2.SetRequest, context: Context) -> Any:
-        return execute_one(self._gateway, context, self._decode_set(request, context), encode.set_)
-
-    def _decode_set(self, request: driver_pb2.SetRequest, context: Context) -> Operation:
-        """Releases the lease of an invalid write in its caller's name, so that nobody waits for the value."""
         try:
-            return decode.set_(request, self._bounds)
+            write = decode.set_(request, self._bounds)
         except InvalidArgument as error:
-            if request.lease_token:
-                with suppress(CacheServiceError):
-                    release = decode.release_of_invalid(request, error)
-                    self._gateway.execute(caller_of(self._gateway, context), [release], None)
+            self._release_invalid([request], [error], context)
             raise
+        return execute_one(self._gateway, context, write, encode.set_)
+
+    def _release_invalid(
+        self, requests: Sequence[driver_pb2.SetRequest], results: Sequence[Result], context: Context
+    ) -> None:
+        """Tries to release the leases of invalid writes, so that nobody waits for their values."""
+        releases: list[Operation] = []
+        for request, result in zip(requests, results, strict=True):
+            if isinstance(result, InvalidArgument) and request.lease_token:
+                with suppress(InvalidArgument):
+                    releases.append(decode.release_of_invalid(request, result))
+        if releases:
+            with suppress(CacheServiceError):
+                self._gateway.execute(caller_of(self._gateway, context), releases, None)
 
     def Delete(self, request: driver_pb2.DeleteRequest, context: Context) -> Any:
         return execute_one(self._gateway, context, decode.delete(request), encode.delete)

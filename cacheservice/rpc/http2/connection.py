@@ -1164,7 +1164,7 @@ class Connection(FrameReader):
         if not (isinstance(handler, UnaryHandler) and is_one_message(request, self.max_message_bytes)):
             return False
         has_room = budget.is_free_call(block.size) and not budget.is_overdrawn_by(COPIES * len(request))
-        if self.is_over_limit or not has_room:
+        if self.is_over_limit or not has_room or block.size > MAX_HEADER_BYTES:
             return False
         self._request = b""
         self._count_received(len(request))

@@ -47,7 +47,10 @@ def checked(fields: Iterable[tuple[str, str]]) -> dict[str, str]:
 
 
 def is_common(name: str) -> bool:
-    """Whether a header can decide if and how a call is served. Checks and servicers see only these."""
+    """Whether a header can decide if and how a call is served. Checks and servicers see only these.
+
+    They include the names for which `checked` refuses a call.
+    """
     return name in _COMMON or name.startswith((":", "cacheservice-")) or name != name.lower()
 
 
@@ -143,7 +146,7 @@ class HeaderReader:
             found = self._read(block)
         except ProtocolError:
             found = None
-        if decoder.table_limit:
+        if decoder.table_limit:  # The table was empty, so this undoes what the block has done to it.
             decoder.resize(0)
             return None
         return found
@@ -178,7 +181,7 @@ class HeaderReader:
             elif name == TRACEPARENT:
                 block.traceparent = field.value
             elif name == TIMEOUT or is_common(name):
-                # A pseudo-header after any other is malformed, and so is this name.
+                # `checked` cannot see that a pseudo-header follows a skipped one, but refuses unknown ones.
                 texts.append(":late" if has_skipped and name.startswith(":") else name)
                 texts.append(field.value)
                 common_bytes += field.size

@@ -236,7 +236,9 @@ public final class Router extends Channel implements AutoCloseable {
       Attempt(Link link) {
         this.link = link;
         var deadline = options.getDeadline();
-        if (isRead) deadline = deadline == null ? slow : slow.minimum(deadline);
+        if (isRead) { // Half of a short deadline is left for another node.
+          deadline = deadline == null ? slow : slow.minimum(Deadline.after(deadline.timeRemaining(NANOSECONDS) / 2, NANOSECONDS));
+        }
         var tracer = new ClientStreamTracer.Factory() {
           @Override public ClientStreamTracer newClientStreamTracer(ClientStreamTracer.StreamInfo info, Metadata headers) {
             if (info.isTransparentRetry()) wasSent = false; // gRPC knows that the node has not seen the call.
@@ -260,7 +262,8 @@ public final class Router extends Channel implements AutoCloseable {
         link.calls.remove(this);
         if (!status.isOk()) link.hasFailedCall = true;
         boolean isUnavailable = status.getCode() == Status.Code.UNAVAILABLE, isLate = status.getCode() == Status.Code.DEADLINE_EXCEEDED;
-        boolean repeats = isWrite ? isUnavailable && !wasSent : isUnavailable || isRead && isLate || status.getCode() == Status.Code.CANCELLED;
+        boolean isAbandoned = status.getCode() == Status.Code.CANCELLED; // If the caller has cancelled, send() refuses.
+        boolean repeats = isWrite ? (isUnavailable && !wasSent) : (isUnavailable || isAbandoned || (isRead && isLate));
         if (repeats && send(link)) return;
         if (responseHeaders != null) listener.onHeaders(responseHeaders);
         if (response != null) listener.onMessage(response);
