@@ -302,8 +302,11 @@ class Story:
         """For so many seconds from now, a node stands still, and is cut off from its cluster."""
         region = self._victim
         host, *others = self._random.sample(list(region.nodes.values()), len(region.nodes))
+        lease = READ_LEASE_MS / 1_000
+        # After a short cut, a replica renews its lease while it still lacks writes that await it.
+        excused = lease + cut if cut < lease else lease
         for each in [host, *others] if len(others) == 1 else [host]:  # Of two, either may depose the other.
-            self._excused_until[each] = now() + READ_LEASE_MS / 1_000
+            self._excused_until[each] = now() + excused
         if cut:
             region.note(f"{host.node_id} is cut off for {cut} s")
             region.network.part([host.address], [other.address for other in others])
