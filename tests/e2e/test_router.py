@@ -39,7 +39,8 @@ write = ["user:"]
 """
 KEYS = [key for n in range(34) for key in (f"user:{n}", f"user:{{{n}}}:cart", f"jobs:{n}")]
 
-pytestmark = pytest.mark.timeout(900)
+# On busy cores, the router would rightly bypass members that are only slow.
+pytestmark = [pytest.mark.alone, pytest.mark.timeout(900)]
 
 
 @dataclass

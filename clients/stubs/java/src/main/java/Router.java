@@ -263,7 +263,8 @@ public final class Router extends Channel implements AutoCloseable {
         if (!status.isOk()) link.hasFailedCall = true;
         boolean isUnavailable = status.getCode() == Status.Code.UNAVAILABLE, isLate = status.getCode() == Status.Code.DEADLINE_EXCEEDED;
         boolean isAbandoned = status.getCode() == Status.Code.CANCELLED; // If the caller has cancelled, send() refuses.
-        boolean repeats = isWrite ? (isUnavailable && !wasSent) : (isUnavailable || isAbandoned || (isRead && isLate));
+        boolean isShed = status.getCode() == Status.Code.RESOURCE_EXHAUSTED; // A busy node refuses our short deadline.
+        boolean repeats = isWrite ? (isUnavailable && !wasSent) : (isUnavailable || isAbandoned || (isRead && (isLate || isShed)));
         if (repeats && send(link)) return;
         if (responseHeaders != null) listener.onHeaders(responseHeaders);
         if (response != null) listener.onMessage(response);
