@@ -6,14 +6,16 @@ tables here, and is the reference for the tests and the fuzzer.
 
 from __future__ import annotations
 
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from hpack.huffman_constants import REQUEST_CODES, REQUEST_CODES_LENGTH
 from hpack.table import HeaderTable
 from librt.strings import BytesWriter
-from mypy_extensions import i64, mypyc_attr
 
 from cacheservice.rpc.http2.frames import MAX_BLOCK_BYTES, ErrorCode, ProtocolError
+
+if TYPE_CHECKING:
+    from mypy_extensions import i64
 
 MAX_TABLE_BYTES: Final = 4_096
 """The initial size of the dynamic table. A peer may use it until it has seen our settings."""
@@ -23,7 +25,6 @@ _LONGEST_CODE_BITS: Final = 30
 _MAX_INTEGER_BITS: Final = 35
 
 
-@mypyc_attr(acyclic=True)
 class Field:
     """A header. Blocks share these, so they are read-only."""
 
