@@ -80,6 +80,7 @@ class StampedeGuard:
             if len(requests) == 1 and not self._is_exempt(missed[0], _ANY_CLIENT):
                 results = [await self._read_alone(connection, missed[0])]
             else:
+                connection.loading_key = 0
                 results = await self._read(connection, list(missed.values()), _LEASE | CANNOT_WAIT)
         finally:
             connection.budget.free(size)
@@ -107,16 +108,19 @@ class StampedeGuard:
 
     async def _read_alone(self, connection: Connection, key: str) -> Result:
         """Reads for a connection's sole command, which may wait."""
-        [result] = await self._read(connection, [key], _LEASE)
-        if not _may_wait(result):
-            return result
         is_limited = self._gateway.limits_loads(key)
-        if self._is_exempt(key, connection.id) and not self._refusal(key, result):
-            if is_limited:  # A pool lends the loader's connection to one reader after another.
-                self._exempt.remove(key)
+        # A connection may carry many readers. So under a limit, only its next miss can pass as the loader's.
+        is_loader = self._is_exempt(key, connection.id) and (
+            connection.loading_key == hash(key) or not is_limited
+        )
+        [result], awaited = await self._read(connection, [key], _LEASE), None
+        connection.loading_key = 0
+        if is_loader and not (_has_lease(result) or self._refusal(key, result)):
             return result
-        if (awaited := await self._wait(connection, key)) is not None:
+        if _may_wait(result) and (awaited := await self._wait(connection, key)) is not None:
             result = awaited
+        if _has_lease(result):
+            connection.loading_key = hash(key)
         if _may_wait(result) and is_limited:
             [result] = await self._read(connection, [key], _LEASE | CANNOT_WAIT)
         if awaited is not None and _may_wait(result) and not self._refusal(key, result):
@@ -136,7 +140,7 @@ class StampedeGuard:
 
     def _value(self, connection: Connection, key: str, result: Result) -> bytes | Error | None:
         counts = self._port.stats.protected_misses
-        if isinstance(result, GetResult) and result.lease is not None:
+        if _has_lease(result):
             # The loader may look again, as after taking a lock, and must not wait for itself.
             wait_ms = self._gateway.load_wait_ms(connection.caller, key)
             self._add_exemption(key, connection.id, wait_ms / 1_000)
@@ -169,6 +173,10 @@ class StampedeGuard:
     def _add_exemption(self, key: str, client_id: int, seconds: float) -> None:
         self._exempt.put(key, (client_id, monotonic() + seconds), key, EXEMPTION_BYTES + text_bytes(key))
         self._exempt.trim()
+
+
+def _has_lease(result: Result) -> bool:
+    return isinstance(result, GetResult) and result.lease is not None
 
 
 def _may_wait(result: Result) -> bool:

@@ -59,7 +59,7 @@ from cacheservice.node.shard.tombstones import RangeTombstones
 from cacheservice.origin import Place
 
 MAX_FAILURE_BYTES = 4 << 20
-"""Memory limit in bytes for each of the tables of unstored and of held-back loads."""
+"""Memory limit in bytes for each of the tables of unstored, held-back and outrun loads."""
 MAX_SHARED_BYTES = 12 << 20
 """Memory limit for the values that are kept for waiting callers. Without its value, a caller loads itself."""
 LEASE_BYTES = 540
@@ -220,7 +220,7 @@ class Leases:
         self.stats = LeaseStats()
         self.origins = Origins(namespaces, clock.now_ms() / 1_000)
         self.may_exist = False
-        """False if no key has a lease or an unstored load, so that writes need not be reported."""
+        """False if no key has a lease, or an unstored or outrun load, so that writes need not be reported."""
         self._clock = clock
         self._namespaces = namespaces
         self._random = random
@@ -240,6 +240,10 @@ class Leases:
             budgets, "delayed loads", MAX_FAILURE_BYTES
         )
         """Keys whose load is held back, and when that has first and last happened."""
+        self._outrun: BudgetedTable[str, list[bytes]] = BudgetedTable(
+            budgets, "outrun loads", MAX_FAILURE_BYTES
+        )
+        """By key, the tokens of Redis clients' loads that hold places although the key has been written."""
         self._extra: list[_Load] = []
         self._first_number: int = BLANK_TICKET + 1 + random.getrandbits(61)
         """Random, so that the ticket of another node, or from before a restart, is not taken for ours."""
@@ -569,12 +573,29 @@ class Leases:
         A version below those of the leases ends nothing: it is only a copy of the entry that they refresh.
         """
         if version >= self.oldest_version(key):
-            for load in self._loads_of(key):
-                if load.is_tokenless:
-                    self.loader_ended(key, load.token, True)
+            if key in self._held or key in self._outrun.rows:
+                self._end_one_tokenless(key)
             self._forget(key)
             self._unstored.remove(key)
-            self.may_exist = bool(self._held or self._unstored.rows)
+            self.may_exist = bool(self._held or self._unstored.rows or self._outrun.rows)
+
+    def _end_one_tokenless(self, key: str) -> None:
+        """Takes a write for the end of one load without a token. The others' queries are still running."""
+        leased = [load for load in self._loads_of(key) if load.is_tokenless]
+        # The likeliest writer comes first: expired and outrun loads may have nobody behind them.
+        now = self._clock.now_ms()
+        tokens = [load.token for load in leased if now < load.expires_at] or [load.token for load in leased]
+        if tokens := tokens + self._with_places(key, self._outrun.rows.get(key, [])):
+            self.loader_ended(key, tokens[0], True)
+        self._outrun.remove(key)
+        if others := self._with_places(key, tokens):
+            self._outrun.put(key, others, key, LEASE_BYTES + text_bytes(key) + LOAD_BYTES * len(others))
+            self._outrun.trim()
+
+    def _with_places(self, key: str, tokens: list[bytes]) -> list[bytes]:
+        origin = self.origins.of(key).rule
+        origin.running(self._clock.now_ms() / 1_000)  # Frees those that are overdue.
+        return [token for token in tokens if token in origin.places]
 
     def deleted(self, key: str, version: int) -> None:
         """Voids the key's leases and ends its pause. The loads still count as running."""
@@ -603,7 +624,7 @@ class Leases:
         Leases are checked in the order of granting, so a long lease can delay the removal of later ones.
         """
         now, unstored, shared = self._clock.now_ms(), self._unstored.rows, self._shared.rows
-        delayed = self._delayed.rows
+        delayed, outrun = self._delayed.rows, self._outrun.rows
         for _ in range(EXPIRATIONS_PER_STEP):
             if shared and shared[key := next(iter(shared))].ended_at + SHARED_MS <= now:
                 self._shared.remove(key)
@@ -613,6 +634,8 @@ class Leases:
                 self._unstored.remove(key)
             elif delayed and delayed[key := next(iter(delayed))][1] + SHARED_MS <= now:
                 self._delayed.remove(key)
+            elif outrun and not self._with_places(key := next(iter(outrun)), outrun[key]):
+                self._outrun.remove(key)
             else:
                 return False
         return True

@@ -134,3 +134,15 @@ async def test_under_a_limit_each_caller_of_a_shared_connection_needs_a_place(no
         other.send("GET a")
         await until(lambda: lease_polls_started(cluster.servers[node]))
         assert "ORIGIN_BUSY" in str(await other("PING"))  # The reply to the interrupted GET.
+
+
+@pytest.mark.parametrize("since", [["GET b"], ["GET b", "GET c"]])
+async def test_under_a_limit_a_connection_that_has_missed_again_is_not_the_loader(since: list[str]) -> None:
+    async with redis_cluster(
+        redis_load_wait_seconds=60, lease_seconds=600, max_concurrent_loads=9
+    ) as cluster:
+        shared, other = await cluster.connect(), await cluster.connect()
+        assert not any([await shared("GET a"), *await shared.pipeline(*since)])
+        reader = asyncio.create_task(shared("GET a"))
+        await until(lambda: reader.done() or lease_polls_started(cluster.servers["n1"]))
+        assert [await other("SET a v"), await reader] == [b"OK", b"v"]

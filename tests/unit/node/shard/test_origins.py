@@ -195,8 +195,24 @@ def test_redis_callers_that_cannot_wait_need_places() -> None:
     assert [reading.get(at.shard, read).lease is None for _ in range(2)] == [False, True]
     read.lease |= CANNOT_WAIT
     assert [reading.get(at.shard, read).is_held_back for _ in range(7)] == [False] * 6 + [True]
+    assert admitted(at, "b") == 5
+    for number in range(9):
+        at.set()
+        assert admitted(at, f"c{number}") == (number < 7)
+    assert at.shard.budgets.by_resource["outrun loads"].total == 0
+
+
+@pytest.mark.parametrize("has_quick_load", [False, True])
+def test_outrun_redis_callers_that_never_write_lose_their_places(has_quick_load: bool) -> None:
+    at = Fixture(replace(POLICY, max_concurrent_loads=4, load_wait_ms=100))
+    for _ in range(3):
+        assert reading.get(at.shard, Get("a", lease=TO_LOAD | TOKENLESS | CANNOT_WAIT)).lease
     at.set()
-    assert admitted(at, "b") + admitted(at, "c") == 12
+    at.clock.advance(101 if has_quick_load else LEASE_MS)
+    if has_quick_load:
+        at.do(Set("quick", b"v", lease_token=at.token("quick")))
+    at.shard.leases.maintain()
+    assert (at.shard.budgets.by_resource["outrun loads"].total, admitted(at)) == (0, 4)
 
 
 @pytest.mark.parametrize("event", ["left", "written", "deleted"])
