@@ -17,6 +17,8 @@ import pytest_asyncio
 from cacheservice import Client, SyncClient
 from cacheservice.driver.v1.driver_pb2 import ReleaseLeaseRequest
 from cacheservice.errors import OriginBusy, Overloaded
+from cacheservice.node.lease_waits import LeaseWaits
+from cacheservice.node.operations import Get
 from cacheservice.node.shard.origins import NodeOrigin
 from cacheservice.origin import AT_LIMIT, BRAKING, LIFT_SECONDS, WINDOW_LOADS, WINDOW_SECONDS
 from cacheservice.server.admission import Admission
@@ -230,6 +232,28 @@ async def test_callers_that_load_for_themselves_need_places(
         await client("loaded", call=loading, **outcome)
     await asyncio.gather(*calls, return_exceptions=True)
     await end(client, await begin(client, "orders", 1), value=1)  # No lease was left unused.
+
+
+async def test_a_caller_that_is_held_back_asks_once_a_second(
+    adapter: Adapter, raw: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Polls take most of a client's CPU time in a storm. The time for a failover must not shorten them."""
+    waits, wait = asyncio.Queue[int](), LeaseWaits.wait
+
+    def note(self: LeaseWaits, read: Get, wait_ms: int, *others: Any) -> Awaitable[Any]:
+        if read.key == key:
+            waits.put_nowait(wait_ms)
+        return wait(self, read, wait_ms, *others)
+
+    key = new_key("users")
+    monkeypatch.setattr(LeaseWaits, "wait", note)
+    async with adapter.opened(*raw.nodes.targets, f"127.0.0.1:{free_port()}", timeout_ms=3_000) as client:
+        holder = await begin(client, "orders", 1)
+        call = client("get_or_load", key=key)
+        wait_ms = await asyncio.wait_for(waits.get(), WAIT_SECONDS)
+        await end(client, holder, value=1)
+        await client.finish_load(value=2)
+        assert (await call, wait_ms) == (2, 1_000)
 
 
 async def test_a_thread_does_not_join_a_standing_queue_unless_it_asks_to(raw: Client) -> None:

@@ -12,6 +12,8 @@ export interface Scope {
   traceparent?: string;
   /** The renewal of a lock continues an earlier call, so it waits for no abandoned write. */
   isRenewal?: boolean;
+  /** Time that the call gets beyond the client's timeout. Only for reads. */
+  extraMs?: number;
 }
 
 /** The result of a read that asks for the key's lease. */

@@ -291,7 +291,7 @@ export class Loads {
     const inBatch = () => this.router.operation(key, { get }, Effect.None, scope).then((result) => result.get);
     const asked = isLong
       ? this.router
-          .unary<driver.GetResponse>(key, Effect.None, scope, (stub, ...rest) => {
+          .unary<driver.GetResponse>(key, Effect.None, { ...scope, extraMs: 2 * MAX_POLL_MS }, (stub, ...rest) => {
             const waitMs = Math.min(MAX_POLL_MS, waitLeft(job), (rest[1].deadline - Date.now()) / 2);
             stub.get({ ...get, lease: { ...get.lease!, waitMs: Math.max(0, Math.ceil(waitMs)) } }, ...rest);
           })
