@@ -133,7 +133,7 @@ class ServedCall:
         """Begins a call whose requests will arrive on the stream."""
         self._stream, self._connection, self.headers = stream, stream.connection, stream.headers
         self._block = stream.block
-        self._arrive(stream.timeout)
+        self._arrive(stream.block.finite_timeout)
         self._owner.track(self)
         if self.method.request_streaming:
             self._start(tasks.stream(self, tasks.each_request(self)))

@@ -326,9 +326,9 @@ class Pipelines:
         stream.response += encode_headers([(CLOCK_HEADER, str(clock_ms()))])
         stream.send_headers()
         call = PipelinedCall(stream, method, self._arrivals, self._discard)
-        if stream.timeout is not None:
+        if (timeout := stream.block.finite_timeout) is not None:
             expired = CallStatus(DEADLINE_EXCEEDED, "the deadline has passed")
-            self._timers[call] = loop.call_later(stream.timeout, call.end, expired)
+            self._timers[call] = loop.call_later(timeout, call.end, expired)
         self._open.add(call)
         if self._closed:
             loop.call_soon(call.stop_reading)

@@ -14,6 +14,7 @@ from cacheservice.rpc.http2.channel import CONNECT_SECONDS, Connector
 from cacheservice.rpc.http2.headers import (
     DEADLINE_EXCEEDED,
     INTERNAL,
+    TRACEPARENT,
     CallStatus,
     encode_headers,
     timeout_header,
@@ -94,7 +95,7 @@ class BlockingChannel:
         async def call(request: Any, *, timeout: float, headers: bytes = b"") -> Response:
             deadline = real_time() + timeout
             if traceparent := self._traceparent():
-                headers += encode_headers([("traceparent", traceparent)])
+                headers += encode_headers([(TRACEPARENT, traceparent)])
             pooled = self._take(timeout)
             try:
                 ended = self._call(pooled, head + headers, serialize(request), deadline)

@@ -13,7 +13,7 @@ from typing import Any, Generic, Self, TypeVar, cast
 
 from cacheservice.limits import HANDSHAKE_SECONDS
 from cacheservice.rpc.http2.calls import ClientCall, ConnectFailed, UnaryCall
-from cacheservice.rpc.http2.headers import PERMISSION_DENIED, encode_headers, request_head
+from cacheservice.rpc.http2.headers import PERMISSION_DENIED, TRACEPARENT, encode_headers, request_head
 from cacheservice.rpc.http2.memory_budget import MemoryBudget
 from cacheservice.rpc.http2.protocol import PING_TIMEOUT_SECONDS, Http2Protocol
 from cacheservice.rpc.tls import TlsTransport
@@ -433,7 +433,7 @@ class Channel:
             protocol = await self.connect(until - loop.time())
             timeout = None if timeout is None else max(0.001, until - loop.time())
         if traceparent := self._traceparent():
-            head += encode_headers([("traceparent", traceparent)])
+            head += encode_headers([(TRACEPARENT, traceparent)])
         call = UnaryCall(protocol, self._connector.authorized(head), request, timeout)
         self._calls.add(call.response)
         try:

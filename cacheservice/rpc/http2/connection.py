@@ -118,8 +118,6 @@ class Stream:
         self._has_notified_end = False
         self._is_compressed = False
         self.send_window = INITIAL_WINDOW
-        self.timeout: float | None = None
-        """On a server, the call's grpc-timeout in seconds; None if it has none."""
         self.headers = _NO_HEADERS
         """On a server, the caller's common headers. Other calls share them, so they must not be changed."""
         self.block = NO_BLOCK
@@ -995,7 +993,7 @@ class Connection(FrameReader):
 
     def stream_for(self, stream_id: int, block: HeaderBlock, request_bytes: int) -> Stream:
         """Opens the stream of a call in `UnaryHandler.serve`, whose memory has been granted before."""
-        stream = self._remote_stream(stream_id, block)
+        stream = self._remote_stream(stream_id)
         stream.call_bytes = self.budget.open_call(block.size)
         stream.headers, stream.block = block.common.request(), block
         stream.keep(request_bytes, may_refuse=False)
@@ -1010,10 +1008,9 @@ class Connection(FrameReader):
         self.send_window -= size
         self.floods.data_sent()
 
-    def _remote_stream(self, stream_id: int, block: HeaderBlock) -> Stream:
+    def _remote_stream(self, stream_id: int) -> Stream:
         stream = self._new_stream(stream_id)
         stream.response = RESPONSE
-        stream.timeout = block.finite_timeout
         return stream
 
     def _new_stream(self, stream_id: int) -> Stream:
@@ -1142,7 +1139,7 @@ class Connection(FrameReader):
             return
         if not is_half_closed and self._serve_whole(stream_id, block):
             return
-        stream = self._remote_stream(stream_id, block)
+        stream = self._remote_stream(stream_id)
         stream.is_half_closed = is_half_closed
         if block.size > MAX_HEADER_BYTES:
             reason = f"headers of {block.size:,} bytes exceed the limit of {MAX_HEADER_BYTES:,}"

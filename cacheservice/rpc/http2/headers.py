@@ -100,7 +100,7 @@ def parse_timeout(text: str) -> float | None:
     if not 2 <= len(text) <= 9 or (unit := TIMEOUT_UNITS.get(text[-1])) is None:
         return None
     number = 0
-    for position in range(len(text) - 1):  # Compiled, this is faster than the methods of str.
+    for position in range(len(text) - 1):
         digit = ord(text[position]) - ord("0")
         if not 0 <= digit <= 9:
             return None

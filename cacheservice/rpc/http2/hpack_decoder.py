@@ -33,10 +33,10 @@ class Field:
     def __init__(self, name: str, value: str, encoded: bytes = b"") -> None:
         self.name = name
         self.value = value
-        self.encoded = encoded
-        """The value as it was sent."""
         self.size: i64 = 32 + len(name) + len(value)
         """Size in bytes as RFC 7541 counts it (section 4.1)."""
+        self.encoded = encoded if len(encoded) <= self.size else b""
+        """The value as it was sent, unless Huffman's code has inflated it: calls are charged by `size`."""
 
 
 def _short_codes() -> bytes:

@@ -82,8 +82,7 @@ class RefusedStreams:
         """Fast path: sheds consecutive calls at `position` that have one HEADERS and one DATA frame.
 
         `last` is the highest stream id so far. Returns the position after the calls, the new highest stream
-        id, and the total size of their DATA payloads. Without this path, goodput at tenfold load falls from
-        about 80 % of the peak to 50 % (`make bench NAME=goodput`).
+        id, and the total size of their DATA payloads. `make bench NAME=abuse` measures it at tenfold load.
         """
         size: i64 = len(data)
         at: i64 = position

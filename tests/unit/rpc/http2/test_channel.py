@@ -128,7 +128,7 @@ async def test_a_late_answer_is_not_waited_for(server: Answering, channel: Chann
         await asking(channel)(b"wait", timeout=0.05)
     assert caught.value.status.code == DEADLINE_EXCEEDED
     await until(lambda: connection.accepts_calls and server.calls[0].has_ended)
-    assert 0 < (server.calls[0].call.timeout or 0) <= 0.05
+    assert 0 < server.calls[0].call.block.timeout <= 0.05
     assert await asking(channel)(b"echo") == b"echo"
     assert server.connections == 1
 

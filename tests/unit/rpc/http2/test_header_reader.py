@@ -117,3 +117,10 @@ def test_the_header_state_of_a_connection_is_bounded() -> None:
     assert sum(field.size + len(field.encoded) for field in reader._decoder._last.values()) <= 16_384
     assert 0 < len(reader._known) <= 32
     assert 0 < len(reader._common) <= 32
+
+
+def test_a_block_keeps_no_more_encoded_bytes_than_it_is_charged_for() -> None:
+    fields = [*REQUEST, ("x-id", "{" * 1_000)]  # Its code has 15 bits.
+    block = read(HeaderReader(), Encoder().encode(fields))
+    expect(block, fields)
+    assert sum(len(field.encoded) for field in block.fields) <= block.size
