@@ -135,7 +135,7 @@ class Connection(Client):
         self.publisher = Publisher()
         self.tracking: ReadTracker | None = None
         """Set while CLIENT TRACKING is on."""
-        self.loading_key = 0
+        self.first_load_hash = 0
         """The hash of the key of its latest protected miss, if that made it the key's first loader."""
         self.on_close: list[Callable[[], None]] = []
         """Functions to call once, at RESET or when the connection closes."""

@@ -80,7 +80,7 @@ class StampedeGuard:
             if len(requests) == 1 and not self._is_exempt(missed[0], _ANY_CLIENT):
                 results = [await self._read_alone(connection, missed[0])]
             else:
-                connection.loading_key = 0
+                connection.first_load_hash = 0
                 results = await self._read(connection, list(missed.values()), _LEASE | CANNOT_WAIT)
         finally:
             connection.budget.free(size)
@@ -108,20 +108,17 @@ class StampedeGuard:
 
     async def _read_alone(self, connection: Connection, key: str) -> Result:
         """Reads for a connection's sole command, which may wait."""
-        is_limited = self._gateway.limits_loads(key)
-        # A connection may carry many readers. So under a limit, only its next miss can pass as the loader's.
-        is_loader = self._is_exempt(key, connection.id) and (
-            connection.loading_key == hash(key) or not is_limited
-        )
-        [result], awaited = await self._read(connection, [key], _LEASE), None
-        connection.loading_key = 0
+        is_loader = self._is_exempt(key, connection.id) and self._may_look_again(connection, key)
+        [result] = await self._read(connection, [key], _LEASE)
+        connection.first_load_hash = 0
         if is_loader and not (_has_lease(result) or self._refusal(key, result)):
             return result
-        if _may_wait(result) and (awaited := await self._wait(connection, key)) is not None:
+        awaited = await self._wait(connection, key) if _may_wait(result) else None
+        if awaited is not None:
             result = awaited
         if _has_lease(result):
-            connection.loading_key = hash(key)
-        if _may_wait(result) and is_limited:
+            connection.first_load_hash = hash(key)
+        if _may_wait(result) and self._gateway.limits_loads(key):
             [result] = await self._read(connection, [key], _LEASE | CANNOT_WAIT)
         if awaited is not None and _may_wait(result) and not self._refusal(key, result):
             self._add_exemption(key, _ANY_CLIENT, PAUSE_SECONDS)
@@ -142,8 +139,9 @@ class StampedeGuard:
         counts = self._port.stats.protected_misses
         if _has_lease(result):
             # The loader may look again, as after taking a lock, and must not wait for itself.
-            wait_ms = self._gateway.load_wait_ms(connection.caller, key)
-            self._add_exemption(key, connection.id, wait_ms / 1_000)
+            if self._may_look_again(connection, key):
+                wait_ms = self._gateway.load_wait_ms(connection.caller, key)
+                self._add_exemption(key, connection.id, wait_ms / 1_000)
             counts["load"] += 1
             return None
         if refusal := self._refusal(key, result):
@@ -165,6 +163,10 @@ class StampedeGuard:
         if failure is None:
             return None
         return Error(f"ERR {format_key(key)} must not be loaded now: {failure.error} ({OriginBusy.reason})")
+
+    def _may_look_again(self, connection: Connection, key: str) -> bool:
+        """A connection may carry many readers. So under a limit, only a first loader's next miss passes."""
+        return connection.first_load_hash == hash(key) or not self._gateway.limits_loads(key)
 
     def _is_exempt(self, key: str, client_id: int) -> bool:
         exempt, until = self._exempt.rows.get(key, (_ANY_CLIENT, 0.0))

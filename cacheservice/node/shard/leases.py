@@ -356,7 +356,7 @@ class Leases:
         at_limit = LoadFailure(origin.rule.reason(seconds), MIN_RETRY_MS, may_wait=True)
         if any(load.is_tokenless and load.expires_at <= now for load in held.loads):
             return at_limit if origin.rule.queue_stands(seconds) else None
-        if len(held.running(now)) > origin.rule.share / 2:
+        if len(held.running(now)) + len(self._outrun_of(key)) > origin.rule.share / 2:
             return LoadFailure(NOT_WRITTEN, MIN_RETRY_MS, may_wait=True)
         if has_entry or not origin.admits(wanted >> QUERY_SHIFT, seconds):
             return at_limit
@@ -574,28 +574,30 @@ class Leases:
         """
         if version >= self.oldest_version(key):
             if key in self._held or key in self._outrun.rows:
-                self._end_one_tokenless(key)
+                self._end_one_tokenless(key, version)
             self._forget(key)
             self._unstored.remove(key)
             self.may_exist = bool(self._held or self._unstored.rows or self._outrun.rows)
 
-    def _end_one_tokenless(self, key: str) -> None:
-        """Takes a write for the end of one load without a token. The others' queries are still running."""
-        leased = [load for load in self._loads_of(key) if load.is_tokenless]
-        # The likeliest writer comes first: expired and outrun loads may have nobody behind them.
-        now = self._clock.now_ms()
-        tokens = [load.token for load in leased if now < load.expires_at] or [load.token for load in leased]
-        if tokens := tokens + self._with_places(key, self._outrun.rows.get(key, [])):
+    def _end_one_tokenless(self, key: str, version: int) -> None:
+        """Takes a write without a token for the end of one such load. The others' queries still run."""
+        loads, now = self._loads_of(key), self._clock.now_ms()
+        # The likeliest writer comes first: outrun and expired loads may have nobody behind them.
+        tokens = [load.token for load in loads if load.is_tokenless and now < load.expires_at]
+        tokens += self._outrun_of(key)
+        tokens += [load.token for load in loads if load.is_tokenless and load.expires_at <= now]
+        if tokens and all(version_in(load.token) != version for load in loads):
             self.loader_ended(key, tokens[0], True)
         self._outrun.remove(key)
-        if others := self._with_places(key, tokens):
+        if others := [token for token in tokens if self.holds_place(key, token)]:
             self._outrun.put(key, others, key, LEASE_BYTES + text_bytes(key) + LOAD_BYTES * len(others))
             self._outrun.trim()
 
-    def _with_places(self, key: str, tokens: list[bytes]) -> list[bytes]:
-        origin = self.origins.of(key).rule
-        origin.running(self._clock.now_ms() / 1_000)  # Frees those that are overdue.
-        return [token for token in tokens if token in origin.places]
+    def _outrun_of(self, key: str) -> list[bytes]:
+        """Returns the tokens of the key's outrun loads that still have their places."""
+        places, seconds = self.origins.of(key).rule.places, self._clock.now_ms() / 1_000
+        tokens = self._outrun.rows.get(key, [])
+        return [token for token in tokens if token in places and seconds < places[token].ends_at]
 
     def deleted(self, key: str, version: int) -> None:
         """Voids the key's leases and ends its pause. The loads still count as running."""
@@ -610,10 +612,11 @@ class Leases:
 
     def keep_only(self, is_kept: Callable[[str], bool]) -> None:
         """Forgets the loads of all other keys, because another node may have been their primary."""
-        for key in [*self._held, *self._unstored.rows, *self._shared.rows]:
+        for key in [*self._held, *self._unstored.rows, *self._shared.rows, *self._outrun.rows]:
             if not is_kept(key):
-                for load in self._loads_of(key):  # Their loaders may report to another node.
-                    self.origins.of(key).rule.free(load.token, self._clock.now_ms() / 1_000)
+                # Their loaders may report to another node.
+                for token in [load.token for load in self._loads_of(key)] + self._outrun_of(key):
+                    self.origins.of(key).rule.free(token, self._clock.now_ms() / 1_000)
                 self._forget(key)
                 self._unstored.remove(key)
                 self._shared.remove(key)
@@ -634,7 +637,7 @@ class Leases:
                 self._unstored.remove(key)
             elif delayed and delayed[key := next(iter(delayed))][1] + SHARED_MS <= now:
                 self._delayed.remove(key)
-            elif outrun and not self._with_places(key := next(iter(outrun)), outrun[key]):
+            elif outrun and not self._outrun_of(key := next(iter(outrun))):
                 self._outrun.remove(key)
             else:
                 return False

@@ -146,3 +146,12 @@ async def test_under_a_limit_a_connection_that_has_missed_again_is_not_the_loade
         reader = asyncio.create_task(shared("GET a"))
         await until(lambda: reader.done() or lease_polls_started(cluster.servers["n1"]))
         assert [await other("SET a v"), await reader] == [b"OK", b"v"]
+
+
+async def test_the_first_loader_may_look_again_after_others_have_loaded_beside_it() -> None:
+    async with redis_cluster(
+        redis_load_wait_seconds=60, lease_seconds=600, max_concurrent_loads=4
+    ) as cluster:
+        loader, shared = await cluster.connect(), await cluster.connect()
+        assert not any([await loader("GET a"), *await shared.pipeline("GET a", "GET a")])
+        assert await asyncio.wait_for(loader("GET a"), 50) is None

@@ -202,17 +202,32 @@ def test_redis_callers_that_cannot_wait_need_places() -> None:
     assert at.shard.budgets.by_resource["outrun loads"].total == 0
 
 
-@pytest.mark.parametrize("has_quick_load", [False, True])
-def test_outrun_redis_callers_that_never_write_lose_their_places(has_quick_load: bool) -> None:
+def redis_loads(at: Fixture) -> int:
+    """Returns how many callers that cannot wait may load the key `a`."""
+    read = Get("a", lease=TO_LOAD | TOKENLESS | CANNOT_WAIT)
+    return sum(reading.get(at.shard, read).lease is not None for _ in range(9))
+
+
+@pytest.mark.parametrize("event", ["a quick load", "a lease passes", "a new primary"])
+def test_outrun_redis_callers_that_never_write_lose_their_places(event: str) -> None:
     at = Fixture(replace(POLICY, max_concurrent_loads=4, load_wait_ms=100))
-    for _ in range(3):
-        assert reading.get(at.shard, Get("a", lease=TO_LOAD | TOKENLESS | CANNOT_WAIT)).lease
+    assert redis_loads(at) == 3
     at.set()
-    at.clock.advance(101 if has_quick_load else LEASE_MS)
-    if has_quick_load:
+    at.clock.advance(LEASE_MS if event == "a lease passes" else 101)
+    if event == "a quick load":
         at.do(Set("quick", b"v", lease_token=at.token("quick")))
+    at.shard.leases.keep_only(lambda _: event != "a new primary")
     at.shard.leases.maintain()
     assert (at.shard.budgets.by_resource["outrun loads"].total, admitted(at)) == (0, 4)
+
+
+def test_outrun_loads_count_towards_their_keys_half_of_the_places() -> None:
+    at = limited(8)
+    token = at.token("a")
+    assert redis_loads(at) == 4
+    at.do(Set("a", b"v", lease_token=token))
+    at.do(Delete("a"))
+    assert (redis_loads(at), admitted(at)) == (1, 3)
 
 
 @pytest.mark.parametrize("event", ["left", "written", "deleted"])
