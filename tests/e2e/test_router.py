@@ -113,6 +113,7 @@ def test_calls_go_to_their_primaries_and_bypass_failed_members(routed: Routed) -
     routed.wait_direct()
     routed.ask("keep reading", *KEYS)
     check_calls_that_are_not_repeated(routed)
+    check_shed_calls(routed)
     check_unreachable_members(routed)
     check_a_hanging_member(routed)
     routed.wait_direct()
@@ -153,6 +154,15 @@ def check_calls_that_are_not_repeated(routed: Routed) -> None:
     assert (response.partition(":")[0], len(tried)) == ("PERMISSION_DENIED", 1)
     response, tried = routed.call("BatchGet", "user:slow")
     assert ("Ada" in response, tried) == (True, [])
+
+
+def check_shed_calls(routed: Routed) -> None:
+    for method, expected in (("Get", "Ada"), ("Set", "RESOURCE_EXHAUSTED")):
+        routed.ask("shed")
+        response, tried = routed.call(method, "user:slow")
+        assert expected in response
+        assert tried
+        routed.wait_direct()
 
 
 def check_unreachable_members(routed: Routed) -> None:

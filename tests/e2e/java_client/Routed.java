@@ -20,7 +20,7 @@ public class Routed {
   static final Map<String, List<String>> targets = new ConcurrentHashMap<>();
   static final AtomicInteger probes = new AtomicInteger(), reads = new AtomicInteger();
   static final List<String> failedReads = new CopyOnWriteArrayList<>();
-  static volatile boolean isCutOff;
+  static volatile boolean isCutOff, isShedding;
 
   /** Records the attempts on a member's channel, and refuses their connections while {@code isCutOff}. */
   static ClientInterceptor spy(String target) {
@@ -28,8 +28,23 @@ public class Routed {
       @Override public <Q, R> ClientCall<Q, R> interceptCall(MethodDescriptor<Q, R> method, CallOptions options, Channel next) {
         if (options.getOption(TARGETS) != null) options.getOption(TARGETS).add(target.replace("dns:///", ""));
         if (method.getBareMethodName().equals("Describe")) probes.incrementAndGet();
+        if (isShedding && options.getOption(TARGETS) != null) return shedOnce();
         return (isCutOff ? NOWHERE : next).newCall(method, options);
       }
+    };
+  }
+
+  /** Refuses a call as a busy node does. A real one sheds by its timing, which a test cannot choose. */
+  static <Q, R> ClientCall<Q, R> shedOnce() {
+    isShedding = false;
+    return new ClientCall<>() {
+      Listener<R> listener;
+
+      @Override public void start(Listener<R> listener, Metadata headers) { this.listener = listener; }
+      @Override public void request(int messages) {}
+      @Override public void cancel(String message, Throwable cause) {}
+      @Override public void sendMessage(Q message) {}
+      @Override public void halfClose() { new Thread(() -> listener.onClose(Status.RESOURCE_EXHAUSTED, new Metadata())).start(); }
     };
   }
 
@@ -78,6 +93,7 @@ public class Routed {
         return true;
       case "failed reads": return failedReads;
       case "probes": return probes.get();
+      case "shed": return isShedding = true;
       case "cut off": return isCutOff = true;
       case "reconnect": return isCutOff = false;
       default: throw new IllegalArgumentException(command);
