@@ -16,12 +16,13 @@ import pytest_asyncio
 
 from cacheservice import Client, SyncClient
 from cacheservice.driver.v1.driver_pb2 import ReleaseLeaseRequest
-from cacheservice.errors import OriginBusy, Overloaded
+from cacheservice.errors import DeadlineExceeded, OriginBusy, Overloaded
 from cacheservice.node.lease_waits import LeaseWaits
 from cacheservice.node.operations import Get
 from cacheservice.node.shard.origins import NodeOrigin
 from cacheservice.origin import AT_LIMIT, BRAKING, LIFT_SECONDS, WINDOW_LOADS, WINDOW_SECONDS
 from cacheservice.server.admission import Admission
+from cacheservice.server.gateway import Gateway
 from cacheservice.testing import LocalCluster, free_port
 from cacheservice.v1.cluster_pb2 import DescribeRequest
 from cacheservice.v1.explain_pb2 import ExplainRequest
@@ -370,6 +371,20 @@ async def test_reads_wait_for_an_overloaded_node(
     for read, result in [("get", 1), ("lookup", "hit"), ("get_or_load", 1)]:
         overload.refusals = 2
         assert await client(read, key=key) == result
+
+
+async def test_a_write_whose_attempt_has_run_out_on_a_node_goes_to_the_next(
+    adapter: Adapter, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    execute, attempts = Gateway.execute, count()
+
+    def miss_the_first_deadline(*arguments: Any) -> Any:
+        return execute(*arguments) if next(attempts) else [DeadlineExceeded("too late")]
+
+    async with LocalCluster(2) as cluster, adapter.opened(*cluster.addresses) as client:
+        monkeypatch.setattr(Gateway, "execute", miss_the_first_deadline)
+        assert await client("increment", key="a", delta="1") == "1"
+        assert next(attempts) > 1
 
 
 async def test_a_wait_for_a_load_outlasts_an_overload(

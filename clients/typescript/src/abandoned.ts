@@ -19,7 +19,7 @@ export class AbandonedWrites {
 
   /** Whether the call must wait. Calls that began after it do not count, or a series of them could starve it. */
   blocks({ effect, deadline }: Call): boolean {
-    return effect !== Effect.None && this.#firstDeadline <= deadline; // All calls have the same timeout.
+    return effect !== Effect.None && this.#firstDeadline <= deadline; // All writes have the same timeout.
   }
 
   expire(now: number): void {

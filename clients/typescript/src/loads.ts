@@ -289,6 +289,7 @@ export class Loads {
     const [{ key, inLoader }, scope] = [job, { traceparent: job.scope.traceparent }];
     const get = driver.GetRequest.create({ key, ticket, inLoader, lease: { shortFirst: true } });
     const inBatch = () => this.router.operation(key, { get }, Effect.None, scope).then((result) => result.get);
+    // An attempt gets half of the call's time, and a node may hold it for half of that.
     const asked = isLong
       ? this.router
           .unary<driver.GetResponse>(key, Effect.None, { ...scope, extraMs: 2 * MAX_POLL_MS }, (stub, ...rest) => {

@@ -10,7 +10,14 @@ import pytest
 
 from cacheservice.driver.v1 import driver_pb2
 from cacheservice.driver.v1.driver_pb2_grpc import DriverServiceStub
-from cacheservice.errors import AnswerTooLarge, EntryTooLarge, InvalidArgument, NotReady, Overloaded
+from cacheservice.errors import (
+    AnswerTooLarge,
+    EntryTooLarge,
+    InvalidArgument,
+    NotReady,
+    Overloaded,
+)
+from cacheservice.frontends.grpc.exchange import Exchange
 from cacheservice.limits import MAX_BATCH
 from cacheservice.node.deferred import Deferred
 from cacheservice.rpc.builtin.pipelines import MAX_IN_FLIGHT
@@ -18,13 +25,16 @@ from cacheservice.rpc.http2.memory_budget import MemoryBudget
 from cacheservice.rpc.timing import QueueDelayEstimator
 from cacheservice.server.admission import Admission
 from cacheservice.server.app import NodeServer
+from cacheservice.server.codecs.decode import Bounds
 from cacheservice.server.config import Settings
+from cacheservice.testing import LocalCluster
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire.status import from_status
 from tests.grpcio import from_rpc_error
 from tests.stubs import cache_stub
 from tests.unit.frontends.grpc.exchanges import HIT, MISS, STALE, MiB, SlowBatches, exchange, reads, serving
 from tests.unit.server.conftest import StartNode
+from tests.unit.server.internals import gateway_of
 
 pytestmark = pytest.mark.usefixtures("transport")
 
@@ -205,6 +215,18 @@ async def test_a_node_that_has_not_joined_or_is_full_refuses_the_batch() -> None
         assert isinstance(from_status((await call.read()).refused), Overloaded)
         await call.done_writing()
         assert await call.read() is grpc.aio.EOF
+
+
+async def test_a_single_stall_sheds_no_write_that_has_its_own_deadline() -> None:
+    async with LocalCluster(1) as cluster:
+        gateway = gateway_of(cluster.servers["n1"])
+        shed = Exchange(gateway, Bounds(MiB, 2), lambda begin: begin, lambda _: None).shed
+        write = writes(1, {"a": b"1"})
+        write.timeout_ms = 500
+        assert shed(write, 0.7, 0.7)
+        write.deadline_ms = 1
+        assert (shed(write, 0.7, 0.7), write.timeout_ms) == (None, 500)
+        assert shed(write, 0.7, 1.4), "earlier requests have waited too"
 
 
 async def test_a_slow_batch_holds_up_no_other() -> None:
