@@ -11,6 +11,8 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import lru_cache
+from importlib import import_module
+from importlib.util import find_spec
 from time import thread_time
 from typing import Any
 from unittest.mock import patch
@@ -22,8 +24,6 @@ from cacheservice.node.cluster.configuration import Configuration, Lifeline, Mes
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.node import Node
 from cacheservice.node.shard.tombstones import RangeTombstone
-from cacheservice.peer.v1.configuration_pb2 import NodeStatus
-from cacheservice.peer.v1.peer_pb2 import AgreeRequest, GossipMessage
 from cacheservice.ring import Ring, RingMember
 from cacheservice.server.codecs import configuration as codec
 from cacheservice.server.codecs import gossip as gossip_codec
@@ -31,6 +31,10 @@ from cacheservice.server.codecs import peer as peer_codec
 from tests.simulation import world as worlds
 from tests.simulation.cpu_time import ChargingLoop
 from tests.simulation.virtual_time import PROCESS, Process, now
+
+# `measure_fleet --other` also runs this file on builds that have no package for peers.
+_PEER = "cacheservice.peer.v1" if find_spec("cacheservice.peer") else "cacheservice.v1"
+configuration_pb2, peer_pb2 = import_module(f"{_PEER}.configuration_pb2"), import_module(f"{_PEER}.peer_pb2")
 
 
 @contextmanager
@@ -133,7 +137,7 @@ class FleetNode(worlds.SimNode):
         sender, data = self.core.local, self._encoded("gossip", gossip_codec.message_to_proto(send.message))
 
         async def receive(host: worlds.SimNode) -> None:
-            message = gossip_codec.message_from_proto(GossipMessage.FromString(data))
+            message = gossip_codec.message_from_proto(peer_pb2.GossipMessage.FromString(data))
             host.handle(gossip.Received("sim", sender, send.to_node, message))
 
         try:
@@ -149,13 +153,15 @@ class FleetNode(worlds.SimNode):
             assert isinstance(node.transport, FleetNode)
             if epoch != node.ring_epoch():
                 node.transport.handle(gossip.PeerDiffers(self.node_id))
-            received = codec.message_from_proto(AgreeRequest.FromString(request))
+            received = codec.message_from_proto(peer_pb2.AgreeRequest.FromString(request))
             return self._encoded(
                 "status", codec.status_to_proto(await node.agreement.handle(self.node_id, received))
             )
 
         self.world.counts["poll messages"] += message.is_poll
-        response = NodeStatus.FromString(await self._call(node_id, timeout_ms, handle, is_small=True))
+        response = configuration_pb2.NodeStatus.FromString(
+            await self._call(node_id, timeout_ms, handle, is_small=True)
+        )
         return codec.status_from_proto(response, getattr(message, "known_term", message.term))
 
     def _record(self, request: str, node_id: str, items: Sequence[object]) -> None:
