@@ -116,6 +116,12 @@ class Origin:
             self.places[name] = place
         self._next_end = min(self._next_end, place.ends_at)
 
+    def shorten(self, name: object, overdue_at: float) -> None:
+        """Lets a load lose its place by then, if it has one."""
+        if (place := self.places.get(name)) is not None:
+            place.overdue_at = min(place.overdue_at, overdue_at)
+            self._next_end = min(self._next_end, overdue_at)
+
     def end(self, name: object, now: float, seconds: float, has_returned: bool, is_slow: bool) -> None:
         """Counts a load that took `seconds`, even an overdue one, and frees its place."""
         if self.brake is not None:

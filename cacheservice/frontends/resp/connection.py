@@ -135,8 +135,8 @@ class Connection(Client):
         self.publisher = Publisher()
         self.tracking: ReadTracker | None = None
         """Set while CLIENT TRACKING is on."""
-        self.first_load_hash = 0
-        """The hash of the key of its latest protected miss, if that made it the key's first loader."""
+        self.last_lease: tuple[int, float] | None = None
+        """If its latest protected miss got a lease: the key's hash, and until when it may look again."""
         self.on_close: list[Callable[[], None]] = []
         """Functions to call once, at RESET or when the connection closes."""
         self.unblock: Callable[[Reply], None] | None = None

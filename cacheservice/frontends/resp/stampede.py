@@ -80,7 +80,6 @@ class StampedeGuard:
             if len(requests) == 1 and not self._is_exempt(missed[0], _ANY_CLIENT):
                 results = [await self._read_alone(connection, missed[0])]
             else:
-                connection.first_load_hash = 0
                 results = await self._read(connection, list(missed.values()), _LEASE | CANNOT_WAIT)
         finally:
             connection.budget.free(size)
@@ -108,17 +107,17 @@ class StampedeGuard:
 
     async def _read_alone(self, connection: Connection, key: str) -> Result:
         """Reads for a connection's sole command, which may wait."""
-        is_loader = self._is_exempt(key, connection.id) and self._may_look_again(connection, key)
         [result] = await self._read(connection, [key], _LEASE)
-        connection.first_load_hash = 0
-        if is_loader and not (_has_lease(result) or self._refusal(key, result)):
+        if not _may_wait(result):
             return result
-        awaited = await self._wait(connection, key) if _may_wait(result) else None
-        if awaited is not None:
+        is_limited = self._gateway.limits_loads(key)
+        # A connection may carry many readers. So under a limit, only its next miss passes as the loader's.
+        is_loader = _has_just_leased(connection, key) if is_limited else self._is_exempt(key, connection.id)
+        if is_loader and not self._refusal(key, result):
+            return result
+        if (awaited := await self._wait(connection, key)) is not None:
             result = awaited
-        if _has_lease(result):
-            connection.first_load_hash = hash(key)
-        if _may_wait(result) and self._gateway.limits_loads(key):
+        if _may_wait(result) and is_limited:
             [result] = await self._read(connection, [key], _LEASE | CANNOT_WAIT)
         if awaited is not None and _may_wait(result) and not self._refusal(key, result):
             self._add_exemption(key, _ANY_CLIENT, PAUSE_SECONDS)
@@ -137,11 +136,12 @@ class StampedeGuard:
 
     def _value(self, connection: Connection, key: str, result: Result) -> bytes | Error | None:
         counts = self._port.stats.protected_misses
-        if _has_lease(result):
+        connection.last_lease = None
+        if isinstance(result, GetResult) and result.lease is not None:
             # The loader may look again, as after taking a lock, and must not wait for itself.
-            if self._may_look_again(connection, key):
-                wait_ms = self._gateway.load_wait_ms(connection.caller, key)
-                self._add_exemption(key, connection.id, wait_ms / 1_000)
+            wait_ms = self._gateway.load_wait_ms(connection.caller, key)
+            self._add_exemption(key, connection.id, wait_ms / 1_000)
+            connection.last_lease = hash(key), monotonic() + wait_ms / 1_000
             counts["load"] += 1
             return None
         if refusal := self._refusal(key, result):
@@ -164,10 +164,6 @@ class StampedeGuard:
             return None
         return Error(f"ERR {format_key(key)} must not be loaded now: {failure.error} ({OriginBusy.reason})")
 
-    def _may_look_again(self, connection: Connection, key: str) -> bool:
-        """A connection may carry many readers. So under a limit, only a first loader's next miss passes."""
-        return connection.first_load_hash == hash(key) or not self._gateway.limits_loads(key)
-
     def _is_exempt(self, key: str, client_id: int) -> bool:
         exempt, until = self._exempt.rows.get(key, (_ANY_CLIENT, 0.0))
         return exempt == client_id and monotonic() < until
@@ -177,8 +173,9 @@ class StampedeGuard:
         self._exempt.trim()
 
 
-def _has_lease(result: Result) -> bool:
-    return isinstance(result, GetResult) and result.lease is not None
+def _has_just_leased(connection: Connection, key: str) -> bool:
+    key_hash, until = connection.last_lease or (0, 0.0)
+    return key_hash == hash(key) and monotonic() < until
 
 
 def _may_wait(result: Result) -> bool:

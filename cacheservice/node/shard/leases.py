@@ -59,7 +59,7 @@ from cacheservice.node.shard.tombstones import RangeTombstones
 from cacheservice.origin import Place
 
 MAX_FAILURE_BYTES = 4 << 20
-"""Memory limit in bytes for each of the tables of unstored, held-back and outrun loads."""
+"""Memory limit in bytes for each of the tables of unstored and of held-back loads."""
 MAX_SHARED_BYTES = 12 << 20
 """Memory limit for the values that are kept for waiting callers. Without its value, a caller loads itself."""
 LEASE_BYTES = 540
@@ -92,6 +92,8 @@ MAX_EXTRA_LOADS: Final = 2
 # An extra load that becomes overdue itself no longer counts.
 MAX_TOKENS: Final = 5
 """Maximum number of tokens per key that may still store a value, unless they hold places under a limit."""
+OUTRUN_LOAD_TIMES: Final = 2
+"""Once a key is written, its other loads without a token have this multiple of the first one's time."""
 RESERVED_MS: Final = 250
 """How long a lease is kept for a new caller, after one that had waited for it has run out of time."""
 SHARED_MS: Final = 2_000
@@ -220,7 +222,7 @@ class Leases:
         self.stats = LeaseStats()
         self.origins = Origins(namespaces, clock.now_ms() / 1_000)
         self.may_exist = False
-        """False if no key has a lease, or an unstored or outrun load, so that writes need not be reported."""
+        """False if no key has a lease or an unstored load, so that writes need not be reported."""
         self._clock = clock
         self._namespaces = namespaces
         self._random = random
@@ -240,10 +242,6 @@ class Leases:
             budgets, "delayed loads", MAX_FAILURE_BYTES
         )
         """Keys whose load is held back, and when that has first and last happened."""
-        self._outrun: BudgetedTable[str, list[bytes]] = BudgetedTable(
-            budgets, "outrun loads", MAX_FAILURE_BYTES
-        )
-        """By key, the tokens of Redis clients' loads that hold places although the key has been written."""
         self._extra: list[_Load] = []
         self._first_number: int = BLANK_TICKET + 1 + random.getrandbits(61)
         """Random, so that the ticket of another node, or from before a restart, is not taken for ours."""
@@ -356,7 +354,7 @@ class Leases:
         at_limit = LoadFailure(origin.rule.reason(seconds), MIN_RETRY_MS, may_wait=True)
         if any(load.is_tokenless and load.expires_at <= now for load in held.loads):
             return at_limit if origin.rule.queue_stands(seconds) else None
-        if len(held.running(now)) + len(self._outrun_of(key)) > origin.rule.share / 2:
+        if len(held.running(now)) > origin.rule.share / 2:
             return LoadFailure(NOT_WRITTEN, MIN_RETRY_MS, may_wait=True)
         if has_entry or not origin.admits(wanted >> QUERY_SHIFT, seconds):
             return at_limit
@@ -573,31 +571,25 @@ class Leases:
         A version below those of the leases ends nothing: it is only a copy of the entry that they refresh.
         """
         if version >= self.oldest_version(key):
-            if key in self._held or key in self._outrun.rows:
-                self._end_one_tokenless(key, version)
+            if key in self._held:
+                self._end_tokenless(key, version)
             self._forget(key)
             self._unstored.remove(key)
-            self.may_exist = bool(self._held or self._unstored.rows or self._outrun.rows)
+            self.may_exist = bool(self._held or self._unstored.rows)
 
-    def _end_one_tokenless(self, key: str, version: int) -> None:
-        """Takes a write without a token for the end of one such load. The others' queries still run."""
-        loads, now = self._loads_of(key), self._clock.now_ms()
-        # The likeliest writer comes first: outrun and expired loads may have nobody behind them.
-        tokens = [load.token for load in loads if load.is_tokenless and now < load.expires_at]
-        tokens += self._outrun_of(key)
-        tokens += [load.token for load in loads if load.is_tokenless and load.expires_at <= now]
-        if tokens and all(version_in(load.token) != version for load in loads):
-            self.loader_ended(key, tokens[0], True)
-        self._outrun.remove(key)
-        if others := [token for token in tokens if self.holds_place(key, token)]:
-            self._outrun.put(key, others, key, LEASE_BYTES + text_bytes(key) + LOAD_BYTES * len(others))
-            self._outrun.trim()
+    def _end_tokenless(self, key: str, version: int) -> None:
+        """Ends the oldest load without a token, unless the write had one, and shortens the others' places.
 
-    def _outrun_of(self, key: str) -> list[bytes]:
-        """Returns the tokens of the key's outrun loads that still have their places."""
-        places, seconds = self.origins.of(key).rule.places, self._clock.now_ms() / 1_000
-        tokens = self._outrun.rows.get(key, [])
-        return [token for token in tokens if token in places and seconds < places[token].ends_at]
+        Their callers may be running the same query, or may have shared the writer's and never write.
+        """
+        held, now = self._held[key], self._clock.now_ms()
+        loads = held.running(now) or held.loads
+        tokenless = [load for load in loads if load.is_tokenless]
+        if tokenless and all(version_in(load.token) != version for load in held.loads):
+            self.loader_ended(key, tokenless[0].token, True)
+        kept_ms = OUTRUN_LOAD_TIMES * (now - loads[0].began)
+        for load in tokenless:
+            self.origins.of(key).rule.shorten(load.token, (load.began + kept_ms) / 1_000)
 
     def deleted(self, key: str, version: int) -> None:
         """Voids the key's leases and ends its pause. The loads still count as running."""
@@ -612,11 +604,10 @@ class Leases:
 
     def keep_only(self, is_kept: Callable[[str], bool]) -> None:
         """Forgets the loads of all other keys, because another node may have been their primary."""
-        for key in [*self._held, *self._unstored.rows, *self._shared.rows, *self._outrun.rows]:
+        for key in [*self._held, *self._unstored.rows, *self._shared.rows]:
             if not is_kept(key):
-                # Their loaders may report to another node.
-                for token in [load.token for load in self._loads_of(key)] + self._outrun_of(key):
-                    self.origins.of(key).rule.free(token, self._clock.now_ms() / 1_000)
+                for load in self._loads_of(key):  # Their loaders may report to another node.
+                    self.origins.of(key).rule.free(load.token, self._clock.now_ms() / 1_000)
                 self._forget(key)
                 self._unstored.remove(key)
                 self._shared.remove(key)
@@ -627,7 +618,7 @@ class Leases:
         Leases are checked in the order of granting, so a long lease can delay the removal of later ones.
         """
         now, unstored, shared = self._clock.now_ms(), self._unstored.rows, self._shared.rows
-        delayed, outrun = self._delayed.rows, self._outrun.rows
+        delayed = self._delayed.rows
         for _ in range(EXPIRATIONS_PER_STEP):
             if shared and shared[key := next(iter(shared))].ended_at + SHARED_MS <= now:
                 self._shared.remove(key)
@@ -637,8 +628,6 @@ class Leases:
                 self._unstored.remove(key)
             elif delayed and delayed[key := next(iter(delayed))][1] + SHARED_MS <= now:
                 self._delayed.remove(key)
-            elif outrun and not self._outrun_of(key := next(iter(outrun))):
-                self._outrun.remove(key)
             else:
                 return False
         return True

@@ -196,38 +196,21 @@ def test_redis_callers_that_cannot_wait_need_places() -> None:
     read.lease |= CANNOT_WAIT
     assert [reading.get(at.shard, read).is_held_back for _ in range(7)] == [False] * 6 + [True]
     assert admitted(at, "b") == 5
-    for number in range(9):
-        at.set()
-        assert admitted(at, f"c{number}") == (number < 7)
-    assert at.shard.budgets.by_resource["outrun loads"].total == 0
 
 
-def redis_loads(at: Fixture) -> int:
-    """Returns how many callers that cannot wait may load the key `a`."""
-    read = Get("a", lease=TO_LOAD | TOKENLESS | CANNOT_WAIT)
-    return sum(reading.get(at.shard, read).lease is not None for _ in range(9))
-
-
-@pytest.mark.parametrize("event", ["a quick load", "a lease passes", "a new primary"])
-def test_outrun_redis_callers_that_never_write_lose_their_places(event: str) -> None:
-    at = Fixture(replace(POLICY, max_concurrent_loads=4, load_wait_ms=100))
-    assert redis_loads(at) == 3
-    at.set()
-    at.clock.advance(LEASE_MS if event == "a lease passes" else 101)
-    if event == "a quick load":
-        at.do(Set("quick", b"v", lease_token=at.token("quick")))
-    at.shard.leases.keep_only(lambda _: event != "a new primary")
-    at.shard.leases.maintain()
-    assert (at.shard.budgets.by_resource["outrun loads"].total, admitted(at)) == (0, 4)
-
-
-def test_outrun_loads_count_towards_their_keys_half_of_the_places() -> None:
-    at = limited(8)
-    token = at.token("a")
-    assert redis_loads(at) == 4
-    at.do(Set("a", b"v", lease_token=token))
-    at.do(Delete("a"))
-    assert (redis_loads(at), admitted(at)) == (1, 3)
+@pytest.mark.parametrize("has_token", [False, True])
+def test_after_a_write_other_redis_callers_keep_their_places_for_twice_its_time(has_token: bool) -> None:
+    at, read = limited(8), Get("a", lease=TO_LOAD | TOKENLESS | CANNOT_WAIT)
+    first = reading.get(at.shard, Get("a", lease=TO_LOAD) if has_token else read).lease
+    at.clock.advance(50)
+    assert first
+    assert all(reading.get(at.shard, read).lease for _ in range(3))
+    at.clock.advance(50)
+    at.do(Set("a", b"v", lease_token=first.token if has_token else b""))
+    at.clock.advance(149)
+    assert admitted(at, "b") == 5
+    at.clock.advance(1)
+    assert admitted(at, "c") == 3
 
 
 @pytest.mark.parametrize("event", ["left", "written", "deleted"])
