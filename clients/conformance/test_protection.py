@@ -16,7 +16,7 @@ import pytest_asyncio
 
 from cacheservice import Client, SyncClient
 from cacheservice.driver.v1.driver_pb2 import ReleaseLeaseRequest
-from cacheservice.errors import DeadlineExceeded, OriginBusy, Overloaded
+from cacheservice.errors import DeadlineExceeded, OriginBusy, OutcomeUnknown, Overloaded
 from cacheservice.node.lease_waits import LeaseWaits
 from cacheservice.node.operations import Get
 from cacheservice.node.shard.origins import NodeOrigin
@@ -385,6 +385,23 @@ async def test_a_write_whose_attempt_has_run_out_on_a_node_goes_to_the_next(
         monkeypatch.setattr(Gateway, "execute", miss_the_first_deadline)
         assert await client("increment", key="a", delta="1") == "1"
         assert next(attempts) > 1
+
+
+async def test_a_plain_write_of_unknown_outcome_is_retried_with_its_request_id(
+    adapter: Adapter, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Nodes report that outcome for a strict key whose primary stalls."""
+    execute, attempts = Gateway.execute, list[Any]()
+
+    def lose_the_first_result(gateway: Gateway, caller: Any, writes: Any, *arguments: Any) -> Any:
+        attempts.extend(writes)
+        return execute(gateway, caller, writes, *arguments) if attempts[1:] else [OutcomeUnknown("stalled")]
+
+    async with LocalCluster(2) as cluster, adapter.opened(*cluster.addresses) as client:
+        monkeypatch.setattr(Gateway, "execute", lose_the_first_result)
+        await client("delete", key="a")
+        assert attempts[1].request_id == attempts[0].request_id
+        assert attempts[1].retry_window_ms
 
 
 async def test_a_wait_for_a_load_outlasts_an_overload(

@@ -190,13 +190,8 @@ class Nodes:
         *,
         idempotent: bool,
     ) -> Response:
-        """Like `call`, for a write with a request id.
-
-        Unless it is `idempotent`, it is retried until its outcome is known.
-        """
+        """Like `call`, for a write with a request id. After OutcomeUnknown, it is retried until `timeout`."""
         call = partial(self.call, rpc, idempotent=idempotent, first=first, max_attempt=MAX_ATTEMPT_SECONDS)
-        if idempotent:
-            return await call(timeout=timeout)
         deadline = self.time() + timeout
         unknown: OutcomeUnknown | None = None
         while True:
