@@ -60,7 +60,7 @@ def test_each_anomaly_is_detected(workload: str, calls: str, expected: Kind | No
 
 @pytest.mark.parametrize(
     ("scenario", "grace"),
-    [("pause-0.8", 1), ("unplug-12", 1), ("kill-journal", 1), ("partition", 5), ("partition-halves", 5)],
+    [("one-link", 1), ("unplug-12", 1), ("kill-journal", 1), ("partition", 5), ("partition-halves", 5)],
 )
 def test_old_reads_are_allowed_only_until_shortly_after_a_fault(scenario: str, grace: int) -> None:
     history = history_of("register", "set 1, set 2, get 1")
@@ -184,12 +184,12 @@ def test_service_must_return_within_ten_seconds() -> None:
     [("completed", "", "kept"), ("completed", "Traceback", "**broken**"), ("stall", "", "**aborted**")],
 )
 def test_a_run_must_complete_without_tracebacks(tmp_path: Path, event: str, log: str, result: str) -> None:
-    run = Run("pause-3", 1, tmp_path)
+    run = Run("unplug-2", 1, tmp_path)
     run.folder.mkdir()
     history = [fault(0, 9), *history_of("register", "set 1, delete, get 1, get?"), *history_of("run", event)]
     (run.folder / "history.jsonl").write_text(to_json_lines(history))
     (run.folder / "n1.log").write_text(log)
     report = Report(run)
     assert report.has_passed == (result == "kept")
-    assert report.table_row().startswith("| pause-3 | 1 | 4 | 1 | 0 (1) |")
+    assert report.table_row().startswith("| unplug-2 | 1 | 4 | 1 | 0 (1) |")
     assert report.table_row().endswith(f"| {result} |")

@@ -43,9 +43,21 @@ class Heartbeats:
         self._round = _heartbeat_round(self._ownership.configuration, self._peers.node_id)
 
     async def run(self) -> None:
-        for tick in count():
-            self._tick(tick)
-            await asyncio.sleep(HEARTBEAT_MS / 1_000)
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._watch_for_stalls())
+            for tick in count():
+                self._tick(tick)
+                await asyncio.sleep(HEARTBEAT_MS / 1_000)
+
+    async def _watch_for_stalls(self) -> None:
+        """Shows `Ownership.is_serving` that this process runs, and regains the read lease after a stall."""
+        ownership, agreement = self._ownership, self._agreement
+        for turn in count():
+            if not ownership.is_serving() and ownership.resumed_at and ownership.joined:
+                others = [each for each in self._round if agreement.may_confirm(each)]
+                # Two, because one may have stalled too, or still have a ping from before the stall.
+                agreement.tell_term(others[(turn + each) % len(others)] for each in range(2) if others)
+            await asyncio.sleep(ownership.max_stall_ms / 2_000)
 
     def _tick(self, tick: int) -> None:
         agreement, now = self._agreement, self._clock.now_ms()

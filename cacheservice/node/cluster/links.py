@@ -11,12 +11,10 @@ from cacheservice.clock import Clock
 from cacheservice.node.cluster.configuration import Message, Status, Step
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers
-from cacheservice.node.cluster.timeouts import HEARTBEAT_MS, INFINITE_MS, READ_LEASE_MS
+from cacheservice.node.cluster.timeouts import HEARTBEAT_MS, INFINITE_MS, READ_LEASE_MS, STALL_MS
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.tasks import Tasks
 
-STALL_MS = 100
-"""A timer that fires this much too late shows that the node's own process has stood still."""
 CALLS_PER_TURN = 32
 """Messages that a node sends in one turn of its event loop, so that requests come between the responses."""
 
