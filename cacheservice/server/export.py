@@ -11,12 +11,12 @@ from cacheservice.errors import NoOwnerReachable, NotReady
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.export.columns import PageWriter
 from cacheservice.node.export.exporter import Cursor
+from cacheservice.node.export.listing import RETRY_MS
 from cacheservice.node.node import Node
 from cacheservice.server.codecs import export as codec
 
 PAGE_BYTES = 1 << 20
 ATTEMPT_MS = 2_000
-RETRY_MS = 100
 _MIN_ROW_BYTES = 8
 """Minimum size of a row in a page. It converts a caller's limit in rows a second into a page size."""
 
@@ -44,7 +44,7 @@ async def from_primary(
         except (PeerUnreachable, NotReady) as error:
             if deadline - node.now_ms() <= 2 * RETRY_MS:
                 raise NoOwnerReachable(f"the export or scan cannot continue: {error}") from None
-            await node.listing.wait(node.now_ms() + RETRY_MS)
+            await node.listing.wait(deadline)
 
 
 class ClusterExport:

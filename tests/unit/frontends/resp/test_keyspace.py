@@ -88,3 +88,17 @@ async def test_a_scan_waits_until_its_node_has_rejoined(
         exclusion.setattr(node.listing, "configuration", refuse)
         exclusion.setattr(node.listing, "wait", rejoin)
         assert await redis("SCAN 0") == [b"0", [b"a"]]
+
+
+async def test_a_scan_asks_a_node_again_that_had_no_read_lease(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with redis_cluster(2) as cluster:
+        redis, other = await cluster.connect("n1"), node_of(cluster.servers["n2"])
+        await fill(redis, NAMES)
+
+        async def refuse_once(*_: object) -> None:
+            stall.undo()
+            raise other.ownership.no_read_lease()
+
+        with monkeypatch.context() as stall:
+            stall.setattr(other.listing, "fill", refuse_once)
+            assert set(await redis("KEYS *")) == NAMES
