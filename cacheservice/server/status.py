@@ -55,7 +55,7 @@ def facts_of(node: Node, starting: str | None = None, name_of: Callable[[str], s
         starting,
         refuses_in_doubt=node.replica.refuses_in_doubt,
         is_member=ownership.joined > 0,
-        has_read_lease=ownership.is_serving(),
+        has_read_lease=ownership.has_read_lease(),
         has_quorum=agreement.has_quorum,
         patience_left_ms=agreement.absences.patience_left_ms(),
         reservation_left_seconds=ceil((agreement.absences.reservation_left_ms() or 0) / 1_000),

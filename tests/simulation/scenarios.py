@@ -21,10 +21,9 @@ def simulate(
     namespaces: Namespaces = NO_NAMESPACES,
     *,
     has_disks: bool = False,
-    workers: int = 1,
 ) -> None:
     async def once() -> None:
-        world = World(0, nodes, virtual_nodes=8, namespaces=namespaces, has_disks=has_disks, workers=workers)
+        world = World(0, nodes, virtual_nodes=8, namespaces=namespaces, has_disks=has_disks)
         try:
             await world.until_whole(30)
             await story(world)

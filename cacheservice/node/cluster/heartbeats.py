@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Callable
-from itertools import count
+from itertools import count, filterfalse, islice
 
 from cacheservice.clock import Clock
 from cacheservice.node.cluster.agreement import Agreement
@@ -38,6 +38,7 @@ class Heartbeats:
         self._on_heartbeat = on_heartbeat
         self._round: list[str] = []
         """The other members, in the order in which they get heartbeats."""
+        agreement.on_too_few_confirmations = self._ask_for_confirmations
 
     def term_began(self) -> None:
         self._round = _heartbeat_round(self._ownership.configuration, self._peers.node_id)
@@ -51,13 +52,22 @@ class Heartbeats:
 
     async def _watch_for_stalls(self) -> None:
         """Shows `Ownership.is_serving` that this process runs, and regains the read lease after a stall."""
-        ownership, agreement = self._ownership, self._agreement
-        for turn in count():
-            if not ownership.is_serving() and ownership.resumed_at and ownership.joined:
-                others = [each for each in self._round if agreement.may_confirm(each)]
-                # Two, because one may have stalled too, or still have a ping from before the stall.
-                agreement.tell_term(others[(turn + each) % len(others)] for each in range(2) if others)
+        ownership = self._ownership
+        while True:
+            if not ownership.is_serving() and ownership.resumed_at:
+                self._ask_for_confirmations()
             await asyncio.sleep(ownership.max_stall_ms / 2_000)
+
+    def _ask_for_confirmations(self) -> None:
+        """Pings two more members, as each confirmation does again until there is a majority.
+
+        If a replaced node asked all at once, it would have to decode the new configuration from each.
+        """
+        agreement, ownership, links = self._agreement, self._ownership, self._agreement.links
+        is_in_term = ownership.joined and agreement.vote.promised == ownership.term
+        if is_in_term and ownership.configuration.members.isdisjoint(agreement.unreachable):
+            unconfirmed = filterfalse(agreement.has_confirmed, self._round)
+            agreement.tell_term(islice(filterfalse(links.is_pinging, unconfirmed), 2))
 
     def _tick(self, tick: int) -> None:
         agreement, now = self._agreement, self._clock.now_ms()

@@ -79,6 +79,9 @@ class Links:
     def close(self) -> None:
         self._tasks.cancel()
 
+    def is_pinging(self, node_id: str) -> bool:
+        return node_id in self._pinging
+
     def ping(self, node_id: str) -> None:
         """Exchanges terms with a node in the background, unless that is under way."""
         if node_id not in self._pinging and node_id != self._node_id:

@@ -186,7 +186,7 @@ class Regions(ClusterObserver):
         Time without a quorum does not count: no node sends then, however well the links work.
         """
         now, ownership = self._clock.now_ms(), self._ownership
-        if not ownership.is_serving():
+        if not ownership.has_read_lease():
             self._paused_at = now
         behind = {peer.name for peer in self.outbox.peers if self._status_of(peer).lag_ms >= UNSENT_MS}
         self._unsent_to = frozenset(

@@ -159,6 +159,7 @@ class Warming:
                 await self._pause(term)
                 now = self._clock.now_ms()
             packed = valid_entry(self._shard, key, now) if self._may_travel(key) else None
+            self._require_serving(term)  # Without a read lease, the key would be skipped as another node's.
             if packed is not None and len(packed) <= MAX_ENTRY_BYTES and may_leave(self._shard, key, packed):
                 size += len(key) + len(packed)
                 if len(entries) == BATCH_RECORDS or (entries and size > BATCH_BYTES):
@@ -168,6 +169,9 @@ class Warming:
 
     async def _pause(self, term: int) -> None:
         await self._shard.scheduler.pause("regions")
+        self._require_serving(term)
+
+    def _require_serving(self, term: int) -> None:
         if term != self._ownership.term or not self._ownership.is_serving():
             raise NotReady("the cluster's configuration is changing")
 
