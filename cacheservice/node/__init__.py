@@ -6,6 +6,7 @@ The modules here use these words, in addition to those of ARCHITECTURE.md:
 - holders: the members that receive a key's writes: its owners, and a *fallback* for each excluded owner.
 - in sync: said of an owner that has all acknowledged writes of a key. The first one is its primary.
 - read lease: the time for which a member may serve after another member has confirmed its term.
+  After a stall, it counts only once a majority has confirmed the term too.
 - voters: the nodes among which a majority is counted. A proposed term's *participants* become its members.
 - hint: a key that an owner may have missed a write of. Its state is sent again when that owner is back.
 - lagging: said of a node from its exclusion until it has caught up. Any other member is *well*.

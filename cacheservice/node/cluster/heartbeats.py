@@ -64,8 +64,8 @@ class Heartbeats:
         If a replaced node asked all at once, it would have to decode the new configuration from each.
         """
         agreement, ownership, links = self._agreement, self._ownership, self._agreement.links
-        is_in_term = ownership.joined and agreement.vote.promised == ownership.term
-        if is_in_term and ownership.configuration.members.isdisjoint(agreement.unreachable):
+        awaits_no_term = ownership.joined and agreement.vote.promised == ownership.term
+        if awaits_no_term and ownership.configuration.members.isdisjoint(agreement.unreachable):
             unconfirmed = filterfalse(agreement.has_confirmed, self._round)
             agreement.tell_term(islice(filterfalse(links.is_pinging, unconfirmed), 2))
 
