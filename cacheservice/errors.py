@@ -296,7 +296,7 @@ class EntriesLost(Unavailable):
 
 
 class OutcomeUnknown(Unavailable):
-    """A non-idempotent operation may or may not have been executed. A retry could apply it twice."""
+    """A write may or may not have been executed. Unless it is idempotent, a retry could apply it twice."""
 
     reason = "OUTCOME_UNKNOWN"
 

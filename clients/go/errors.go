@@ -41,7 +41,7 @@ var (
 	ErrWrongKind        = kind(codes.FailedPrecondition, "WRONG_KIND", "wrong kind of entry")
 	ErrOverloaded       = kind(codes.ResourceExhausted, "OVERLOADED", "overloaded")
 	ErrUnavailable      = kind(codes.Unavailable, "", "unavailable")
-	// ErrOutcomeUnknown means that an increment, rate limit or conditional write may have been executed.
+	// ErrOutcomeUnknown means that a write that must not run twice, such as an increment, may have been executed.
 	ErrOutcomeUnknown = kind(codes.Unavailable, "OUTCOME_UNKNOWN", "the write may have been executed")
 	// ErrLoadFailed means that other callers' loads of the value have failed slowly, twice in a row.
 	ErrLoadFailed = kind(codes.Aborted, "LOAD_FAILED", "load failed")
