@@ -363,7 +363,11 @@ def flush(
             )
             return Invalidated(response.removed, tuple(response.unreachable))
 
-    _print_removed(run(work()), over, json)
+    done = run(work())
+    if over or json or done.unreachable:
+        _print_removed(done, over, json)
+    else:  # Large nodes respond before they have counted their entries.
+        print(f"removed all entries (at least {done.removed:,})")
 
 
 async def _hits_per_second(targets: list[str]) -> float:

@@ -119,7 +119,7 @@ def test_flush_removes_everything_if_the_cluster_is_named(cache: SyncClient, tar
     assert "CLUSTER_ID_MISMATCH" in refused.stderr
     assert cache.get("other") == b"v"
     done = cli("flush", "--cluster-id", "cacheservice", *target)
-    assert (done.exit_code, done.stdout, done.stderr) == (0, "removed 2 entries\n", "")
+    assert (done.exit_code, done.stdout, done.stderr) == (0, "removed all entries (at least 2)\n", "")
     assert cache.get("other") is None
 
 
