@@ -100,6 +100,7 @@ def check(way: str, fault: str, nodes: int = 3, seed: int = 0, copies: int = 2) 
         async with around_deletion(site, fault):
             await delete(site, way, crashes_midway=fault == "crash midway")
         await world.until_whole(120)
+        await site.until(lambda: site.configuration.is_stable)  # A crash's handoff may not have begun yet.
         await asyncio.sleep(1)
         assert not [(name, key) for name in world.nodes for key in PRICES if site.node(name).shard.holds(key)]
         assert way == "FLUSHDB" or not await site.lost()
