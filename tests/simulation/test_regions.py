@@ -62,11 +62,18 @@ def test_each_mutant_names_a_function_and_a_kind_of_story() -> None:
 
 @pytest.mark.simulation
 @pytest.mark.parametrize("rule", MUTANTS)
-def test_a_story_fails_without_each_safeguard(rule: str) -> None:
+def test_a_story_fails_without_each_safeguard(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fails(seed: int) -> bool:
+        return any(isinstance(each, Violation) for each in run(tell(mutant.kind, seed))[1])
+
     mutant = MUTANTS[rule]
+    if is_paused := mutant.kind == "paused":
+        # The node must keep its read lease, like one that is cut off, and whose messages are late.
+        monkeypatch.setattr("cacheservice.node.node.STALL_MS", 60_000)
     with patch.object(mutant.owner, mutant.function, lambda *_, **__: mutant.result):
-        found = (each for seed in range(40) for each in run(tell(mutant.kind, seed))[1])
-        assert any(isinstance(each, Violation) for each in found)
+        seed = next(filter(fails, range(40)), None)
+    assert seed is not None
+    assert not (is_paused and fails(seed)), "the safeguard alone suffices"
 
 
 def main(kind: str, first: int, end: int | None = None) -> bool:
