@@ -113,13 +113,13 @@ def test_a_cold_start_with_failovers_ends_only_with_the_brake(seed: int, has_bra
             requests += await service.serve(5)
             world.start(name)
             requests += await service.serve(10)
-        requests += await service.serve(60)
+        requests += await service.serve(90)  # With the brake, the seeds need 30 to 70 s.
         served = await share_served(requests, await service.serve(5))
         world.stop()
         return served
 
     served = run(story())
-    assert served > 0.9 if has_brake else served < 0.2
+    assert served == 1 if has_brake else served < 0.2
 
 
 @pytest.mark.parametrize(
