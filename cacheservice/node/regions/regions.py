@@ -204,7 +204,7 @@ class Regions(ClusterObserver):
         if not self._ownership.is_serving():
             await self._agreement.changed(timeout_ms // 10)
         if not self._ownership.is_serving():
-            raise self._ownership.no_read_lease()
+            raise self._ownership.not_serving()
         try:
             if request.action is Action.PULL:
                 return await self._warming.serve(request)

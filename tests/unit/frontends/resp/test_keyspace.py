@@ -78,7 +78,7 @@ async def test_a_scan_waits_until_its_node_has_rejoined(
     node = node_of(cluster.servers["n1"])
 
     async def refuse(*_: int) -> None:
-        raise node.ownership.no_read_lease()
+        raise node.ownership.not_serving()
 
     async def rejoin(_deadline: int) -> bool:
         exclusion.undo()
@@ -97,7 +97,7 @@ async def test_a_scan_asks_a_node_again_that_had_no_read_lease(monkeypatch: pyte
 
         async def refuse_once(*_: object) -> None:
             stall.undo()
-            raise other.ownership.no_read_lease()
+            raise other.ownership.not_serving()
 
         with monkeypatch.context() as stall:
             stall.setattr(other.listing, "fill", refuse_once)
