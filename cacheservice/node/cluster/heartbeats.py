@@ -42,6 +42,7 @@ class Heartbeats:
 
     def term_began(self) -> None:
         self._round = _heartbeat_round(self._ownership.configuration, self._peers.node_id)
+        self._lateness.term_began(_member_processes(self._ownership.configuration))
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as group:
@@ -110,8 +111,7 @@ class Heartbeats:
     def _judge_work(self, now: int, *, has_stalled: bool) -> None:
         """Ends a heartbeat for `Lateness`, and asks for a review if the accused nodes have changed."""
         current, accused = self._ownership.configuration, self._lateness.accused
-        records = current.records
-        members = {node_id: record.process for node_id, record in records.items() if record.joined}
+        records, members = current.records, _member_processes(current)
         if has_stalled or not members.keys().isdisjoint(self._peers.unreachable):
             self._lateness.excuse_all()
         for node_id in members if current.is_moving else ():
@@ -122,6 +122,10 @@ class Heartbeats:
             _log.warning("%s keeps holding up writes; check its network, processor and disk", node_id)
         if self._lateness.accused != accused:
             self._turns.request()
+
+
+def _member_processes(configuration: Configuration) -> dict[str, int]:
+    return {node_id: record.process for node_id, record in configuration.records.items() if record.joined}
 
 
 def _heartbeat_round(configuration: Configuration, node_id: str) -> list[str]:

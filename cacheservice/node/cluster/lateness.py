@@ -120,13 +120,24 @@ class Lateness:
         elif peer is not None and peer.warming_for:
             peer.excuse()
 
+    def term_began(self, members: Mapping[str, int]) -> None:
+        """Forgets the nodes that have restarted. `members` is as for `tick`.
+
+        At the next heartbeat, the old accusation may have excluded the new process again.
+        """
+        self._peers = {
+            node_id: peer
+            for node_id, peer in self._peers.items()
+            if members.get(node_id, peer.process) == peer.process
+        }
+        self.accused = self.accused.intersection(self._peers)
+
     def tick(self, members: Mapping[str, int], now: int) -> None:
         """Ends a heartbeat. `members` has the `MemberRecord.process` of each member, this node's too."""
         self._peers = {
             node_id: peer
             for node_id, peer in self._peers.items()
-            if members.get(node_id, peer.process) == peer.process
-            and (node_id in members or (peer.backoff_ms and now < peer.accused_until + MAX_BACKOFF_MS))
+            if node_id in members or (peer.backoff_ms and now < peer.accused_until + MAX_BACKOFF_MS)
         }
         for node_id, process in members.items():
             if node_id not in self._peers:

@@ -44,6 +44,16 @@ def test_an_accusation_lasts_twice_as_long_after_a_relapse() -> None:
         assert bool(lateness.accused) is is_still_accused
 
 
+@pytest.mark.parametrize(("process", "accused"), [(1, "c"), (2, "")], ids=["same process", "restarted"])
+def test_an_accusation_ends_with_the_term_that_admits_a_new_process(process: int, accused: str) -> None:
+    lateness = Lateness("a")
+    now = judge(lateness, "abc", "c")
+    lateness.term_began({"a": 1, "b": 1, "c": process})
+    assert lateness.accused == set(accused)
+    judge(lateness, "ab", "", now, ticks=1)
+    assert lateness.accused == set(accused)
+
+
 @pytest.mark.parametrize(
     ("batches", "ticks", "accused"),
     [
