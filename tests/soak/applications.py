@@ -70,6 +70,10 @@ class Applications:
         """The orders whose jobs the worker has run."""
         return set(map(int, self._shipped.read_text().split()))
 
+    def broker_losses(self) -> int:
+        """How often the worker has lost a connection, and so has restarted its consumer."""
+        return (self._folder / "celery.log").read_text().count("Connection to broker lost")
+
     def revive(self) -> None:
         """Complains if the worker has exited, and starts it again."""
         if self._programs["celery"].poll() is not None:

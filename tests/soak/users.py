@@ -154,8 +154,11 @@ class Customer(User):
         """By cookie, what the basket may hold: more than one item after a request has failed."""
         self._logged_out = ""
         self._numbers = count()
-        self._orders: set[int] = set()
-        self._orders_in_crash: set[int] = set()
+        self._orders: dict[int, str] = {}
+        """The queue of each order since the last `collect`."""
+        self._at_risk: set[int] = set()
+        self._excused = 0
+        """How many of the orders at risk may be lost."""
 
     def act(self) -> None:
         if len(self._baskets) < self.SESSIONS:
@@ -183,29 +186,42 @@ class Customer(User):
     def has_no_sessions(self) -> bool:
         return all(self._request("POST", "/basket", cookie)[0].status == 410 for cookie in self._baskets)
 
-    def collect(self) -> None:
-        """Lets the worker take the weekly queue, and waits until all jobs so far have run.
+    @contextmanager
+    def in_crash(self) -> Iterator[None]:
+        """Excuses one job for each connection that the worker loses in the block, but no weekly one.
 
-        Celery pops a job before it records it, so with any broker a crash can cost the one in between.
+        Celery pops a job before it records it, so with any broker that can cost the one in between. It may
+        have been ordered before the crash, and the subscription may be closed seconds after it.
         """
+        shipped, losses = self._site.shipped(), self._site.broker_losses()
+        yield
         with self.lock:
-            orders, self._orders = self._orders, set()
-            in_crash, self._orders_in_crash = self._orders_in_crash, set()
+            self._at_risk |= {each for each, queue in self._orders.items() if queue == "celery"} - shipped
+            self._excused += self._site.broker_losses() - losses
+
+    def collect(self) -> None:
+        """Lets the worker take the weekly queue, and waits until all jobs so far have run."""
+        with self.lock:
+            orders, at_risk, excused = self._orders, self._at_risk, self._excused
+            self._orders, self._at_risk, self._excused = {}, set(), 0
+
+        def missing() -> set[int]:
+            return orders.keys() - self._site.shipped()
 
         def have_run() -> bool:
             self._site.revive()
-            missing = orders - self._site.shipped()
-            return len(missing) <= 1 and missing <= in_crash
+            return len(left := missing()) <= excused and left <= at_risk
 
         self._control("add_consumer")
         try:
             wait_until(have_run, "all jobs have run", WAIT_SECONDS)
         except TimeoutError:
-            self._complain(f"lost jobs: {sorted(orders - self._site.shipped())}")
+            lost = {each: orders[each] for each in sorted(missing())}
+            self._complain(f"lost jobs: {lost}; the crash excuses {excused} of {sorted(at_risk)}")
         self._control("cancel_consumer")
-        missing = orders - self._site.shipped()
+        left = missing()
         self.counts += Counter(
-            {"jobs run": len(orders - missing), "jobs lost by Celery": len(missing & in_crash)}
+            {"jobs run": len(orders) - len(left), "jobs lost by Celery": len(left & at_risk)}
         )
 
     def _control(self, command: str) -> None:
@@ -218,9 +234,7 @@ class Customer(User):
     def _order(self, queue: str) -> None:
         number = next(self._numbers)
         self._request("POST", f"/order/{queue}/{number}")
-        self._orders.add(number)
-        if self.expects_errors and queue == "celery":
-            self._orders_in_crash.add(number)
+        self._orders[number] = queue
 
     def _visit(self, cookie: str, item: str = "") -> None:
         expected = self._baskets[cookie]

@@ -116,14 +116,15 @@ class Soak:
         ordinal = self._victims[(self.weeks - 1) % len(self._victims)]
         for user in self._users:
             user.expects_errors = True
-        self._release.crash(ordinal)
-        self._expect_status(down=f"{NAME}-{ordinal}")
-        for user in self._users:
-            user.wait_served(4)
-            with user.lock:
-                user.expects_errors = False
-            user.attempt(user.review)
-        self._release.start([ordinal])
+        with self._customer.in_crash():
+            self._release.crash(ordinal)
+            self._expect_status(down=f"{NAME}-{ordinal}")
+            for user in self._users:
+                user.wait_served(4)
+                with user.lock:
+                    user.expects_errors = False
+                user.attempt(user.review)
+            self._release.start([ordinal])
 
     def renew_certificates(self) -> None:
         self._release.issue_certificates()
