@@ -41,8 +41,9 @@ class Heartbeats:
         agreement.on_too_few_confirmations = self._ask_for_confirmations
 
     def term_began(self) -> None:
-        self._round = _heartbeat_round(self._ownership.configuration, self._peers.node_id)
-        self._lateness.term_began(_member_processes(self._ownership.configuration))
+        current = self._ownership.configuration
+        self._round = _heartbeat_round(current, self._peers.node_id)
+        self._lateness.term_began({node_id: record.process for node_id, record in current.records.items()})
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as group:
@@ -111,7 +112,8 @@ class Heartbeats:
     def _judge_work(self, now: int, *, has_stalled: bool) -> None:
         """Ends a heartbeat for `Lateness`, and asks for a review if the accused nodes have changed."""
         current, accused = self._ownership.configuration, self._lateness.accused
-        records, members = current.records, _member_processes(current)
+        records = current.records
+        members = {node_id: record.process for node_id, record in records.items() if record.joined}
         if has_stalled or not members.keys().isdisjoint(self._peers.unreachable):
             self._lateness.excuse_all()
         for node_id in members if current.is_moving else ():
@@ -122,10 +124,6 @@ class Heartbeats:
             _log.warning("%s keeps holding up writes; check its network, processor and disk", node_id)
         if self._lateness.accused != accused:
             self._turns.request()
-
-
-def _member_processes(configuration: Configuration) -> dict[str, int]:
-    return {node_id: record.process for node_id, record in configuration.records.items() if record.joined}
 
 
 def _heartbeat_round(configuration: Configuration, node_id: str) -> list[str]:

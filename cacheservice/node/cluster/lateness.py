@@ -120,15 +120,15 @@ class Lateness:
         elif peer is not None and peer.warming_for:
             peer.excuse()
 
-    def term_began(self, members: Mapping[str, int]) -> None:
-        """Forgets the nodes that have restarted. `members` is as for `tick`.
+    def term_began(self, processes: Mapping[str, int]) -> None:
+        """Forgets the nodes that have restarted. `processes` has each `MemberRecord.process` of the term.
 
-        At the next heartbeat, the old accusation may have excluded the new process again.
+        Waiting for the next heartbeat would let an old accusation exclude the new process.
         """
         self._peers = {
             node_id: peer
             for node_id, peer in self._peers.items()
-            if members.get(node_id, peer.process) == peer.process
+            if processes.get(node_id, peer.process) == peer.process
         }
         self.accused = self.accused.intersection(self._peers)
 
