@@ -201,10 +201,11 @@ class Regions(ClusterObserver):
         """Executes a request of another region. Raises InvalidArgument or Unavailable."""
         peer, timeout_ms = self._peer(request.region), min(timeout_ms, TIMEOUT_MS)
         is_for_all = self._check(request)
-        if not self._ownership.is_serving():
-            await self._agreement.changed(timeout_ms // 10)
-        if not self._ownership.is_serving():
-            raise self._ownership.not_serving()
+        give_up_at = self._clock.now_ms() + timeout_ms // 10
+        while not self._ownership.is_serving():
+            if (left_ms := give_up_at - self._clock.now_ms()) <= 0:
+                raise self._ownership.not_serving()
+            await self._agreement.changed(left_ms)
         try:
             if request.action is Action.PULL:
                 return await self._warming.serve(request)
