@@ -147,6 +147,8 @@ class Customer(User):
     """
 
     SESSIONS = 12
+    MAX_LOSSES_IN_CRASH = 2
+    """The worker may lose its connection to the crashed pod, and then its subscription."""
 
     def __init__(self, site: Applications, complain: Callable[[str], None]) -> None:
         super().__init__(site, complain)
@@ -157,7 +159,7 @@ class Customer(User):
         self._orders: dict[int, str] = {}
         """The queue of each order since the last `collect`."""
         self._at_risk: set[int] = set()
-        self._excused = 0
+        self._allowed_losses = 0
         """How many of the orders at risk may be lost."""
 
     def act(self) -> None:
@@ -193,31 +195,37 @@ class Customer(User):
         Celery pops a job before it records it, so with any broker that can cost the one in between. It may
         have been ordered before the crash, and the subscription may be closed seconds after it.
         """
-        shipped, losses = self._site.shipped(), self._site.broker_losses()
+        with self.lock:
+            # Jobs run in order, so an older one that is missing was lost before.
+            latest = max(self._prompt_orders() & self._site.shipped(), default=-1)
+        losses = self._site.broker_losses()
         yield
         with self.lock:
-            self._at_risk |= {each for each, queue in self._orders.items() if queue == "celery"} - shipped
-            self._excused += self._site.broker_losses() - losses
+            self._at_risk |= {each for each in self._prompt_orders() if each > latest}
+            self._allowed_losses += min(self._site.broker_losses() - losses, self.MAX_LOSSES_IN_CRASH)
+
+    def _prompt_orders(self) -> set[int]:
+        return {each for each, queue in self._orders.items() if queue == "celery"}
 
     def collect(self) -> None:
         """Lets the worker take the weekly queue, and waits until all jobs so far have run."""
         with self.lock:
-            orders, at_risk, excused = self._orders, self._at_risk, self._excused
-            self._orders, self._at_risk, self._excused = {}, set(), 0
+            orders, at_risk, allowed = self._orders, self._at_risk, self._allowed_losses
+            self._orders, self._at_risk, self._allowed_losses = {}, set(), 0
 
         def missing() -> set[int]:
             return orders.keys() - self._site.shipped()
 
         def have_run() -> bool:
             self._site.revive()
-            return len(left := missing()) <= excused and left <= at_risk
+            return len(left := missing()) <= allowed and left <= at_risk
 
         self._control("add_consumer")
         try:
             wait_until(have_run, "all jobs have run", WAIT_SECONDS)
         except TimeoutError:
             lost = {each: orders[each] for each in sorted(missing())}
-            self._complain(f"lost jobs: {lost}; the crash excuses {excused} of {sorted(at_risk)}")
+            self._complain(f"lost jobs: {lost}; the crash excuses {allowed} of {sorted(at_risk)}")
         self._control("cancel_consumer")
         left = missing()
         self.counts += Counter(
