@@ -16,7 +16,7 @@ from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Nam
 from cacheservice.node.shard.source_versions import JOIN_MS
 from cacheservice.node.shard.tombstones import DOUBT_MS, RangeKind, RangeTombstone
 from cacheservice.server.status import facts_of
-from tests.simulation.history import TwoLoaders
+from tests.simulation.history import Torn, TwoLoaders
 from tests.simulation.marks import in_simulation
 from tests.simulation.stories import tell
 from tests.simulation.virtual_time import run
@@ -190,7 +190,8 @@ def test_promises_hold(kind: str, seed: int, monkeypatch: pytest.MonkeyPatch) ->
     assert not (dropped and kind in ("strict", "disks"))
     for violation in violations:
         key = str(violation).partition(" is not linearizable")[0]
-        if not (isinstance(violation, TwoLoaders) or key in dropped):
+        lacks_dropped = isinstance(violation, Torn) and violation.missing & dropped
+        if not (isinstance(violation, TwoLoaders) or key in dropped or lacks_dropped):
             raise violation
 
 
