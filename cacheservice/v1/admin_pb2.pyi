@@ -450,7 +450,7 @@ class StatsResponse(_message.Message):
     waiting: _builtins.int
     """Callers that are waiting at this node for another caller's load."""
     loads_delayed: _builtins.int
-    """Loads that had to wait because of max_concurrent_loads, max_loads_per_second or the brake."""
+    """Loads that had to wait because of max_concurrent_loads or max_loads_per_second."""
     flushes: _builtins.int
     """Gradual flushes in progress. Each tag and each prefix counts as one."""
     flush_remaining_seconds: _builtins.float

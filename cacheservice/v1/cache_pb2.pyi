@@ -62,7 +62,7 @@ class _GetOutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_GetOutcome
     """There is no such entry, or it has expired."""
     GET_OUTCOME_STALE: _GetOutcome.ValueType  # 3
     """The entry has outlived its time to live but is within its stale_seconds; or within its
-    stale_if_error_seconds, and its load has failed.
+    stale_if_error_seconds, and its origin has an outage.
     """
     GET_OUTCOME_ABSENT: _GetOutcome.ValueType  # 4
     """A negative entry: the key was Set with `absent`, because the origin has no value for it."""
@@ -78,7 +78,7 @@ GET_OUTCOME_MISS: GetOutcome.ValueType  # 2
 """There is no such entry, or it has expired."""
 GET_OUTCOME_STALE: GetOutcome.ValueType  # 3
 """The entry has outlived its time to live but is within its stale_seconds; or within its
-stale_if_error_seconds, and its load has failed.
+stale_if_error_seconds, and its origin has an outage.
 """
 GET_OUTCOME_ABSENT: GetOutcome.ValueType  # 4
 """A negative entry: the key was Set with `absent`, because the origin has no value for it."""
@@ -195,6 +195,48 @@ TOUCH_OUTCOME_TOUCHED: TouchOutcome.ValueType  # 1
 TOUCH_OUTCOME_NOT_FOUND: TouchOutcome.ValueType  # 2
 """There is no such entry, or it has expired."""
 Global___TouchOutcome: _TypeAlias = TouchOutcome  # noqa: Y015
+
+class _ErrorKind:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _ErrorKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorKind.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    ERROR_KIND_UNSPECIFIED: _ErrorKind.ValueType  # 0
+    """As OUTAGE."""
+    ERROR_KIND_OUTAGE: _ErrorKind.ValueType  # 1
+    """The origin could not answer: a timeout, a refused or lost connection, a database driver's operational error,
+    HTTP 408, 429 or 5xx, UNAVAILABLE, DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED, or a load that this cache has refused.
+    This caller, and the key's other callers for a while, get the old value if there is one.
+    """
+    ERROR_KIND_ANSWER: _ErrorKind.ValueType  # 2
+    """The origin has answered with a refusal: any other HTTP 4xx, "no rows", NOT_FOUND, PERMISSION_DENIED and the like.
+    It is no failure, and each waiting caller loads for itself. An entry from before the lease loses its stale periods.
+    """
+    ERROR_KIND_OTHER: _ErrorKind.ValueType  # 3
+    """Any other error, such as a bug, UNKNOWN, INTERNAL, CANCELLED, ABORTED or DATA_LOSS. It counts as a failure, but
+    nobody gets an old value for it. To get one all the same, report the error as an OUTAGE.
+    """
+
+class ErrorKind(_ErrorKind, metaclass=_ErrorKindEnumTypeWrapper):
+    """What a loader's error means. An old value answers an outage, and never replaces the application's own answer."""
+
+ERROR_KIND_UNSPECIFIED: ErrorKind.ValueType  # 0
+"""As OUTAGE."""
+ERROR_KIND_OUTAGE: ErrorKind.ValueType  # 1
+"""The origin could not answer: a timeout, a refused or lost connection, a database driver's operational error,
+HTTP 408, 429 or 5xx, UNAVAILABLE, DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED, or a load that this cache has refused.
+This caller, and the key's other callers for a while, get the old value if there is one.
+"""
+ERROR_KIND_ANSWER: ErrorKind.ValueType  # 2
+"""The origin has answered with a refusal: any other HTTP 4xx, "no rows", NOT_FOUND, PERMISSION_DENIED and the like.
+It is no failure, and each waiting caller loads for itself. An entry from before the lease loses its stale periods.
+"""
+ERROR_KIND_OTHER: ErrorKind.ValueType  # 3
+"""Any other error, such as a bug, UNKNOWN, INTERNAL, CANCELLED, ABORTED or DATA_LOSS. It counts as a failure, but
+nobody gets an old value for it. To get one all the same, report the error as an OUTAGE.
+"""
+Global___ErrorKind: _TypeAlias = ErrorKind  # noqa: Y015
 
 class _ReleaseLeaseOutcome:
     ValueType = _typing.NewType("ValueType", _builtins.int)
@@ -369,7 +411,8 @@ class SetRequest(_message.Message):
     """
     stale_if_error_seconds: _builtins.float
     """How long after ttl_seconds the entry is kept as a fallback: reads return MISS, but STALE after a failed load. No
-    effect if stale_seconds is longer. 0 as for stale_seconds.
+    effect if stale_seconds is longer. 0 means not at all, unless the value has a lease_token, and the settings of a
+    namespace that evicts give a default.
     """
     absent: _builtins.bool
     """True: stores a negative entry, which records that the origin has no value; reads return ABSENT. `value` must be
@@ -578,26 +621,34 @@ class GetOrLeaseRequest(_message.Message):
     KEY_FIELD_NUMBER: _builtins.int
     IN_LOADER_FIELD_NUMBER: _builtins.int
     LEASE_SECONDS_FIELD_NUMBER: _builtins.int
+    LOADING_KEYS_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key, 1 to 3,072 bytes."""
     in_loader: _builtins.bool
-    """True: the caller needs this value to build another cached one, as in GetRequest. Its load then passes the limit on
-    loads, which could otherwise make the caller wait for itself.
+    """True: the caller needs this value to build another cached one, as in GetRequest. Without loading_keys, its load
+    passes the limit on loads of any origin. Prefer loading_keys.
     """
     lease_seconds: _builtins.float
     """The longest that the load may take, 0.1 to 3,600 seconds; 0 for the namespace's lease_seconds, by default 10.
     After that time another caller may load too, and the first Set wins. If this caller dies, the others wait so long.
     """
+    @_builtins.property
+    def loading_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The keys of all loads that this call is a part of, at most 10,000. They imply in_loader. If one has the same origin
+        as `key`, the load shares its permit. Otherwise it needs one of its own under max_concurrent_loads.
+        """
+
     def __init__(
         self,
         *,
         key: _builtins.str = ...,
         in_loader: _builtins.bool = ...,
         lease_seconds: _builtins.float = ...,
+        loading_keys: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["in_loader", b"in_loader", "key", b"key", "lease_seconds", b"lease_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["in_loader", b"in_loader", "key", b"key", "lease_seconds", b"lease_seconds", "loading_keys", b"loading_keys"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -652,6 +703,7 @@ class ReleaseLeaseRequest(_message.Message):
     ERROR_FIELD_NUMBER: _builtins.int
     NOT_CACHEABLE_FIELD_NUMBER: _builtins.int
     TAGS_FIELD_NUMBER: _builtins.int
+    ERROR_KIND_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key, 1 to 3,072 bytes."""
     lease_token: _builtins.bytes
@@ -664,6 +716,8 @@ class ReleaseLeaseRequest(_message.Message):
     """
     not_cacheable: _builtins.str
     """Not empty: the value was loaded, but is not cached for this reason, which ExplainService shows. Cut as `error`."""
+    error_kind: Global___ErrorKind.ValueType
+    """With `error`: what it means, which decides whether an old value may take its place."""
     @_builtins.property
     def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """With `error`: the tags that the value would have had, as in SetRequest. Invalidating one ends the pause."""
@@ -676,10 +730,11 @@ class ReleaseLeaseRequest(_message.Message):
         error: _builtins.str = ...,
         not_cacheable: _builtins.str = ...,
         tags: _abc.Iterable[_builtins.str] | None = ...,
+        error_kind: Global___ErrorKind.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "key", b"key", "lease_token", b"lease_token", "not_cacheable", b"not_cacheable", "tags", b"tags"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "error_kind", b"error_kind", "key", b"key", "lease_token", b"lease_token", "not_cacheable", b"not_cacheable", "tags", b"tags"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -697,8 +752,8 @@ class ReleaseLeaseResponse(_message.Message):
     """The outcome."""
     @_builtins.property
     def fallback(self) -> Global___GetResponse:
-        """An entry to use instead: after a failed load, a STALE one within its stale_seconds or stale_if_error_seconds;
-        or one that was written meanwhile. Unset if there is none.
+        """An entry to use instead: after an outage, a STALE one within its stale_seconds or stale_if_error_seconds; or a
+        fresh one. Unset if there is none, and after an answer.
         """
 
     def __init__(

@@ -64,7 +64,8 @@ class CacheServiceStub:
     With a lease_token, query your database, and then make one of these calls with the key and that token:
       - The row exists: Set, with `value` and ttl_seconds.
       - It does not exist: Set, with `absent` and ttl_seconds.
-      - The query has failed: ReleaseLease, with `error`. Use its `fallback`, if it has one.
+      - The query has failed: ReleaseLease, with `error` and `error_kind`. Use its `fallback`, if it has one.
+    Make that call with a deadline of its own, even if your own caller has left.
     Use what you have loaded even if Set fails or stores nothing, and never repeat that Set without the token.
     Whoever changes the row calls Delete after the commit.
 
@@ -140,7 +141,8 @@ class CacheServiceAsyncStub(CacheServiceStub):
     With a lease_token, query your database, and then make one of these calls with the key and that token:
       - The row exists: Set, with `value` and ttl_seconds.
       - It does not exist: Set, with `absent` and ttl_seconds.
-      - The query has failed: ReleaseLease, with `error`. Use its `fallback`, if it has one.
+      - The query has failed: ReleaseLease, with `error` and `error_kind`. Use its `fallback`, if it has one.
+    Make that call with a deadline of its own, even if your own caller has left.
     Use what you have loaded even if Set fails or stores nothing, and never repeat that Set without the token.
     Whoever changes the row calls Delete after the commit.
 
@@ -243,7 +245,8 @@ class CacheServiceServicer(metaclass=_abc_1.ABCMeta):
         With a lease_token, query your database, and then make one of these calls with the key and that token:
           - The row exists: Set, with `value` and ttl_seconds.
           - It does not exist: Set, with `absent` and ttl_seconds.
-          - The query has failed: ReleaseLease, with `error`. Use its `fallback`, if it has one.
+          - The query has failed: ReleaseLease, with `error` and `error_kind`. Use its `fallback`, if it has one.
+        Make that call with a deadline of its own, even if your own caller has left.
         Use what you have loaded even if Set fails or stores nothing, and never repeat that Set without the token.
         Whoever changes the row calls Delete after the commit.
 

@@ -17,6 +17,11 @@ if sys.version_info >= (3, 11):
 else:
     from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
+if sys.version_info >= (3, 13):
+    from warnings import deprecated as _deprecated
+else:
+    from typing_extensions import deprecated as _deprecated
+
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class _MemberState:
@@ -288,8 +293,16 @@ class OriginSettings(_message.Message):
     """Its name in the settings; empty for the origin of the top level."""
     max_concurrent_loads: _builtins.int
     """How many loads may run at a time, in all clients together; 0 for any number."""
-    load_brake: _builtins.bool
-    """Whether fewer may run while nearly all fail slowly."""
+    @_builtins.property
+    @_deprecated("""This field has been marked as deprecated using proto field options.""")
+    def load_brake(self) -> _builtins.bool:
+        """Never set: the brake has been removed."""
+
+    @load_brake.setter
+    @_deprecated("""This field has been marked as deprecated using proto field options.""")
+    def load_brake(self, value: _builtins.bool) -> None:
+        """Never set: the brake has been removed."""
+
     @_builtins.property
     def namespaces(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The namespaces whose values come from it."""

@@ -18,6 +18,11 @@ if sys.version_info >= (3, 11):
 else:
     from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
+if sys.version_info >= (3, 13):
+    from warnings import deprecated as _deprecated
+else:
+    from typing_extensions import deprecated as _deprecated
+
 DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
@@ -229,8 +234,16 @@ class ExplainedLoads(_message.Message):
     """Its error if it has failed, and otherwise why its value was not stored."""
     paused_seconds: _builtins.float
     """Seconds for which no further load may begin, because of the failures."""
-    brake_limit: _builtins.int
-    """Not 0: the brake lets only this many loads of the key's origin run at a time on its primary."""
+    @_builtins.property
+    @_deprecated("""This field has been marked as deprecated using proto field options.""")
+    def brake_limit(self) -> _builtins.int:
+        """Never set: the brake has been removed."""
+
+    @brake_limit.setter
+    @_deprecated("""This field has been marked as deprecated using proto field options.""")
+    def brake_limit(self, value: _builtins.int) -> None:
+        """Never set: the brake has been removed."""
+
     @_builtins.property
     def running_seconds(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
         """Seconds since each load in progress began, the oldest first."""

@@ -257,6 +257,8 @@ class LeaseOptions(_message.Message):
     REFRESH_DUE_FIELD_NUMBER: _builtins.int
     TOKENLESS_FIELD_NUMBER: _builtins.int
     CANNOT_WAIT_FIELD_NUMBER: _builtins.int
+    NEEDS_PERMIT_FIELD_NUMBER: _builtins.int
+    WAITING_NODE_FIELD_NUMBER: _builtins.int
     wait_ms: _builtins.int
     """How long to wait for another caller's load, 0 to 60,000 milliseconds. The call's deadline must allow for it. A
     node with too many waiting callers responds at once.
@@ -285,7 +287,7 @@ class LeaseOptions(_message.Message):
     been counted, so this key is not held back.
     """
     unbraked: _builtins.bool
-    """True: the load needs no place under max_concurrent_loads or the brake, as one inside a loader."""
+    """True: the load needs no permit under max_concurrent_loads, because it is part of one that has a permit."""
     refresh_due: _builtins.bool
     """True: the caller has a copy, and has drawn its early refresh; see GetResponse.refresh_ms. The node does not draw again."""
     tokenless: _builtins.bool
@@ -296,6 +298,10 @@ class LeaseOptions(_message.Message):
     """True: the caller will load after any miss. Under max_concurrent_loads it then gets a lease and a place beside
     another load of the key, or is held back.
     """
+    needs_permit: _builtins.bool
+    """True: the load needs a permit although the read has in_loader, because no enclosing load has the same origin."""
+    waiting_node: _builtins.str
+    """Only between nodes: the node at which the caller waits. The key's primary tells it when to read again."""
     def __init__(
         self,
         *,
@@ -310,10 +316,12 @@ class LeaseOptions(_message.Message):
         refresh_due: _builtins.bool = ...,
         tokenless: _builtins.bool = ...,
         cannot_wait: _builtins.bool = ...,
+        needs_permit: _builtins.bool = ...,
+        waiting_node: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cannot_wait", b"cannot_wait", "exclusive", b"exclusive", "joins_query", b"joins_query", "query_id", b"query_id", "refresh_due", b"refresh_due", "short_first", b"short_first", "spares_origin", b"spares_origin", "tokenless", b"tokenless", "unbraked", b"unbraked", "verifies", b"verifies", "wait_ms", b"wait_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cannot_wait", b"cannot_wait", "exclusive", b"exclusive", "joins_query", b"joins_query", "needs_permit", b"needs_permit", "query_id", b"query_id", "refresh_due", b"refresh_due", "short_first", b"short_first", "spares_origin", b"spares_origin", "tokenless", b"tokenless", "unbraked", b"unbraked", "verifies", b"verifies", "wait_ms", b"wait_ms", "waiting_node", b"waiting_node"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -334,7 +342,7 @@ class LoadFailure(_message.Message):
     retry_after_ms: _builtins.int
     """Milliseconds until the next caller is given the lease; 0 when that may be at once."""
     may_wait: _builtins.bool
-    """True: the load is held back by max_concurrent_loads, max_loads_per_second or the brake, and `error` says by which.
+    """True: the load is held back by max_concurrent_loads or max_loads_per_second, and `error` says by which.
     Waiting callers get leases in turn. retry_after_ms is the time after which to ask again.
     """
     queue_stands: _builtins.bool
@@ -672,14 +680,17 @@ class ReleaseLeaseRequest(_message.Message):
     ERROR_FIELD_NUMBER: _builtins.int
     NOT_CACHEABLE_FIELD_NUMBER: _builtins.int
     TAGS_FIELD_NUMBER: _builtins.int
+    ERROR_KIND_FIELD_NUMBER: _builtins.int
     VERIFICATION_FIELD_NUMBER: _builtins.int
     TOO_LARGE_FIELD_NUMBER: _builtins.int
     WAITED_MS_FIELD_NUMBER: _builtins.int
     STILL_LOADING_FIELD_NUMBER: _builtins.int
+    PERMIT_MS_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     lease_token: _builtins.bytes
     error: _builtins.str
     not_cacheable: _builtins.str
+    error_kind: _cache_pb2.ErrorKind.ValueType
     too_large: _builtins.bool
     """True: the value could not be stored, because it is too large. lease_token may be empty then."""
     waited_ms: _builtins.int
@@ -688,6 +699,8 @@ class ReleaseLeaseRequest(_message.Message):
     """True: the loader was told to stop, but has not returned yet. The lease ends, and the load keeps its place at
     its origin. Release it again, without this field, when the loader has returned.
     """
+    permit_ms: _builtins.int
+    """With still_loading: as in HeldLease. The caller goes on renewing the lease, which then keeps only the permit."""
     @_builtins.property
     def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -702,14 +715,16 @@ class ReleaseLeaseRequest(_message.Message):
         error: _builtins.str = ...,
         not_cacheable: _builtins.str = ...,
         tags: _abc.Iterable[_builtins.str] | None = ...,
+        error_kind: _cache_pb2.ErrorKind.ValueType = ...,
         verification: Global___Verification | None = ...,
         too_large: _builtins.bool = ...,
         waited_ms: _builtins.int = ...,
         still_loading: _builtins.bool = ...,
+        permit_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["verification", b"verification"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "key", b"key", "lease_token", b"lease_token", "not_cacheable", b"not_cacheable", "still_loading", b"still_loading", "tags", b"tags", "too_large", b"too_large", "verification", b"verification", "waited_ms", b"waited_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "error_kind", b"error_kind", "key", b"key", "lease_token", b"lease_token", "not_cacheable", b"not_cacheable", "permit_ms", b"permit_ms", "still_loading", b"still_loading", "tags", b"tags", "too_large", b"too_large", "verification", b"verification", "waited_ms", b"waited_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -784,19 +799,25 @@ class HeldLease(_message.Message):
 
     KEY_FIELD_NUMBER: _builtins.int
     LEASE_TOKEN_FIELD_NUMBER: _builtins.int
+    PERMIT_MS_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key, 1 to 3,072 bytes."""
     lease_token: _builtins.bytes
     """The lease's token."""
+    permit_ms: _builtins.int
+    """Not 0: the load's permit is free unless the next renewal comes within this many milliseconds, so that a process
+    that ends does not keep it. The lease lasts for its lease_ms all the same, and a late renewal takes the permit back.
+    """
     def __init__(
         self,
         *,
         key: _builtins.str = ...,
         lease_token: _builtins.bytes = ...,
+        permit_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "lease_token", b"lease_token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "lease_token", b"lease_token", "permit_ms", b"permit_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1485,6 +1506,7 @@ class ExchangeRequest(_message.Message):
     DEADLINE_MS_FIELD_NUMBER: _builtins.int
     ATTEMPT_FIELD_NUMBER: _builtins.int
     REQUEST_OFFSETS_FIELD_NUMBER: _builtins.int
+    TRACESTATES_FIELD_NUMBER: _builtins.int
     batch_id: _builtins.int
     """Chosen by the caller, unique among its batches in flight on this stream."""
     timeout_ms: _builtins.int
@@ -1540,6 +1562,10 @@ class ExchangeRequest(_message.Message):
     def request_offsets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The offset of each row, for a retry of some rows of a batch. Empty means 0, 1, 2 and so on."""
 
+    @_builtins.property
+    def tracestates(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The W3C `tracestate` of each of the traceparents, of at most 512 bytes. Empty if none has one."""
+
     def __init__(
         self,
         *,
@@ -1556,10 +1582,11 @@ class ExchangeRequest(_message.Message):
         deadline_ms: _builtins.int = ...,
         attempt: _cache_pb2.Attempt | None = ...,
         request_offsets: _abc.Iterable[_builtins.int] | None = ...,
+        tracestates: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "batch", b"batch", "delete", b"delete", "flat", b"flat", "get", b"get", "operations", b"operations", "set", b"set", "track", b"track"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "batch", b"batch", "batch_id", b"batch_id", "deadline_ms", b"deadline_ms", "delete", b"delete", "flat", b"flat", "get", b"get", "more", b"more", "operations", b"operations", "request_offsets", b"request_offsets", "set", b"set", "timeout_ms", b"timeout_ms", "traceparents", b"traceparents", "track", b"track"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "batch", b"batch", "batch_id", b"batch_id", "deadline_ms", b"deadline_ms", "delete", b"delete", "flat", b"flat", "get", b"get", "more", b"more", "operations", b"operations", "request_offsets", b"request_offsets", "set", b"set", "timeout_ms", b"timeout_ms", "traceparents", b"traceparents", "tracestates", b"tracestates", "track", b"track"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_batch: _TypeAlias = _typing.Literal["get", "set", "delete", "operations", "flat", "track"]  # noqa: Y015
     _WhichOneofArgType_batch: _TypeAlias = _typing.Literal["batch", b"batch"]  # noqa: Y015

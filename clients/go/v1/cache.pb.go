@@ -89,7 +89,7 @@ const (
 	// There is no such entry, or it has expired.
 	GetOutcome_GET_OUTCOME_MISS GetOutcome = 2
 	// The entry has outlived its time to live but is within its stale_seconds; or within its
-	// stale_if_error_seconds, and its load has failed.
+	// stale_if_error_seconds, and its origin has an outage.
 	GetOutcome_GET_OUTCOME_STALE GetOutcome = 3
 	// A negative entry: the key was Set with `absent`, because the origin has no value for it.
 	GetOutcome_GET_OUTCOME_ABSENT GetOutcome = 4
@@ -365,6 +365,67 @@ func (TouchOutcome) EnumDescriptor() ([]byte, []int) {
 	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{5}
 }
 
+// What a loader's error means. An old value answers an outage, and never replaces the application's own answer.
+type ErrorKind int32
+
+const (
+	// As OUTAGE.
+	ErrorKind_ERROR_KIND_UNSPECIFIED ErrorKind = 0
+	// The origin could not answer: a timeout, a refused or lost connection, a database driver's operational error,
+	// HTTP 408, 429 or 5xx, UNAVAILABLE, DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED, or a load that this cache has refused.
+	// This caller, and the key's other callers for a while, get the old value if there is one.
+	ErrorKind_ERROR_KIND_OUTAGE ErrorKind = 1
+	// The origin has answered with a refusal: any other HTTP 4xx, "no rows", NOT_FOUND, PERMISSION_DENIED and the like.
+	// It is no failure, and each waiting caller loads for itself. An entry from before the lease loses its stale periods.
+	ErrorKind_ERROR_KIND_ANSWER ErrorKind = 2
+	// Any other error, such as a bug, UNKNOWN, INTERNAL, CANCELLED, ABORTED or DATA_LOSS. It counts as a failure, but
+	// nobody gets an old value for it. To get one all the same, report the error as an OUTAGE.
+	ErrorKind_ERROR_KIND_OTHER ErrorKind = 3
+)
+
+// Enum value maps for ErrorKind.
+var (
+	ErrorKind_name = map[int32]string{
+		0: "ERROR_KIND_UNSPECIFIED",
+		1: "ERROR_KIND_OUTAGE",
+		2: "ERROR_KIND_ANSWER",
+		3: "ERROR_KIND_OTHER",
+	}
+	ErrorKind_value = map[string]int32{
+		"ERROR_KIND_UNSPECIFIED": 0,
+		"ERROR_KIND_OUTAGE":      1,
+		"ERROR_KIND_ANSWER":      2,
+		"ERROR_KIND_OTHER":       3,
+	}
+)
+
+func (x ErrorKind) Enum() *ErrorKind {
+	p := new(ErrorKind)
+	*p = x
+	return p
+}
+
+func (x ErrorKind) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (ErrorKind) Descriptor() protoreflect.EnumDescriptor {
+	return file_cacheservice_v1_cache_proto_enumTypes[6].Descriptor()
+}
+
+func (ErrorKind) Type() protoreflect.EnumType {
+	return &file_cacheservice_v1_cache_proto_enumTypes[6]
+}
+
+func (x ErrorKind) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use ErrorKind.Descriptor instead.
+func (ErrorKind) EnumDescriptor() ([]byte, []int) {
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{6}
+}
+
 // The outcome of ReleaseLease.
 type ReleaseLeaseOutcome int32
 
@@ -402,11 +463,11 @@ func (x ReleaseLeaseOutcome) String() string {
 }
 
 func (ReleaseLeaseOutcome) Descriptor() protoreflect.EnumDescriptor {
-	return file_cacheservice_v1_cache_proto_enumTypes[6].Descriptor()
+	return file_cacheservice_v1_cache_proto_enumTypes[7].Descriptor()
 }
 
 func (ReleaseLeaseOutcome) Type() protoreflect.EnumType {
-	return &file_cacheservice_v1_cache_proto_enumTypes[6]
+	return &file_cacheservice_v1_cache_proto_enumTypes[7]
 }
 
 func (x ReleaseLeaseOutcome) Number() protoreflect.EnumNumber {
@@ -415,7 +476,7 @@ func (x ReleaseLeaseOutcome) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ReleaseLeaseOutcome.Descriptor instead.
 func (ReleaseLeaseOutcome) EnumDescriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{6}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{7}
 }
 
 // Asks for one entry.
@@ -639,7 +700,8 @@ type SetRequest struct {
 	// whose Set failed this way may have been stored all the same.
 	MinReplicas uint32 `protobuf:"varint,11,opt,name=min_replicas,json=minReplicas,proto3" json:"min_replicas,omitempty"`
 	// How long after ttl_seconds the entry is kept as a fallback: reads return MISS, but STALE after a failed load. No
-	// effect if stale_seconds is longer. 0 as for stale_seconds.
+	// effect if stale_seconds is longer. 0 means not at all, unless the value has a lease_token, and the settings of a
+	// namespace that evicts give a default.
 	StaleIfErrorSeconds float64 `protobuf:"fixed64,12,opt,name=stale_if_error_seconds,json=staleIfErrorSeconds,proto3" json:"stale_if_error_seconds,omitempty"`
 	// True: stores a negative entry, which records that the origin has no value; reads return ABSENT. `value` must be
 	// empty. With ttl_seconds 0 it lives for the namespace's absent_ttl_seconds (1), and is not stored if that is 0.
@@ -1143,12 +1205,15 @@ type GetOrLeaseRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The key, 1 to 3,072 bytes.
 	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	// True: the caller needs this value to build another cached one, as in GetRequest. Its load then passes the limit on
-	// loads, which could otherwise make the caller wait for itself.
+	// True: the caller needs this value to build another cached one, as in GetRequest. Without loading_keys, its load
+	// passes the limit on loads of any origin. Prefer loading_keys.
 	InLoader bool `protobuf:"varint,2,opt,name=in_loader,json=inLoader,proto3" json:"in_loader,omitempty"`
 	// The longest that the load may take, 0.1 to 3,600 seconds; 0 for the namespace's lease_seconds, by default 10.
 	// After that time another caller may load too, and the first Set wins. If this caller dies, the others wait so long.
-	LeaseSeconds  float64 `protobuf:"fixed64,3,opt,name=lease_seconds,json=leaseSeconds,proto3" json:"lease_seconds,omitempty"`
+	LeaseSeconds float64 `protobuf:"fixed64,3,opt,name=lease_seconds,json=leaseSeconds,proto3" json:"lease_seconds,omitempty"`
+	// The keys of all loads that this call is a part of, at most 10,000. They imply in_loader. If one has the same origin
+	// as `key`, the load shares its permit. Otherwise it needs one of its own under max_concurrent_loads.
+	LoadingKeys   []string `protobuf:"bytes,4,rep,name=loading_keys,json=loadingKeys,proto3" json:"loading_keys,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1202,6 +1267,13 @@ func (x *GetOrLeaseRequest) GetLeaseSeconds() float64 {
 		return x.LeaseSeconds
 	}
 	return 0
+}
+
+func (x *GetOrLeaseRequest) GetLoadingKeys() []string {
+	if x != nil {
+		return x.LoadingKeys
+	}
+	return nil
 }
 
 // The value, or the duty to load it. Look at lease_token first.
@@ -1294,7 +1366,9 @@ type ReleaseLeaseRequest struct {
 	// Not empty: the value was loaded, but is not cached for this reason, which ExplainService shows. Cut as `error`.
 	NotCacheable string `protobuf:"bytes,4,opt,name=not_cacheable,json=notCacheable,proto3" json:"not_cacheable,omitempty"`
 	// With `error`: the tags that the value would have had, as in SetRequest. Invalidating one ends the pause.
-	Tags          []string `protobuf:"bytes,5,rep,name=tags,proto3" json:"tags,omitempty"`
+	Tags []string `protobuf:"bytes,5,rep,name=tags,proto3" json:"tags,omitempty"`
+	// With `error`: what it means, which decides whether an old value may take its place.
+	ErrorKind     ErrorKind `protobuf:"varint,6,opt,name=error_kind,json=errorKind,proto3,enum=cacheservice.v1.ErrorKind" json:"error_kind,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1364,13 +1438,20 @@ func (x *ReleaseLeaseRequest) GetTags() []string {
 	return nil
 }
 
+func (x *ReleaseLeaseRequest) GetErrorKind() ErrorKind {
+	if x != nil {
+		return x.ErrorKind
+	}
+	return ErrorKind_ERROR_KIND_UNSPECIFIED
+}
+
 // The response to a ReleaseLease.
 type ReleaseLeaseResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The outcome.
 	Outcome ReleaseLeaseOutcome `protobuf:"varint,1,opt,name=outcome,proto3,enum=cacheservice.v1.ReleaseLeaseOutcome" json:"outcome,omitempty"`
-	// An entry to use instead: after a failed load, a STALE one within its stale_seconds or stale_if_error_seconds;
-	// or one that was written meanwhile. Unset if there is none.
+	// An entry to use instead: after an outage, a STALE one within its stale_seconds or stale_if_error_seconds; or a
+	// fresh one. Unset if there is none, and after an answer.
 	Fallback      *GetResponse `protobuf:"bytes,2,opt,name=fallback,proto3" json:"fallback,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3359,24 +3440,27 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\aattempt\x18\x03 \x01(\v2\x18.cacheservice.v1.AttemptR\aattempt\"b\n" +
 	"\rTouchResponse\x127\n" +
 	"\aoutcome\x18\x01 \x01(\x0e2\x1d.cacheservice.v1.TouchOutcomeR\aoutcome\x12\x18\n" +
-	"\aversion\x18\x02 \x01(\x04R\aversion\"g\n" +
+	"\aversion\x18\x02 \x01(\x04R\aversion\"\x8a\x01\n" +
 	"\x11GetOrLeaseRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x1b\n" +
 	"\tin_loader\x18\x02 \x01(\bR\binLoader\x12#\n" +
-	"\rlease_seconds\x18\x03 \x01(\x01R\fleaseSeconds\"\xad\x01\n" +
+	"\rlease_seconds\x18\x03 \x01(\x01R\fleaseSeconds\x12!\n" +
+	"\floading_keys\x18\x04 \x03(\tR\vloadingKeys\"\xad\x01\n" +
 	"\x12GetOrLeaseResponse\x125\n" +
 	"\aoutcome\x18\x01 \x01(\x0e2\x1b.cacheservice.v1.GetOutcomeR\aoutcome\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\x12\x1f\n" +
 	"\vlease_token\x18\x03 \x01(\fR\n" +
 	"leaseToken\x12)\n" +
-	"\x10recently_changed\x18\x04 \x01(\bR\x0frecentlyChanged\"\x97\x01\n" +
+	"\x10recently_changed\x18\x04 \x01(\bR\x0frecentlyChanged\"\xd2\x01\n" +
 	"\x13ReleaseLeaseRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x1f\n" +
 	"\vlease_token\x18\x02 \x01(\fR\n" +
 	"leaseToken\x12\x14\n" +
 	"\x05error\x18\x03 \x01(\tR\x05error\x12#\n" +
 	"\rnot_cacheable\x18\x04 \x01(\tR\fnotCacheable\x12\x12\n" +
-	"\x04tags\x18\x05 \x03(\tR\x04tags\"\x90\x01\n" +
+	"\x04tags\x18\x05 \x03(\tR\x04tags\x129\n" +
+	"\n" +
+	"error_kind\x18\x06 \x01(\x0e2\x1a.cacheservice.v1.ErrorKindR\terrorKind\"\x90\x01\n" +
 	"\x14ReleaseLeaseResponse\x12>\n" +
 	"\aoutcome\x18\x01 \x01(\x0e2$.cacheservice.v1.ReleaseLeaseOutcomeR\aoutcome\x128\n" +
 	"\bfallback\x18\x02 \x01(\v2\x1c.cacheservice.v1.GetResponseR\bfallback\"\xc8\x01\n" +
@@ -3531,7 +3615,12 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\fTouchOutcome\x12\x1d\n" +
 	"\x19TOUCH_OUTCOME_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15TOUCH_OUTCOME_TOUCHED\x10\x01\x12\x1b\n" +
-	"\x17TOUCH_OUTCOME_NOT_FOUND\x10\x02*\x83\x01\n" +
+	"\x17TOUCH_OUTCOME_NOT_FOUND\x10\x02*k\n" +
+	"\tErrorKind\x12\x1a\n" +
+	"\x16ERROR_KIND_UNSPECIFIED\x10\x00\x12\x15\n" +
+	"\x11ERROR_KIND_OUTAGE\x10\x01\x12\x15\n" +
+	"\x11ERROR_KIND_ANSWER\x10\x02\x12\x14\n" +
+	"\x10ERROR_KIND_OTHER\x10\x03*\x83\x01\n" +
 	"\x13ReleaseLeaseOutcome\x12%\n" +
 	"!RELEASE_LEASE_OUTCOME_UNSPECIFIED\x10\x00\x12\"\n" +
 	"\x1eRELEASE_LEASE_OUTCOME_RELEASED\x10\x01\x12!\n" +
@@ -3567,7 +3656,7 @@ func file_cacheservice_v1_cache_proto_rawDescGZIP() []byte {
 	return file_cacheservice_v1_cache_proto_rawDescData
 }
 
-var file_cacheservice_v1_cache_proto_enumTypes = make([]protoimpl.EnumInfo, 7)
+var file_cacheservice_v1_cache_proto_enumTypes = make([]protoimpl.EnumInfo, 8)
 var file_cacheservice_v1_cache_proto_msgTypes = make([]protoimpl.MessageInfo, 38)
 var file_cacheservice_v1_cache_proto_goTypes = []any{
 	(ReadPreference)(0),              // 0: cacheservice.v1.ReadPreference
@@ -3576,112 +3665,114 @@ var file_cacheservice_v1_cache_proto_goTypes = []any{
 	(NotStoredReason)(0),             // 3: cacheservice.v1.NotStoredReason
 	(DeleteOutcome)(0),               // 4: cacheservice.v1.DeleteOutcome
 	(TouchOutcome)(0),                // 5: cacheservice.v1.TouchOutcome
-	(ReleaseLeaseOutcome)(0),         // 6: cacheservice.v1.ReleaseLeaseOutcome
-	(*GetRequest)(nil),               // 7: cacheservice.v1.GetRequest
-	(*GetResponse)(nil),              // 8: cacheservice.v1.GetResponse
-	(*SetRequest)(nil),               // 9: cacheservice.v1.SetRequest
-	(*SetResponse)(nil),              // 10: cacheservice.v1.SetResponse
-	(*DeleteRequest)(nil),            // 11: cacheservice.v1.DeleteRequest
-	(*DeleteResponse)(nil),           // 12: cacheservice.v1.DeleteResponse
-	(*TouchRequest)(nil),             // 13: cacheservice.v1.TouchRequest
-	(*TouchResponse)(nil),            // 14: cacheservice.v1.TouchResponse
-	(*GetOrLeaseRequest)(nil),        // 15: cacheservice.v1.GetOrLeaseRequest
-	(*GetOrLeaseResponse)(nil),       // 16: cacheservice.v1.GetOrLeaseResponse
-	(*ReleaseLeaseRequest)(nil),      // 17: cacheservice.v1.ReleaseLeaseRequest
-	(*ReleaseLeaseResponse)(nil),     // 18: cacheservice.v1.ReleaseLeaseResponse
-	(*IncrementRequest)(nil),         // 19: cacheservice.v1.IncrementRequest
-	(*IncrementResponse)(nil),        // 20: cacheservice.v1.IncrementResponse
-	(*RateLimitRequest)(nil),         // 21: cacheservice.v1.RateLimitRequest
-	(*RateLimitResponse)(nil),        // 22: cacheservice.v1.RateLimitResponse
-	(*BatchGetRequest)(nil),          // 23: cacheservice.v1.BatchGetRequest
-	(*BatchGetResponse)(nil),         // 24: cacheservice.v1.BatchGetResponse
-	(*GetResult)(nil),                // 25: cacheservice.v1.GetResult
-	(*BatchSetRequest)(nil),          // 26: cacheservice.v1.BatchSetRequest
-	(*BatchSetResponse)(nil),         // 27: cacheservice.v1.BatchSetResponse
-	(*SetResult)(nil),                // 28: cacheservice.v1.SetResult
-	(*BatchDeleteRequest)(nil),       // 29: cacheservice.v1.BatchDeleteRequest
-	(*BatchDeleteResponse)(nil),      // 30: cacheservice.v1.BatchDeleteResponse
-	(*DeleteResult)(nil),             // 31: cacheservice.v1.DeleteResult
-	(*InvalidateTagRequest)(nil),     // 32: cacheservice.v1.InvalidateTagRequest
-	(*InvalidateTagResponse)(nil),    // 33: cacheservice.v1.InvalidateTagResponse
-	(*InvalidatePrefixRequest)(nil),  // 34: cacheservice.v1.InvalidatePrefixRequest
-	(*InvalidatePrefixResponse)(nil), // 35: cacheservice.v1.InvalidatePrefixResponse
-	(*ScanRequest)(nil),              // 36: cacheservice.v1.ScanRequest
-	(*ScanResponse)(nil),             // 37: cacheservice.v1.ScanResponse
-	(*EntryInfo)(nil),                // 38: cacheservice.v1.EntryInfo
-	(*WatchRequest)(nil),             // 39: cacheservice.v1.WatchRequest
-	(*WatchResponse)(nil),            // 40: cacheservice.v1.WatchResponse
-	(*Invalidation)(nil),             // 41: cacheservice.v1.Invalidation
-	(*Heartbeat)(nil),                // 42: cacheservice.v1.Heartbeat
-	(*Gap)(nil),                      // 43: cacheservice.v1.Gap
-	(*Attempt)(nil),                  // 44: cacheservice.v1.Attempt
-	(*status.Status)(nil),            // 45: google.rpc.Status
+	(ErrorKind)(0),                   // 6: cacheservice.v1.ErrorKind
+	(ReleaseLeaseOutcome)(0),         // 7: cacheservice.v1.ReleaseLeaseOutcome
+	(*GetRequest)(nil),               // 8: cacheservice.v1.GetRequest
+	(*GetResponse)(nil),              // 9: cacheservice.v1.GetResponse
+	(*SetRequest)(nil),               // 10: cacheservice.v1.SetRequest
+	(*SetResponse)(nil),              // 11: cacheservice.v1.SetResponse
+	(*DeleteRequest)(nil),            // 12: cacheservice.v1.DeleteRequest
+	(*DeleteResponse)(nil),           // 13: cacheservice.v1.DeleteResponse
+	(*TouchRequest)(nil),             // 14: cacheservice.v1.TouchRequest
+	(*TouchResponse)(nil),            // 15: cacheservice.v1.TouchResponse
+	(*GetOrLeaseRequest)(nil),        // 16: cacheservice.v1.GetOrLeaseRequest
+	(*GetOrLeaseResponse)(nil),       // 17: cacheservice.v1.GetOrLeaseResponse
+	(*ReleaseLeaseRequest)(nil),      // 18: cacheservice.v1.ReleaseLeaseRequest
+	(*ReleaseLeaseResponse)(nil),     // 19: cacheservice.v1.ReleaseLeaseResponse
+	(*IncrementRequest)(nil),         // 20: cacheservice.v1.IncrementRequest
+	(*IncrementResponse)(nil),        // 21: cacheservice.v1.IncrementResponse
+	(*RateLimitRequest)(nil),         // 22: cacheservice.v1.RateLimitRequest
+	(*RateLimitResponse)(nil),        // 23: cacheservice.v1.RateLimitResponse
+	(*BatchGetRequest)(nil),          // 24: cacheservice.v1.BatchGetRequest
+	(*BatchGetResponse)(nil),         // 25: cacheservice.v1.BatchGetResponse
+	(*GetResult)(nil),                // 26: cacheservice.v1.GetResult
+	(*BatchSetRequest)(nil),          // 27: cacheservice.v1.BatchSetRequest
+	(*BatchSetResponse)(nil),         // 28: cacheservice.v1.BatchSetResponse
+	(*SetResult)(nil),                // 29: cacheservice.v1.SetResult
+	(*BatchDeleteRequest)(nil),       // 30: cacheservice.v1.BatchDeleteRequest
+	(*BatchDeleteResponse)(nil),      // 31: cacheservice.v1.BatchDeleteResponse
+	(*DeleteResult)(nil),             // 32: cacheservice.v1.DeleteResult
+	(*InvalidateTagRequest)(nil),     // 33: cacheservice.v1.InvalidateTagRequest
+	(*InvalidateTagResponse)(nil),    // 34: cacheservice.v1.InvalidateTagResponse
+	(*InvalidatePrefixRequest)(nil),  // 35: cacheservice.v1.InvalidatePrefixRequest
+	(*InvalidatePrefixResponse)(nil), // 36: cacheservice.v1.InvalidatePrefixResponse
+	(*ScanRequest)(nil),              // 37: cacheservice.v1.ScanRequest
+	(*ScanResponse)(nil),             // 38: cacheservice.v1.ScanResponse
+	(*EntryInfo)(nil),                // 39: cacheservice.v1.EntryInfo
+	(*WatchRequest)(nil),             // 40: cacheservice.v1.WatchRequest
+	(*WatchResponse)(nil),            // 41: cacheservice.v1.WatchResponse
+	(*Invalidation)(nil),             // 42: cacheservice.v1.Invalidation
+	(*Heartbeat)(nil),                // 43: cacheservice.v1.Heartbeat
+	(*Gap)(nil),                      // 44: cacheservice.v1.Gap
+	(*Attempt)(nil),                  // 45: cacheservice.v1.Attempt
+	(*status.Status)(nil),            // 46: google.rpc.Status
 }
 var file_cacheservice_v1_cache_proto_depIdxs = []int32{
 	0,  // 0: cacheservice.v1.GetRequest.read_preference:type_name -> cacheservice.v1.ReadPreference
 	1,  // 1: cacheservice.v1.GetResponse.outcome:type_name -> cacheservice.v1.GetOutcome
-	44, // 2: cacheservice.v1.SetRequest.attempt:type_name -> cacheservice.v1.Attempt
+	45, // 2: cacheservice.v1.SetRequest.attempt:type_name -> cacheservice.v1.Attempt
 	2,  // 3: cacheservice.v1.SetResponse.outcome:type_name -> cacheservice.v1.SetOutcome
 	3,  // 4: cacheservice.v1.SetResponse.reason:type_name -> cacheservice.v1.NotStoredReason
-	44, // 5: cacheservice.v1.DeleteRequest.attempt:type_name -> cacheservice.v1.Attempt
+	45, // 5: cacheservice.v1.DeleteRequest.attempt:type_name -> cacheservice.v1.Attempt
 	4,  // 6: cacheservice.v1.DeleteResponse.outcome:type_name -> cacheservice.v1.DeleteOutcome
-	44, // 7: cacheservice.v1.TouchRequest.attempt:type_name -> cacheservice.v1.Attempt
+	45, // 7: cacheservice.v1.TouchRequest.attempt:type_name -> cacheservice.v1.Attempt
 	5,  // 8: cacheservice.v1.TouchResponse.outcome:type_name -> cacheservice.v1.TouchOutcome
 	1,  // 9: cacheservice.v1.GetOrLeaseResponse.outcome:type_name -> cacheservice.v1.GetOutcome
-	6,  // 10: cacheservice.v1.ReleaseLeaseResponse.outcome:type_name -> cacheservice.v1.ReleaseLeaseOutcome
-	8,  // 11: cacheservice.v1.ReleaseLeaseResponse.fallback:type_name -> cacheservice.v1.GetResponse
-	44, // 12: cacheservice.v1.IncrementRequest.attempt:type_name -> cacheservice.v1.Attempt
-	44, // 13: cacheservice.v1.RateLimitRequest.attempt:type_name -> cacheservice.v1.Attempt
-	0,  // 14: cacheservice.v1.BatchGetRequest.read_preference:type_name -> cacheservice.v1.ReadPreference
-	25, // 15: cacheservice.v1.BatchGetResponse.results:type_name -> cacheservice.v1.GetResult
-	8,  // 16: cacheservice.v1.GetResult.response:type_name -> cacheservice.v1.GetResponse
-	45, // 17: cacheservice.v1.GetResult.error:type_name -> google.rpc.Status
-	9,  // 18: cacheservice.v1.BatchSetRequest.requests:type_name -> cacheservice.v1.SetRequest
-	28, // 19: cacheservice.v1.BatchSetResponse.results:type_name -> cacheservice.v1.SetResult
-	10, // 20: cacheservice.v1.SetResult.response:type_name -> cacheservice.v1.SetResponse
-	45, // 21: cacheservice.v1.SetResult.error:type_name -> google.rpc.Status
-	31, // 22: cacheservice.v1.BatchDeleteResponse.results:type_name -> cacheservice.v1.DeleteResult
-	12, // 23: cacheservice.v1.DeleteResult.response:type_name -> cacheservice.v1.DeleteResponse
-	45, // 24: cacheservice.v1.DeleteResult.error:type_name -> google.rpc.Status
-	38, // 25: cacheservice.v1.ScanResponse.entries:type_name -> cacheservice.v1.EntryInfo
-	41, // 26: cacheservice.v1.WatchResponse.invalidation:type_name -> cacheservice.v1.Invalidation
-	42, // 27: cacheservice.v1.WatchResponse.heartbeat:type_name -> cacheservice.v1.Heartbeat
-	43, // 28: cacheservice.v1.WatchResponse.gap:type_name -> cacheservice.v1.Gap
-	7,  // 29: cacheservice.v1.CacheService.Get:input_type -> cacheservice.v1.GetRequest
-	9,  // 30: cacheservice.v1.CacheService.Set:input_type -> cacheservice.v1.SetRequest
-	11, // 31: cacheservice.v1.CacheService.Delete:input_type -> cacheservice.v1.DeleteRequest
-	13, // 32: cacheservice.v1.CacheService.Touch:input_type -> cacheservice.v1.TouchRequest
-	15, // 33: cacheservice.v1.CacheService.GetOrLease:input_type -> cacheservice.v1.GetOrLeaseRequest
-	17, // 34: cacheservice.v1.CacheService.ReleaseLease:input_type -> cacheservice.v1.ReleaseLeaseRequest
-	19, // 35: cacheservice.v1.CacheService.Increment:input_type -> cacheservice.v1.IncrementRequest
-	21, // 36: cacheservice.v1.CacheService.RateLimit:input_type -> cacheservice.v1.RateLimitRequest
-	23, // 37: cacheservice.v1.CacheService.BatchGet:input_type -> cacheservice.v1.BatchGetRequest
-	26, // 38: cacheservice.v1.CacheService.BatchSet:input_type -> cacheservice.v1.BatchSetRequest
-	29, // 39: cacheservice.v1.CacheService.BatchDelete:input_type -> cacheservice.v1.BatchDeleteRequest
-	32, // 40: cacheservice.v1.CacheService.InvalidateTag:input_type -> cacheservice.v1.InvalidateTagRequest
-	34, // 41: cacheservice.v1.CacheService.InvalidatePrefix:input_type -> cacheservice.v1.InvalidatePrefixRequest
-	36, // 42: cacheservice.v1.CacheService.Scan:input_type -> cacheservice.v1.ScanRequest
-	39, // 43: cacheservice.v1.CacheService.Watch:input_type -> cacheservice.v1.WatchRequest
-	8,  // 44: cacheservice.v1.CacheService.Get:output_type -> cacheservice.v1.GetResponse
-	10, // 45: cacheservice.v1.CacheService.Set:output_type -> cacheservice.v1.SetResponse
-	12, // 46: cacheservice.v1.CacheService.Delete:output_type -> cacheservice.v1.DeleteResponse
-	14, // 47: cacheservice.v1.CacheService.Touch:output_type -> cacheservice.v1.TouchResponse
-	16, // 48: cacheservice.v1.CacheService.GetOrLease:output_type -> cacheservice.v1.GetOrLeaseResponse
-	18, // 49: cacheservice.v1.CacheService.ReleaseLease:output_type -> cacheservice.v1.ReleaseLeaseResponse
-	20, // 50: cacheservice.v1.CacheService.Increment:output_type -> cacheservice.v1.IncrementResponse
-	22, // 51: cacheservice.v1.CacheService.RateLimit:output_type -> cacheservice.v1.RateLimitResponse
-	24, // 52: cacheservice.v1.CacheService.BatchGet:output_type -> cacheservice.v1.BatchGetResponse
-	27, // 53: cacheservice.v1.CacheService.BatchSet:output_type -> cacheservice.v1.BatchSetResponse
-	30, // 54: cacheservice.v1.CacheService.BatchDelete:output_type -> cacheservice.v1.BatchDeleteResponse
-	33, // 55: cacheservice.v1.CacheService.InvalidateTag:output_type -> cacheservice.v1.InvalidateTagResponse
-	35, // 56: cacheservice.v1.CacheService.InvalidatePrefix:output_type -> cacheservice.v1.InvalidatePrefixResponse
-	37, // 57: cacheservice.v1.CacheService.Scan:output_type -> cacheservice.v1.ScanResponse
-	40, // 58: cacheservice.v1.CacheService.Watch:output_type -> cacheservice.v1.WatchResponse
-	44, // [44:59] is the sub-list for method output_type
-	29, // [29:44] is the sub-list for method input_type
-	29, // [29:29] is the sub-list for extension type_name
-	29, // [29:29] is the sub-list for extension extendee
-	0,  // [0:29] is the sub-list for field type_name
+	6,  // 10: cacheservice.v1.ReleaseLeaseRequest.error_kind:type_name -> cacheservice.v1.ErrorKind
+	7,  // 11: cacheservice.v1.ReleaseLeaseResponse.outcome:type_name -> cacheservice.v1.ReleaseLeaseOutcome
+	9,  // 12: cacheservice.v1.ReleaseLeaseResponse.fallback:type_name -> cacheservice.v1.GetResponse
+	45, // 13: cacheservice.v1.IncrementRequest.attempt:type_name -> cacheservice.v1.Attempt
+	45, // 14: cacheservice.v1.RateLimitRequest.attempt:type_name -> cacheservice.v1.Attempt
+	0,  // 15: cacheservice.v1.BatchGetRequest.read_preference:type_name -> cacheservice.v1.ReadPreference
+	26, // 16: cacheservice.v1.BatchGetResponse.results:type_name -> cacheservice.v1.GetResult
+	9,  // 17: cacheservice.v1.GetResult.response:type_name -> cacheservice.v1.GetResponse
+	46, // 18: cacheservice.v1.GetResult.error:type_name -> google.rpc.Status
+	10, // 19: cacheservice.v1.BatchSetRequest.requests:type_name -> cacheservice.v1.SetRequest
+	29, // 20: cacheservice.v1.BatchSetResponse.results:type_name -> cacheservice.v1.SetResult
+	11, // 21: cacheservice.v1.SetResult.response:type_name -> cacheservice.v1.SetResponse
+	46, // 22: cacheservice.v1.SetResult.error:type_name -> google.rpc.Status
+	32, // 23: cacheservice.v1.BatchDeleteResponse.results:type_name -> cacheservice.v1.DeleteResult
+	13, // 24: cacheservice.v1.DeleteResult.response:type_name -> cacheservice.v1.DeleteResponse
+	46, // 25: cacheservice.v1.DeleteResult.error:type_name -> google.rpc.Status
+	39, // 26: cacheservice.v1.ScanResponse.entries:type_name -> cacheservice.v1.EntryInfo
+	42, // 27: cacheservice.v1.WatchResponse.invalidation:type_name -> cacheservice.v1.Invalidation
+	43, // 28: cacheservice.v1.WatchResponse.heartbeat:type_name -> cacheservice.v1.Heartbeat
+	44, // 29: cacheservice.v1.WatchResponse.gap:type_name -> cacheservice.v1.Gap
+	8,  // 30: cacheservice.v1.CacheService.Get:input_type -> cacheservice.v1.GetRequest
+	10, // 31: cacheservice.v1.CacheService.Set:input_type -> cacheservice.v1.SetRequest
+	12, // 32: cacheservice.v1.CacheService.Delete:input_type -> cacheservice.v1.DeleteRequest
+	14, // 33: cacheservice.v1.CacheService.Touch:input_type -> cacheservice.v1.TouchRequest
+	16, // 34: cacheservice.v1.CacheService.GetOrLease:input_type -> cacheservice.v1.GetOrLeaseRequest
+	18, // 35: cacheservice.v1.CacheService.ReleaseLease:input_type -> cacheservice.v1.ReleaseLeaseRequest
+	20, // 36: cacheservice.v1.CacheService.Increment:input_type -> cacheservice.v1.IncrementRequest
+	22, // 37: cacheservice.v1.CacheService.RateLimit:input_type -> cacheservice.v1.RateLimitRequest
+	24, // 38: cacheservice.v1.CacheService.BatchGet:input_type -> cacheservice.v1.BatchGetRequest
+	27, // 39: cacheservice.v1.CacheService.BatchSet:input_type -> cacheservice.v1.BatchSetRequest
+	30, // 40: cacheservice.v1.CacheService.BatchDelete:input_type -> cacheservice.v1.BatchDeleteRequest
+	33, // 41: cacheservice.v1.CacheService.InvalidateTag:input_type -> cacheservice.v1.InvalidateTagRequest
+	35, // 42: cacheservice.v1.CacheService.InvalidatePrefix:input_type -> cacheservice.v1.InvalidatePrefixRequest
+	37, // 43: cacheservice.v1.CacheService.Scan:input_type -> cacheservice.v1.ScanRequest
+	40, // 44: cacheservice.v1.CacheService.Watch:input_type -> cacheservice.v1.WatchRequest
+	9,  // 45: cacheservice.v1.CacheService.Get:output_type -> cacheservice.v1.GetResponse
+	11, // 46: cacheservice.v1.CacheService.Set:output_type -> cacheservice.v1.SetResponse
+	13, // 47: cacheservice.v1.CacheService.Delete:output_type -> cacheservice.v1.DeleteResponse
+	15, // 48: cacheservice.v1.CacheService.Touch:output_type -> cacheservice.v1.TouchResponse
+	17, // 49: cacheservice.v1.CacheService.GetOrLease:output_type -> cacheservice.v1.GetOrLeaseResponse
+	19, // 50: cacheservice.v1.CacheService.ReleaseLease:output_type -> cacheservice.v1.ReleaseLeaseResponse
+	21, // 51: cacheservice.v1.CacheService.Increment:output_type -> cacheservice.v1.IncrementResponse
+	23, // 52: cacheservice.v1.CacheService.RateLimit:output_type -> cacheservice.v1.RateLimitResponse
+	25, // 53: cacheservice.v1.CacheService.BatchGet:output_type -> cacheservice.v1.BatchGetResponse
+	28, // 54: cacheservice.v1.CacheService.BatchSet:output_type -> cacheservice.v1.BatchSetResponse
+	31, // 55: cacheservice.v1.CacheService.BatchDelete:output_type -> cacheservice.v1.BatchDeleteResponse
+	34, // 56: cacheservice.v1.CacheService.InvalidateTag:output_type -> cacheservice.v1.InvalidateTagResponse
+	36, // 57: cacheservice.v1.CacheService.InvalidatePrefix:output_type -> cacheservice.v1.InvalidatePrefixResponse
+	38, // 58: cacheservice.v1.CacheService.Scan:output_type -> cacheservice.v1.ScanResponse
+	41, // 59: cacheservice.v1.CacheService.Watch:output_type -> cacheservice.v1.WatchResponse
+	45, // [45:60] is the sub-list for method output_type
+	30, // [30:45] is the sub-list for method input_type
+	30, // [30:30] is the sub-list for extension type_name
+	30, // [30:30] is the sub-list for extension extendee
+	0,  // [0:30] is the sub-list for field type_name
 }
 
 func init() { file_cacheservice_v1_cache_proto_init() }
@@ -3725,7 +3816,7 @@ func file_cacheservice_v1_cache_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cacheservice_v1_cache_proto_rawDesc), len(file_cacheservice_v1_cache_proto_rawDesc)),
-			NumEnums:      7,
+			NumEnums:      8,
 			NumMessages:   38,
 			NumExtensions: 0,
 			NumServices:   1,

@@ -355,7 +355,7 @@ type LeaseOptions struct {
 	// True: the caller holds the lease of another key in this namespace, and will load both in one query. That load has
 	// been counted, so this key is not held back.
 	JoinsQuery bool `protobuf:"varint,7,opt,name=joins_query,json=joinsQuery,proto3" json:"joins_query,omitempty"`
-	// True: the load needs no place under max_concurrent_loads or the brake, as one inside a loader.
+	// True: the load needs no permit under max_concurrent_loads, because it is part of one that has a permit.
 	Unbraked bool `protobuf:"varint,8,opt,name=unbraked,proto3" json:"unbraked,omitempty"`
 	// True: the caller has a copy, and has drawn its early refresh; see GetResponse.refresh_ms. The node does not draw again.
 	RefreshDue bool `protobuf:"varint,9,opt,name=refresh_due,json=refreshDue,proto3" json:"refresh_due,omitempty"`
@@ -364,7 +364,11 @@ type LeaseOptions struct {
 	Tokenless bool `protobuf:"varint,10,opt,name=tokenless,proto3" json:"tokenless,omitempty"`
 	// True: the caller will load after any miss. Under max_concurrent_loads it then gets a lease and a place beside
 	// another load of the key, or is held back.
-	CannotWait    bool `protobuf:"varint,11,opt,name=cannot_wait,json=cannotWait,proto3" json:"cannot_wait,omitempty"`
+	CannotWait bool `protobuf:"varint,11,opt,name=cannot_wait,json=cannotWait,proto3" json:"cannot_wait,omitempty"`
+	// True: the load needs a permit although the read has in_loader, because no enclosing load has the same origin.
+	NeedsPermit bool `protobuf:"varint,12,opt,name=needs_permit,json=needsPermit,proto3" json:"needs_permit,omitempty"`
+	// Only between nodes: the node at which the caller waits. The key's primary tells it when to read again.
+	WaitingNode   string `protobuf:"bytes,13,opt,name=waiting_node,json=waitingNode,proto3" json:"waiting_node,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -476,6 +480,20 @@ func (x *LeaseOptions) GetCannotWait() bool {
 	return false
 }
 
+func (x *LeaseOptions) GetNeedsPermit() bool {
+	if x != nil {
+		return x.NeedsPermit
+	}
+	return false
+}
+
+func (x *LeaseOptions) GetWaitingNode() string {
+	if x != nil {
+		return x.WaitingNode
+	}
+	return ""
+}
+
 // Why no lease is granted yet: the key's last loads failed, or its origin is at a limit.
 type LoadFailure struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -483,7 +501,7 @@ type LoadFailure struct {
 	Error string `protobuf:"bytes,1,opt,name=error,proto3" json:"error,omitempty"`
 	// Milliseconds until the next caller is given the lease; 0 when that may be at once.
 	RetryAfterMs uint32 `protobuf:"varint,2,opt,name=retry_after_ms,json=retryAfterMs,proto3" json:"retry_after_ms,omitempty"`
-	// True: the load is held back by max_concurrent_loads, max_loads_per_second or the brake, and `error` says by which.
+	// True: the load is held back by max_concurrent_loads or max_loads_per_second, and `error` says by which.
 	// Waiting callers get leases in turn. retry_after_ms is the time after which to ask again.
 	MayWait bool `protobuf:"varint,3,opt,name=may_wait,json=mayWait,proto3" json:"may_wait,omitempty"`
 	// True: the queue for a place is long and has lasted. A caller that holds a thread should fail instead of joining it.
@@ -1212,6 +1230,7 @@ type ReleaseLeaseRequest struct {
 	Error        string                 `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`
 	NotCacheable string                 `protobuf:"bytes,4,opt,name=not_cacheable,json=notCacheable,proto3" json:"not_cacheable,omitempty"`
 	Tags         []string               `protobuf:"bytes,5,rep,name=tags,proto3" json:"tags,omitempty"`
+	ErrorKind    v1.ErrorKind           `protobuf:"varint,6,opt,name=error_kind,json=errorKind,proto3,enum=cacheservice.v1.ErrorKind" json:"error_kind,omitempty"`
 	// Under a lease with `verify`: what the load has found.
 	Verification *Verification `protobuf:"bytes,100,opt,name=verification,proto3" json:"verification,omitempty"`
 	// True: the value could not be stored, because it is too large. lease_token may be empty then.
@@ -1220,7 +1239,9 @@ type ReleaseLeaseRequest struct {
 	WaitedMs uint32 `protobuf:"varint,102,opt,name=waited_ms,json=waitedMs,proto3" json:"waited_ms,omitempty"`
 	// True: the loader was told to stop, but has not returned yet. The lease ends, and the load keeps its place at
 	// its origin. Release it again, without this field, when the loader has returned.
-	StillLoading  bool `protobuf:"varint,103,opt,name=still_loading,json=stillLoading,proto3" json:"still_loading,omitempty"`
+	StillLoading bool `protobuf:"varint,103,opt,name=still_loading,json=stillLoading,proto3" json:"still_loading,omitempty"`
+	// With still_loading: as in HeldLease. The caller goes on renewing the lease, which then keeps only the permit.
+	PermitMs      uint32 `protobuf:"varint,104,opt,name=permit_ms,json=permitMs,proto3" json:"permit_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1290,6 +1311,13 @@ func (x *ReleaseLeaseRequest) GetTags() []string {
 	return nil
 }
 
+func (x *ReleaseLeaseRequest) GetErrorKind() v1.ErrorKind {
+	if x != nil {
+		return x.ErrorKind
+	}
+	return v1.ErrorKind(0)
+}
+
 func (x *ReleaseLeaseRequest) GetVerification() *Verification {
 	if x != nil {
 		return x.Verification
@@ -1316,6 +1344,13 @@ func (x *ReleaseLeaseRequest) GetStillLoading() bool {
 		return x.StillLoading
 	}
 	return false
+}
+
+func (x *ReleaseLeaseRequest) GetPermitMs() uint32 {
+	if x != nil {
+		return x.PermitMs
+	}
+	return 0
 }
 
 // The comparison of a cached value with the one that its origin has now.
@@ -1451,7 +1486,10 @@ type HeldLease struct {
 	// The key, 1 to 3,072 bytes.
 	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	// The lease's token.
-	LeaseToken    []byte `protobuf:"bytes,2,opt,name=lease_token,json=leaseToken,proto3" json:"lease_token,omitempty"`
+	LeaseToken []byte `protobuf:"bytes,2,opt,name=lease_token,json=leaseToken,proto3" json:"lease_token,omitempty"`
+	// Not 0: the load's permit is free unless the next renewal comes within this many milliseconds, so that a process
+	// that ends does not keep it. The lease lasts for its lease_ms all the same, and a late renewal takes the permit back.
+	PermitMs      uint32 `protobuf:"varint,3,opt,name=permit_ms,json=permitMs,proto3" json:"permit_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1498,6 +1536,13 @@ func (x *HeldLease) GetLeaseToken() []byte {
 		return x.LeaseToken
 	}
 	return nil
+}
+
+func (x *HeldLease) GetPermitMs() uint32 {
+	if x != nil {
+		return x.PermitMs
+	}
+	return 0
 }
 
 // The leases to renew.
@@ -2806,8 +2851,10 @@ type ExchangeRequest struct {
 	Attempt *v1.Attempt `protobuf:"bytes,12,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	// The offset of each row, for a retry of some rows of a batch. Empty means 0, 1, 2 and so on.
 	RequestOffsets []uint32 `protobuf:"varint,13,rep,packed,name=request_offsets,json=requestOffsets,proto3" json:"request_offsets,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// The W3C `tracestate` of each of the traceparents, of at most 512 bytes. Empty if none has one.
+	Tracestates   []string `protobuf:"bytes,14,rep,name=tracestates,proto3" json:"tracestates,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ExchangeRequest) Reset() {
@@ -2946,6 +2993,13 @@ func (x *ExchangeRequest) GetAttempt() *v1.Attempt {
 func (x *ExchangeRequest) GetRequestOffsets() []uint32 {
 	if x != nil {
 		return x.RequestOffsets
+	}
+	return nil
+}
+
+func (x *ExchangeRequest) GetTracestates() []string {
+	if x != nil {
+		return x.Tracestates
 	}
 	return nil
 }
@@ -7064,7 +7118,7 @@ var File_cacheservice_driver_v1_driver_proto protoreflect.FileDescriptor
 
 const file_cacheservice_driver_v1_driver_proto_rawDesc = "" +
 	"\n" +
-	"#cacheservice/driver/v1/driver.proto\x12\x16cacheservice.driver.v1\x1a\x1bcacheservice/v1/cache.proto\x1a!cacheservice/v1/collections.proto\x1a\x17google/rpc/status.proto\"\xdf\x02\n" +
+	"#cacheservice/driver/v1/driver.proto\x12\x16cacheservice.driver.v1\x1a\x1bcacheservice/v1/cache.proto\x1a!cacheservice/v1/collections.proto\x1a\x17google/rpc/status.proto\"\xa5\x03\n" +
 	"\fLeaseOptions\x12\x17\n" +
 	"\await_ms\x18\x01 \x01(\rR\x06waitMs\x12#\n" +
 	"\rspares_origin\x18\x02 \x01(\bR\fsparesOrigin\x12\x1f\n" +
@@ -7081,7 +7135,9 @@ const file_cacheservice_driver_v1_driver_proto_rawDesc = "" +
 	"\ttokenless\x18\n" +
 	" \x01(\bR\ttokenless\x12\x1f\n" +
 	"\vcannot_wait\x18\v \x01(\bR\n" +
-	"cannotWait\"\x87\x01\n" +
+	"cannotWait\x12!\n" +
+	"\fneeds_permit\x18\f \x01(\bR\vneedsPermit\x12!\n" +
+	"\fwaiting_node\x18\r \x01(\tR\vwaitingNode\"\x87\x01\n" +
 	"\vLoadFailure\x12\x14\n" +
 	"\x05error\x18\x01 \x01(\tR\x05error\x12$\n" +
 	"\x0eretry_after_ms\x18\x02 \x01(\rR\fretryAfterMs\x12\x19\n" +
@@ -7157,18 +7213,21 @@ const file_cacheservice_driver_v1_driver_proto_rawDesc = "" +
 	"\aoutcome\x18\x01 \x01(\x0e2\x1b.cacheservice.v1.SetOutcomeR\aoutcome\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12\x1a\n" +
 	"\breplicas\x18\x03 \x01(\rR\breplicas\x12?\n" +
-	"\x06reason\x18\x04 \x01(\x0e2'.cacheservice.driver.v1.NotStoredReasonR\x06reason\"\xc0\x02\n" +
+	"\x06reason\x18\x04 \x01(\x0e2'.cacheservice.driver.v1.NotStoredReasonR\x06reason\"\x98\x03\n" +
 	"\x13ReleaseLeaseRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x1f\n" +
 	"\vlease_token\x18\x02 \x01(\fR\n" +
 	"leaseToken\x12\x14\n" +
 	"\x05error\x18\x03 \x01(\tR\x05error\x12#\n" +
 	"\rnot_cacheable\x18\x04 \x01(\tR\fnotCacheable\x12\x12\n" +
-	"\x04tags\x18\x05 \x03(\tR\x04tags\x12H\n" +
+	"\x04tags\x18\x05 \x03(\tR\x04tags\x129\n" +
+	"\n" +
+	"error_kind\x18\x06 \x01(\x0e2\x1a.cacheservice.v1.ErrorKindR\terrorKind\x12H\n" +
 	"\fverification\x18d \x01(\v2$.cacheservice.driver.v1.VerificationR\fverification\x12\x1b\n" +
 	"\ttoo_large\x18e \x01(\bR\btooLarge\x12\x1b\n" +
 	"\twaited_ms\x18f \x01(\rR\bwaitedMs\x12#\n" +
-	"\rstill_loading\x18g \x01(\bR\fstillLoading\"@\n" +
+	"\rstill_loading\x18g \x01(\bR\fstillLoading\x12\x1b\n" +
+	"\tpermit_ms\x18h \x01(\rR\bpermitMs\"@\n" +
 	"\fVerification\x12\x18\n" +
 	"\adiffers\x18\x01 \x01(\bR\adiffers\x12\x16\n" +
 	"\x06digest\x18\x02 \x01(\x06R\x06digest\"\xe8\x01\n" +
@@ -7176,11 +7235,12 @@ const file_cacheservice_driver_v1_driver_proto_rawDesc = "" +
 	"\aoutcome\x18\x01 \x01(\x0e2$.cacheservice.v1.ReleaseLeaseOutcomeR\aoutcome\x12?\n" +
 	"\bfallback\x18\x02 \x01(\v2#.cacheservice.driver.v1.GetResponseR\bfallback\x12#\n" +
 	"\rstale_version\x18d \x01(\x04R\fstaleVersion\x12*\n" +
-	"\x11stale_age_seconds\x18e \x01(\x01R\x0fstaleAgeSeconds\">\n" +
+	"\x11stale_age_seconds\x18e \x01(\x01R\x0fstaleAgeSeconds\"[\n" +
 	"\tHeldLease\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x1f\n" +
 	"\vlease_token\x18\x02 \x01(\fR\n" +
-	"leaseToken\"O\n" +
+	"leaseToken\x12\x1b\n" +
+	"\tpermit_ms\x18\x03 \x01(\rR\bpermitMs\"O\n" +
 	"\x12RenewLeasesRequest\x129\n" +
 	"\x06leases\x18\x01 \x03(\v2!.cacheservice.driver.v1.HeldLeaseR\x06leases\"/\n" +
 	"\x13RenewLeasesResponse\x12\x18\n" +
@@ -7299,7 +7359,7 @@ const file_cacheservice_driver_v1_driver_proto_rawDesc = "" +
 	"\x06_firstB\t\n" +
 	"\a_secondB\b\n" +
 	"\x06_thirdB\b\n" +
-	"\x06_value\"\xa6\x05\n" +
+	"\x06_value\"\xc8\x05\n" +
 	"\x0fExchangeRequest\x12\x19\n" +
 	"\bbatch_id\x18\x01 \x01(\x04R\abatchId\x12\x1d\n" +
 	"\n" +
@@ -7318,7 +7378,8 @@ const file_cacheservice_driver_v1_driver_proto_rawDesc = "" +
 	"\vdeadline_ms\x18\v \x01(\x04R\n" +
 	"deadlineMs\x122\n" +
 	"\aattempt\x18\f \x01(\v2\x18.cacheservice.v1.AttemptR\aattempt\x12'\n" +
-	"\x0frequest_offsets\x18\r \x03(\rR\x0erequestOffsetsB\a\n" +
+	"\x0frequest_offsets\x18\r \x03(\rR\x0erequestOffsets\x12 \n" +
+	"\vtracestates\x18\x0e \x03(\tR\vtracestatesB\a\n" +
 	"\x05batch\"\x99\x03\n" +
 	"\x10GetResultColumns\x127\n" +
 	"\boutcomes\x18\x01 \x03(\x0e2\x1b.cacheservice.v1.GetOutcomeR\boutcomes\x12\x16\n" +
@@ -7808,47 +7869,48 @@ var file_cacheservice_driver_v1_driver_proto_goTypes = []any{
 	(v1.GetOutcome)(0),                    // 75: cacheservice.v1.GetOutcome
 	(*v1.Attempt)(nil),                    // 76: cacheservice.v1.Attempt
 	(v1.SetOutcome)(0),                    // 77: cacheservice.v1.SetOutcome
-	(v1.ReleaseLeaseOutcome)(0),           // 78: cacheservice.v1.ReleaseLeaseOutcome
-	(*status.Status)(nil),                 // 79: google.rpc.Status
-	(*v1.TouchRequest)(nil),               // 80: cacheservice.v1.TouchRequest
-	(*v1.IncrementRequest)(nil),           // 81: cacheservice.v1.IncrementRequest
-	(*v1.RateLimitRequest)(nil),           // 82: cacheservice.v1.RateLimitRequest
-	(v1.DeleteOutcome)(0),                 // 83: cacheservice.v1.DeleteOutcome
-	(*v1.DeleteResponse)(nil),             // 84: cacheservice.v1.DeleteResponse
-	(*v1.TouchResponse)(nil),              // 85: cacheservice.v1.TouchResponse
-	(*v1.IncrementResponse)(nil),          // 86: cacheservice.v1.IncrementResponse
-	(*v1.RateLimitResponse)(nil),          // 87: cacheservice.v1.RateLimitResponse
-	(*v1.Invalidation)(nil),               // 88: cacheservice.v1.Invalidation
-	(*v1.Heartbeat)(nil),                  // 89: cacheservice.v1.Heartbeat
-	(*v1.Gap)(nil),                        // 90: cacheservice.v1.Gap
-	(*v1.RankRange)(nil),                  // 91: cacheservice.v1.RankRange
-	(*v1.ScoreRange)(nil),                 // 92: cacheservice.v1.ScoreRange
-	(*v1.MemberError)(nil),                // 93: cacheservice.v1.MemberError
-	(*v1.MemberScore)(nil),                // 94: cacheservice.v1.MemberScore
-	(*v1.HashField)(nil),                  // 95: cacheservice.v1.HashField
-	(*v1.CollectionOptions)(nil),          // 96: cacheservice.v1.CollectionOptions
-	(*v1.CollectionState)(nil),            // 97: cacheservice.v1.CollectionState
-	(*v1.SortedSetAddRequest)(nil),        // 98: cacheservice.v1.SortedSetAddRequest
-	(*v1.SortedSetIncrementRequest)(nil),  // 99: cacheservice.v1.SortedSetIncrementRequest
-	(*v1.SortedSetRemoveRequest)(nil),     // 100: cacheservice.v1.SortedSetRemoveRequest
-	(*v1.HashSetRequest)(nil),             // 101: cacheservice.v1.HashSetRequest
-	(*v1.HashRemoveRequest)(nil),          // 102: cacheservice.v1.HashRemoveRequest
-	(*v1.HashIncrementRequest)(nil),       // 103: cacheservice.v1.HashIncrementRequest
-	(*v1.ListPushRequest)(nil),            // 104: cacheservice.v1.ListPushRequest
-	(*v1.SetAddRequest)(nil),              // 105: cacheservice.v1.SetAddRequest
-	(*v1.SetRemoveRequest)(nil),           // 106: cacheservice.v1.SetRemoveRequest
-	(*v1.SetCombineRequest)(nil),          // 107: cacheservice.v1.SetCombineRequest
-	(*v1.SortedSetAddResponse)(nil),       // 108: cacheservice.v1.SortedSetAddResponse
-	(*v1.SortedSetIncrementResponse)(nil), // 109: cacheservice.v1.SortedSetIncrementResponse
-	(*v1.SortedSetRemoveResponse)(nil),    // 110: cacheservice.v1.SortedSetRemoveResponse
-	(*v1.HashSetResponse)(nil),            // 111: cacheservice.v1.HashSetResponse
-	(*v1.HashRemoveResponse)(nil),         // 112: cacheservice.v1.HashRemoveResponse
-	(*v1.HashIncrementResponse)(nil),      // 113: cacheservice.v1.HashIncrementResponse
-	(*v1.ListPushResponse)(nil),           // 114: cacheservice.v1.ListPushResponse
-	(*v1.SetAddResponse)(nil),             // 115: cacheservice.v1.SetAddResponse
-	(*v1.SetRemoveResponse)(nil),          // 116: cacheservice.v1.SetRemoveResponse
-	(*v1.SetCombineResponse)(nil),         // 117: cacheservice.v1.SetCombineResponse
-	(*v1.ScanRequest)(nil),                // 118: cacheservice.v1.ScanRequest
+	(v1.ErrorKind)(0),                     // 78: cacheservice.v1.ErrorKind
+	(v1.ReleaseLeaseOutcome)(0),           // 79: cacheservice.v1.ReleaseLeaseOutcome
+	(*status.Status)(nil),                 // 80: google.rpc.Status
+	(*v1.TouchRequest)(nil),               // 81: cacheservice.v1.TouchRequest
+	(*v1.IncrementRequest)(nil),           // 82: cacheservice.v1.IncrementRequest
+	(*v1.RateLimitRequest)(nil),           // 83: cacheservice.v1.RateLimitRequest
+	(v1.DeleteOutcome)(0),                 // 84: cacheservice.v1.DeleteOutcome
+	(*v1.DeleteResponse)(nil),             // 85: cacheservice.v1.DeleteResponse
+	(*v1.TouchResponse)(nil),              // 86: cacheservice.v1.TouchResponse
+	(*v1.IncrementResponse)(nil),          // 87: cacheservice.v1.IncrementResponse
+	(*v1.RateLimitResponse)(nil),          // 88: cacheservice.v1.RateLimitResponse
+	(*v1.Invalidation)(nil),               // 89: cacheservice.v1.Invalidation
+	(*v1.Heartbeat)(nil),                  // 90: cacheservice.v1.Heartbeat
+	(*v1.Gap)(nil),                        // 91: cacheservice.v1.Gap
+	(*v1.RankRange)(nil),                  // 92: cacheservice.v1.RankRange
+	(*v1.ScoreRange)(nil),                 // 93: cacheservice.v1.ScoreRange
+	(*v1.MemberError)(nil),                // 94: cacheservice.v1.MemberError
+	(*v1.MemberScore)(nil),                // 95: cacheservice.v1.MemberScore
+	(*v1.HashField)(nil),                  // 96: cacheservice.v1.HashField
+	(*v1.CollectionOptions)(nil),          // 97: cacheservice.v1.CollectionOptions
+	(*v1.CollectionState)(nil),            // 98: cacheservice.v1.CollectionState
+	(*v1.SortedSetAddRequest)(nil),        // 99: cacheservice.v1.SortedSetAddRequest
+	(*v1.SortedSetIncrementRequest)(nil),  // 100: cacheservice.v1.SortedSetIncrementRequest
+	(*v1.SortedSetRemoveRequest)(nil),     // 101: cacheservice.v1.SortedSetRemoveRequest
+	(*v1.HashSetRequest)(nil),             // 102: cacheservice.v1.HashSetRequest
+	(*v1.HashRemoveRequest)(nil),          // 103: cacheservice.v1.HashRemoveRequest
+	(*v1.HashIncrementRequest)(nil),       // 104: cacheservice.v1.HashIncrementRequest
+	(*v1.ListPushRequest)(nil),            // 105: cacheservice.v1.ListPushRequest
+	(*v1.SetAddRequest)(nil),              // 106: cacheservice.v1.SetAddRequest
+	(*v1.SetRemoveRequest)(nil),           // 107: cacheservice.v1.SetRemoveRequest
+	(*v1.SetCombineRequest)(nil),          // 108: cacheservice.v1.SetCombineRequest
+	(*v1.SortedSetAddResponse)(nil),       // 109: cacheservice.v1.SortedSetAddResponse
+	(*v1.SortedSetIncrementResponse)(nil), // 110: cacheservice.v1.SortedSetIncrementResponse
+	(*v1.SortedSetRemoveResponse)(nil),    // 111: cacheservice.v1.SortedSetRemoveResponse
+	(*v1.HashSetResponse)(nil),            // 112: cacheservice.v1.HashSetResponse
+	(*v1.HashRemoveResponse)(nil),         // 113: cacheservice.v1.HashRemoveResponse
+	(*v1.HashIncrementResponse)(nil),      // 114: cacheservice.v1.HashIncrementResponse
+	(*v1.ListPushResponse)(nil),           // 115: cacheservice.v1.ListPushResponse
+	(*v1.SetAddResponse)(nil),             // 116: cacheservice.v1.SetAddResponse
+	(*v1.SetRemoveResponse)(nil),          // 117: cacheservice.v1.SetRemoveResponse
+	(*v1.SetCombineResponse)(nil),         // 118: cacheservice.v1.SetCombineResponse
+	(*v1.ScanRequest)(nil),                // 119: cacheservice.v1.ScanRequest
 }
 var file_cacheservice_driver_v1_driver_proto_depIdxs = []int32{
 	74,  // 0: cacheservice.driver.v1.GetRequest.read_preference:type_name -> cacheservice.v1.ReadPreference
@@ -7860,168 +7922,169 @@ var file_cacheservice_driver_v1_driver_proto_depIdxs = []int32{
 	9,   // 6: cacheservice.driver.v1.SetRequest.upload:type_name -> cacheservice.driver.v1.Upload
 	77,  // 7: cacheservice.driver.v1.SetResponse.outcome:type_name -> cacheservice.v1.SetOutcome
 	1,   // 8: cacheservice.driver.v1.SetResponse.reason:type_name -> cacheservice.driver.v1.NotStoredReason
-	12,  // 9: cacheservice.driver.v1.ReleaseLeaseRequest.verification:type_name -> cacheservice.driver.v1.Verification
-	78,  // 10: cacheservice.driver.v1.ReleaseLeaseResponse.outcome:type_name -> cacheservice.v1.ReleaseLeaseOutcome
-	7,   // 11: cacheservice.driver.v1.ReleaseLeaseResponse.fallback:type_name -> cacheservice.driver.v1.GetResponse
-	14,  // 12: cacheservice.driver.v1.RenewLeasesRequest.leases:type_name -> cacheservice.driver.v1.HeldLease
-	76,  // 13: cacheservice.driver.v1.DeleteRequest.attempt:type_name -> cacheservice.v1.Attempt
-	2,   // 14: cacheservice.driver.v1.DeleteRequest.cause:type_name -> cacheservice.driver.v1.DeleteCause
-	74,  // 15: cacheservice.driver.v1.BatchGetRequest.read_preference:type_name -> cacheservice.v1.ReadPreference
-	4,   // 16: cacheservice.driver.v1.BatchGetRequest.lease:type_name -> cacheservice.driver.v1.LeaseOptions
-	7,   // 17: cacheservice.driver.v1.GetResult.response:type_name -> cacheservice.driver.v1.GetResponse
-	79,  // 18: cacheservice.driver.v1.GetResult.error:type_name -> google.rpc.Status
-	19,  // 19: cacheservice.driver.v1.BatchGetResponse.results:type_name -> cacheservice.driver.v1.GetResult
-	8,   // 20: cacheservice.driver.v1.BatchSetRequest.requests:type_name -> cacheservice.driver.v1.SetRequest
-	10,  // 21: cacheservice.driver.v1.SetResult.response:type_name -> cacheservice.driver.v1.SetResponse
-	79,  // 22: cacheservice.driver.v1.SetResult.error:type_name -> google.rpc.Status
-	22,  // 23: cacheservice.driver.v1.BatchSetResponse.results:type_name -> cacheservice.driver.v1.SetResult
-	74,  // 24: cacheservice.driver.v1.GetColumns.read_preference:type_name -> cacheservice.v1.ReadPreference
-	4,   // 25: cacheservice.driver.v1.GetColumns.lease:type_name -> cacheservice.driver.v1.LeaseOptions
-	6,   // 26: cacheservice.driver.v1.KeyOperation.get:type_name -> cacheservice.driver.v1.GetRequest
-	8,   // 27: cacheservice.driver.v1.KeyOperation.set:type_name -> cacheservice.driver.v1.SetRequest
-	17,  // 28: cacheservice.driver.v1.KeyOperation.delete:type_name -> cacheservice.driver.v1.DeleteRequest
-	80,  // 29: cacheservice.driver.v1.KeyOperation.touch:type_name -> cacheservice.v1.TouchRequest
-	81,  // 30: cacheservice.driver.v1.KeyOperation.increment:type_name -> cacheservice.v1.IncrementRequest
-	11,  // 31: cacheservice.driver.v1.KeyOperation.release:type_name -> cacheservice.driver.v1.ReleaseLeaseRequest
-	14,  // 32: cacheservice.driver.v1.KeyOperation.renew:type_name -> cacheservice.driver.v1.HeldLease
-	70,  // 33: cacheservice.driver.v1.KeyOperation.collection:type_name -> cacheservice.driver.v1.CollectionOperation
-	82,  // 34: cacheservice.driver.v1.KeyOperation.rate_limit:type_name -> cacheservice.v1.RateLimitRequest
-	53,  // 35: cacheservice.driver.v1.KeyOperation.revoke:type_name -> cacheservice.driver.v1.RevokeRequest
-	27,  // 36: cacheservice.driver.v1.KeyOperations.operations:type_name -> cacheservice.driver.v1.KeyOperation
-	3,   // 37: cacheservice.driver.v1.FlatRequest.kind:type_name -> cacheservice.driver.v1.FlatKind
-	24,  // 38: cacheservice.driver.v1.ExchangeRequest.get:type_name -> cacheservice.driver.v1.GetColumns
-	25,  // 39: cacheservice.driver.v1.ExchangeRequest.set:type_name -> cacheservice.driver.v1.SetColumns
-	26,  // 40: cacheservice.driver.v1.ExchangeRequest.delete:type_name -> cacheservice.driver.v1.DeleteColumns
-	28,  // 41: cacheservice.driver.v1.ExchangeRequest.operations:type_name -> cacheservice.driver.v1.KeyOperations
-	29,  // 42: cacheservice.driver.v1.ExchangeRequest.flat:type_name -> cacheservice.driver.v1.FlatRequest
-	42,  // 43: cacheservice.driver.v1.ExchangeRequest.track:type_name -> cacheservice.driver.v1.TrackRequest
-	31,  // 44: cacheservice.driver.v1.ExchangeRequest.more:type_name -> cacheservice.driver.v1.ExchangeRequest
-	76,  // 45: cacheservice.driver.v1.ExchangeRequest.attempt:type_name -> cacheservice.v1.Attempt
-	75,  // 46: cacheservice.driver.v1.GetResultColumns.outcomes:type_name -> cacheservice.v1.GetOutcome
-	33,  // 47: cacheservice.driver.v1.GetResultColumns.leases:type_name -> cacheservice.driver.v1.LeaseAt
-	35,  // 48: cacheservice.driver.v1.GetResultColumns.load_failures:type_name -> cacheservice.driver.v1.LoadFailureAt
-	34,  // 49: cacheservice.driver.v1.GetResultColumns.tickets:type_name -> cacheservice.driver.v1.TicketAt
-	5,   // 50: cacheservice.driver.v1.LoadFailureAt.failure:type_name -> cacheservice.driver.v1.LoadFailure
-	83,  // 51: cacheservice.driver.v1.DeleteResultColumns.outcomes:type_name -> cacheservice.v1.DeleteOutcome
-	7,   // 52: cacheservice.driver.v1.KeyResult.get:type_name -> cacheservice.driver.v1.GetResponse
-	10,  // 53: cacheservice.driver.v1.KeyResult.set:type_name -> cacheservice.driver.v1.SetResponse
-	84,  // 54: cacheservice.driver.v1.KeyResult.delete:type_name -> cacheservice.v1.DeleteResponse
-	85,  // 55: cacheservice.driver.v1.KeyResult.touch:type_name -> cacheservice.v1.TouchResponse
-	86,  // 56: cacheservice.driver.v1.KeyResult.increment:type_name -> cacheservice.v1.IncrementResponse
-	13,  // 57: cacheservice.driver.v1.KeyResult.release:type_name -> cacheservice.driver.v1.ReleaseLeaseResponse
-	71,  // 58: cacheservice.driver.v1.KeyResult.collection:type_name -> cacheservice.driver.v1.CollectionResult
-	87,  // 59: cacheservice.driver.v1.KeyResult.rate_limit:type_name -> cacheservice.v1.RateLimitResponse
-	54,  // 60: cacheservice.driver.v1.KeyResult.revoke:type_name -> cacheservice.driver.v1.RevokeResponse
-	38,  // 61: cacheservice.driver.v1.KeyResults.results:type_name -> cacheservice.driver.v1.KeyResult
-	79,  // 62: cacheservice.driver.v1.ExchangeError.status:type_name -> google.rpc.Status
-	32,  // 63: cacheservice.driver.v1.ExchangeResponse.get:type_name -> cacheservice.driver.v1.GetResultColumns
-	36,  // 64: cacheservice.driver.v1.ExchangeResponse.set:type_name -> cacheservice.driver.v1.SetResultColumns
-	37,  // 65: cacheservice.driver.v1.ExchangeResponse.delete:type_name -> cacheservice.driver.v1.DeleteResultColumns
-	39,  // 66: cacheservice.driver.v1.ExchangeResponse.operations:type_name -> cacheservice.driver.v1.KeyResults
-	30,  // 67: cacheservice.driver.v1.ExchangeResponse.flat:type_name -> cacheservice.driver.v1.FlatResponse
-	43,  // 68: cacheservice.driver.v1.ExchangeResponse.track:type_name -> cacheservice.driver.v1.TrackResponse
-	40,  // 69: cacheservice.driver.v1.ExchangeResponse.errors:type_name -> cacheservice.driver.v1.ExchangeError
-	79,  // 70: cacheservice.driver.v1.ExchangeResponse.refused:type_name -> google.rpc.Status
-	44,  // 71: cacheservice.driver.v1.ExchangeResponse.changes:type_name -> cacheservice.driver.v1.Changes
-	72,  // 72: cacheservice.driver.v1.TrackResponse.strict_namespaces:type_name -> cacheservice.driver.v1.TrackResponse.StrictNamespacesEntry
-	88,  // 73: cacheservice.driver.v1.WatchResponse.invalidation:type_name -> cacheservice.v1.Invalidation
-	89,  // 74: cacheservice.driver.v1.WatchResponse.heartbeat:type_name -> cacheservice.v1.Heartbeat
-	90,  // 75: cacheservice.driver.v1.WatchResponse.gap:type_name -> cacheservice.v1.Gap
-	73,  // 76: cacheservice.driver.v1.WatchResponse.strict_namespaces:type_name -> cacheservice.driver.v1.WatchResponse.StrictNamespacesEntry
-	49,  // 77: cacheservice.driver.v1.EntryInfo.piece:type_name -> cacheservice.driver.v1.Piece
-	47,  // 78: cacheservice.driver.v1.ScanResponse.entries:type_name -> cacheservice.driver.v1.EntryInfo
-	51,  // 79: cacheservice.driver.v1.ExportResponse.columns:type_name -> cacheservice.driver.v1.ExportColumn
-	49,  // 80: cacheservice.driver.v1.ExportResponse.piece:type_name -> cacheservice.driver.v1.Piece
-	91,  // 81: cacheservice.driver.v1.SortedSetRangeRequest.ranks:type_name -> cacheservice.v1.RankRange
-	92,  // 82: cacheservice.driver.v1.SortedSetRangeRequest.scores:type_name -> cacheservice.v1.ScoreRange
-	93,  // 83: cacheservice.driver.v1.SortedSetRangeResponse.errors:type_name -> cacheservice.v1.MemberError
-	55,  // 84: cacheservice.driver.v1.SortedSetRangeResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
-	94,  // 85: cacheservice.driver.v1.SortedSetScoresResponse.scores:type_name -> cacheservice.v1.MemberScore
-	55,  // 86: cacheservice.driver.v1.SortedSetScoresResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
-	95,  // 87: cacheservice.driver.v1.HashGetResponse.fields:type_name -> cacheservice.v1.HashField
-	55,  // 88: cacheservice.driver.v1.HashGetResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
-	96,  // 89: cacheservice.driver.v1.ListPopRequest.options:type_name -> cacheservice.v1.CollectionOptions
-	97,  // 90: cacheservice.driver.v1.ListPopResponse.state:type_name -> cacheservice.v1.CollectionState
-	55,  // 91: cacheservice.driver.v1.ListRangeResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
-	55,  // 92: cacheservice.driver.v1.SetContainsResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
-	55,  // 93: cacheservice.driver.v1.SetMembersResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
-	98,  // 94: cacheservice.driver.v1.CollectionOperation.sorted_set_add:type_name -> cacheservice.v1.SortedSetAddRequest
-	99,  // 95: cacheservice.driver.v1.CollectionOperation.sorted_set_increment:type_name -> cacheservice.v1.SortedSetIncrementRequest
-	100, // 96: cacheservice.driver.v1.CollectionOperation.sorted_set_remove:type_name -> cacheservice.v1.SortedSetRemoveRequest
-	56,  // 97: cacheservice.driver.v1.CollectionOperation.sorted_set_range:type_name -> cacheservice.driver.v1.SortedSetRangeRequest
-	58,  // 98: cacheservice.driver.v1.CollectionOperation.sorted_set_scores:type_name -> cacheservice.driver.v1.SortedSetScoresRequest
-	101, // 99: cacheservice.driver.v1.CollectionOperation.hash_set:type_name -> cacheservice.v1.HashSetRequest
-	60,  // 100: cacheservice.driver.v1.CollectionOperation.hash_get:type_name -> cacheservice.driver.v1.HashGetRequest
-	102, // 101: cacheservice.driver.v1.CollectionOperation.hash_remove:type_name -> cacheservice.v1.HashRemoveRequest
-	103, // 102: cacheservice.driver.v1.CollectionOperation.hash_increment:type_name -> cacheservice.v1.HashIncrementRequest
-	104, // 103: cacheservice.driver.v1.CollectionOperation.list_push:type_name -> cacheservice.v1.ListPushRequest
-	62,  // 104: cacheservice.driver.v1.CollectionOperation.list_pop:type_name -> cacheservice.driver.v1.ListPopRequest
-	64,  // 105: cacheservice.driver.v1.CollectionOperation.list_range:type_name -> cacheservice.driver.v1.ListRangeRequest
-	105, // 106: cacheservice.driver.v1.CollectionOperation.set_add:type_name -> cacheservice.v1.SetAddRequest
-	106, // 107: cacheservice.driver.v1.CollectionOperation.set_remove:type_name -> cacheservice.v1.SetRemoveRequest
-	66,  // 108: cacheservice.driver.v1.CollectionOperation.set_contains:type_name -> cacheservice.driver.v1.SetContainsRequest
-	68,  // 109: cacheservice.driver.v1.CollectionOperation.set_members:type_name -> cacheservice.driver.v1.SetMembersRequest
-	107, // 110: cacheservice.driver.v1.CollectionOperation.set_combine:type_name -> cacheservice.v1.SetCombineRequest
-	108, // 111: cacheservice.driver.v1.CollectionResult.sorted_set_add:type_name -> cacheservice.v1.SortedSetAddResponse
-	109, // 112: cacheservice.driver.v1.CollectionResult.sorted_set_increment:type_name -> cacheservice.v1.SortedSetIncrementResponse
-	110, // 113: cacheservice.driver.v1.CollectionResult.sorted_set_remove:type_name -> cacheservice.v1.SortedSetRemoveResponse
-	57,  // 114: cacheservice.driver.v1.CollectionResult.sorted_set_range:type_name -> cacheservice.driver.v1.SortedSetRangeResponse
-	59,  // 115: cacheservice.driver.v1.CollectionResult.sorted_set_scores:type_name -> cacheservice.driver.v1.SortedSetScoresResponse
-	111, // 116: cacheservice.driver.v1.CollectionResult.hash_set:type_name -> cacheservice.v1.HashSetResponse
-	61,  // 117: cacheservice.driver.v1.CollectionResult.hash_get:type_name -> cacheservice.driver.v1.HashGetResponse
-	112, // 118: cacheservice.driver.v1.CollectionResult.hash_remove:type_name -> cacheservice.v1.HashRemoveResponse
-	113, // 119: cacheservice.driver.v1.CollectionResult.hash_increment:type_name -> cacheservice.v1.HashIncrementResponse
-	114, // 120: cacheservice.driver.v1.CollectionResult.list_push:type_name -> cacheservice.v1.ListPushResponse
-	63,  // 121: cacheservice.driver.v1.CollectionResult.list_pop:type_name -> cacheservice.driver.v1.ListPopResponse
-	65,  // 122: cacheservice.driver.v1.CollectionResult.list_range:type_name -> cacheservice.driver.v1.ListRangeResponse
-	115, // 123: cacheservice.driver.v1.CollectionResult.set_add:type_name -> cacheservice.v1.SetAddResponse
-	116, // 124: cacheservice.driver.v1.CollectionResult.set_remove:type_name -> cacheservice.v1.SetRemoveResponse
-	67,  // 125: cacheservice.driver.v1.CollectionResult.set_contains:type_name -> cacheservice.driver.v1.SetContainsResponse
-	69,  // 126: cacheservice.driver.v1.CollectionResult.set_members:type_name -> cacheservice.driver.v1.SetMembersResponse
-	117, // 127: cacheservice.driver.v1.CollectionResult.set_combine:type_name -> cacheservice.v1.SetCombineResponse
-	31,  // 128: cacheservice.driver.v1.DriverService.Exchange:input_type -> cacheservice.driver.v1.ExchangeRequest
-	15,  // 129: cacheservice.driver.v1.DriverService.RenewLeases:input_type -> cacheservice.driver.v1.RenewLeasesRequest
-	53,  // 130: cacheservice.driver.v1.DriverService.Revoke:input_type -> cacheservice.driver.v1.RevokeRequest
-	50,  // 131: cacheservice.driver.v1.DriverService.Export:input_type -> cacheservice.driver.v1.ExportRequest
-	6,   // 132: cacheservice.driver.v1.DriverService.Get:input_type -> cacheservice.driver.v1.GetRequest
-	8,   // 133: cacheservice.driver.v1.DriverService.Set:input_type -> cacheservice.driver.v1.SetRequest
-	17,  // 134: cacheservice.driver.v1.DriverService.Delete:input_type -> cacheservice.driver.v1.DeleteRequest
-	11,  // 135: cacheservice.driver.v1.DriverService.ReleaseLease:input_type -> cacheservice.driver.v1.ReleaseLeaseRequest
-	18,  // 136: cacheservice.driver.v1.DriverService.BatchGet:input_type -> cacheservice.driver.v1.BatchGetRequest
-	21,  // 137: cacheservice.driver.v1.DriverService.BatchSet:input_type -> cacheservice.driver.v1.BatchSetRequest
-	118, // 138: cacheservice.driver.v1.DriverService.Scan:input_type -> cacheservice.v1.ScanRequest
-	45,  // 139: cacheservice.driver.v1.DriverService.Watch:input_type -> cacheservice.driver.v1.WatchRequest
-	62,  // 140: cacheservice.driver.v1.CollectionDriverService.ListPop:input_type -> cacheservice.driver.v1.ListPopRequest
-	56,  // 141: cacheservice.driver.v1.CollectionDriverService.SortedSetRange:input_type -> cacheservice.driver.v1.SortedSetRangeRequest
-	58,  // 142: cacheservice.driver.v1.CollectionDriverService.SortedSetScores:input_type -> cacheservice.driver.v1.SortedSetScoresRequest
-	60,  // 143: cacheservice.driver.v1.CollectionDriverService.HashGet:input_type -> cacheservice.driver.v1.HashGetRequest
-	64,  // 144: cacheservice.driver.v1.CollectionDriverService.ListRange:input_type -> cacheservice.driver.v1.ListRangeRequest
-	66,  // 145: cacheservice.driver.v1.CollectionDriverService.SetContains:input_type -> cacheservice.driver.v1.SetContainsRequest
-	68,  // 146: cacheservice.driver.v1.CollectionDriverService.SetMembers:input_type -> cacheservice.driver.v1.SetMembersRequest
-	41,  // 147: cacheservice.driver.v1.DriverService.Exchange:output_type -> cacheservice.driver.v1.ExchangeResponse
-	16,  // 148: cacheservice.driver.v1.DriverService.RenewLeases:output_type -> cacheservice.driver.v1.RenewLeasesResponse
-	54,  // 149: cacheservice.driver.v1.DriverService.Revoke:output_type -> cacheservice.driver.v1.RevokeResponse
-	52,  // 150: cacheservice.driver.v1.DriverService.Export:output_type -> cacheservice.driver.v1.ExportResponse
-	7,   // 151: cacheservice.driver.v1.DriverService.Get:output_type -> cacheservice.driver.v1.GetResponse
-	10,  // 152: cacheservice.driver.v1.DriverService.Set:output_type -> cacheservice.driver.v1.SetResponse
-	84,  // 153: cacheservice.driver.v1.DriverService.Delete:output_type -> cacheservice.v1.DeleteResponse
-	13,  // 154: cacheservice.driver.v1.DriverService.ReleaseLease:output_type -> cacheservice.driver.v1.ReleaseLeaseResponse
-	20,  // 155: cacheservice.driver.v1.DriverService.BatchGet:output_type -> cacheservice.driver.v1.BatchGetResponse
-	23,  // 156: cacheservice.driver.v1.DriverService.BatchSet:output_type -> cacheservice.driver.v1.BatchSetResponse
-	48,  // 157: cacheservice.driver.v1.DriverService.Scan:output_type -> cacheservice.driver.v1.ScanResponse
-	46,  // 158: cacheservice.driver.v1.DriverService.Watch:output_type -> cacheservice.driver.v1.WatchResponse
-	63,  // 159: cacheservice.driver.v1.CollectionDriverService.ListPop:output_type -> cacheservice.driver.v1.ListPopResponse
-	57,  // 160: cacheservice.driver.v1.CollectionDriverService.SortedSetRange:output_type -> cacheservice.driver.v1.SortedSetRangeResponse
-	59,  // 161: cacheservice.driver.v1.CollectionDriverService.SortedSetScores:output_type -> cacheservice.driver.v1.SortedSetScoresResponse
-	61,  // 162: cacheservice.driver.v1.CollectionDriverService.HashGet:output_type -> cacheservice.driver.v1.HashGetResponse
-	65,  // 163: cacheservice.driver.v1.CollectionDriverService.ListRange:output_type -> cacheservice.driver.v1.ListRangeResponse
-	67,  // 164: cacheservice.driver.v1.CollectionDriverService.SetContains:output_type -> cacheservice.driver.v1.SetContainsResponse
-	69,  // 165: cacheservice.driver.v1.CollectionDriverService.SetMembers:output_type -> cacheservice.driver.v1.SetMembersResponse
-	147, // [147:166] is the sub-list for method output_type
-	128, // [128:147] is the sub-list for method input_type
-	128, // [128:128] is the sub-list for extension type_name
-	128, // [128:128] is the sub-list for extension extendee
-	0,   // [0:128] is the sub-list for field type_name
+	78,  // 9: cacheservice.driver.v1.ReleaseLeaseRequest.error_kind:type_name -> cacheservice.v1.ErrorKind
+	12,  // 10: cacheservice.driver.v1.ReleaseLeaseRequest.verification:type_name -> cacheservice.driver.v1.Verification
+	79,  // 11: cacheservice.driver.v1.ReleaseLeaseResponse.outcome:type_name -> cacheservice.v1.ReleaseLeaseOutcome
+	7,   // 12: cacheservice.driver.v1.ReleaseLeaseResponse.fallback:type_name -> cacheservice.driver.v1.GetResponse
+	14,  // 13: cacheservice.driver.v1.RenewLeasesRequest.leases:type_name -> cacheservice.driver.v1.HeldLease
+	76,  // 14: cacheservice.driver.v1.DeleteRequest.attempt:type_name -> cacheservice.v1.Attempt
+	2,   // 15: cacheservice.driver.v1.DeleteRequest.cause:type_name -> cacheservice.driver.v1.DeleteCause
+	74,  // 16: cacheservice.driver.v1.BatchGetRequest.read_preference:type_name -> cacheservice.v1.ReadPreference
+	4,   // 17: cacheservice.driver.v1.BatchGetRequest.lease:type_name -> cacheservice.driver.v1.LeaseOptions
+	7,   // 18: cacheservice.driver.v1.GetResult.response:type_name -> cacheservice.driver.v1.GetResponse
+	80,  // 19: cacheservice.driver.v1.GetResult.error:type_name -> google.rpc.Status
+	19,  // 20: cacheservice.driver.v1.BatchGetResponse.results:type_name -> cacheservice.driver.v1.GetResult
+	8,   // 21: cacheservice.driver.v1.BatchSetRequest.requests:type_name -> cacheservice.driver.v1.SetRequest
+	10,  // 22: cacheservice.driver.v1.SetResult.response:type_name -> cacheservice.driver.v1.SetResponse
+	80,  // 23: cacheservice.driver.v1.SetResult.error:type_name -> google.rpc.Status
+	22,  // 24: cacheservice.driver.v1.BatchSetResponse.results:type_name -> cacheservice.driver.v1.SetResult
+	74,  // 25: cacheservice.driver.v1.GetColumns.read_preference:type_name -> cacheservice.v1.ReadPreference
+	4,   // 26: cacheservice.driver.v1.GetColumns.lease:type_name -> cacheservice.driver.v1.LeaseOptions
+	6,   // 27: cacheservice.driver.v1.KeyOperation.get:type_name -> cacheservice.driver.v1.GetRequest
+	8,   // 28: cacheservice.driver.v1.KeyOperation.set:type_name -> cacheservice.driver.v1.SetRequest
+	17,  // 29: cacheservice.driver.v1.KeyOperation.delete:type_name -> cacheservice.driver.v1.DeleteRequest
+	81,  // 30: cacheservice.driver.v1.KeyOperation.touch:type_name -> cacheservice.v1.TouchRequest
+	82,  // 31: cacheservice.driver.v1.KeyOperation.increment:type_name -> cacheservice.v1.IncrementRequest
+	11,  // 32: cacheservice.driver.v1.KeyOperation.release:type_name -> cacheservice.driver.v1.ReleaseLeaseRequest
+	14,  // 33: cacheservice.driver.v1.KeyOperation.renew:type_name -> cacheservice.driver.v1.HeldLease
+	70,  // 34: cacheservice.driver.v1.KeyOperation.collection:type_name -> cacheservice.driver.v1.CollectionOperation
+	83,  // 35: cacheservice.driver.v1.KeyOperation.rate_limit:type_name -> cacheservice.v1.RateLimitRequest
+	53,  // 36: cacheservice.driver.v1.KeyOperation.revoke:type_name -> cacheservice.driver.v1.RevokeRequest
+	27,  // 37: cacheservice.driver.v1.KeyOperations.operations:type_name -> cacheservice.driver.v1.KeyOperation
+	3,   // 38: cacheservice.driver.v1.FlatRequest.kind:type_name -> cacheservice.driver.v1.FlatKind
+	24,  // 39: cacheservice.driver.v1.ExchangeRequest.get:type_name -> cacheservice.driver.v1.GetColumns
+	25,  // 40: cacheservice.driver.v1.ExchangeRequest.set:type_name -> cacheservice.driver.v1.SetColumns
+	26,  // 41: cacheservice.driver.v1.ExchangeRequest.delete:type_name -> cacheservice.driver.v1.DeleteColumns
+	28,  // 42: cacheservice.driver.v1.ExchangeRequest.operations:type_name -> cacheservice.driver.v1.KeyOperations
+	29,  // 43: cacheservice.driver.v1.ExchangeRequest.flat:type_name -> cacheservice.driver.v1.FlatRequest
+	42,  // 44: cacheservice.driver.v1.ExchangeRequest.track:type_name -> cacheservice.driver.v1.TrackRequest
+	31,  // 45: cacheservice.driver.v1.ExchangeRequest.more:type_name -> cacheservice.driver.v1.ExchangeRequest
+	76,  // 46: cacheservice.driver.v1.ExchangeRequest.attempt:type_name -> cacheservice.v1.Attempt
+	75,  // 47: cacheservice.driver.v1.GetResultColumns.outcomes:type_name -> cacheservice.v1.GetOutcome
+	33,  // 48: cacheservice.driver.v1.GetResultColumns.leases:type_name -> cacheservice.driver.v1.LeaseAt
+	35,  // 49: cacheservice.driver.v1.GetResultColumns.load_failures:type_name -> cacheservice.driver.v1.LoadFailureAt
+	34,  // 50: cacheservice.driver.v1.GetResultColumns.tickets:type_name -> cacheservice.driver.v1.TicketAt
+	5,   // 51: cacheservice.driver.v1.LoadFailureAt.failure:type_name -> cacheservice.driver.v1.LoadFailure
+	84,  // 52: cacheservice.driver.v1.DeleteResultColumns.outcomes:type_name -> cacheservice.v1.DeleteOutcome
+	7,   // 53: cacheservice.driver.v1.KeyResult.get:type_name -> cacheservice.driver.v1.GetResponse
+	10,  // 54: cacheservice.driver.v1.KeyResult.set:type_name -> cacheservice.driver.v1.SetResponse
+	85,  // 55: cacheservice.driver.v1.KeyResult.delete:type_name -> cacheservice.v1.DeleteResponse
+	86,  // 56: cacheservice.driver.v1.KeyResult.touch:type_name -> cacheservice.v1.TouchResponse
+	87,  // 57: cacheservice.driver.v1.KeyResult.increment:type_name -> cacheservice.v1.IncrementResponse
+	13,  // 58: cacheservice.driver.v1.KeyResult.release:type_name -> cacheservice.driver.v1.ReleaseLeaseResponse
+	71,  // 59: cacheservice.driver.v1.KeyResult.collection:type_name -> cacheservice.driver.v1.CollectionResult
+	88,  // 60: cacheservice.driver.v1.KeyResult.rate_limit:type_name -> cacheservice.v1.RateLimitResponse
+	54,  // 61: cacheservice.driver.v1.KeyResult.revoke:type_name -> cacheservice.driver.v1.RevokeResponse
+	38,  // 62: cacheservice.driver.v1.KeyResults.results:type_name -> cacheservice.driver.v1.KeyResult
+	80,  // 63: cacheservice.driver.v1.ExchangeError.status:type_name -> google.rpc.Status
+	32,  // 64: cacheservice.driver.v1.ExchangeResponse.get:type_name -> cacheservice.driver.v1.GetResultColumns
+	36,  // 65: cacheservice.driver.v1.ExchangeResponse.set:type_name -> cacheservice.driver.v1.SetResultColumns
+	37,  // 66: cacheservice.driver.v1.ExchangeResponse.delete:type_name -> cacheservice.driver.v1.DeleteResultColumns
+	39,  // 67: cacheservice.driver.v1.ExchangeResponse.operations:type_name -> cacheservice.driver.v1.KeyResults
+	30,  // 68: cacheservice.driver.v1.ExchangeResponse.flat:type_name -> cacheservice.driver.v1.FlatResponse
+	43,  // 69: cacheservice.driver.v1.ExchangeResponse.track:type_name -> cacheservice.driver.v1.TrackResponse
+	40,  // 70: cacheservice.driver.v1.ExchangeResponse.errors:type_name -> cacheservice.driver.v1.ExchangeError
+	80,  // 71: cacheservice.driver.v1.ExchangeResponse.refused:type_name -> google.rpc.Status
+	44,  // 72: cacheservice.driver.v1.ExchangeResponse.changes:type_name -> cacheservice.driver.v1.Changes
+	72,  // 73: cacheservice.driver.v1.TrackResponse.strict_namespaces:type_name -> cacheservice.driver.v1.TrackResponse.StrictNamespacesEntry
+	89,  // 74: cacheservice.driver.v1.WatchResponse.invalidation:type_name -> cacheservice.v1.Invalidation
+	90,  // 75: cacheservice.driver.v1.WatchResponse.heartbeat:type_name -> cacheservice.v1.Heartbeat
+	91,  // 76: cacheservice.driver.v1.WatchResponse.gap:type_name -> cacheservice.v1.Gap
+	73,  // 77: cacheservice.driver.v1.WatchResponse.strict_namespaces:type_name -> cacheservice.driver.v1.WatchResponse.StrictNamespacesEntry
+	49,  // 78: cacheservice.driver.v1.EntryInfo.piece:type_name -> cacheservice.driver.v1.Piece
+	47,  // 79: cacheservice.driver.v1.ScanResponse.entries:type_name -> cacheservice.driver.v1.EntryInfo
+	51,  // 80: cacheservice.driver.v1.ExportResponse.columns:type_name -> cacheservice.driver.v1.ExportColumn
+	49,  // 81: cacheservice.driver.v1.ExportResponse.piece:type_name -> cacheservice.driver.v1.Piece
+	92,  // 82: cacheservice.driver.v1.SortedSetRangeRequest.ranks:type_name -> cacheservice.v1.RankRange
+	93,  // 83: cacheservice.driver.v1.SortedSetRangeRequest.scores:type_name -> cacheservice.v1.ScoreRange
+	94,  // 84: cacheservice.driver.v1.SortedSetRangeResponse.errors:type_name -> cacheservice.v1.MemberError
+	55,  // 85: cacheservice.driver.v1.SortedSetRangeResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
+	95,  // 86: cacheservice.driver.v1.SortedSetScoresResponse.scores:type_name -> cacheservice.v1.MemberScore
+	55,  // 87: cacheservice.driver.v1.SortedSetScoresResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
+	96,  // 88: cacheservice.driver.v1.HashGetResponse.fields:type_name -> cacheservice.v1.HashField
+	55,  // 89: cacheservice.driver.v1.HashGetResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
+	97,  // 90: cacheservice.driver.v1.ListPopRequest.options:type_name -> cacheservice.v1.CollectionOptions
+	98,  // 91: cacheservice.driver.v1.ListPopResponse.state:type_name -> cacheservice.v1.CollectionState
+	55,  // 92: cacheservice.driver.v1.ListRangeResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
+	55,  // 93: cacheservice.driver.v1.SetContainsResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
+	55,  // 94: cacheservice.driver.v1.SetMembersResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
+	99,  // 95: cacheservice.driver.v1.CollectionOperation.sorted_set_add:type_name -> cacheservice.v1.SortedSetAddRequest
+	100, // 96: cacheservice.driver.v1.CollectionOperation.sorted_set_increment:type_name -> cacheservice.v1.SortedSetIncrementRequest
+	101, // 97: cacheservice.driver.v1.CollectionOperation.sorted_set_remove:type_name -> cacheservice.v1.SortedSetRemoveRequest
+	56,  // 98: cacheservice.driver.v1.CollectionOperation.sorted_set_range:type_name -> cacheservice.driver.v1.SortedSetRangeRequest
+	58,  // 99: cacheservice.driver.v1.CollectionOperation.sorted_set_scores:type_name -> cacheservice.driver.v1.SortedSetScoresRequest
+	102, // 100: cacheservice.driver.v1.CollectionOperation.hash_set:type_name -> cacheservice.v1.HashSetRequest
+	60,  // 101: cacheservice.driver.v1.CollectionOperation.hash_get:type_name -> cacheservice.driver.v1.HashGetRequest
+	103, // 102: cacheservice.driver.v1.CollectionOperation.hash_remove:type_name -> cacheservice.v1.HashRemoveRequest
+	104, // 103: cacheservice.driver.v1.CollectionOperation.hash_increment:type_name -> cacheservice.v1.HashIncrementRequest
+	105, // 104: cacheservice.driver.v1.CollectionOperation.list_push:type_name -> cacheservice.v1.ListPushRequest
+	62,  // 105: cacheservice.driver.v1.CollectionOperation.list_pop:type_name -> cacheservice.driver.v1.ListPopRequest
+	64,  // 106: cacheservice.driver.v1.CollectionOperation.list_range:type_name -> cacheservice.driver.v1.ListRangeRequest
+	106, // 107: cacheservice.driver.v1.CollectionOperation.set_add:type_name -> cacheservice.v1.SetAddRequest
+	107, // 108: cacheservice.driver.v1.CollectionOperation.set_remove:type_name -> cacheservice.v1.SetRemoveRequest
+	66,  // 109: cacheservice.driver.v1.CollectionOperation.set_contains:type_name -> cacheservice.driver.v1.SetContainsRequest
+	68,  // 110: cacheservice.driver.v1.CollectionOperation.set_members:type_name -> cacheservice.driver.v1.SetMembersRequest
+	108, // 111: cacheservice.driver.v1.CollectionOperation.set_combine:type_name -> cacheservice.v1.SetCombineRequest
+	109, // 112: cacheservice.driver.v1.CollectionResult.sorted_set_add:type_name -> cacheservice.v1.SortedSetAddResponse
+	110, // 113: cacheservice.driver.v1.CollectionResult.sorted_set_increment:type_name -> cacheservice.v1.SortedSetIncrementResponse
+	111, // 114: cacheservice.driver.v1.CollectionResult.sorted_set_remove:type_name -> cacheservice.v1.SortedSetRemoveResponse
+	57,  // 115: cacheservice.driver.v1.CollectionResult.sorted_set_range:type_name -> cacheservice.driver.v1.SortedSetRangeResponse
+	59,  // 116: cacheservice.driver.v1.CollectionResult.sorted_set_scores:type_name -> cacheservice.driver.v1.SortedSetScoresResponse
+	112, // 117: cacheservice.driver.v1.CollectionResult.hash_set:type_name -> cacheservice.v1.HashSetResponse
+	61,  // 118: cacheservice.driver.v1.CollectionResult.hash_get:type_name -> cacheservice.driver.v1.HashGetResponse
+	113, // 119: cacheservice.driver.v1.CollectionResult.hash_remove:type_name -> cacheservice.v1.HashRemoveResponse
+	114, // 120: cacheservice.driver.v1.CollectionResult.hash_increment:type_name -> cacheservice.v1.HashIncrementResponse
+	115, // 121: cacheservice.driver.v1.CollectionResult.list_push:type_name -> cacheservice.v1.ListPushResponse
+	63,  // 122: cacheservice.driver.v1.CollectionResult.list_pop:type_name -> cacheservice.driver.v1.ListPopResponse
+	65,  // 123: cacheservice.driver.v1.CollectionResult.list_range:type_name -> cacheservice.driver.v1.ListRangeResponse
+	116, // 124: cacheservice.driver.v1.CollectionResult.set_add:type_name -> cacheservice.v1.SetAddResponse
+	117, // 125: cacheservice.driver.v1.CollectionResult.set_remove:type_name -> cacheservice.v1.SetRemoveResponse
+	67,  // 126: cacheservice.driver.v1.CollectionResult.set_contains:type_name -> cacheservice.driver.v1.SetContainsResponse
+	69,  // 127: cacheservice.driver.v1.CollectionResult.set_members:type_name -> cacheservice.driver.v1.SetMembersResponse
+	118, // 128: cacheservice.driver.v1.CollectionResult.set_combine:type_name -> cacheservice.v1.SetCombineResponse
+	31,  // 129: cacheservice.driver.v1.DriverService.Exchange:input_type -> cacheservice.driver.v1.ExchangeRequest
+	15,  // 130: cacheservice.driver.v1.DriverService.RenewLeases:input_type -> cacheservice.driver.v1.RenewLeasesRequest
+	53,  // 131: cacheservice.driver.v1.DriverService.Revoke:input_type -> cacheservice.driver.v1.RevokeRequest
+	50,  // 132: cacheservice.driver.v1.DriverService.Export:input_type -> cacheservice.driver.v1.ExportRequest
+	6,   // 133: cacheservice.driver.v1.DriverService.Get:input_type -> cacheservice.driver.v1.GetRequest
+	8,   // 134: cacheservice.driver.v1.DriverService.Set:input_type -> cacheservice.driver.v1.SetRequest
+	17,  // 135: cacheservice.driver.v1.DriverService.Delete:input_type -> cacheservice.driver.v1.DeleteRequest
+	11,  // 136: cacheservice.driver.v1.DriverService.ReleaseLease:input_type -> cacheservice.driver.v1.ReleaseLeaseRequest
+	18,  // 137: cacheservice.driver.v1.DriverService.BatchGet:input_type -> cacheservice.driver.v1.BatchGetRequest
+	21,  // 138: cacheservice.driver.v1.DriverService.BatchSet:input_type -> cacheservice.driver.v1.BatchSetRequest
+	119, // 139: cacheservice.driver.v1.DriverService.Scan:input_type -> cacheservice.v1.ScanRequest
+	45,  // 140: cacheservice.driver.v1.DriverService.Watch:input_type -> cacheservice.driver.v1.WatchRequest
+	62,  // 141: cacheservice.driver.v1.CollectionDriverService.ListPop:input_type -> cacheservice.driver.v1.ListPopRequest
+	56,  // 142: cacheservice.driver.v1.CollectionDriverService.SortedSetRange:input_type -> cacheservice.driver.v1.SortedSetRangeRequest
+	58,  // 143: cacheservice.driver.v1.CollectionDriverService.SortedSetScores:input_type -> cacheservice.driver.v1.SortedSetScoresRequest
+	60,  // 144: cacheservice.driver.v1.CollectionDriverService.HashGet:input_type -> cacheservice.driver.v1.HashGetRequest
+	64,  // 145: cacheservice.driver.v1.CollectionDriverService.ListRange:input_type -> cacheservice.driver.v1.ListRangeRequest
+	66,  // 146: cacheservice.driver.v1.CollectionDriverService.SetContains:input_type -> cacheservice.driver.v1.SetContainsRequest
+	68,  // 147: cacheservice.driver.v1.CollectionDriverService.SetMembers:input_type -> cacheservice.driver.v1.SetMembersRequest
+	41,  // 148: cacheservice.driver.v1.DriverService.Exchange:output_type -> cacheservice.driver.v1.ExchangeResponse
+	16,  // 149: cacheservice.driver.v1.DriverService.RenewLeases:output_type -> cacheservice.driver.v1.RenewLeasesResponse
+	54,  // 150: cacheservice.driver.v1.DriverService.Revoke:output_type -> cacheservice.driver.v1.RevokeResponse
+	52,  // 151: cacheservice.driver.v1.DriverService.Export:output_type -> cacheservice.driver.v1.ExportResponse
+	7,   // 152: cacheservice.driver.v1.DriverService.Get:output_type -> cacheservice.driver.v1.GetResponse
+	10,  // 153: cacheservice.driver.v1.DriverService.Set:output_type -> cacheservice.driver.v1.SetResponse
+	85,  // 154: cacheservice.driver.v1.DriverService.Delete:output_type -> cacheservice.v1.DeleteResponse
+	13,  // 155: cacheservice.driver.v1.DriverService.ReleaseLease:output_type -> cacheservice.driver.v1.ReleaseLeaseResponse
+	20,  // 156: cacheservice.driver.v1.DriverService.BatchGet:output_type -> cacheservice.driver.v1.BatchGetResponse
+	23,  // 157: cacheservice.driver.v1.DriverService.BatchSet:output_type -> cacheservice.driver.v1.BatchSetResponse
+	48,  // 158: cacheservice.driver.v1.DriverService.Scan:output_type -> cacheservice.driver.v1.ScanResponse
+	46,  // 159: cacheservice.driver.v1.DriverService.Watch:output_type -> cacheservice.driver.v1.WatchResponse
+	63,  // 160: cacheservice.driver.v1.CollectionDriverService.ListPop:output_type -> cacheservice.driver.v1.ListPopResponse
+	57,  // 161: cacheservice.driver.v1.CollectionDriverService.SortedSetRange:output_type -> cacheservice.driver.v1.SortedSetRangeResponse
+	59,  // 162: cacheservice.driver.v1.CollectionDriverService.SortedSetScores:output_type -> cacheservice.driver.v1.SortedSetScoresResponse
+	61,  // 163: cacheservice.driver.v1.CollectionDriverService.HashGet:output_type -> cacheservice.driver.v1.HashGetResponse
+	65,  // 164: cacheservice.driver.v1.CollectionDriverService.ListRange:output_type -> cacheservice.driver.v1.ListRangeResponse
+	67,  // 165: cacheservice.driver.v1.CollectionDriverService.SetContains:output_type -> cacheservice.driver.v1.SetContainsResponse
+	69,  // 166: cacheservice.driver.v1.CollectionDriverService.SetMembers:output_type -> cacheservice.driver.v1.SetMembersResponse
+	148, // [148:167] is the sub-list for method output_type
+	129, // [129:148] is the sub-list for method input_type
+	129, // [129:129] is the sub-list for extension type_name
+	129, // [129:129] is the sub-list for extension extendee
+	0,   // [0:129] is the sub-list for field type_name
 }
 
 func init() { file_cacheservice_driver_v1_driver_proto_init() }

@@ -66,6 +66,14 @@ export enum TouchOutcome {
   UNRECOGNIZED = -1,
 }
 
+export enum ErrorKind {
+  UNSPECIFIED = 0,
+  OUTAGE = 1,
+  ANSWER = 2,
+  OTHER = 3,
+  UNRECOGNIZED = -1,
+}
+
 export enum ReleaseLeaseOutcome {
   UNSPECIFIED = 0,
   RELEASED = 1,
@@ -142,6 +150,7 @@ export interface GetOrLeaseRequest {
   key: string;
   inLoader: boolean;
   leaseSeconds: number;
+  loadingKeys: string[];
 }
 
 export interface GetOrLeaseResponse {
@@ -157,6 +166,7 @@ export interface ReleaseLeaseRequest {
   error: string;
   notCacheable: string;
   tags: string[];
+  errorKind: ErrorKind;
 }
 
 export interface ReleaseLeaseResponse {
@@ -1214,7 +1224,7 @@ export const TouchResponse: MessageFns<TouchResponse> = {
 };
 
 function createBaseGetOrLeaseRequest(): GetOrLeaseRequest {
-  return { key: "", inLoader: false, leaseSeconds: 0 };
+  return { key: "", inLoader: false, leaseSeconds: 0, loadingKeys: [] };
 }
 
 export const GetOrLeaseRequest: MessageFns<GetOrLeaseRequest> = {
@@ -1227,6 +1237,9 @@ export const GetOrLeaseRequest: MessageFns<GetOrLeaseRequest> = {
     }
     if (message.leaseSeconds !== 0) {
       writer.uint32(25).double(message.leaseSeconds);
+    }
+    for (const v of message.loadingKeys) {
+      writer.uint32(34).string(v!);
     }
     return writer;
   },
@@ -1268,6 +1281,14 @@ export const GetOrLeaseRequest: MessageFns<GetOrLeaseRequest> = {
             message.leaseSeconds = reader.double();
             continue;
           }
+          case 4: {
+            if (tag !== 34) {
+              break;
+            }
+
+            message.loadingKeys.push(reader.string());
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1288,6 +1309,7 @@ export const GetOrLeaseRequest: MessageFns<GetOrLeaseRequest> = {
     message.key = object.key ?? "";
     message.inLoader = object.inLoader ?? false;
     message.leaseSeconds = object.leaseSeconds ?? 0;
+    message.loadingKeys = object.loadingKeys?.map((e) => e) || [];
     return message;
   },
 };
@@ -1384,7 +1406,7 @@ export const GetOrLeaseResponse: MessageFns<GetOrLeaseResponse> = {
 };
 
 function createBaseReleaseLeaseRequest(): ReleaseLeaseRequest {
-  return { key: "", leaseToken: Buffer.alloc(0), error: "", notCacheable: "", tags: [] };
+  return { key: "", leaseToken: Buffer.alloc(0), error: "", notCacheable: "", tags: [], errorKind: 0 };
 }
 
 export const ReleaseLeaseRequest: MessageFns<ReleaseLeaseRequest> = {
@@ -1403,6 +1425,9 @@ export const ReleaseLeaseRequest: MessageFns<ReleaseLeaseRequest> = {
     }
     for (const v of message.tags) {
       writer.uint32(42).string(v!);
+    }
+    if (message.errorKind !== 0) {
+      writer.uint32(48).int32(message.errorKind);
     }
     return writer;
   },
@@ -1460,6 +1485,14 @@ export const ReleaseLeaseRequest: MessageFns<ReleaseLeaseRequest> = {
             message.tags.push(reader.string());
             continue;
           }
+          case 6: {
+            if (tag !== 48) {
+              break;
+            }
+
+            message.errorKind = reader.int32() as any;
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1482,6 +1515,7 @@ export const ReleaseLeaseRequest: MessageFns<ReleaseLeaseRequest> = {
     message.error = object.error ?? "";
     message.notCacheable = object.notCacheable ?? "";
     message.tags = object.tags?.map((e) => e) || [];
+    message.errorKind = object.errorKind ?? 0;
     return message;
   },
 };

@@ -24,6 +24,7 @@ import {
   Attempt,
   DeleteOutcome,
   DeleteResponse,
+  ErrorKind,
   Gap,
   GetOutcome,
   Heartbeat,
@@ -128,6 +129,8 @@ export interface LeaseOptions {
   refreshDue: boolean;
   tokenless: boolean;
   cannotWait: boolean;
+  needsPermit: boolean;
+  waitingNode: string;
 }
 
 export interface LoadFailure {
@@ -207,10 +210,12 @@ export interface ReleaseLeaseRequest {
   error: string;
   notCacheable: string;
   tags: string[];
+  errorKind: ErrorKind;
   verification: Verification | undefined;
   tooLarge: boolean;
   waitedMs: number;
   stillLoading: boolean;
+  permitMs: number;
 }
 
 export interface Verification {
@@ -228,6 +233,7 @@ export interface ReleaseLeaseResponse {
 export interface HeldLease {
   key: string;
   leaseToken: Buffer;
+  permitMs: number;
 }
 
 export interface RenewLeasesRequest {
@@ -351,6 +357,7 @@ export interface ExchangeRequest {
   deadlineMs: bigint;
   attempt: Attempt | undefined;
   requestOffsets: number[];
+  tracestates: string[];
 }
 
 export interface GetResultColumns {
@@ -730,6 +737,8 @@ function createBaseLeaseOptions(): LeaseOptions {
     refreshDue: false,
     tokenless: false,
     cannotWait: false,
+    needsPermit: false,
+    waitingNode: "",
   };
 }
 
@@ -767,6 +776,12 @@ export const LeaseOptions: MessageFns<LeaseOptions> = {
     }
     if (message.cannotWait !== false) {
       writer.uint32(88).bool(message.cannotWait);
+    }
+    if (message.needsPermit !== false) {
+      writer.uint32(96).bool(message.needsPermit);
+    }
+    if (message.waitingNode !== "") {
+      writer.uint32(106).string(message.waitingNode);
     }
     return writer;
   },
@@ -872,6 +887,22 @@ export const LeaseOptions: MessageFns<LeaseOptions> = {
             message.cannotWait = reader.bool();
             continue;
           }
+          case 12: {
+            if (tag !== 96) {
+              break;
+            }
+
+            message.needsPermit = reader.bool();
+            continue;
+          }
+          case 13: {
+            if (tag !== 106) {
+              break;
+            }
+
+            message.waitingNode = reader.string();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -900,6 +931,8 @@ export const LeaseOptions: MessageFns<LeaseOptions> = {
     message.refreshDue = object.refreshDue ?? false;
     message.tokenless = object.tokenless ?? false;
     message.cannotWait = object.cannotWait ?? false;
+    message.needsPermit = object.needsPermit ?? false;
+    message.waitingNode = object.waitingNode ?? "";
     return message;
   },
 };
@@ -1887,10 +1920,12 @@ function createBaseReleaseLeaseRequest(): ReleaseLeaseRequest {
     error: "",
     notCacheable: "",
     tags: [],
+    errorKind: 0,
     verification: undefined,
     tooLarge: false,
     waitedMs: 0,
     stillLoading: false,
+    permitMs: 0,
   };
 }
 
@@ -1911,6 +1946,9 @@ export const ReleaseLeaseRequest: MessageFns<ReleaseLeaseRequest> = {
     for (const v of message.tags) {
       writer.uint32(42).string(v!);
     }
+    if (message.errorKind !== 0) {
+      writer.uint32(48).int32(message.errorKind);
+    }
     if (message.verification !== undefined) {
       Verification.encode(message.verification, writer.uint32(802).fork()).join();
     }
@@ -1922,6 +1960,9 @@ export const ReleaseLeaseRequest: MessageFns<ReleaseLeaseRequest> = {
     }
     if (message.stillLoading !== false) {
       writer.uint32(824).bool(message.stillLoading);
+    }
+    if (message.permitMs !== 0) {
+      writer.uint32(832).uint32(message.permitMs);
     }
     return writer;
   },
@@ -1979,6 +2020,14 @@ export const ReleaseLeaseRequest: MessageFns<ReleaseLeaseRequest> = {
             message.tags.push(reader.string());
             continue;
           }
+          case 6: {
+            if (tag !== 48) {
+              break;
+            }
+
+            message.errorKind = reader.int32() as any;
+            continue;
+          }
           case 100: {
             if (tag !== 802) {
               break;
@@ -2011,6 +2060,14 @@ export const ReleaseLeaseRequest: MessageFns<ReleaseLeaseRequest> = {
             message.stillLoading = reader.bool();
             continue;
           }
+          case 104: {
+            if (tag !== 832) {
+              break;
+            }
+
+            message.permitMs = reader.uint32();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2033,12 +2090,14 @@ export const ReleaseLeaseRequest: MessageFns<ReleaseLeaseRequest> = {
     message.error = object.error ?? "";
     message.notCacheable = object.notCacheable ?? "";
     message.tags = object.tags?.map((e) => e) || [];
+    message.errorKind = object.errorKind ?? 0;
     message.verification = (object.verification !== undefined && object.verification !== null)
       ? Verification.fromPartial(object.verification)
       : undefined;
     message.tooLarge = object.tooLarge ?? false;
     message.waitedMs = object.waitedMs ?? 0;
     message.stillLoading = object.stillLoading ?? false;
+    message.permitMs = object.permitMs ?? 0;
     return message;
   },
 };
@@ -2212,7 +2271,7 @@ export const ReleaseLeaseResponse: MessageFns<ReleaseLeaseResponse> = {
 };
 
 function createBaseHeldLease(): HeldLease {
-  return { key: "", leaseToken: Buffer.alloc(0) };
+  return { key: "", leaseToken: Buffer.alloc(0), permitMs: 0 };
 }
 
 export const HeldLease: MessageFns<HeldLease> = {
@@ -2222,6 +2281,9 @@ export const HeldLease: MessageFns<HeldLease> = {
     }
     if (message.leaseToken.length !== 0) {
       writer.uint32(18).bytes(message.leaseToken);
+    }
+    if (message.permitMs !== 0) {
+      writer.uint32(24).uint32(message.permitMs);
     }
     return writer;
   },
@@ -2255,6 +2317,14 @@ export const HeldLease: MessageFns<HeldLease> = {
             message.leaseToken = Buffer.from(reader.bytes());
             continue;
           }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.permitMs = reader.uint32();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2274,6 +2344,7 @@ export const HeldLease: MessageFns<HeldLease> = {
     const message = createBaseHeldLease();
     message.key = object.key ?? "";
     message.leaseToken = object.leaseToken ?? Buffer.alloc(0);
+    message.permitMs = object.permitMs ?? 0;
     return message;
   },
 };
@@ -3870,6 +3941,7 @@ function createBaseExchangeRequest(): ExchangeRequest {
     deadlineMs: 0n,
     attempt: undefined,
     requestOffsets: [],
+    tracestates: [],
   };
 }
 
@@ -3923,6 +3995,9 @@ export const ExchangeRequest: MessageFns<ExchangeRequest> = {
         writer.uint32(v);
       }
       writer.join();
+    }
+    for (const v of message.tracestates) {
+      writer.uint32(114).string(v!);
     }
     return writer;
   },
@@ -4054,6 +4129,14 @@ export const ExchangeRequest: MessageFns<ExchangeRequest> = {
 
             break;
           }
+          case 14: {
+            if (tag !== 114) {
+              break;
+            }
+
+            message.tracestates.push(reader.string());
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -4096,6 +4179,7 @@ export const ExchangeRequest: MessageFns<ExchangeRequest> = {
       ? Attempt.fromPartial(object.attempt)
       : undefined;
     message.requestOffsets = object.requestOffsets?.map((e) => e) || [];
+    message.tracestates = object.tracestates?.map((e) => e) || [];
     return message;
   },
 };
